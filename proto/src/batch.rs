@@ -79,22 +79,22 @@ pub enum BatchError {
     /// The batch has no conditions, changes or reads.
     #[error("the batch is empty: add a condition, a change or a read")]
     Empty,
-    /// Too many conditions, changes and reads.
+    /// The batch has more conditions, changes and reads than the limit allows.
     #[error(
         "the batch has {count} conditions, changes and reads; at most {} are allowed",
         limits::BATCH_OPS_MAX
     )]
     TooMany {
-        /// The actual amount.
+        /// The number of conditions, changes and reads in the batch.
         count: usize,
     },
-    /// Too many bytes.
+    /// The batch has more bytes of keys and values than the limit allows.
     #[error(
         "the batch has {bytes} bytes of keys and values; at most {} are allowed",
         limits::BATCH_BYTES_MAX
     )]
     TooLarge {
-        /// The actual amount.
+        /// The total size of the batch's keys and values, in bytes.
         bytes: usize,
     },
     /// The same key is changed twice.

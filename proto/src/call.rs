@@ -39,15 +39,15 @@ impl CallId {
 pub struct StaleBound {
     /// The maximum lag in milliseconds. `None` means unbounded.
     pub lag_ms_max: Option<u64>,
-    /// The minimum log position of the state, such as the reader's last write. Zero means
-    /// unbounded.
+    /// The minimum log position that the replica must have applied, such as that of the reader's
+    /// last write. Zero means no minimum.
     pub seen: Seq,
 }
 
-/// The age of the state that served a stale read. All zero for a linearizable read.
+/// The staleness of the replica that served a stale read. All zero for a linearizable read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Freshness {
-    /// The state includes all writes up to this position.
+    /// The replica had applied all writes up to this log position.
     pub applied: Seq,
     /// The state includes every write acknowledged more than this many milliseconds ago.
     /// [`Freshness::LAG_UNKNOWN`] if the lag is unknown.
@@ -84,7 +84,7 @@ pub enum CallBody {
         /// The bounds of a stale read. `None` makes the read linearizable.
         stale: Option<StaleBound>,
     },
-    /// A command for the head.
+    /// A state-changing command, which the head of the chain executes.
     Command {
         /// The request ID that deduplicates retries. Without one, the request must not be resent.
         request: Option<RequestId>,
@@ -100,12 +100,12 @@ pub enum CallResponse {
     Row {
         /// The key's value, version and TTL.
         row: Row,
-        /// The age of the result, for stale reads.
+        /// The staleness of the replica that served a stale read; zero for a linearizable read.
         freshness: Freshness,
     },
     /// The key does not exist.
     Absent {
-        /// The age of the result, for stale reads.
+        /// The staleness of the replica that served a stale read; zero for a linearizable read.
         freshness: Freshness,
     },
     /// The command was executed and committed.
@@ -202,7 +202,7 @@ pub struct CloseSessionCall {
     pub header: Header,
     /// The shard.
     pub shard: ShardId,
-    /// The session.
+    /// The session to close.
     pub session: SessionId,
 }
 
@@ -224,7 +224,7 @@ pub struct GetResponse {
     pub shard: ShardId,
     /// The row, or `None` if the key does not exist.
     pub row: Option<Row>,
-    /// The age of the result, for stale reads.
+    /// The staleness of the replica that served a stale read; zero for a linearizable read.
     pub freshness: Freshness,
 }
 
@@ -255,7 +255,7 @@ pub struct ScanPage {
     pub shard: ShardId,
     /// The rows, in the scan's order.
     pub rows: Vec<ScanRow>,
-    /// The age of the page, for stale scans.
+    /// The staleness of the replica that served a stale scan; zero for a linearizable scan.
     pub freshness: Freshness,
 }
 

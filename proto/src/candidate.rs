@@ -13,7 +13,7 @@ use crate::settings::Settings;
 pub struct Candidate {
     /// The new settings.
     pub settings: Settings,
-    /// The nodes that use them. Empty at first, so that a node can reject the settings before they
-    /// take effect anywhere.
+    /// The nodes that use the new settings. Empty at first, so that a node can reject the settings
+    /// before they take effect anywhere.
     pub nodes: BTreeSet<NodeId>,
 }

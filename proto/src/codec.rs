@@ -24,7 +24,8 @@ use crate::errors::{Reason, Refusal};
 use crate::limits::{LINK_FRAME_PARTS_MAX, NODE_FRAME_PARTS_MAX, REQUEST_PARTS_MAX};
 use crate::wire;
 
-/// Messages up to this size are not counted, because they decode to a few MiB at most.
+/// Messages up to this many bytes skip the check of their part count, because they decode to a few
+/// MiB at most.
 const SMALL_BYTES: usize = 32 << 10;
 
 /// The codec of every generated service: prost's, with a limit on the parts of a request.
@@ -113,8 +114,8 @@ pub(crate) fn check_parts<U: Name>(bytes: &[u8]) -> Result<(), Status> {
     Ok(())
 }
 
-/// Returns the limit for messages that servers receive. Responses and configs have none, because
-/// the receiver requested them.
+/// Returns the maximum number of parts for a message type that servers receive. Responses and
+/// configs have no limit, because the receiver requested them.
 fn parts_max(message: &str) -> Option<usize> {
     match message {
         "LinkFrame" => Some(LINK_FRAME_PARTS_MAX),

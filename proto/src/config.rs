@@ -24,9 +24,10 @@ pub use error::ConfigError;
 pub struct Member {
     /// The node.
     pub node: NodeId,
-    /// The node's data directory. The same node with another disk ID is not this member.
+    /// The ID of the node's data directory. The same node with another disk ID is not this member.
     pub disk: DiskId,
-    /// The epoch in which the current membership period began.
+    /// The epoch in which the node joined the chain. It identifies the membership period, which
+    /// lasts until the node leaves.
     pub joined_epoch: Epoch,
 }
 
@@ -44,9 +45,9 @@ pub enum ChainPhase {
 pub struct ChainConfig {
     /// The shard that the chain replicates.
     pub shard: ShardId,
-    /// Increases with each change to this chain.
+    /// The version of this chain's configuration. It increases with each change to the chain.
     pub epoch: Epoch,
-    /// The shard's keys.
+    /// The key range of the shard.
     pub range: KeyRange,
     /// The chain's phase in this epoch.
     pub phase: ChainPhase,
@@ -54,7 +55,7 @@ pub struct ChainConfig {
     /// data of that epoch's only member is authoritative, and all other earlier data is invalid.
     #[serde(default)]
     pub recovered: Epoch,
-    /// Head first, tail last; never empty.
+    /// The members, head first and tail last; never empty.
     pub members: Vec<Member>,
 }
 
@@ -63,7 +64,7 @@ pub struct ChainConfig {
 pub enum Role {
     /// The first of several members. It accepts writes.
     Head,
-    /// Neither first nor last.
+    /// A member between the head and the tail.
     Middle,
     /// The last of several members. It sets the commit point.
     Tail,
@@ -235,9 +236,9 @@ pub struct Learner {
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct ConfigPosition {
-    /// Increases when the masters are restored from a backup.
+    /// The generation, which increases when the masters are restored from a backup.
     pub generation: Generation,
-    /// Increases with every change.
+    /// The config version, which increases with every change.
     pub version: ConfigVersion,
 }
 
@@ -248,11 +249,11 @@ pub struct ClusterConfig {
     pub cluster: ClusterId,
     /// The version of this configuration.
     pub position: ConfigPosition,
-    /// Nodes by id.
+    /// The registered nodes, by ID.
     pub nodes: SharedMap<NodeId, NodeInfo>,
-    /// Chains by shard.
+    /// The config of each chain, by shard ID.
     pub chains: SharedMap<ShardId, ChainConfig>,
-    /// Learners, sorted for [`ClusterConfig::learners_of`].
+    /// The learners of all shards, sorted for [`ClusterConfig::learners_of`].
     pub learners: Vec<Learner>,
     /// The last known good settings, used by every node that `candidate` does not list.
     pub settings: Settings,
@@ -278,7 +279,7 @@ pub enum DeltaItem {
     NodeForgotten(NodeId),
     /// The complete list of one shard's learners.
     Learners(ShardId, Vec<Learner>),
-    /// New settings.
+    /// A new version of the cluster settings.
     Settings(Settings),
     /// The complete list of masters.
     Masters(Vec<MasterInfo>),
@@ -301,7 +302,7 @@ pub struct Delta {
     pub items: Vec<DeltaItem>,
 }
 
-/// The result of offering a valid configuration.
+/// The result of comparing a valid, newly received configuration with the current one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Acceptance {
     /// The offered configuration is newer. Persist it, then use it.

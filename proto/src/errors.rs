@@ -120,7 +120,7 @@ reasons! {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Refusal {
-    /// The stable reason.
+    /// The machine-readable reason, which is stable across releases.
     pub reason: Reason,
     /// One sentence for humans: what failed, on what, and what to do.
     pub message: String,

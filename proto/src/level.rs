@@ -112,13 +112,13 @@ pub enum IncompatibleProtocol {
          catena {ours} and needs level {needed}: upgrade {who}"
     )]
     TooOld {
-        /// The remote process.
+        /// The name of the remote process, such as `node 2`.
         who: String,
-        /// The remote release.
+        /// The release that the remote process runs.
         theirs: String,
         /// The newest level that the remote process supports.
         speaks: Level,
-        /// The local release.
+        /// The release that this process runs.
         ours: String,
         /// The required level.
         needed: Level,
@@ -129,13 +129,13 @@ pub enum IncompatibleProtocol {
          {ours} and supports up to level {speaks}: upgrade this process"
     )]
     TooNew {
-        /// The remote process.
+        /// The name of the remote process, such as `node 2`.
         who: String,
-        /// The remote release.
+        /// The release that the remote process runs.
         theirs: String,
         /// The oldest level that the remote process supports.
         needed: Level,
-        /// The local release.
+        /// The release that this process runs.
         ours: String,
         /// The newest level that the local process supports.
         speaks: Level,

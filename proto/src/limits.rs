@@ -37,8 +37,8 @@ pub const LOG_TIME_TICK_MS: u64 = 1000;
 pub const RECORD_OVERHEAD_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of an encoded record in bytes. Any batch fits in one record.
 pub const RECORD_BYTES_MAX: usize = BATCH_BYTES_MAX + RECORD_OVERHEAD_BYTES_MAX;
-/// Size in bytes at which the head closes a group; a larger record forms its own group. At about 1
-/// MiB, the cost of an fsync shifts from latency to bandwidth.
+/// Size in bytes at which the head closes a group (a batch of log records); a larger record forms
+/// its own group. At about 1 MiB, the cost of an fsync shifts from latency to bandwidth.
 pub const GROUP_BYTES_TARGET: usize = 1 << 20;
 /// Maximum size of a group that a member accepts: the target size plus the largest record.
 pub const GROUP_BYTES_MAX: usize = GROUP_BYTES_TARGET + RECORD_BYTES_MAX;
@@ -181,7 +181,7 @@ pub const CLOCK_RATE_ERROR_PPM: u64 = 1_000;
 /// The maximum lease duration, `L_max` of rule R4. It is a protocol constant, and the setting
 /// `lease_ms` cannot exceed it.
 pub const LEASE_MAX: Duration = Duration::from_millis(2_000);
-/// Default of the setting `lease_ms` (L).
+/// Default of the setting `lease_ms`, the duration of a read lease (L in rules R1 to R4).
 pub const LEASE_MS_DEFAULT: u64 = 500;
 /// Default of the setting `lease_round_ms`. Five rounds fit in a lease, so four may be lost.
 pub const LEASE_ROUND_MS_DEFAULT: u64 = 100;
@@ -192,8 +192,8 @@ pub const LINK_SILENCE_MS_DEFAULT: u64 = 400;
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Default of the setting `log_retained_bytes`.
 pub const LOG_RETAINED_BYTES_DEFAULT: u64 = 1 << 30;
-/// Default of the setting `append_whole_bytes`. This much adds nothing to the cost of an fsync, and
-/// most values are shorter.
+/// Default of the setting `append_whole_bytes`. Logging a value of this size in full adds nothing
+/// to the cost of an fsync, and most values are shorter.
 pub const APPEND_WHOLE_BYTES_DEFAULT: u64 = 4 << 10;
 /// Default of the setting `repair_bytes_per_s`: 1 GiB in about half a minute.
 pub const REPAIR_BYTES_PER_S_DEFAULT: u64 = 32 << 20;
@@ -234,8 +234,8 @@ const _: () = assert!(PENDING_BYTES_PER_NODE_MAX > PENDING_BYTES_MAX);
 const _: () = assert!(LEASE_MS_DEFAULT as u128 <= LEASE_MAX.as_millis());
 const _: () = assert!(4 * LEASE_ROUND_MS_DEFAULT < LEASE_MS_DEFAULT);
 
-/// Returns `span` lengthened by the clock rate error: the time that a promise must last on the
-/// promising node's clock (rule R1).
+/// Returns `span` lengthened by the clock rate error. A node that promises to honor a lease of
+/// `span` must do so for this long on its own clock (rule R1).
 #[must_use]
 pub fn stretched(span: Duration) -> Duration {
     span + rate_error(span)

@@ -27,13 +27,15 @@ pub struct Message {
 /// The payload of a [`Message`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Body {
-    /// Predecessor or source → follower: starts the link handshake (rule L2).
+    /// Starts the link handshake (rule L2). Sent to a follower by its predecessor, or to a learner
+    /// by its source.
     Hello(Hello),
     /// Follower → predecessor: completes the handshake, after truncating the log.
     Welcome(Welcome),
-    /// Down a link: records, the watermark and lease rounds.
+    /// Carries records, the watermark and lease rounds toward the tail.
     Forward(Forward),
-    /// Up a link: the commit point, the received and durable positions, and lease rounds.
+    /// Carries the commit point, the received and durable positions, and lease rounds toward the
+    /// head.
     Commit(CommitUp),
     /// Reports that the sender has persisted the message's epoch (rule C5).
     Announce {
@@ -53,14 +55,14 @@ pub enum Body {
     PullPage(PullPage),
     /// Source → follower: one chunk of a state transfer.
     StatePage(Box<StatePage>),
-    /// Either end drops the link.
+    /// Closes a link. Either end may send it.
     Unlink {
-        /// The link.
+        /// The ID of the link that the message belongs to.
         link: LinkId,
     },
     /// The logs diverge where they must not be truncated. Both replicas are fenced (rule L2).
     Fork {
-        /// The link.
+        /// The ID of the link that the message belongs to.
         link: LinkId,
         /// The last position at which the logs are known to agree.
         at: Seq,
@@ -109,7 +111,7 @@ pub struct Hello {
     pub from_disk: DiskId,
     /// The disk that the sender's config names for the receiver (rule C4).
     pub to_disk: DiskId,
-    /// The sender can send records after this position.
+    /// The position after which the sender still retains its log, and can send records.
     pub retained_after: Seq,
     /// The end of the sender's log; for a learner, the sender's commit point.
     pub last: Seq,
@@ -122,7 +124,7 @@ pub struct Hello {
 /// The response to a [`Hello`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Welcome {
-    /// The link.
+    /// The ID of the link that the message belongs to.
     pub link: LinkId,
     /// The follower's incarnation.
     pub incarnation: Incarnation,
@@ -134,7 +136,8 @@ pub struct Welcome {
     pub scan_wanted: bool,
 }
 
-/// A lease round (rule R1).
+/// A round of read-lease renewal, which the head starts and which travels to the tail and back
+/// (rule R1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Round {
     /// The incarnation of the head that started the round.
@@ -148,50 +151,51 @@ pub struct Round {
 /// The message that flows down a link, toward the tail.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Forward {
-    /// The link.
+    /// The ID of the link that the message belongs to.
     pub link: LinkId,
     /// Records, contiguous with those sent earlier on the link.
     pub groups: Vec<Group>,
-    /// All members before the receiver have the log on disk up to here.
+    /// The position up to which all members before the receiver have the log on disk.
     pub watermark: Seq,
     /// The sender's commit point if the receiver is a learner; otherwise zero.
     pub commit: Seq,
-    /// A round on its way down.
+    /// The lease round that is traveling toward the tail, if any.
     pub round: Option<Round>,
-    /// The newest round that is known to be complete.
+    /// The newest lease round that is known to be complete.
     pub completed: Option<Round>,
 }
 
 /// The message that flows up a link, toward the head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CommitUp {
-    /// The link.
+    /// The ID of the link that the message belongs to.
     pub link: LinkId,
     /// The sender's commit point (rule L5: at most its own log's end).
     pub commit: Seq,
-    /// The end of the sender's log, durable or not. It opens the send window.
+    /// The end of the sender's log, durable or not. It acknowledges data in the predecessor's send
+    /// window.
     pub received: Seq,
-    /// The sender's log is durable up to here. Used for status and a learner's lag.
+    /// The position up to which the sender's log is durable. Used for status and a learner's lag.
     pub durable: Seq,
-    /// A round on its way up.
+    /// The lease round that is returning toward the head, if any.
     pub round: Option<Round>,
-    /// The worst shortage of disk space from the sender to the tail.
+    /// The worst shortage of disk space among the members from the sender to the tail, if any.
     pub shortage: Option<Shortage>,
 }
 
 /// A member without disk space (rule D1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Shortage {
-    /// The member.
+    /// The member that is out of space.
     pub node: NodeId,
-    /// True if the member cannot even log a delete.
+    /// True if the member has no space even to log a delete.
     pub log_full: bool,
 }
 
 /// A request for the next chunk of a state transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PullPage {
-    /// The link.
+    /// The ID of the link that the message belongs to.
     pub link: LinkId,
     /// The chunk's number on this link, echoed in the response.
     pub page_no: u64,
@@ -217,7 +221,7 @@ pub struct StateRow {
 pub struct SessionState {
     /// The session's ID.
     pub session: SessionId,
-    /// The time of last use.
+    /// The log time at which the session was last used.
     pub used: LogTime,
     /// The slots that hold a result, in order.
     pub slots: Vec<SlotState>,
@@ -226,20 +230,20 @@ pub struct SessionState {
 /// The latest result in a session slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SlotState {
-    /// The slot.
+    /// The slot's number within its session.
     pub slot: SlotNo,
-    /// The request's number.
+    /// The number of the latest request in the slot.
     pub no: RequestNo,
-    /// The record that holds the result.
+    /// The log position of the record that holds the result.
     pub seq: Seq,
-    /// The result.
+    /// The outcome of the latest request in the slot.
     pub outcome: Outcome,
 }
 
 /// One chunk of a state transfer, read atomically from the source's state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct StatePage {
-    /// The link.
+    /// The ID of the link that the message belongs to.
     pub link: LinkId,
     /// The chunk's number.
     pub page_no: u64,
@@ -253,7 +257,7 @@ pub struct StatePage {
     pub rows: Vec<StateRow>,
     /// True for the final chunk.
     pub last: bool,
-    /// All sessions as of `applied`. First chunk only.
+    /// All sessions as of `applied`. Only the first chunk carries them.
     pub sessions: Vec<SessionState>,
     /// The approximate size of all chunks in bytes, for progress reporting; 0 if unknown.
     pub state_bytes: u64,

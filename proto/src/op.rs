@@ -60,9 +60,9 @@ impl WriteOp {
 /// The unique ID of a write, which ensures that it is executed at most once across retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RequestId {
-    /// The session in the request's shard.
+    /// The client's session in the request's shard.
     pub session: SessionId,
-    /// The slot.
+    /// The session slot that the request occupies. A slot has at most one request in flight.
     pub slot: SlotNo,
     /// The request's number, which increases within the slot.
     pub no: RequestNo,
@@ -104,12 +104,12 @@ impl Command {
 pub enum Outcome {
     /// The key was written with this version.
     Written {
-        /// The record's `seq`.
+        /// The log position of the write, which is the new version of the keys that it wrote.
         version: Seq,
     },
     /// The key was deleted, or did not exist.
     Deleted {
-        /// The record's `seq`.
+        /// The log position of the write, which is the new version of the keys that it wrote.
         version: Seq,
         /// True if the key existed.
         existed: bool,
@@ -128,7 +128,7 @@ pub enum Outcome {
     },
     /// A condition of a batch did not hold, and its `otherwise` changes were applied.
     Otherwise {
-        /// The record's `seq`.
+        /// The log position of the write, which is the new version of the keys that it wrote.
         version: Seq,
         /// The zero-based index of the first failed condition.
         condition: u16,
@@ -137,7 +137,7 @@ pub enum Outcome {
     },
     /// The counter was changed.
     Incremented {
-        /// The record's `seq`.
+        /// The log position of the write, which is the new version of the keys that it wrote.
         version: Seq,
         /// The new value.
         value: i64,
@@ -182,7 +182,7 @@ pub type Found = Option<Box<[Option<Row>]>>;
 pub struct Row {
     /// The value.
     pub value: Bytes,
-    /// The `seq` of the record that wrote it.
+    /// The row's version: the log position of the record that wrote it.
     pub version: Seq,
     /// The remaining TTL in whole milliseconds, or `None` if the key never expires.
     pub ttl: Option<Duration>,

@@ -42,7 +42,7 @@ pub struct Record {
     pub request: Option<RequestId>,
     /// The outcome returned to the client.
     pub outcome: Outcome,
-    /// The changes, at most one per key.
+    /// The changes to keys, at most one per key.
     pub effects: Effects,
     /// The session that the record opens or closes.
     pub session: SessionChange,
@@ -68,7 +68,7 @@ pub struct Effect {
 pub enum NewValue {
     /// A tombstone.
     Gone,
-    /// The complete value.
+    /// The complete new value.
     Whole(Bytes),
     /// The previous value with bytes appended.
     Longer(AppendDelta),
@@ -167,7 +167,7 @@ pub enum RecordError {
     TooLarge {
         /// The size in bytes.
         bytes: usize,
-        /// The limit.
+        /// The limit in bytes.
         max: usize,
     },
     /// The checksum does not match the group's contents and position.
@@ -258,7 +258,7 @@ impl Group {
     }
 }
 
-/// Encodes the records of one replica step into a group.
+/// A builder that encodes consecutive records into a group.
 #[derive(Debug)]
 pub struct GroupBuilder {
     origin: Origin,
@@ -279,7 +279,7 @@ impl GroupBuilder {
         }
     }
 
-    /// Reserves capacity for `bytes` more, to avoid reallocation.
+    /// Reserves capacity for `bytes` more bytes, to avoid reallocation.
     pub fn reserve(&mut self, bytes: usize) {
         self.bytes.reserve(bytes);
     }

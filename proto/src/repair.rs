@@ -29,7 +29,7 @@ pub struct ReplicaRef {
     pub shard: ShardId,
     /// The epoch that both replicas are in.
     pub epoch: Epoch,
-    /// The replica must have applied the log at least up to here.
+    /// The log position that the addressed replica must have applied.
     pub as_of: Seq,
 }
 
@@ -51,8 +51,8 @@ pub struct Comparison {
     pub applied: Seq,
     /// The row digests in key order, or `None` if the range digests match.
     pub rows: Option<Vec<(Bytes, RowDigest)>>,
-    /// True if the responder is healthy: it knows of no corruption, so a peer with an unreadable
-    /// replica may discard it.
+    /// True if the responder knows of no corruption in its replica. A peer whose own replica is
+    /// unreadable may then discard that replica.
     pub vouches: bool,
 }
 

@@ -23,9 +23,9 @@ pub const DISK_FULL: &str = "DISK_FULL";
 pub const DISK_LOW: &str = "DISK_LOW";
 /// Name of the alarm that the leader raises for a master that does not respond to it.
 pub const MASTER_UNREACHABLE: &str = "MASTER_UNREACHABLE";
-/// [`ReplicaReport::why`] of a replica whose positions describe no usable data: its state transfer
-/// or its deletion is unfinished. A recovery that chooses it starts the shard empty (M3). Masters
-/// compare this text, so it must not change.
+/// The [`ReplicaReport::why`] of a replica that has no usable data, whatever its log positions,
+/// because its state transfer or its deletion is unfinished. Recovering a chain on such a replica
+/// starts the shard empty (M3). Masters compare this text, so it must not change.
 pub const STATE_INCOMPLETE: &str = "its copy of the state is incomplete";
 
 /// Returns the detail of a [`MASTER_UNREACHABLE`] alarm. The SDK identifies the master by comparing
@@ -50,7 +50,7 @@ pub struct NodeOpen {
     pub node: NodeId,
     /// The ID of the node's data directory.
     pub disk: DiskId,
-    /// The current run of the process.
+    /// The ID of the current run of the node's process.
     pub incarnation: Incarnation,
     /// The gRPC address, `host:port`.
     pub addr: String,
@@ -67,7 +67,7 @@ pub struct NodeOpen {
 /// The role of a replica in its chain, including replicas that are not members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ReplicaRole {
-    /// A member with this role.
+    /// The replica is a member of the chain, as its head, middle, tail or only member.
     Member(Role),
     /// The replica follows the chain in order to become a member.
     Learner,
@@ -94,29 +94,30 @@ pub struct ReplicaReport {
     pub shard: ShardId,
     /// The epoch in effect on the replica.
     pub epoch: Epoch,
-    /// The start of the replica's membership period; zero if it is not a member.
+    /// The epoch in which the replica joined the chain; zero if it is not a member.
     pub joined_epoch: Epoch,
     /// The replica's role.
     pub standing: ReplicaRole,
-    /// True if the replica is synced for its current membership period (rule S1).
+    /// True if the replica has been in sync at some time since it joined the chain, and has not
+    /// lost its data since (rule S1).
     pub synced: bool,
     /// True if the replica is in sync in this epoch (rule S2).
     pub in_sync: bool,
-    /// The end of the log.
+    /// The position of the last record in the replica's log.
     pub last: Seq,
-    /// The log is synced to disk up to here.
+    /// The position up to which the replica's log is durable on disk.
     pub durable: Seq,
-    /// The commit point.
+    /// The position up to which the replica knows the log to be committed.
     pub commit: Seq,
-    /// The storage engine contains the log up to here.
+    /// The position up to which the log has been applied to the storage engine.
     pub applied: Seq,
     /// True if a safety alarm stopped the replica (rules C2, L2).
     pub fenced: bool,
     /// True if the replica could serve a linearizable read now.
     pub serving_reads: bool,
-    /// True if the replica has no source, or is still receiving data that its source had at the
-    /// handshake. Such a learner is not promoted (rule M4): a few records can be many bytes, and
-    /// every write would wait for them.
+    /// True if the replica has no member to copy from, or is still receiving data that this source
+    /// had at the handshake. Such a learner is not promoted (rule M4): a few records can be many
+    /// bytes, and every write would wait for them.
     pub copying: bool,
     /// The condition that the replica is waiting for; empty if none.
     pub why: String,
@@ -147,11 +148,11 @@ pub struct LinkReport {
 /// The settings that a node uses, and any problems with them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SettingsReport {
-    /// The version in effect on the node.
+    /// The settings version in effect on the node.
     pub version: SettingsVersion,
     /// The number of recent crashes since the node adopted this version.
     pub crashes: u32,
-    /// A version that the node was told to use but rejected, and the reason.
+    /// A settings version that the node was assigned but rejected, and the reason.
     pub refused: Option<(SettingsVersion, String)>,
 }
 
@@ -189,7 +190,7 @@ pub struct Report {
 pub struct ItemRefused {
     /// The item's index in the delta.
     pub index: usize,
-    /// A description for humans.
+    /// The reason for the rejection, as text for operators.
     pub reason: String,
 }
 
@@ -198,7 +199,7 @@ pub struct ItemRefused {
 pub struct PushOutcome {
     /// The delta's target version.
     pub to: ConfigPosition,
-    /// The rejected items.
+    /// The items of the delta that the node rejected.
     pub refused: Vec<ItemRefused>,
 }
 
@@ -220,7 +221,8 @@ pub enum NodeFrame {
 pub struct Deletion {
     /// The shard.
     pub shard: ShardId,
-    /// An epoch that excludes the node and was in effect and in sync on all its members.
+    /// The chain epoch in which the permission is valid. The node is not a member in it, and all
+    /// members were in sync.
     pub epoch: Epoch,
 }
 

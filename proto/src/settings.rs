@@ -24,7 +24,7 @@ pub use crate::compat::settings::*;
 /// One version of the cluster settings. [`SETTINGS`] describes each field and its bounds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
-    /// Increases with every change of the settings; zero in a cluster without masters.
+    /// The settings version, which increases with every change; zero in a cluster without masters.
     #[serde(default)]
     pub version: SettingsVersion,
     /// The lease duration in milliseconds: L in rules R1 to R4, at most `L_max`.
@@ -33,7 +33,7 @@ pub struct Settings {
     pub lease_round_ms: u64,
     /// Silence after which a link counts as broken, in milliseconds.
     pub link_silence_ms: u64,
-    /// The log that each node retains for catch-up and watches, in bytes.
+    /// The amount of log that each node retains for catch-up and watches, in bytes.
     pub log_retained_bytes: u64,
     /// The largest value that is logged in full after an append, in bytes.
     #[serde(default = "append_whole_bytes_default")]
@@ -47,7 +47,7 @@ pub struct Settings {
     pub faults: InjectedFaults,
 }
 
-/// The value for stored settings that predate this field.
+/// Returns the default for stored settings that predate this field.
 const fn repair_bytes_per_s_default() -> u64 {
     limits::REPAIR_BYTES_PER_S_DEFAULT
 }
@@ -68,7 +68,7 @@ impl Default for Settings {
     }
 }
 
-/// The value for stored settings that predate this field.
+/// Returns the default for stored settings that predate this field.
 const fn append_whole_bytes_default() -> u64 {
     limits::APPEND_WHOLE_BYTES_DEFAULT
 }
@@ -112,15 +112,17 @@ pub struct Setting {
     bounds: fn(&Settings) -> (u64, u64),
 }
 
-/// A dead link must be detected within a minute; any longer without failover is an outage.
+/// Maximum of `link_silence_ms`. More than a minute without failover is an outage.
 const LINK_SILENCE_MS_MAX: u64 = 60_000;
-/// A node retains at least a few seconds of log, or every short outage would need a state transfer.
+/// Minimum of `log_retained_bytes`: a few seconds of log. With less, every short outage would need
+/// a state transfer.
 const LOG_RETAINED_BYTES_MIN: u64 = 64 << 20;
-/// 4 TiB, more than a log should occupy on any disk.
+/// Maximum of `log_retained_bytes`: 4 TiB, more than a log should occupy on any disk.
 const LOG_RETAINED_BYTES_MAX: u64 = 1 << 42;
-/// At a lower rate, transferring 1 GiB would leave a chain short of a member for over 15 minutes.
+/// Minimum of `repair_bytes_per_s`. At a lower rate, transferring 1 GiB would leave a chain short
+/// of a member for over 15 minutes.
 const REPAIR_BYTES_PER_S_MIN: u64 = 1 << 20;
-/// 16 GiB per second, which is effectively unlimited.
+/// Maximum of `repair_bytes_per_s`: 16 GiB per second, which is effectively unlimited.
 const REPAIR_BYTES_PER_S_MAX: u64 = 1 << 34;
 
 /// All settings, in display order.

@@ -1,8 +1,8 @@
 //! The format of snapshot objects: a checksummed cluster configuration under a name that sorts by
 //! version.
 //!
-//! The leader writes them and nodes read them. A reader uses the newest intact snapshot of its own
-//! cluster. Something that is absent from a snapshot must never be deleted for that reason.
+//! The leader writes snapshots and nodes read them. A reader uses the newest intact snapshot of its
+//! own cluster. A node must never delete data merely because a snapshot does not list it.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;

@@ -52,7 +52,7 @@ impl Latencies {
         self.0.iter().fold(0, |sum, n| sum.saturating_add(*n))
     }
 
-    /// Returns the increase since `earlier`.
+    /// Returns the increase of each counter since the sample `earlier`.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         Self(std::array::from_fn(|at| {
@@ -60,7 +60,7 @@ impl Latencies {
         }))
     }
 
-    /// Returns the sum of both.
+    /// Returns the element-wise sum of `self` and `other`.
     #[must_use]
     pub fn plus(&self, other: &Self) -> Self {
         Self(std::array::from_fn(|at| {
@@ -106,7 +106,7 @@ impl RequestStats {
         succeeded.saturating_add(self.failed)
     }
 
-    /// Returns the increase since `earlier`.
+    /// Returns the increase of each counter since the sample `earlier`.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         Self {
@@ -116,7 +116,7 @@ impl RequestStats {
         }
     }
 
-    /// Returns the sum of both.
+    /// Returns the element-wise sum of `self` and `other`.
     #[must_use]
     pub fn plus(&self, other: &Self) -> Self {
         Self {

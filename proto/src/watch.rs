@@ -28,9 +28,9 @@ pub struct WatchPosition {
 /// The start of a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchFrom {
-    /// After these positions. A shard that is not listed is watched from now on.
+    /// The watch starts after these positions. A shard that is not listed is watched from now on.
     Positions(Vec<WatchPosition>),
-    /// After this `seq`, for a range within one shard.
+    /// The watch starts after this log position. Its range must be within one shard.
     Seq(Seq),
 }
 
@@ -56,7 +56,7 @@ pub struct WatchChange {
     pub seq: Seq,
     /// The key.
     pub key: Bytes,
-    /// The change.
+    /// The kind of change, with the new value or the appended bytes.
     pub now: KeyChange,
     /// The previous row, if it was requested and is available. `Some(None)` means that the key did
     /// not exist.
@@ -96,9 +96,9 @@ impl KeyChange {
 /// Ordered changes of one shard, and the position after them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchBatch {
-    /// All changes up to here are in this batch or an earlier one.
+    /// The position up to which all changes are in this batch or an earlier one.
     pub position: WatchPosition,
-    /// Sorted by `seq`. The changes of one record are never split across batches. An empty list is
-    /// a progress notification.
+    /// The changes, sorted by `seq`. Those of one record are never split across batches. An empty
+    /// list is a progress notification.
     pub changes: Vec<WatchChange>,
 }

@@ -42,7 +42,7 @@ pub enum ConfigError {
     StaleEpoch {
         /// The shard.
         shard: ShardId,
-        /// The epoch offered.
+        /// The epoch of the rejected configuration.
         offered: Epoch,
         /// The current epoch.
         held: Epoch,
@@ -55,13 +55,13 @@ pub enum ConfigError {
     Conflict {
         /// The shard.
         shard: ShardId,
-        /// The epoch that both claim.
+        /// The epoch that both configurations have.
         epoch: Epoch,
     },
     /// A setting is out of bounds.
     #[error("setting {name} = {value} is outside {min}..={max}: {why}")]
     Setting {
-        /// The setting.
+        /// The name of the setting.
         name: &'static str,
         /// The rejected value.
         value: u64,

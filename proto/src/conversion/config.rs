@@ -207,7 +207,7 @@ const fn faults(settings: &Settings) -> [u64; 3] {
     [faults.slow_ms, faults.slow_after_ms, faults.crash_ms]
 }
 
-/// Only test builds have fault injection settings.
+/// Returns zeros, because only test builds have fault injection settings.
 #[cfg(not(feature = "testing"))]
 const fn faults(_: &Settings) -> [u64; 3] {
     [0; 3]

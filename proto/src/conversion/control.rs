@@ -393,7 +393,7 @@ impl From<MasterFrame> for wire::MasterFrame {
 pub enum Pushed {
     /// A delta whose items were parsed independently.
     Delta(ParsedDelta),
-    /// An instruction to read this version from the snapshot store.
+    /// An instruction to read this config version from the snapshot store.
     ReadSnapshot(ConfigPosition),
     /// A heartbeat.
     Alive,

@@ -31,27 +31,27 @@ pub enum ParseError {
     /// A field has too many bytes.
     #[error("`{field}` has {bytes} bytes; at most {max} are allowed")]
     TooLong {
-        /// The field.
+        /// The name of the protobuf field.
         field: &'static str,
         /// The field's length in bytes.
         bytes: usize,
-        /// The limit.
+        /// The maximum that is allowed.
         max: usize,
     },
     /// A repeated field has too many elements.
     #[error("`{field}` has {count} elements; at most {max} are allowed")]
     TooMany {
-        /// The field.
+        /// The name of the protobuf field.
         field: &'static str,
         /// The number of elements.
         count: usize,
-        /// The limit.
+        /// The maximum that is allowed.
         max: usize,
     },
     /// A field has an invalid value.
     #[error("`{field}` is invalid: {why}")]
     Invalid {
-        /// The field.
+        /// The name of the protobuf field.
         field: &'static str,
         /// A description of the problem.
         why: String,

@@ -16,15 +16,15 @@ use crate::{limits, wire};
 /// A single-key write as the wire request of the matching `Kv` method.
 #[derive(Clone, Debug, PartialEq)]
 pub enum UnaryWrite {
-    /// For `Kv.Put`.
+    /// The request of `Kv.Put`.
     Put(wire::PutRequest),
-    /// For `Kv.Delete`.
+    /// The request of `Kv.Delete`.
     Delete(wire::DeleteRequest),
-    /// For `Kv.CompareAndSwap`.
+    /// The request of `Kv.CompareAndSwap`.
     CompareAndSwap(wire::CompareAndSwapRequest),
-    /// For `Kv.Increment`.
+    /// The request of `Kv.Increment`.
     Increment(wire::IncrementRequest),
-    /// For `Kv.Append`.
+    /// The request of `Kv.Append`.
     Append(wire::AppendRequest),
 }
 

@@ -16,7 +16,7 @@ pub struct InjectedFaults {
     pub crash_ms: u64,
 }
 
-/// One hour, longer than any test waits.
+/// Maximum of each fault injection setting: one hour, longer than any test waits.
 const FAULT_MS_MAX: u64 = 3_600_000;
 const BOUNDED_BY: &str = "no test waits for an hour";
 
