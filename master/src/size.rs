@@ -19,7 +19,7 @@ pub struct StateSize {
     pub nodes: usize,
     /// The number of chains.
     pub chains: usize,
-    /// The size of the complete state, including the bounded delta history and event log.
+    /// The size of the complete state in bytes, including the bounded delta history and event log.
     pub state_bytes: usize,
     /// The average size of one chain and its shard record.
     pub chain_bytes: usize,

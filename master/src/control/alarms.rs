@@ -1,5 +1,6 @@
-//! Holds and alarms: conditions that the control loop reports instead of acting on. Each is logged
-//! once when it begins and once when it ends.
+//! Holds and alarms: conditions that the control loop reports instead of acting on. A hold means
+//! that the loop withholds an action; an alarm needs an operator. Each is logged once when it
+//! begins and once when it ends.
 
 use std::collections::BTreeMap;
 

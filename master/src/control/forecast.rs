@@ -21,7 +21,7 @@ pub struct Forecast {
     pub before: Vec<NodeId>,
     /// The members after the drain.
     pub after: Vec<NodeId>,
-    /// The reason why no node can currently replace the drained one, if so.
+    /// The reason why no node can currently replace the drained one; `None` if one can.
     pub blocked: Option<String>,
 }
 

@@ -30,8 +30,8 @@ pub const STALE_EXCLUDED_AFTER: Duration = Duration::from_secs(6);
 /// The minimum interval between exclusions of different nodes. It ends early once the previous
 /// exclusion has healed: its chains have their desired length and are in sync.
 pub const EXCLUSION_INTERVAL: Duration = Duration::from_secs(10);
-/// The minimum interval between reissues of a chain whose last in-sync member is stale. It bounds
-/// the load that the control loop creates.
+/// The minimum interval between reissues of a chain (a new epoch with the same members) whose last
+/// in-sync member is stale. It bounds the load that the control loop creates.
 pub const REISSUE_INTERVAL: Duration = Duration::from_secs(10);
 /// The window within which a node's exclusions count toward flapping.
 pub const FLAP_WINDOW: Duration = Duration::from_secs(5 * 60);
@@ -51,7 +51,8 @@ pub const SPARE_AFTER: Duration = Duration::from_secs(10);
 /// The time after which an unreachable learner is dropped. Its source retains log for it, and it
 /// blocks other learners.
 pub const LEARNER_GONE_AFTER: Duration = Duration::from_secs(10);
-/// The lag in records within which a learner has caught up (M4). This is less than one group.
+/// The maximum lag, in records, at which a learner counts as caught up (M4). This is less than one
+/// batch of log records.
 pub const LEARNER_LAG_RECORDS_MAX: u64 = 1_000;
 /// The lag in time, at the current write rate, within which a learner has also caught up. Writes
 /// pause for a fraction of it when the learner becomes the tail.
@@ -62,7 +63,7 @@ pub const LEARNERS_PER_NODE_MAX: usize = 16;
 /// The limit on concurrent state transfers in a small cluster. Most catch up from a log and finish
 /// quickly. In a larger cluster the limit is the number of nodes.
 pub const TRANSFERS_MIN: usize = 16;
-/// The divisor of the transfer budget that gives the budget for moves. The rest is reserved for
+/// Moves may use one in this many of the concurrent state transfers. The rest are reserved for
 /// repairs.
 pub const MOVES_DIVISOR: usize = 4;
 /// The maximum number of sync status changes proposed in one round. When ten thousand chains start,
@@ -87,16 +88,17 @@ pub const SLOW_ALARM_AFTER: Duration = Duration::from_secs(3);
 /// The time after which a slow head is moved to the tail. The chain is one member short while it
 /// rejoins.
 pub const SLOW_HEAD_DEMOTED_AFTER: Duration = Duration::from_secs(30);
-/// A member is replaced once its disk has been full for this long. Trimming the log and compaction
-/// often free enough space sooner, and members that fill up together are recognised as such.
+/// The time after which a member with a full disk is replaced. Log trimming and compaction often
+/// free enough space sooner, and the delay reveals members that fill up together.
 pub const FULL_REPLACED_AFTER: Duration = Duration::from_secs(5);
 /// The time for which the controllers remember that a node's disk was full.
 pub const FULL_WINDOW: Duration = Duration::from_secs(10 * 60);
-/// A node whose disk filled this often within [`FULL_WINDOW`] replaces no full member. Its space
-/// comes back whenever its replicas are deleted, so it would be tried again and again.
+/// The number of times that a node's disk may fill within [`FULL_WINDOW`] before the node is no
+/// longer chosen to replace a full member. Deleting its replicas frees its space, so it would
+/// otherwise be chosen repeatedly.
 pub const FULL_TIMES_MAX: usize = 2;
-/// A removed replica is deleted once rule M5 has held for this long without a break. A report
-/// counts for [`SILENT_AFTER`], so every member has confirmed its copy several times by then.
+/// The time for which rule M5 must hold continuously before a removed replica is deleted. A report
+/// is valid for [`SILENT_AFTER`], so every member has confirmed its replica several times by then.
 pub const DELETED_AFTER: Duration = Duration::from_secs(5);
 /// The maximum number of replicas that a node may delete per heartbeat, which is sent every second.
 /// Its other replicas share the thread that deletes them.
@@ -123,7 +125,8 @@ pub const fn transfers_max(nodes: usize) -> usize {
     }
 }
 
-/// Returns the number of concurrent state transfers, of any kind, at which no move starts.
+/// Returns the number of state transfers in flight, for repairs and moves together, at which no
+/// further move starts.
 #[must_use]
 pub const fn moves_max(nodes: usize) -> usize {
     transfers_max(nodes) / MOVES_DIVISOR

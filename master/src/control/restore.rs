@@ -60,8 +60,8 @@ pub fn nodes_to_query(observed: &Observed, now: Mono) -> Vec<NodeId> {
         .collect()
 }
 
-/// Compares a frozen state: returns the members of each chain's newest config that have not
-/// responded with the listed disk.
+/// Returns the discrepancies of a frozen state: the members of each chain's newest config that have
+/// not returned their config from the listed disk.
 pub(super) fn compare(config: &ClusterConfig, observed: &Observed, now: Mono) -> Vec<Discrepancy> {
     let held_configs = observed.held_configs();
     let mut chains = config.chains.clone();

@@ -160,13 +160,13 @@ impl<'a> Round<'a> {
         }));
     }
 
-    /// Returns whether a node reports that its disk is full or almost full.
+    /// Returns true if a node reports that its disk is full or almost full.
     pub(super) fn is_short_of_space(&self, node: NodeId) -> bool {
         let seen = self.observed.node(node);
         seen.is_some_and(ObservedNode::is_short_of_space)
     }
 
-    /// Returns whether a node has free space now, and its disk has not filled repeatedly.
+    /// Returns true if a node has free disk space now, and its disk has not filled repeatedly.
     pub(super) fn has_capacity(&self, node: NodeId) -> bool {
         !self.is_short_of_space(node) && self.history.times_full(node, self.wall) < FULL_TIMES_MAX
     }

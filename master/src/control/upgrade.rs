@@ -7,15 +7,15 @@ use catena_proto::time::Mono;
 use super::observe::Observed;
 use crate::state::{Change, Command, Controller, MasterState, WallMs};
 
-/// The controller that holds the level while it is paused. New formats are treated like new
-/// settings.
+/// The name of the controller whose pause also keeps the protocol level from rising. New formats
+/// are treated like new settings.
 const ROLLOUT: &str = "rollout";
 
-/// Returns the command that raises the level to the highest one that all masters (`masters`) and
-/// all registered nodes support, if that exceeds the current level.
+/// Returns the command that raises the protocol level to the highest one that all masters
+/// (`masters`) and all registered nodes support, if that exceeds the current level.
 ///
-/// An unreachable node holds the level, since it may return with any release. The level also stays
-/// while the `rollout` controller is paused, so that a release can be tried and rolled back.
+/// An unreachable node blocks the raise, since it may return with any release. So does pausing the
+/// `rollout` controller, which lets an operator try a release and roll it back.
 #[must_use]
 pub fn raise_level(
     desired: &MasterState,

@@ -27,10 +27,11 @@ use crate::control::{self, Action, Discrepancy, DiscrepancyAges, Observed};
 use crate::rollout::RolloutController;
 use crate::state::{Change, Command, Controller, MasterState, WallMs};
 
-/// The interval between steps while there is work: a tenth of the shortest timeout that the leader
-/// depends on, the link silence.
+/// The interval between leader steps while there is work. It is a tenth of the default
+/// `link_silence_ms`, the shortest timeout that the leader depends on.
 pub const TICK: Duration = Duration::from_millis(40);
-/// The longest interval between steps: less than half of the silence after which nodes unsubscribe.
+/// The longest interval between leader steps. It is less than half of the time after which a node
+/// drops a silent subscription.
 const IDLE_INTERVAL_MAX: Duration = Duration::from_millis(1_400);
 
 /// The leader's connections to the nodes.
@@ -49,24 +50,24 @@ pub enum Sent {
     /// The rate limit is reached; the frame is due again in the next step. Heartbeats are never
     /// throttled.
     Throttled,
-    /// The node does not read its stream.
+    /// The frame was not queued, because the stream is closed or the node does not read it.
     Failed,
 }
 
 /// The inputs of one step.
 #[derive(Clone, Copy, Debug)]
 pub struct StepInput<'a> {
-    /// The applied state.
+    /// The replicated state, as applied on this master.
     pub state: &'a MasterState,
     /// The monotonic time.
     pub now: Mono,
-    /// The same moment on the wall clock.
+    /// The wall-clock time that corresponds to `now`.
     pub wall: WallMs,
     /// The command that creates the cluster, if this master may propose it.
     pub create: Option<&'a Change>,
     /// The voting masters.
     pub voters: &'a [MasterInfo],
-    /// The newest level that every master supports.
+    /// The newest protocol level that every master supports.
     pub masters_level: Level,
     /// True if the commands of an earlier step are not applied yet. This step then proposes none.
     pub is_proposing: bool,
@@ -128,13 +129,13 @@ impl Leader {
         &self.ages
     }
 
-    /// Returns the progress of the current rollout.
+    /// Returns the rollout controller, which tracks the progress of the current rollout.
     #[must_use]
     pub const fn rollout(&self) -> &RolloutController {
         &self.rollout
     }
 
-    /// Returns whether this is the node's current subscription.
+    /// Returns true if `id` is the current subscription of `node`.
     #[must_use]
     pub fn is_current(&self, node: NodeId, id: SubscriptionId) -> bool {
         self.subscribers.id_of(node) == Some(id)

@@ -11,9 +11,9 @@ use catena_proto::level::Level;
 
 use crate::state::MasterState;
 
-/// The largest delta, in items, that is pushed if the snapshot store has most of it. A node reads a
-/// larger one from the store. This many items take tens of kilobytes, less than a minute of the
-/// node's own reports.
+/// The maximum number of items in a pushed delta whose changes are mostly in the snapshot store
+/// already. A node that is further behind reads the store instead. This many items take tens of
+/// kilobytes, less than a minute of the node's own reports.
 const ITEMS_MAX: usize = 500;
 
 /// The push state of one subscription.
@@ -42,9 +42,10 @@ pub struct PushTracker {
 /// The next push for a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DuePush {
-    /// The changes since this position, which the node holds.
+    /// A delta with the changes since this position, which the node holds.
     Since(ConfigPosition),
-    /// The full config, on top of this position. The node has refused an item or does not apply it.
+    /// The full config, as a delta from this position. It is sent to a node that has refused an
+    /// item or has not applied it.
     Anew(ConfigPosition),
 }
 
@@ -115,8 +116,8 @@ impl PushTracker {
         }
     }
 
-    /// Returns true if the node has accepted or refused the push of `newest`. No ordinary push
-    /// would then bring it anything.
+    /// Returns true if the node has accepted or refused the push of `newest`, so that no regular
+    /// push is pending for it.
     #[must_use]
     pub fn has_responded(&self, node: NodeId, newest: ConfigPosition) -> bool {
         let state = self.nodes.get(&node);

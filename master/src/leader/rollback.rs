@@ -15,24 +15,25 @@ use super::StepInput;
 use crate::control::{Observed, ObservedNode};
 use crate::state::{Change, Command, Controller};
 
-/// The pause between two freezes by one leader, so that a node with false reports cannot keep the
-/// masters frozen.
+/// The minimum interval between two freezes by one leader, so that a node with false reports cannot
+/// keep the masters frozen.
 const FREEZE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The result of comparing the state with what nodes hold.
 #[derive(Debug)]
 pub(super) enum Verdict {
-    /// No node is ahead, or the state is frozen already.
+    /// No node has a newer config than this state, or the state is frozen already.
     Current,
-    /// A node is ahead of a state without chains, and has not reported its replicas yet.
+    /// A node has a newer config than this state, which has no chains, but has not reported its
+    /// replicas yet.
     Undecided,
-    /// A node is ahead; this command freezes the state.
+    /// A node has a newer config than this state. The command freezes the state.
     Outdated(Box<Command>),
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Rollback {
-    /// A freeze was requested and has not been seen to take effect.
+    /// True if a freeze was requested and has not taken effect yet.
     is_freezing: bool,
     frozen_at: Option<Mono>,
 }

@@ -13,12 +13,13 @@ use catena_proto::time::Mono;
 
 use crate::control::ObservedNode;
 
-/// A duplicate is declared no sooner than this after its first attempt.
+/// The minimum time from a process's first subscription attempt until it is declared a duplicate.
 const DUPLICATE_AFTER: Duration = Duration::from_secs(2);
-/// Attempts before each of which the holder has sent a new frame. Frames that a dead process left
-/// in a buffer arrive together, and so count once.
+/// The number of subscription attempts after which a process is declared a duplicate. An attempt
+/// counts only if the current subscriber has sent a frame since the previous one. Frames that a
+/// dead process left in a buffer arrive together, and so count once.
 const DUPLICATE_ATTEMPTS: u32 = 3;
-/// Rejected processes that are remembered for one node id.
+/// The maximum number of rejected processes that are remembered for one node ID.
 const CHALLENGERS_MAX: usize = 8;
 
 /// Identifies one subscription; a node that subscribes again gets a new one.
@@ -38,17 +39,17 @@ pub enum Rejection {
     /// Another incarnation is still subscribed; the caller should retry.
     #[error("another process is still subscribed as node {node}, from {addr}: retrying")]
     Contested {
-        /// The node id.
+        /// The node ID that both processes claim.
         node: NodeId,
-        /// The address of the holder.
+        /// The address of the process that is currently subscribed.
         addr: String,
     },
     /// Another process runs on a copy of the same data directory; the caller must exit.
     #[error("node {node} is already running at {addr}, on a copy of this data directory")]
     Duplicate {
-        /// The node id.
+        /// The node ID that both processes claim.
         node: NodeId,
-        /// The address of the holder.
+        /// The address of the process that is currently subscribed.
         addr: String,
     },
 }
@@ -64,11 +65,11 @@ pub(super) struct Subscriber {
     challengers: BTreeMap<Incarnation, Challenger>,
 }
 
-/// A rejected process with the holder's node id and disk id.
+/// A rejected process that has the same node ID and disk ID as the current subscriber.
 #[derive(Debug)]
 struct Challenger {
     first_attempt: Mono,
-    /// The time of the holder's last frame, as of the latest attempt.
+    /// The time of the current subscriber's last frame, as of this process's latest attempt.
     holder_last_seen: Mono,
     attempts: u32,
 }
@@ -77,7 +78,8 @@ struct Challenger {
 pub(super) struct Subscribers(BTreeMap<NodeId, Subscriber>);
 
 impl Subscribers {
-    /// Checks that no other live process holds the id. `seen` is the observation of that id.
+    /// Checks that no other live process is subscribed under the node ID in `open`. `seen` is the
+    /// leader's observation of that node.
     pub(super) fn check(
         &mut self,
         now: Mono,

@@ -47,7 +47,7 @@ pub enum StartError {
          majority of the masters is left, start them from a backup with --restore"
     )]
     Damaged {
-        /// The file or directory.
+        /// The path of the affected file or directory.
         what: PathBuf,
         /// A description of the corruption.
         why: String,
@@ -55,7 +55,7 @@ pub enum StartError {
     /// An I/O operation failed.
     #[error("cannot use {what}: {why}; free space on the disk or replace it")]
     Disk {
-        /// The file or directory.
+        /// The path of the affected file or directory.
         what: PathBuf,
         /// The error from the operating system.
         why: String,
@@ -66,7 +66,7 @@ pub enum StartError {
          including this one; to join an existing cluster, use --join"
     )]
     NotListed {
-        /// This master.
+        /// This master's ID.
         me: MasterId,
     },
     /// openraft failed to start, which is a bug.

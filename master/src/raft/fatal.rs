@@ -14,7 +14,7 @@ pub enum Fatal {
          restart this master"
     )]
     Disk {
-        /// The failure.
+        /// A description of the disk failure.
         why: String,
     },
     /// openraft stopped unexpectedly, which is a bug.

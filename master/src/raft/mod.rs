@@ -12,8 +12,8 @@
 //! ```
 //!
 //! openraft implements the protocol; this module supplies its storage, transport and state machine.
-//! It also ensures that a master never votes with an incomplete log, treats a corrupt file as
-//! empty, or continues after a failed fsync.
+//! It also ensures that a master never votes with an incomplete log, never treats a corrupt file as
+//! empty, and never continues after a failed fsync.
 
 #![allow(
     clippy::disallowed_methods,
@@ -96,8 +96,8 @@ pub struct RaftConfig {
     pub listed: BTreeMap<MasterId, String>,
     /// This master's data directory.
     pub dir: PathBuf,
-    /// The way to initialize an empty data directory, which is refused if this is `None`. Ignored
-    /// for a directory that has been used.
+    /// The initialization mode for an empty data directory. With `None`, an empty directory is an
+    /// error. Ignored for a directory that has been used.
     pub beginning: Option<InitMode>,
     /// The protocol levels that this master supports.
     pub speaks: ProtocolRange,
@@ -106,7 +106,7 @@ pub struct RaftConfig {
 /// A snapshot of the local Raft status, for display and metrics. Never use it for decisions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftStatus {
-    /// `leader`, `follower`, `candidate`, `learner` or `stopped`.
+    /// The Raft role: `leader`, `follower`, `candidate`, `learner` or `stopped`.
     pub role: &'static str,
     /// The newest term that this master knows.
     pub term: u64,
@@ -320,7 +320,7 @@ impl RaftHandle {
         }
     }
 
-    /// Returns the newest applied state.
+    /// Returns a watch of the newest applied state.
     #[must_use]
     pub fn states(&self) -> watch::Receiver<Arc<MasterState>> {
         self.states.clone()

@@ -26,7 +26,7 @@ pub(super) enum ProposalFailure {
 /// A command that is queued for the log.
 pub(super) struct Proposal {
     pub(super) command: Command,
-    /// The size of the command as JSON.
+    /// The size of the command as JSON, in bytes.
     pub(super) bytes: usize,
     /// Receives the result. If the receiver is dropped, the proposer treats the outcome as unknown,
     /// and the command may be skipped.

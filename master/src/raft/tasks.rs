@@ -1,4 +1,4 @@
-//! The async runtime that openraft uses: tokio, with each of openraft's tasks an essential one.
+//! The async runtime that openraft uses: tokio, except that a panic in any task ends the process.
 //!
 //! openraft does not notice a panic in a replication task; the peer would fall behind forever.
 

@@ -1,4 +1,4 @@
-//! Heartbeat and election timers, in place of openraft's. They decide only when, never who leads.
+//! Heartbeat and election timers that replace openraft's. They affect only timing, not safety.
 //!
 //! openraft 0.9 uses one value as the heartbeat interval and as the timeout of an append, checks
 //! its timers only every 1.5 intervals, and draws the election delay once per process. With a

@@ -10,16 +10,18 @@ use openraft::{Config, SnapshotPolicy};
 
 use super::types::SNAPSHOT_CHUNK_BYTES;
 
-/// Covers two round trips of 200 ms (a TCP handshake and a request) and an fsync.
+/// The default election timeout. It covers two round trips of 200 ms (a TCP handshake and a
+/// request) and an fsync.
 const ELECTION_TIMEOUT_DEFAULT: Duration = Duration::from_millis(500);
-/// Below this range an ordinary fsync causes elections; above it the unit is probably wrong.
+/// The valid election timeouts. Below this range an ordinary fsync causes elections; above it the
+/// unit is probably wrong.
 const ELECTION_TIMEOUT_RANGE: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(60);
-/// Shorter intervals only keep idle masters busy.
+/// The minimum heartbeat interval. A shorter one would only keep idle masters busy.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// Heartbeats that must fit into the election timeout, so that a late one causes no election.
+/// The minimum number of heartbeats per election timeout, so that a late one causes no election.
 const HEARTBEATS_MIN: u32 = 3;
-/// The delay before a failed leadership barrier is retried.
+/// The delay before a new leader retries a failed linearizable read barrier.
 pub(super) const BARRIER_RETRY: Duration = Duration::from_millis(50);
 /// The maximum number of proposals in flight; further ones wait. Queued proposals are batched (see
 /// `proposals`).
@@ -36,8 +38,8 @@ const ENTRIES_KEPT: u64 = 500;
 /// The maximum number of entries in one message. Entries are usually small, and a message that is
 /// too large is halved.
 const ENTRIES_PER_MESSAGE: u64 = 64;
-/// Bytes above which a message of several entries is halved: it has to cross a slow link within one
-/// election timeout, and no heartbeat overtakes it.
+/// The size in bytes above which a message of several entries is halved. A message must cross a
+/// slow link within one election timeout, since no heartbeat overtakes it.
 pub(super) const ENTRIES_BYTES_TARGET: usize = 256 << 10;
 /// The interval between handshakes of a master without a leader, which waits for an operator or an
 /// election.
@@ -50,14 +52,14 @@ pub(super) const LEARNER_LAG_MAX: u64 = 64;
 /// The delay before a failed membership change is retried.
 pub(super) const MEMBERSHIP_CHANGE_RETRY: Duration = Duration::from_millis(200);
 
-/// The heartbeat interval and election timeout of a master. All masters should use the same.
+/// The heartbeat interval and election timeout of a master. All masters should use the same values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     heartbeat_interval: Duration,
     election_timeout: Duration,
 }
 
-/// A value that [`Timing::new`] refuses.
+/// The error for a timing value that is out of range, from [`Timing::new`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{value:?} is not between {min:?} and {max:?}")]
 #[non_exhaustive]
@@ -76,7 +78,8 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// Validates the two values. The defaults are 500 ms, and 30 % of the election timeout.
+    /// Creates a validated timing. The election timeout defaults to 500 ms, and the heartbeat
+    /// interval to 30 % of the election timeout.
     ///
     /// # Errors
     /// A value is out of range, or fewer than three heartbeats fit into the election timeout.
@@ -124,40 +127,41 @@ impl Timing {
         self.election_timeout
     }
 
-    /// Silence after which a master starts an election: 1.3 to 1.7 election timeouts, chosen by
-    /// `random`. The margin above the lease lets the successor of a handover go first.
+    /// Returns the leader silence after which a master starts an election: 1.3 to 1.7 election
+    /// timeouts, chosen by `random`. The margin above the leader's lease lets the target of a
+    /// leadership transfer campaign first.
     pub(super) fn election_delay(self, random: u32) -> Duration {
         self.election_timeout * (1300 + random % 400) / 1000
     }
 
-    /// Extra delay of a master that has just started, or whose log is behind another's: enough for
-    /// the leader to reconnect, or for the other master to win.
+    /// Returns the extra election delay of a master that has just started, or whose log is behind
+    /// another's. It suffices for the leader to reconnect, or for the other master to win.
     pub(super) fn election_yield(self) -> Duration {
         self.election_timeout * 2
     }
 
-    /// Time without a response after which a peer is unreachable. A leader that reaches no majority
-    /// stops acting as one.
+    /// Returns the time without a response after which a peer is unreachable. A leader that reaches
+    /// no majority stops acting as one.
     pub(super) fn silence_max(self) -> Duration {
         self.election_timeout * 2
     }
 
-    /// Time after which the outcome of an uncommitted command is reported as unknown.
+    /// Returns the time after which the outcome of an uncommitted command is reported as unknown.
     pub(super) fn propose_timeout(self) -> Duration {
         self.scaled(6)
     }
 
-    /// Wait before a handover, until the leases have expired.
+    /// Returns the delay before a leadership transfer, in which the followers' leases expire.
     pub(super) fn transfer_delay(self) -> Duration {
         self.election_timeout * 11 / 10
     }
 
-    /// Time that a successor has to win its election.
+    /// Returns the time that the target of a leadership transfer has to win its election.
     pub(super) fn transfer_timeout(self) -> Duration {
         self.scaled(4)
     }
 
-    /// Timeouts of the connections to other masters.
+    /// Returns the connect and keepalive timeouts of the connections to other masters.
     pub(super) fn keepalive(self) -> Keepalive {
         Keepalive {
             connect_timeout: self.scaled(2),
@@ -166,7 +170,8 @@ impl Timing {
         }
     }
 
-    /// A multiple of the election timeout that a short one does not shorten: it covers stalls too.
+    /// Returns `factor` times the election timeout, or times the default if that is longer. The
+    /// result must also cover process stalls, which a fast network does not shorten.
     fn scaled(self, factor: u32) -> Duration {
         self.election_timeout.max(ELECTION_TIMEOUT_DEFAULT) * factor
     }

@@ -38,7 +38,7 @@ pub struct MasterNode {
 }
 
 impl Default for MasterNode {
-    /// Required by openraft, which never calls it.
+    /// Returns a placeholder. openraft requires `Default`, but never calls it.
     fn default() -> Self {
         Self {
             addr: String::new(),
@@ -99,7 +99,7 @@ pub type Vote = openraft::Vote<MasterId>;
 pub type Membership = openraft::StoredMembership<MasterId, MasterNode>;
 /// The log position and membership that a snapshot covers.
 pub type SnapshotMeta = openraft::SnapshotMeta<MasterId, MasterNode>;
-/// A storage failure. openraft stops on any.
+/// A Raft storage failure. openraft stops after any such error.
 pub type StorageError = openraft::StorageError<MasterId>;
 /// The I/O variant of [`StorageError`].
 pub(super) type StorageIoError = openraft::StorageIOError<MasterId>;

@@ -67,8 +67,8 @@ fn refusal(
     (*refused == version).then(|| format!("node {node} fell back to the previous settings: {why}"))
 }
 
-/// Returns a node with the new settings to which `happened` applies, if it applies to enough of
-/// them, and to a larger fraction than of the other nodes.
+/// Returns a node that has the new settings and satisfies `happened`. It returns one only if enough
+/// nodes with the new settings are affected, and a larger fraction of them than of the other nodes.
 fn anomalous_node(
     config: &ClusterConfig,
     candidate: &Candidate,

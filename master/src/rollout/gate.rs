@@ -29,8 +29,8 @@ pub enum Verdict {
 pub struct Comparison {
     /// The statistics of the nodes that have the new settings.
     pub having: RequestStats,
-    /// The statistics of those nodes and their chain peers, since a slow member delays its whole
-    /// chain.
+    /// The statistics of the nodes with the new settings and their chain peers, since a slow member
+    /// delays its whole chain.
     pub near: RequestStats,
     /// The statistics of the nodes with the old settings; `None` if none of them is in a chain.
     pub rest: Option<RequestStats>,

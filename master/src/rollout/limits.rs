@@ -45,17 +45,17 @@ pub struct RegressionThreshold {
     pub slower_by: Duration,
 }
 
-/// The thresholds against the nodes with the old settings in the same window. Load and noise affect
-/// both groups.
+/// The regression thresholds for the comparison with the nodes that have the old settings, in the
+/// same window. Load and noise affect both groups.
 pub const VERSUS_CONTROL: RegressionThreshold = RegressionThreshold {
     times: 4,
     one_of: 100,
     failed_percent: 5,
     slower_by: Duration::from_millis(50),
 };
-/// The thresholds against the baseline from before the rollout. They are high, since the load may
-/// have changed. They catch regressions that affect whole chains, and are the only comparison once
-/// all nodes have the new settings.
+/// The regression thresholds for the comparison with the baseline from before the rollout. They are
+/// high, since the load may have changed. They catch regressions that affect whole chains, and are
+/// the only comparison once all nodes have the new settings.
 pub const VERSUS_BASELINE: RegressionThreshold = RegressionThreshold {
     times: 8,
     one_of: 4,

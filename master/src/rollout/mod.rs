@@ -125,7 +125,8 @@ impl RolloutController {
         self.soak
     }
 
-    /// Returns the reason why the rollout is stalled, or `None` if it is only soaking.
+    /// Returns the reason why the rollout is stalled, or `None` if the wave is healthy and only
+    /// waits for its soak time.
     #[must_use]
     pub fn waits_for(&self) -> Option<&str> {
         self.waits.as_ref().map(|waits| waits.why.as_str())
@@ -263,8 +264,8 @@ impl RolloutContext<'_> {
         })
     }
 
-    /// Returns true if the node applied the candidate throughout the window. A lost node passes,
-    /// because `evidence` has found it to be one of few.
+    /// Returns true if the node used the new settings throughout the window. A long-unreachable
+    /// node also passes, because `evidence` would have rolled back if many were lost.
     fn applies_candidate(&self, node: NodeId, seen: &WindowStats) -> bool {
         let report = self.observed.node(node).and_then(|seen| seen.last.as_ref());
         let version = report.map(|last| last.report.settings.version);

@@ -19,7 +19,7 @@ use super::view::LeaderView;
 pub(crate) fn readiness(context: &MasterContext) -> Result<(), String> {
     match context.raft.metrics().leader {
         None => Err("the masters have no leader".to_owned()),
-        // Raft lets a leader keep its title when it loses the others.
+        // A Raft leader keeps its role even when it loses contact with the majority.
         Some((leader, _)) if leader == context.me && !context.is_leading() => {
             Err("this master is the last known leader, but has no quorum".to_owned())
         }
@@ -27,7 +27,7 @@ pub(crate) fn readiness(context: &MasterContext) -> Result<(), String> {
     }
 }
 
-/// Returns the master's own HTTP routes: `/metrics`, and the fault switches of a testing build.
+/// Returns the master's own HTTP routes: `/metrics`, and the failpoints of a testing build.
 pub(crate) fn routes(context: &Arc<MasterContext>, inbox: mpsc::Sender<LeaderEvent>) -> Router {
     let counted = Arc::clone(context);
     let router = Router::new().route(

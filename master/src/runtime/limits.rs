@@ -5,20 +5,23 @@
 
 use catena_proto::limits::NODES_MAX;
 
-/// Descriptors kept for the process: about 16 for its runtime, listeners and log, one for each
-/// other master, and a few while it writes a snapshot. Larger limits keep proportionally more.
+/// The minimum number of file descriptors reserved for the process itself: about 16 for its
+/// runtime, listeners and log, one for each other master, and a few while it writes a snapshot.
+/// With a higher open-file limit, proportionally more are reserved.
 const FILES_RESERVED_MIN: usize = 32;
-/// Connections that nodes cannot take: they stay available to masters, operators and probes.
+/// The number of connections that nodes cannot use, so that they stay available to masters,
+/// operators and probes.
 const CONNECTIONS_RESERVED: usize = 32;
-/// Bound on connections whatever the limit of open files: an idle one costs about 30 KiB.
+/// The maximum number of connections, regardless of the open-file limit. An idle one costs about 30
+/// KiB.
 const CONNECTIONS_MAX: usize = 2 * NODES_MAX;
 
 /// Connection limits of a master.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ConnectionLimits {
-    /// Connections on both ports together.
+    /// The maximum number of connections on the gRPC and HTTP ports together.
     pub(super) connections: usize,
-    /// Subscriptions of nodes among them.
+    /// The maximum number of those connections that node subscriptions may use.
     pub(super) nodes: usize,
 }
 

@@ -84,8 +84,8 @@ pub struct MasterConfig {
     pub masters: Vec<String>,
     /// The URL of the store for config snapshots, if any.
     pub snapshot_store: Option<String>,
-    /// The way to initialize an empty data directory, which is refused if this is `None`. Ignored
-    /// for a directory that has been used.
+    /// The start mode for an empty data directory. With `None`, an empty directory is an error.
+    /// Ignored for a directory that has been used.
     pub beginning: Option<StartMode>,
     /// The protocol levels that this master supports.
     pub speaks: ProtocolRange,
@@ -130,7 +130,7 @@ pub enum StartError {
     /// A listen address cannot be bound.
     #[error("cannot listen on {addr}: {why}")]
     Listen {
-        /// The address.
+        /// The address that could not be bound.
         addr: SocketAddr,
         /// The error from the operating system.
         why: std::io::Error,
@@ -154,7 +154,7 @@ impl StartError {
     }
 }
 
-/// The namespace of [`Master::start`].
+/// The entry point for running a master; see [`Master::start`].
 #[derive(Debug)]
 pub struct Master;
 

@@ -51,7 +51,8 @@ pub(super) async fn write(context: Arc<MasterContext>, store: SnapshotStore) {
     }
 }
 
-/// Proposes the stored position, once for each, so that the delta history can be trimmed up to it.
+/// Records in the replicated state that a snapshot of `config` is stored, so that the delta history
+/// can be trimmed up to it. Each position is proposed once.
 async fn record_stored(
     context: &MasterContext,
     config: &ClusterConfig,

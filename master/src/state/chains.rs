@@ -33,7 +33,8 @@ impl MasterState {
         Ok(delta)
     }
 
-    /// M2: a confirmation counts only for the current epoch, membership period and disk.
+    /// Records that a member is in sync. The confirmation counts only for the current epoch,
+    /// membership period and disk (M2).
     pub(super) fn confirm_in_sync(
         &mut self,
         command: &Command,

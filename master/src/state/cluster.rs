@@ -270,7 +270,8 @@ impl MasterState {
         Applied::Kept
     }
 
-    /// Logs no event: snapshots are frequent and would push other events out of the log.
+    /// Records that the snapshot store has `position`. It logs no event, because snapshots are
+    /// frequent and would push other events out of the log.
     pub(super) fn snapshot_stored(&mut self, position: ConfigPosition) -> Result<Applied, Refused> {
         let now = self.position();
         if position > now {

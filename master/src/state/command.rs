@@ -34,7 +34,8 @@ pub enum Controller {
     Rollout,
     /// An operator, through the admin API.
     Operator,
-    /// A request of a process itself: registration, cluster creation, or leaving before a shutdown.
+    /// The system itself: node registration, cluster creation, graceful shutdown of a node, and the
+    /// leader's bookkeeping.
     System,
 }
 
@@ -57,7 +58,7 @@ impl Controller {
 pub struct Command {
     /// The time at which the leader proposed the command.
     pub at: WallMs,
-    /// The originator.
+    /// The controller or operator that issued the command.
     pub by: Controller,
     /// The reason for the change, as text for operators.
     pub cause: String,
@@ -116,7 +117,7 @@ pub enum Change {
     BeginServing {
         /// The shard.
         shard: ShardId,
-        /// The command is refused if the chain is in another epoch.
+        /// The chain's expected epoch. The command is refused if the chain is in another.
         expected_epoch: Epoch,
     },
     /// Records that a member is in sync (S2). Refused unless the epoch, membership period and disk
@@ -152,9 +153,10 @@ pub enum Change {
     ReconfigureChain {
         /// The shard.
         shard: ShardId,
-        /// The command is refused if the chain is in another epoch when it is applied.
+        /// The chain's expected epoch. The command is refused if the chain is in another when it is
+        /// applied.
         expected_epoch: Epoch,
-        /// The change.
+        /// The reconfiguration to apply.
         step: ChainStep,
     },
     /// Adds a learner, which follows the chain without being a member (M4).
@@ -270,10 +272,11 @@ pub enum Change {
         /// The newest settings version that any node holds.
         settings_seen: SettingsVersion,
     },
-    /// A node is ahead of this state, so the masters were rolled back: the state freezes like a
-    /// restored one. It is proposed only when every master supports level 3.
+    /// Freezes the state as after a restore, because a node holds a newer config: the masters were
+    /// started from old data. It is proposed only when every master supports level 3.
     Freeze {
-        /// The position that the node was ahead of. At any other position the command does nothing.
+        /// The config position of the outdated state. At any other position the command does
+        /// nothing.
         expected: ConfigPosition,
     },
 }

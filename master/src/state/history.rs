@@ -87,7 +87,7 @@ impl History {
         })
     }
 
-    /// Returns the number of items in that delta, without building it.
+    /// Returns the number of items in the delta that `since` would return, without building it.
     pub(super) fn items_since(&self, held: ConfigPosition) -> Option<usize> {
         self.merged(held).map(|merged| merged.len())
     }

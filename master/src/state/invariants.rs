@@ -142,10 +142,10 @@ fn check_learner(config: &ClusterConfig, learner: &Learner) {
 
 /// The part of the state that a change can affect.
 enum Touched<'a> {
-    /// Neither chains nor nodes.
+    /// The change affects neither chains nor nodes.
     Nothing,
     Shard(&'a ShardId),
-    /// Any chain.
+    /// The change may affect any chain.
     All,
 }
 

@@ -68,7 +68,7 @@ pub struct MasterState {
     /// The cluster config that nodes and clients see; `None` before the first command.
     #[serde(with = "shared")]
     config: Option<Arc<ClusterConfig>>,
-    /// The shard layout, from the first command.
+    /// The shard layout and replica count, from the `CreateCluster` command.
     plan: CreationPlan,
     /// One record for each chain of the config.
     shards: SharedMap<ShardId, ShardRecord>,
@@ -82,7 +82,8 @@ pub struct MasterState {
     rollouts: rollout::Rollouts,
     history: history::History,
     events: event::EventLog,
-    /// Set while a restored state waits for the nodes.
+    /// The condition for thawing, while a restored state waits for the nodes' configs; otherwise
+    /// `None`.
     #[serde(default)]
     frozen: Option<Frozen>,
     /// The enabled mutant. Production builds do not have this field.

@@ -23,7 +23,7 @@ pub struct StepContext<'a> {
     pub by: &'a Controller,
     /// The registered nodes, with their current disks (C4).
     pub nodes: &'a SharedMap<NodeId, NodeInfo>,
-    /// The learners (M4).
+    /// The shard's learners. Only a learner can be appended (M4).
     pub learners: &'a [Learner],
 }
 
@@ -85,7 +85,8 @@ pub fn begin_serving(
     Ok(next)
 }
 
-/// M1, M2: any subset may be removed if an in-sync member stays and each removal has evidence.
+/// Returns the members that remain after `removals`. Any subset may be removed if an in-sync member
+/// stays and each removal has evidence (M1, M2).
 fn remove(
     chain: &ChainConfig,
     removals: &[Removal],

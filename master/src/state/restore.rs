@@ -59,7 +59,7 @@ impl MasterState {
         Ok(state)
     }
 
-    /// Freezes a state that nodes are ahead of.
+    /// Freezes a state that is older than a node's config, if it is still at position `expected`.
     pub(super) fn freeze(&mut self, command: &Command, expected: ConfigPosition) -> Applied {
         if self.position() != expected {
             return Applied::Kept;
@@ -69,7 +69,8 @@ impl MasterState {
         Applied::Changed(before.delta_to(self.created_config()))
     }
 
-    /// Moves to a position that no node holds, and drops what may be outdated.
+    /// Freezes the state, moves it to a new generation, and drops what may be outdated: learners,
+    /// sync status, moves, the delta history and a rollout in progress.
     fn begin_restore(&mut self, command: &Command) {
         let Some(config) = self.config.as_mut().map(Arc::make_mut) else {
             return;

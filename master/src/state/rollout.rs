@@ -23,12 +23,12 @@ pub use crate::compat::state_rollout::*;
 /// The maximum number of waves in a plan. More would mean one wave per node in a small cluster, and
 /// take days in a large one.
 pub const WAVES_MAX: usize = 16;
-/// The default time for which a wave must be healthy before the next starts. It exceeds the minute
-/// or so that a leak or a timer needs to show.
+/// The default soak time: the time for which a wave must be healthy before the next starts. It
+/// exceeds the minute or so that a leak or a timer needs to show.
 pub const SOAK: Duration = Duration::from_secs(2 * 60);
 /// The default time for which all nodes must be healthy before the settings count as good.
 pub const LAST_SOAK: Duration = Duration::from_secs(10 * 60);
-/// The longest soak. A longer one is probably a mistake in the unit.
+/// The maximum soak time. A longer one is probably a mistake in the unit.
 pub const SOAK_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The total number of nodes that apply the new settings after a wave.
@@ -93,7 +93,8 @@ impl RolloutPlan {
 pub enum RolloutStep {
     /// Distributes new settings to every node as a candidate, which no node applies yet.
     Begin {
-        /// The new values, by setting name. Other settings keep the values that they have at apply.
+        /// The new values, by setting name. Other settings keep the values that they have when the
+        /// command is applied.
         values: BTreeMap<String, u64>,
         /// The waves and soak times.
         plan: RolloutPlan,
@@ -144,9 +145,9 @@ pub struct Rollout {
     pub told: ConfigPosition,
     /// The baseline request statistics of the cluster, from before the first wave.
     pub before: Option<RequestStats>,
-    /// The start time.
+    /// The time at which the rollout started.
     pub began: WallMs,
-    /// The reason.
+    /// The reason why the rollout was started, as text for operators.
     pub cause: String,
 }
 
@@ -184,9 +185,9 @@ pub struct RolloutEnded {
     pub candidate: Candidate,
     /// The outcome.
     pub how: RolloutEnd,
-    /// The end time.
+    /// The time at which the rollout ended.
     pub at: WallMs,
-    /// The reason.
+    /// The reason why the rollout ended, as text for operators.
     pub why: String,
 }
 

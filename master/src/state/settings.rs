@@ -22,7 +22,7 @@ pub const SETTINGS_VERSIONS_MAX: usize = 100;
 /// One version of the settings, with its origin.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingsEntry {
-    /// The values.
+    /// The setting values and their version number.
     pub settings: Settings,
     /// The time at which the leader proposed the command.
     pub at: WallMs,

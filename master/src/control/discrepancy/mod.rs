@@ -49,7 +49,7 @@ pub enum Discrepancy {
     Created {
         /// The shard.
         shard: ShardId,
-        /// The `creating` epoch.
+        /// The chain's epoch, in which it is still in the `creating` phase.
         epoch: Epoch,
     },
     /// A member reports that it is in sync, which the state has not recorded yet (M2).
@@ -65,8 +65,8 @@ pub enum Discrepancy {
         /// The node's disk ID.
         disk: DiskId,
     },
-    /// A member that is recorded as in sync reports that it is not, in the same membership period.
-    /// It has found its data corrupt (S1).
+    /// A member that is recorded as in sync reports that it no longer is, because it has found its
+    /// data corrupt (S1).
     SyncLost {
         /// The shard.
         shard: ShardId,
@@ -81,7 +81,7 @@ pub enum Discrepancy {
     SeemsDead {
         /// The node.
         node: NodeId,
-        /// The kind of absence.
+        /// The symptom: the node never subscribed, lost its subscription, or stopped reporting.
         sign: AbsenceReason,
     },
     /// Two chain neighbors both report to the leader, but at least one cannot reach the other.
@@ -135,15 +135,15 @@ pub enum Discrepancy {
         /// The node's registered disk.
         registered: DiskId,
     },
-    /// The head is not synced while other members are. It cannot recover by itself (S2), and blocks
-    /// the chain.
+    /// The head has lost its data (it is not synced) while other members are in sync. It has no
+    /// predecessor to recover from (S2), and blocks the chain.
     HeadUnsynced {
         /// The shard.
         shard: ShardId,
         /// The head.
         node: NodeId,
     },
-    /// A member is slower than its peers, according to all of them.
+    /// A member is much slower than its peers, and every peer that measures it agrees.
     Slow {
         /// The node.
         node: NodeId,
@@ -163,7 +163,7 @@ pub enum Discrepancy {
     Short {
         /// The shard.
         shard: ShardId,
-        /// The number of members that stay.
+        /// The number of members, not counting those that are due to leave.
         members: usize,
         /// The number of members that are due to leave.
         leaving: usize,
@@ -183,12 +183,12 @@ pub enum Discrepancy {
     },
     /// Chains, heads or tails are spread unevenly, and one step would improve the balance.
     Uneven {
-        /// The change.
+        /// The rebalancing step that would improve the balance.
         better: RebalanceStep,
         /// True if an undrained node is waiting for its share, so the step skips the usual delay.
         at_once: bool,
     },
-    /// An undrained node has its share of the chains again.
+    /// A node that an operator undrained has its share of the chains again.
     Returned {
         /// The node.
         node: NodeId,
@@ -224,7 +224,7 @@ pub enum Discrepancy {
         shard: ShardId,
         /// The learner.
         node: NodeId,
-        /// The reason.
+        /// The reason to drop the learner.
         why: DropReason,
     },
     /// A node stores a replica that rule M5 allows it to delete.
@@ -243,7 +243,8 @@ pub enum Discrepancy {
         /// The member.
         node: NodeId,
     },
-    /// A restored state is waiting for this member to return its config.
+    /// The masters were restored from a backup, and are waiting for this member to return its
+    /// config.
     Untold {
         /// The shard.
         shard: ShardId,

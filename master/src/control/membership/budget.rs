@@ -49,7 +49,7 @@ impl TransferBudget {
         budget
     }
 
-    /// Returns the same load without any limit.
+    /// Returns a copy of this budget that tracks the same load but enforces no limit.
     pub(crate) fn without_budget(mut self) -> Self {
         self.unbounded = true;
         self

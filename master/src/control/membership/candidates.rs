@@ -75,9 +75,9 @@ pub(crate) fn ineligibility(
     }
 }
 
-/// Returns whether `node` left the chain for a restart, a failure or a new order, and still has its
-/// replica. It needs little more space, and without it a rolling restart of nodes that are low on
-/// space would shrink every chain.
+/// Returns true if `node` left the chain for a restart, a failure or a reordering, and still has
+/// its replica. Such a node needs little more space, so it may rejoin even if its disk is almost
+/// full. Otherwise a rolling restart of nodes that are low on space would shrink every chain.
 fn is_returning(
     round: &Round<'_>,
     chain: &ChainConfig,
@@ -183,8 +183,8 @@ pub(crate) fn choose(
     Some((node, reason))
 }
 
-/// Returns true if the chain serves and can grow, and `node` is neither a learner nor a member
-/// under any disk.
+/// Returns true if the chain is serving and can grow, and `node` is neither a learner nor a member
+/// of it, not even with a former disk ID.
 pub(crate) fn is_free(round: &Round<'_>, chain: &ChainConfig, node: NodeId) -> bool {
     let mut learners = round.config.learners_of(chain.shard).iter();
     chain.phase == ChainPhase::Serving

@@ -181,8 +181,8 @@ impl Comparison<'_> {
         }
     }
 
-    /// S2: a head that lost its data has no predecessor to repair from, and blocks the in-sync
-    /// members after it.
+    /// Detects a head that has lost its data (S2). It has no predecessor to repair from, and blocks
+    /// the in-sync members after it.
     fn head_unsynced(
         &self,
         chain: &ChainConfig,

@@ -84,7 +84,8 @@ pub(crate) fn check(
     })
 }
 
-/// Checks that a member reports, right now, a copy that makes `removed` redundant.
+/// Checks that a member currently reports a healthy, in-sync replica that has committed at least as
+/// much as `removed`.
 fn check_member(
     observed: &Observed,
     chain: &ChainConfig,
@@ -117,7 +118,7 @@ pub(crate) fn removed(observed: &Observed, node: NodeId) -> impl Iterator<Item =
     replicas.filter(|replica| replica.standing == ReplicaRole::Outside)
 }
 
-/// Returns whether `node` reports that it has no replica of `shard`, or may be deleting it now.
+/// Returns true if `node` reports that it has no replica of `shard`, or may be deleting it now.
 #[must_use]
 pub fn lacks_replica(
     desired: &MasterState,
@@ -133,7 +134,7 @@ pub fn lacks_replica(
     })
 }
 
-/// Finds the replicas that rule M5 allows to delete.
+/// Returns the removed replicas that may be deleted under rule M5.
 pub(crate) fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> Vec<Discrepancy> {
     let mut found = Vec::new();
     for (node, seen) in observed.nodes() {

@@ -20,7 +20,7 @@ use crate::control::observe::history::wall_distance;
 use crate::control::round::Round;
 use crate::state::{ChainStep, Evidence, Mutant, Removal};
 
-/// The prefix of a hold's cause, by which operators find it.
+/// The prefix of a hold's cause in the event log, which operators search for.
 const HOLD: &str = "SUSPICION_HOLD";
 pub(crate) const OVERRIDE: &str = "`catena chain remove-member SHARD NODE` overrides this";
 
@@ -209,7 +209,7 @@ fn stale(round: &mut Round<'_>) -> Vec<Suspect> {
     suspects
 }
 
-/// Returns the members with full disks, in the chains that accept writes again without them.
+/// Returns the members with full disks whose removal lets their chains accept writes again.
 fn full(round: &Round<'_>) -> Vec<Suspect> {
     let suspect = |(node, shards): (NodeId, BTreeSet<ShardId>)| {
         let full = Discrepancy::DiskFull { node };
@@ -362,8 +362,9 @@ impl BudgetExceeded {
     }
 }
 
-/// Checks the rate budget: one exclusion at once, then one per [`EXCLUSION_INTERVAL`]. It covers
-/// dead, stale and refusing nodes together, and is derived from the event log.
+/// Checks the exclusion rate limit: no other node may have been excluded within
+/// [`EXCLUSION_INTERVAL`], unless its chains have healed. The limit covers dead, stale and refusing
+/// nodes together, and is derived from the event log.
 fn rate(round: &Round<'_>, node: NodeId) -> Result<(), BudgetExceeded> {
     let recent = round.history.exclusions.iter().rev().find(|e| {
         e.node != node

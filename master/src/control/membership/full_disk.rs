@@ -22,7 +22,7 @@ use crate::control::observe::history::{DISK_OF_NODE, disk_of};
 use crate::control::round::Round;
 use crate::state::ShardRecord;
 
-/// The next step for one full member of one chain.
+/// The next step for a chain member whose disk is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Remedy {
     /// The member is removed now; the other members can accept writes.
@@ -86,7 +86,8 @@ impl Spares {
     }
 }
 
-/// Lists the members that have been full for long enough and whose next step is `remedy`.
+/// Returns the members whose disk has been full for `FULL_REPLACED_AFTER` and whose next step is
+/// `remedy`.
 fn due(round: &Round<'_>, remedy: Remedy) -> Vec<(ShardId, NodeId)> {
     let is_due = |node: &NodeId| {
         let age = round.full.get(node);
@@ -116,7 +117,7 @@ pub(crate) fn removals(round: &Round<'_>) -> BTreeMap<NodeId, BTreeSet<ShardId>>
     removals
 }
 
-/// Returns at most `moves_max` moves of full members, each with its cause.
+/// Returns at most `moves_max` moves of members with full disks, each with its cause.
 pub(crate) fn moves(round: &Round<'_>, moves_max: usize) -> Vec<(String, RebalanceStep)> {
     let due = due(round, Remedy::Move);
     if due.is_empty() {
@@ -133,7 +134,8 @@ pub(crate) fn moves(round: &Round<'_>, moves_max: usize) -> Vec<(String, Rebalan
     moves.take(moves_max).collect()
 }
 
-/// Returns whether a former member of `shard` is full: the chain does not wait for its return.
+/// Returns true if a former member of `shard` has a full disk. The chain then does not wait for
+/// that node to return.
 pub(crate) fn has_lost_full_member(round: &Round<'_>, shard: ShardId) -> bool {
     let mut full = round.full.keys();
     full.any(|node| round.history.left.contains_key(&(shard, *node)))

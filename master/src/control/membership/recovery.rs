@@ -22,7 +22,7 @@ pub(crate) enum RemainingData {
     Data(Seq),
     /// No data: the shard starts empty.
     Empty,
-    /// The replica of a member that does not report.
+    /// The node is a member that does not report, so the contents of its replica are unknown.
     Unknown,
 }
 
@@ -49,7 +49,7 @@ pub(crate) enum Ineligible {
     Listed(NodeId),
 }
 
-/// The leader's knowledge about one chain.
+/// The inputs for choosing the node on which to recover one chain.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Recovery<'a> {
     pub(crate) desired: &'a MasterState,
@@ -71,7 +71,7 @@ impl Recovery<'_> {
                 false => Err(Ineligible::Silent(node)),
             };
         };
-        // The recovery would void that node's data.
+        // A recovery on this empty node would discard the other node's data.
         if let Some((better, _)) = self.best_data() {
             return Err(Ineligible::BetterCandidate {
                 shard,
@@ -110,7 +110,8 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Members come first: a longer log elsewhere may be from before an earlier recovery.
+    /// Returns the node with the best surviving replica, and the end of its log. Members are
+    /// preferred, because a longer log on another node may predate an earlier recovery.
     fn best_data(&self) -> Option<(NodeId, Seq)> {
         let nodes = self.observed.nodes();
         let holders = nodes.filter_map(|(node, _)| Some((node, self.data(node)?)));
@@ -127,14 +128,14 @@ impl Recovery<'_> {
         is_usable.then_some(replica.last)
     }
 
-    /// Returns a node that reports with its registered disk.
+    /// Returns the observations of `node`, if it is reporting with its registered disk.
     fn reporting(&self, node: NodeId) -> Option<&ObservedNode> {
         let registered = self.desired.config()?.nodes.get(&node)?;
         let seen = self.observed.node(node)?;
         (seen.is_reporting(self.now) && seen.disk == registered.disk).then_some(seen)
     }
 
-    /// Returns whether the chain lists a node with its registered disk.
+    /// Returns true if the chain lists `node` with its registered disk.
     fn is_member(&self, node: NodeId) -> bool {
         let registered = self.desired.config().and_then(|c| c.nodes.get(&node));
         registered.is_some_and(|info| self.chain.member(node, info.disk).is_some())

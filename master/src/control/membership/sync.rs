@@ -7,7 +7,8 @@ use crate::control::limits::SYNC_UPDATES_MAX;
 use crate::control::round::Round;
 use crate::state::Change;
 
-/// Proposes the sync changes that members report, and the serving epoch of complete new chains.
+/// Proposes the sync status changes that members report, and starts serving each new chain whose
+/// members are all in sync.
 pub(crate) fn run(round: &mut Round<'_>) {
     for discrepancy in round.found {
         if round.action_count() >= SYNC_UPDATES_MAX {

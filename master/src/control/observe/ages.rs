@@ -1,4 +1,4 @@
-//! The age of each discrepancy.
+//! Tracks how long each discrepancy has lasted, so that controllers can apply timeouts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,7 +27,7 @@ enum Detail {
     Reason(DropReason),
 }
 
-/// A point in the sequence of configs that a node follows.
+/// A config position or a chain epoch that a stale node has reached, or must reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     Config(ConfigPosition),
@@ -37,9 +37,10 @@ enum Stage {
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     since: Mono,
-    /// For a stale node: the stage that was wanted at `since`. Only reaching it restarts the age.
+    /// The stage that a stale node had to reach when the discrepancy began. Its age restarts only
+    /// when the node reaches this stage.
     goal: Option<Stage>,
-    /// The node does not follow the desired state.
+    /// True if the discrepancy is a node that is stale or refuses a push.
     is_behind: bool,
 }
 
@@ -59,10 +60,11 @@ impl Discrepancy {
         }
     }
 
-    /// Returns the held and the wanted stage of a stale node.
+    /// Returns the current and the desired stage of a stale node; `None` for other discrepancies.
     fn stages(&self) -> Option<(Stage, Stage)> {
         match *self {
-            // The lesser one: a node that accepts everything and applies nothing has not moved.
+            // Use the older position: a node that accepts configs without applying them makes no
+            // progress.
             Self::Stale {
                 acked,
                 effective,

@@ -18,7 +18,7 @@ pub struct HeldConfigs {
     pub(crate) nodes: BTreeMap<NodeId, NodeInfo>,
     pub(crate) newest: ConfigPosition,
     pub(crate) settings: SettingsVersion,
-    /// The generation that these masters have promised the nodes to exceed.
+    /// The generation that these masters announced to the nodes. They must thaw in a higher one.
     beyond: Option<Generation>,
 }
 
@@ -45,7 +45,8 @@ impl HeldConfigs {
         self.settings = self.settings.max(newest);
     }
 
-    /// Returns the generation that the nodes were promised these masters would exceed.
+    /// Returns the generation that these masters announced to the nodes, and must exceed when they
+    /// thaw.
     pub(crate) const fn beyond(&self) -> Option<Generation> {
         self.beyond
     }
@@ -60,7 +61,8 @@ impl HeldConfigs {
         *self.beyond.get_or_insert(beyond)
     }
 
-    /// Discards a node's response when it subscribes again, since its fence may have expired.
+    /// Discards a node's response when the node subscribes again, since its restore fence may have
+    /// expired.
     pub(super) fn forget(&mut self, node: NodeId) {
         self.by.remove(&node);
         self.requested.remove(&node);

@@ -60,7 +60,7 @@ pub(crate) struct History {
     pub(crate) exclusions: Vec<Exclusion>,
     /// The nodes that were excluded and have not been appended to any chain since.
     pub(crate) out: BTreeSet<NodeId>,
-    /// The number of the event in which a node last left a shard.
+    /// The number of the event in which a node last left a shard's chain, by shard and node.
     pub(crate) left: BTreeMap<(ShardId, NodeId), u64>,
     /// The time at which each shard was last reissued.
     pub(crate) reissued: BTreeMap<ShardId, WallMs>,
@@ -73,7 +73,7 @@ pub(crate) struct History {
     filled: BTreeMap<NodeId, Vec<WallMs>>,
 }
 
-/// The subject of a full-disk alarm, without the node ID.
+/// The prefix of a full-disk alarm's subject. The node ID follows it.
 pub(crate) const DISK_OF_NODE: &str = "disk of node ";
 
 /// Returns the absolute difference between two wall-clock times.
@@ -182,7 +182,7 @@ fn shard_of(subject: &str) -> Option<ShardId> {
     Some(ShardId::new(shard.parse().ok()?))
 }
 
-/// Parses the subject of the alarm about a full disk.
+/// Returns the node named in the subject of a full-disk alarm, or `None` for any other subject.
 pub(crate) fn disk_of(subject: &str) -> Option<NodeId> {
     let node = subject.strip_prefix(DISK_OF_NODE)?;
     node.parse().ok().map(NodeId::new)

@@ -45,7 +45,7 @@ pub enum Subscription {
 /// A node's report with its arrival time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReceivedReport {
-    /// The arrival time.
+    /// The time at which the report arrived at the leader.
     pub at: Mono,
     /// The report.
     pub report: Report,
@@ -63,8 +63,8 @@ pub struct PushRefusal {
 }
 
 impl PushRefusal {
-    /// Returns whether a node that held `before`, and subscribes with `held`, has since accepted
-    /// the refused config from another source.
+    /// Returns true if the node has accepted the refused config from another source. `before` is
+    /// its previous config position, and `held` the one with which it now subscribes.
     fn is_overcome(&self, before: ConfigPosition, held: ConfigPosition) -> bool {
         held > before && held >= self.to
     }
@@ -165,8 +165,8 @@ impl ObservedNode {
             .is_some_and(|at| now.since(at) < PUSH_RETRY_AFTER)
     }
 
-    /// Records the accepted position. The deadline moves only when the oldest unacknowledged push
-    /// is accepted.
+    /// Records the config position that the node has accepted. `unanswered_since` advances only
+    /// when the oldest unacknowledged push is accepted.
     fn accepted(&mut self, now: Mono, acked: ConfigPosition) {
         if self.unanswered_since.is_some() && acked >= self.unanswered {
             self.unanswered_since = (acked < self.sent).then_some(now);
@@ -286,7 +286,8 @@ impl Observed {
         };
         if let Some(before) = before {
             seen.sent = seen.sent.max(before.sent);
-            // The ordinary push of the new subscription goes before any repetition.
+            // Restart the retry timer, so that the new subscription's regular push precedes any
+            // retry.
             seen.sent_at = before.sent_at.map(|_| now);
             (seen.unanswered_since, seen.unanswered) = (before.unanswered_since, before.unanswered);
             seen.accepted(now, open.position);
@@ -368,9 +369,9 @@ impl Observed {
         self.held_configs = HeldConfigs::default();
     }
 
-    /// Records a request for a node's config. Returns the generation that the masters promise to
-    /// exceed. That is always the first `beyond` passed in, since a later one could exceed the
-    /// generation of a thaw in flight.
+    /// Records a request for a node's config. Returns the generation to announce to the node, which
+    /// the masters must exceed when they thaw. It is always the first `beyond` passed in, since a
+    /// later one could exceed the generation of a thaw in flight.
     pub fn on_config_requested(
         &mut self,
         now: Mono,

@@ -15,10 +15,11 @@ use crate::control::discrepancy::{Discrepancy, RebalanceStep};
 use crate::control::observe::{Observed, ObservedNode};
 use crate::state::{MasterState, ShardRecord};
 
-/// The number of least loaded nodes that are considered as move targets. More gain little, and the
-/// cost of a round must not grow with the cluster.
+/// The number of least loaded nodes that are considered as move targets. Considering more would
+/// gain little, and the cost of a round must not grow with the cluster.
 const TARGETS_MAX: usize = 8;
-/// The shortest chain that is reordered automatically. It keeps two members while one rejoins.
+/// The minimum length of a chain that is reordered automatically. Such a chain keeps two members
+/// while one rejoins.
 pub(super) const REORDER_LEN_MIN: usize = 3;
 
 /// The load of one node.
@@ -197,7 +198,8 @@ impl<'a> LoadModel<'a> {
             && !seen.is_some_and(ObservedNode::is_short_of_space)
     }
 
-    /// Returns, for each undrained node, its next move or the fact that it has its share.
+    /// Returns a discrepancy for each undrained node: its next rebalancing move, or `Returned` if
+    /// it has its share of the chains.
     pub(super) fn returning(&self) -> Vec<Discrepancy> {
         let nodes = returning_nodes(self.desired).filter(|node| self.available.contains(node));
         let next = nodes.filter_map(|node| match self.balancing_move(&[node]) {

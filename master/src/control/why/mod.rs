@@ -159,7 +159,8 @@ fn add_open_alarms(
     }
 }
 
-/// Drops holds whose override removes a member, which a chain without one in sync refuses (M3).
+/// Removes the holds that suggest `catena chain remove-member`, since a chain without an in-sync
+/// member refuses that command (M3).
 fn drop_overrides(explanation: &mut Explanation) {
     explanation
         .blocked_by

@@ -91,7 +91,8 @@ pub(super) fn explain(round: &Round<'_>, node: NodeId) -> Option<Explanation> {
     Some(explanation)
 }
 
-/// Returns a shard that lists `node` and has no running member in sync. No member can leave it.
+/// Returns a shard whose chain lists `node` and has no running member in sync. No member can be
+/// removed from such a chain.
 fn blocked_shard_of(round: &Round<'_>, node: NodeId) -> Option<ShardId> {
     round
         .found

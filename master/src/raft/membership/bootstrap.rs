@@ -114,15 +114,16 @@ impl BootstrapTask {
         join_all(requests).await.into_iter().collect()
     }
 
-    /// Returns the mode in which this master must initialize the group, if that is its job.
+    /// Returns the mode in which to initialize the group, if this master is the first of the list
+    /// and was not started with `--join`.
     fn mode_to_initialize(&self, me: &Handshake) -> Option<&InitMode> {
         let first = self.listed.keys().next() == Some(&me.master);
         let beginning = self.beginning.as_ref().filter(|_| first);
         beginning.filter(|beginning| !matches!(beginning, InitMode::Join))
     }
 
-    /// Initializes the group if that is this master's job and all masters have responded. Otherwise
-    /// returns what it waits for.
+    /// Initializes the group if this master is the first of the list and all masters have
+    /// responded. Otherwise the error describes what this master is waiting for.
     async fn begin(
         &self,
         me: &Handshake,

@@ -13,8 +13,8 @@ use tonic::transport::Endpoint;
 
 use crate::raft::types::MasterNode;
 
-/// The timeout of a status request on a restart at the stored address. A dead host must hardly
-/// delay the start.
+/// The timeout of a status request when this master restarts at its stored address. It is short, so
+/// that a dead peer barely delays the start.
 const RESTART_QUERY_TIMEOUT: Duration = Duration::from_millis(150);
 /// The timeout of a status request when this master may be running at another address.
 const MOVE_QUERY_TIMEOUT: Duration = Duration::from_secs(3);

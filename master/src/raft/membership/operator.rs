@@ -185,8 +185,8 @@ impl RaftHandle {
         Ok(joiner)
     }
 
-    /// Transfers leadership: waits until a majority may vote, then has the successor start an
-    /// election.
+    /// Transfers leadership: waits until a majority is free to vote for another master, then has
+    /// the successor start an election.
     async fn transfer_leadership(
         &self,
         membership: &RaftMembership,
@@ -211,8 +211,8 @@ impl RaftHandle {
         let Ok(Ok(_quiet)) = quiet else {
             return Err(ProposeError::Busy.into());
         };
-        // Of up to three voters, the successor and this master are a majority. With more, the
-        // followers' leases have to expire. They all start with one last heartbeat.
+        // With up to three voters, the successor and this master are a majority. With more, the
+        // followers' leases must expire first. One last heartbeat makes them all expire together.
         let _pause =
             (membership.voters.len() > 3).then(|| HeartbeatPause::new(&self.heartbeats_paused));
         let sent = self.raft.trigger().heartbeat().await;

@@ -39,9 +39,11 @@ use crate::raft::StartError;
 use crate::raft::fatal::FatalSignal;
 use crate::raft::types::{Entry, LogId, MasterRaft, StorageError, StorageIoError, Vote};
 
-/// The size of a segment, which fits the largest entry twice. Segments are zero-filled on creation.
+/// The size of a log segment in bytes, which fits the largest entry twice. Segments are zero-filled
+/// on creation.
 const SEGMENT_BYTES: u32 = 12 << 20;
-/// The origin of all records. Each entry contains its own term and leader.
+/// The constant origin (epoch and incarnation) of all WAL records. Each Raft entry contains its own
+/// term and leader.
 const ORIGIN: Origin = Origin {
     epoch: Epoch::new(1),
     incarnation: Incarnation::new(1),
@@ -64,7 +66,7 @@ struct View {
     metadata: LogMetadata,
     /// The entries after `metadata.purged`, by index, without gaps.
     entries: BTreeMap<u64, Entry>,
-    /// The last record in the log on disk.
+    /// The position of the last record in the log on disk.
     end: Seq,
 }
 
@@ -82,7 +84,8 @@ impl View {
 pub struct LogStore {
     view: Arc<RwLock<View>>,
     jobs: mpsc::Sender<Job>,
-    /// The snapshots that a purge waits for; `None` for a log that is used by itself.
+    /// The progress of durable snapshots, which a purge waits for; `None` for a log without a state
+    /// machine.
     snapshots: Option<watch::Receiver<Durable>>,
 }
 

@@ -98,8 +98,8 @@ pub(crate) fn encode(
     Ok(bytes)
 }
 
-/// Renames a snapshot that was written but not renamed, if it is intact and covers the log up to
-/// `purged`. Returns true if there was one. Blocks.
+/// Completes a snapshot write that a crash interrupted before the rename, if the temporary file is
+/// intact and covers the log up to `purged`. Returns true if it did. Blocks.
 pub(crate) fn adopt_unrenamed(
     dir: &Path,
     cluster: ClusterId,
@@ -118,12 +118,12 @@ pub(crate) fn adopt_unrenamed(
     Ok(true)
 }
 
-/// The progress of snapshots that a purge of the log waits for.
+/// The progress of the snapshot on disk. A log purge waits until it covers the purged entries.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Durable {
     /// The last entry that the snapshot on disk covers.
     pub(crate) covers: Option<LogId>,
-    /// An installation failed, so `covers` will not advance.
+    /// True if a snapshot installation failed, so that `covers` will not advance.
     pub(crate) failed: bool,
 }
 

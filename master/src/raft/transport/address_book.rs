@@ -21,7 +21,7 @@ const ENTRIES_MAX: usize = 64;
 pub struct AddressBook {
     addresses: Arc<RwLock<BTreeMap<MasterId, MasterNode>>>,
     levels: Arc<RwLock<BTreeMap<MasterId, Level>>>,
-    /// The connections to those addresses.
+    /// The connection pool for the other masters.
     pub(crate) peers: Peers,
 }
 

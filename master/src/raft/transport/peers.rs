@@ -17,10 +17,11 @@ use tonic::transport::Channel;
 use crate::raft::timing::Timing;
 use crate::raft::types::RAFT_MESSAGE_BYTES_MAX;
 
-/// Connections that are kept: to the members, and to the addresses in the start-up config.
+/// The maximum number of cached connections: to the members, and to the addresses in the startup
+/// config.
 const CHANNELS_MAX: usize = 2 * MASTERS_MAX;
 
-/// State that all clients of one master share.
+/// The connection pool and reachability state that all Raft clients of this master share.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Peers {
     timing: Timing,
@@ -30,11 +31,12 @@ pub(crate) struct Peers {
 #[derive(Debug, Default)]
 struct State {
     channels: BTreeMap<String, Channel>,
-    /// Time of the first request since each master's last response.
+    /// The time of the oldest unanswered request to each master.
     unanswered_since: BTreeMap<MasterId, Instant>,
     /// Time of the last snapshot chunk from the leader.
     snapshot_received_at: Option<Instant>,
-    /// A voter's log was longer than this master's in its last election, and no leader followed.
+    /// True if a voter had a longer log than this master in its last election, and no leader has
+    /// replicated to this master since.
     longer_log: bool,
 }
 
@@ -55,7 +57,8 @@ impl Peers {
                 let endpoint = catena_transport::endpoint(addr, self.timing.keepalive());
                 let endpoint = endpoint.map_err(|error| format!("{addr}: {error}"))?;
                 if channels.len() >= CHANNELS_MAX {
-                    // Some are of former masters. Clients keep the ones that they use.
+                    // Some connections are to former masters. Clients keep the ones that they still
+                    // use.
                     channels.clear();
                 }
                 let channel = catena_transport::lazy_channel(&endpoint);
@@ -77,7 +80,8 @@ impl Peers {
         self.state.lock().unanswered_since.remove(&from);
     }
 
-    /// Returns for how long `master` has not responded, if that makes it unreachable.
+    /// Returns the time for which `master` has not responded, or `None` if it still counts as
+    /// reachable.
     pub(crate) fn unreachable_for(&self, master: MasterId) -> Option<Duration> {
         let silence = self.state.lock().unanswered_since.get(&master)?.elapsed();
         (silence > self.timing.silence_max()).then_some(silence)

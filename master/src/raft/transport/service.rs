@@ -75,8 +75,8 @@ impl RaftService {
         Err(Refusal::new(Reason::ForeignCluster, reason).to_status())
     }
 
-    /// Checks the addressee's master ID and directory ID. A response counts for both, and a master
-    /// with another directory has lost its earlier votes.
+    /// Checks that a request is addressed to this master's ID and data directory ID. A master with
+    /// another directory has lost its earlier votes, so its response must not count.
     fn check_me(&self, request: &wire::RaftRequest) -> Result<(), Status> {
         let me = self.local.master;
         if request.to_master_id != me.get() {

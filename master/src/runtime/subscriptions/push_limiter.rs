@@ -8,17 +8,17 @@ use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 
 use crate::control::Observed;
 
-/// The rate and burst limit of pushes. Deltas are small, but a change to every chain must not cause
-/// a push storm.
+/// The rate limit of config pushes per second, and its burst size. Deltas are small, but a change
+/// to every chain must not cause a push storm.
 const PUSHES_PER_SECOND: NonZeroU32 = NonZeroU32::new(500).expect("nonzero");
-/// The rate and burst limit in bytes, which a master's network carries easily. A larger message is
-/// allowed and uses one second's budget.
+/// The rate limit of config pushes in bytes per second, and its burst size. A master's network
+/// carries this easily. A larger message is allowed and uses one second's budget.
 const BYTES_PER_SECOND: NonZeroU32 = NonZeroU32::new(16 << 20).expect("nonzero");
 
 /// The time after which an acknowledgment is late. A node normally persists a push in milliseconds.
 const LATE_AFTER: Duration = Duration::from_secs(2);
-/// The minimum number of late nodes that indicates overload. They must also be one in
-/// `LATE_ONE_IN`, since a few slow nodes are not the master's fault.
+/// The minimum number of nodes with late acknowledgments that indicates overload. At least one in
+/// `LATE_ONE_IN` nodes must also be late, since a few slow nodes are not the master's fault.
 const LATE_MIN: usize = 3;
 const LATE_ONE_IN: usize = 20;
 /// The duration of a leader step that indicates overload, because it leaves Raft too little CPU.

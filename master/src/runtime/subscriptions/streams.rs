@@ -14,7 +14,7 @@ use super::push_limiter::PushLimiter;
 use crate::leader::{Rejection, Sent, SubscriptionId, Transport};
 use crate::runtime::inbox::Outgoing;
 
-/// A restarted node whose previous stream has not closed yet retries after this.
+/// The retry delay for a restarted node whose previous stream has not closed yet.
 const CONTESTED_RETRY: Duration = Duration::from_millis(100);
 
 /// The streams of one term. Dropping a sender ends its stream.
