@@ -13,8 +13,8 @@ use catena_proto::time::Mono;
 
 use crate::control::restore_fence::RestoreFence;
 
-/// A delta that makes the config inconsistent is applied item by item to find the bad one. A delta
-/// with more items than this is refused as a whole.
+/// Maximum items of an inconsistent delta that are applied one by one to find the bad one. A larger
+/// inconsistent delta is refused as a whole.
 const SEARCHED_ITEMS_MAX: usize = 1_000;
 
 /// A deliberate bug for the simulation. Has an effect only with the `mutants` feature.
@@ -34,9 +34,9 @@ pub enum AcceptError {
     /// The config is not newer than the held one.
     #[error("generation {} version {} is older than the current generation {} version {}", offered.generation, offered.version, held.generation, held.version)]
     Older {
-        /// The offered position.
+        /// The position of the offered config.
         offered: ConfigPosition,
-        /// The held position.
+        /// The position of the node's current config.
         held: ConfigPosition,
     },
     /// The config belongs to another cluster, has another base, or is inconsistent.
@@ -61,14 +61,15 @@ pub struct Decision {
     pub next: Option<ClusterConfig>,
     /// The refused items, by their index in the delta as it was sent.
     pub refused: Vec<ItemRefused>,
-    /// Chains with a held epoch and other content. Their replicas must see them, and stop (C2).
+    /// Offered chain configs that have the same epoch as the current one but different contents.
+    /// They must be passed to their replicas, which then fence themselves (C2).
     pub conflicts: Vec<ChainConfig>,
 }
 
 /// The node's reaction to a push.
 #[derive(Debug)]
 pub enum Response {
-    /// Send this to the master.
+    /// Send this outcome to the master.
     Outcome(PushOutcome),
     /// The delta does not start at the held position: subscribe again.
     Resubscribe(String),

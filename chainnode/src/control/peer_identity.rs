@@ -11,11 +11,12 @@ use catena_proto::ids::{DiskId, Incarnation};
 use catena_proto::limits::{self, LEASE_MAX};
 use catena_proto::time::Mono;
 
-/// Time that a live holder gets to send a frame after another process has claimed its identity. The
-/// silence may be this node's own fault. Exceeds the longest backoff of a link.
+/// Time that the holder of an identity gets to send a frame after another process has claimed that
+/// identity, since the silence may be this node's own fault. It exceeds the longest reconnect
+/// backoff of a link.
 const CHALLENGE_GRACE: Duration = Duration::from_millis(500);
 
-/// One start of a node.
+/// One process of a peer node, from its start to its exit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Process {
     pub(crate) disk: DiskId,
@@ -39,7 +40,7 @@ pub(crate) struct IdentityHolder {
     /// The number of the newest stream. Frames of older streams are refused.
     stream: u64,
     is_open: bool,
-    /// The time of the first refusal since `last_frame_at`.
+    /// The time at which another process was first refused since `last_frame_at`.
     challenged: Option<Mono>,
 }
 

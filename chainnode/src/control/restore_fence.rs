@@ -29,7 +29,7 @@ pub struct RestoreFence {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Engaged {
-    /// The restored masters continue in a generation higher than this one.
+    /// The highest generation that is refused. The restored masters continue in a higher one.
     beyond: Generation,
     until: Mono,
 }

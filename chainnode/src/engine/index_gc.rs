@@ -19,8 +19,8 @@ const PASS_WEIGHT_PER_ENTRY: u64 = 2;
 /// Garbage weight of a delete: a pass starts before half of the entries have lost their rows.
 const DELETE_WEIGHT: u64 = 2 * PASS_WEIGHT_PER_ENTRY;
 
-/// Returns the garbage weight that an applied effect adds. Expirations add none, since the first
-/// cursor collects their entries.
+/// Returns the garbage weight that an applied effect adds. Expirations add none, since the cursor
+/// that follows expiry collects their entries.
 pub(crate) fn garbage_weight(effect: &Effect) -> u64 {
     match effect.value.is_gone() {
         false => 1,
@@ -29,14 +29,17 @@ pub(crate) fn garbage_weight(effect: &Effect) -> u64 {
     }
 }
 
-/// The collector's state for one shard. It is not stored: a new one starts with a pass.
+/// The state of the expiry index's garbage collector for one shard. It is kept in memory only, so a
+/// new collector starts with a full pass.
 #[derive(Clone, Debug)]
 pub(crate) struct IndexGc {
-    /// The oldest entry that was live when the first cursor last met it.
+    /// The cursor that follows expiry. It rests at the oldest entry that was still live at the last
+    /// step.
     expired_to: ExpiryPosition,
-    /// The position of the pass in progress.
+    /// The cursor of the pass over the whole index; `None` between passes.
     pass: Option<ExpiryPosition>,
-    /// Live entries that the last pass has met, less the entries removed by the first cursor.
+    /// Estimated number of live entries: those that the last pass met, less those removed since by
+    /// the cursor that follows expiry.
     live: u64,
     /// Writes since the last pass began, weighted by [`garbage_weight`].
     garbage: u64,
@@ -67,7 +70,7 @@ impl IndexGc {
         self.garbage = self.garbage.saturating_add(garbage);
     }
 
-    /// Moves each cursor by one bounded search. Blocks.
+    /// Advances each cursor by one bounded search of the index. May wait for the disk.
     pub(crate) fn step(
         &mut self,
         engine: &dyn Engine,

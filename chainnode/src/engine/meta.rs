@@ -242,7 +242,7 @@ pub(super) fn decode_used(from: &[u8]) -> Option<LogTime> {
 /// The tag of an outcome that is stored in the log's encoding.
 const AS_LOGGED: u8 = 11;
 
-/// Encodes a slot.
+/// Encodes a session slot: the number, position and outcome of its last request.
 pub(super) fn encode_slot(row: &SlotRow) -> Vec<u8> {
     let mut buf = Vec::with_capacity(40);
     buf.put_u64_le(row.no.get());
@@ -294,7 +294,7 @@ pub(super) fn encode_slot(row: &SlotRow) -> Vec<u8> {
     buf
 }
 
-/// Decodes a slot; `None` if it is malformed.
+/// Decodes a session slot; `None` if it is malformed.
 pub(super) fn decode_slot(session: SessionId, slot: SlotNo, mut from: &[u8]) -> Option<SlotRow> {
     let no = RequestNo::new(from.try_get_u64_le().ok()?);
     let seq = Seq::new(from.try_get_u64_le().ok()?);

@@ -76,22 +76,22 @@ impl StoredRow {
     }
 }
 
-/// One slot of a session, as persisted.
+/// A persisted session slot: the result of the slot's last request, kept to deduplicate retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlotRow {
-    /// The session.
+    /// The session that owns the slot.
     pub session: SessionId,
-    /// The slot.
+    /// The slot's number within the session.
     pub slot: SlotNo,
     /// The number of the last request executed in the slot.
     pub no: RequestNo,
-    /// The position of that request's record.
+    /// The log position of the record of the slot's last request.
     pub seq: Seq,
-    /// That request's outcome.
+    /// The outcome of the slot's last request, which a retry receives.
     pub outcome: Outcome,
 }
 
-/// The position of a shard's state. Written atomically with the batch that reaches it.
+/// The log position that a shard's state has reached. Written atomically with each batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// The last applied record.
@@ -144,9 +144,9 @@ pub struct Batch {
     /// Changed keys, each at most once. No key is empty or exceeds
     /// [`catena_proto::limits::KEY_BYTES_MAX`].
     pub rows: Vec<RowChange>,
-    /// Further keys whose new value is unknown because the base of their append is corrupt, each
-    /// with the append's `seq`. They are stored as corrupt, with a digest that depends on that
-    /// `seq`, until they are repaired or overwritten.
+    /// Keys, in addition to `rows`, whose new value is unknown because the base of their append is
+    /// corrupt, each with the append's `seq`. They are stored as corrupt, with a digest that
+    /// depends on that `seq`, until they are repaired or overwritten.
     pub unknown: Vec<(Bytes, Seq)>,
     /// Session changes in log order. A slot result that follows the close of its session recreates
     /// the session.
@@ -225,7 +225,8 @@ pub struct RowRepair {
 pub enum RepairOutcome {
     /// The row was replaced.
     Done,
-    /// The key was written or wiped meanwhile, so the repair is obsolete.
+    /// The repair was skipped as obsolete, because the key has been written or wiped since it was
+    /// checked.
     Overtaken,
     /// The shard's state has not reached the repair's position yet.
     TooEarly,
@@ -234,9 +235,9 @@ pub enum RepairOutcome {
 /// Expired keys of a shard, read from one snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExpiredKeys {
-    /// The shard's applied position in that snapshot.
+    /// The shard's applied position in the snapshot that was searched.
     pub as_of: Seq,
-    /// Key, version and deadline, the earliest first.
+    /// Key, version and deadline of each expired row, earliest deadline first.
     pub keys: Vec<(Bytes, Seq, LogTime)>,
     /// The earliest deadline in the part of the index that was not searched; `None` if there is
     /// none.
@@ -246,27 +247,28 @@ pub struct ExpiredKeys {
 /// An engine's use of the disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
-    /// Size of the engine's files.
+    /// Size of the engine's files, in bytes.
     pub disk_bytes: u64,
-    /// Estimated size of the files after a full compaction.
+    /// Estimated size of the files after a full compaction, in bytes.
     pub live_bytes: u64,
-    /// Free space that the engine needs to flush its buffer and to compact.
+    /// Free space that the engine needs to flush its memtable and to compact, in bytes.
     pub headroom_bytes: u64,
 }
 
 /// Progress of [`Engine::compact`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CompactionProgress {
-    /// Input that has been rewritten or dropped.
+    /// Bytes of the compaction's input that have been rewritten or dropped so far.
     pub done_bytes: u64,
-    /// All input.
+    /// Total size of the compaction's input, in bytes.
     pub total_bytes: u64,
 }
 
-/// The operation in errors of a migration from format level 2.
+/// The operation name shown in errors from migrating a state of format level 2 (catena 0.2).
 const MIGRATION: &str = "migrate the state";
 
-/// Returns the fix for a full disk. Keys cannot be deleted before the engine is open.
+/// Returns the advice for an operator whose disk was too full for the operation `what`. Deleting
+/// keys is not an option before the engine is open.
 fn remedy_for_full(what: &str) -> &'static str {
     match what {
         MIGRATION => {
@@ -285,7 +287,7 @@ pub enum EngineError {
     Failed {
         /// The engine's name.
         engine: &'static str,
-        /// The operation.
+        /// The operation that failed.
         what: &'static str,
         /// The underlying error.
         why: String,
@@ -299,7 +301,7 @@ pub enum EngineError {
     Full {
         /// The engine's name.
         engine: &'static str,
-        /// The operation.
+        /// The operation that failed.
         what: &'static str,
     },
     /// Stored data fails its checksum, and must be repaired from a peer: row by row, or by a state
@@ -343,9 +345,9 @@ pub enum EngineError {
     Format {
         /// The engine's name.
         engine: &'static str,
-        /// The version found.
+        /// The format version of the files.
         found: u32,
-        /// The version that this build supports.
+        /// The format version that this build supports.
         known: u32,
     },
 }
@@ -418,14 +420,15 @@ pub trait Engine: Send + Sync {
     /// [`EngineError`].
     fn get(&self, key: &[u8]) -> Result<Option<StoredRow>, EngineError>;
 
-    /// [`Engine::get`] from memory only, for async tasks. Returns `None` if the read needs the
-    /// disk or the row is corrupt, and `Some(None)` if the key is known to be absent.
+    /// Like [`Engine::get`], but reads from memory only, so async tasks may call it. Returns `None`
+    /// if the read needs the disk or the row is corrupt, and `Some(None)` if the key is known to be
+    /// absent.
     fn get_cached(&self, _key: &[u8]) -> Option<Option<StoredRow>> {
         None
     }
 
-    /// Prefetches the cached rows of keys that are about to be read into the CPU cache. Never waits
-    /// for the disk.
+    /// Loads the row cache's entries for `keys` into the CPU cache, ahead of reading them. Never
+    /// waits for the disk.
     fn prefetch(&self, keys: &[&[u8]]);
 
     /// Takes a snapshot.

@@ -62,7 +62,8 @@ impl EngineKind {
         }
     }
 
-    /// Returns the name of the engine's directory. Up to format level 2 it had the engine's name.
+    /// Returns the name of the engine's directory. Up to format level 2 (catena 0.2), the directory
+    /// was named after the engine instead.
     const fn dir_name(self) -> &'static str {
         match self {
             Self::Fjall => "lsm",
@@ -105,9 +106,11 @@ impl EngineOptions {
     /// Divides a node's memory budget, after setting aside a part for requests and replication.
     #[must_use]
     pub fn for_budget(budget_bytes: u64) -> Self {
-        /// The program itself, connections, and records that are not applied yet.
+        /// Memory set aside for the program itself, connections, and records that are not applied
+        /// yet.
         const OTHER_BYTES_MIN: u64 = 48 << 20;
-        /// The row cache's index, an eighth of it, is initialised at start.
+        /// Upper limit of the row cache, whose index (an eighth of its size) is initialized at
+        /// startup.
         const ROW_CACHE_BYTES_MAX: u64 = 1 << 30;
         let eighth = budget_bytes / 8;
         let write_buffer_bytes = (eighth / 2).min(WRITE_BUFFER_BYTES_DEFAULT);
@@ -197,7 +200,7 @@ pub fn open(
     Ok(engine)
 }
 
-/// Copies the live entries of a level 2 directory into a new store.
+/// Copies the live entries of a directory of format level 2 (catena 0.2) into a new store.
 fn migrate(
     kind: EngineKind,
     legacy: &Path,

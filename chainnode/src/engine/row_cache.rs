@@ -23,21 +23,23 @@ use parking_lot::RwLock;
 use super::prefetch::prefetch;
 use super::{RowChange, StoredRow};
 
-/// Larger values are not cached, because copying them costs more than the search.
+/// Longest value that is cached, in bytes. Copying a longer one costs more than searching the
+/// store.
 const VALUE_BYTES_MAX: usize = 4 << 10;
-/// The index takes the cache size divided by this: one slot per 64-byte row.
+/// Divisor of the cache size that gives the size of the index: one slot per 64-byte row.
 const INDEX_PART: usize = 8;
 /// The unit of ring offsets and entry sizes.
 const UNIT_BYTES: usize = 16;
-/// Keeps the ring far shorter than the range of a slot's 32-bit offset.
+/// Maximum length of the ring, in units of `UNIT_BYTES`. It is far below the range of a slot's
+/// 32-bit offset.
 const RING_UNITS_MAX: usize = 1 << 30;
 /// Size of an entry's header: key length, value length, kind, version and deadline.
 const HEAD_BYTES: usize = 2 + 2 + 1 + 8 + 8;
 const ABSENT: u8 = 0;
 const NO_TTL: u8 = 1;
 const EXPIRES: u8 = 2;
-/// Rows that are prefetched together and updated under one lock. Readers wait a few microseconds
-/// for them.
+/// Number of rows that are prefetched together and updated under one lock, which blocks readers for
+/// a few microseconds.
 const ROWS_AT_ONCE: usize = 32;
 
 /// A fixed-size cache of decoded rows.
@@ -118,9 +120,9 @@ impl RowCache {
         ring.remove(hash);
     }
 
-    /// Removes all rows, after a change to unknown keys.
+    /// Empties the cache. Used when the store has changed and the changed keys are not known.
     pub(super) fn clear(&self) {
-        /// Buckets cleared under one lock. Readers wait a few microseconds for them.
+        /// Number of buckets cleared under one lock, which blocks readers for a few microseconds.
         const BUCKETS_AT_ONCE: usize = 4096;
         let count = self.ring.read().buckets.len();
         for first in (0..count).step_by(BUCKETS_AT_ONCE) {
@@ -181,14 +183,14 @@ struct Slot {
     /// The ring's `end` when the row was inserted.
     start: u32,
     units: u16,
-    /// Zero marks a free slot.
+    /// Part of the key's hash; zero marks a free slot.
     tag: u16,
 }
 
 struct Ring {
     buckets: Vec<Bucket>,
     bytes: Vec<u8>,
-    /// The length of `bytes`, in units.
+    /// The length of `bytes`, in units of `UNIT_BYTES`.
     units: u32,
     /// Units allocated over all laps. An entry that starts more than one lap earlier has been
     /// overwritten.

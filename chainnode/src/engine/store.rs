@@ -75,7 +75,7 @@ pub(super) struct Change<'a> {
 pub(super) struct Extent {
     start: u32,
     key_end: u32,
-    /// `None` if the key is removed.
+    /// The end offset of the value; `None` if the key is removed.
     end: Option<NonZeroU32>,
 }
 
@@ -89,7 +89,7 @@ impl Extent {
     }
 }
 
-/// Receives the keys and values of a walk, until it breaks or fails.
+/// A callback that receives each key and value of a range iteration, until it breaks or fails.
 pub(super) type Visit<'a> = &'a mut dyn FnMut(Bytes, Bytes) -> Result<ControlFlow<()>, EngineError>;
 
 /// Reads from a snapshot of a store.
@@ -134,8 +134,8 @@ pub(super) trait Store: Send + Sync {
     /// Returns the newest value of `key`. This is the fast path for point reads.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// [`Store::get`] if memory has the result, else `None`. It never waits for the disk, or for a
-    /// lock that is held across disk I/O.
+    /// Like [`Store::get`], but returns `None` unless the result is in memory. Never waits for the
+    /// disk, or for a lock that is held across disk I/O.
     fn get_buffered(&self, _space: Space, _key: &[u8]) -> Option<Option<Bytes>> {
         None
     }

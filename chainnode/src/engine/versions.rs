@@ -47,7 +47,8 @@ impl Entry {
 #[derive(Debug, Default)]
 pub(super) struct VersionedMap {
     entries: BTreeMap<Bytes, Entry>,
-    /// One item for each value in a `before`, in the order of the commits that replaced them.
+    /// The replacing commit and the key of each old value kept in an entry's `before`, in commit
+    /// order.
     replaced: VecDeque<(CommitNo, Bytes)>,
 }
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 use catena_proto::ids::ShardId;
 use catena_proto::time::Mono;
 
-/// Concurrent transfers. They share one rate limit, so more would only make all of them finish
-/// later.
+/// Maximum concurrent incoming state transfers. They share one rate limit, so more would only make
+/// all of them finish later.
 const TRANSFERS_MAX: usize = 4;
 /// A transfer that requests no chunk for this long has stopped, and loses its slot.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -17,18 +17,21 @@ use catena_proto::time::Mono;
 
 use super::RateLimiter;
 
-/// The fixed cost of a row or record, in bytes.
+/// The fixed cost of a row or record, in bytes. The throttle counts it in addition to the size of
+/// key and value.
 const ROW_COST_BYTES: u64 = 512;
-/// Transfers may cost this multiple of the writes to the shards being transferred.
+/// The allowed transfer rate, as a multiple of the rate of writes to the shards being transferred.
 const WRITE_RATE_FACTOR: u64 = 2;
-/// Transfers may always cost the node's total write rate divided by this, so that shards without
-/// writes are transferred too.
+/// Divisor of the node's total write rate that gives a transfer rate that is always allowed, so
+/// that shards without writes are transferred too.
 const TOTAL_RATE_DIVISOR: u64 = 2;
-/// Transfers may always cost this many bytes per second: a few clients do not need the whole node.
+/// The transfer cost per second, in bytes, that is always allowed, because a few clients do not
+/// need the whole node.
 const COST_PER_S_MIN: u64 = 8 << 20;
-/// Writes that are at most this far apart make the node busy.
+/// The longest gap between two writes at which the node counts as busy. Transfers are throttled
+/// only while it is busy.
 const BUSY_GAP: Duration = Duration::from_millis(10);
-/// Time for which the node stays busy after such writes.
+/// Time for which the node counts as busy after two writes within [`BUSY_GAP`].
 const BUSY_FOR: Duration = Duration::from_millis(200);
 /// The window over which write rates are measured.
 const RATE_WINDOW: Duration = Duration::from_secs(1);
@@ -40,7 +43,7 @@ const TRANSFER_IDLE_AFTER: Duration = Duration::from_secs(5);
 pub struct Volume {
     /// Number of rows or records.
     pub rows: u64,
-    /// Size of their keys and values, in bytes.
+    /// Total size of the rows or records, in bytes.
     pub bytes: u64,
 }
 

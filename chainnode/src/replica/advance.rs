@@ -8,7 +8,8 @@ use catena_proto::time::Mono;
 use super::{Apply, Event, Mutant, Outputs, Replica};
 
 impl Replica {
-    /// Makes all progress that the current state allows. Idempotent.
+    /// Does all work that the current state allows: committing, sending, replying, applying and
+    /// arming timers. Idempotent.
     pub(super) fn advance(&mut self, now: Mono, out: &mut Outputs) {
         self.advance_deletion(out);
         self.advance_lease_waits(now, out);
@@ -25,8 +26,8 @@ impl Replica {
         self.arm_retry(now, out);
     }
 
-    /// S2: becomes in sync once the log is durable up to the barrier, behind a predecessor that is
-    /// in sync. Requires that no lease wait remains (R3), and that `synced_for` is durable first
+    /// Marks the replica in sync (S2) once its log is durable up to the barrier and any predecessor
+    /// is in sync. No wait for an old lease may remain (R3), and `synced_for` must be durable first
     /// (S1).
     fn advance_in_sync(&mut self, out: &mut Outputs) {
         if self.in_sync || !self.lease_waits.is_empty() || self.is_fenced() || !self.serving_phase()

@@ -1,7 +1,7 @@
 //! Progress of a replica that is catching up: bytes, rate and estimated time left.
 //!
-//! Status shows it to operators, and the masters do not append a learner that is still catching up
-//! (M4).
+//! The status command shows this progress to operators, and the masters do not append a learner to
+//! its chain while it is still catching up (M4).
 
 use std::time::Duration;
 

@@ -21,7 +21,8 @@ use super::{Apply, Event, Mutant, Outputs, Recovered, Replica, StateProgress};
 /// releases read the record in the same way.
 const DELETED: Epoch = Epoch::new(u64::MAX);
 
-/// The number of the empty chunk that makes the engine flush a wipe. No state transfer reaches it.
+/// The chunk number reserved for the empty chunk that makes the engine flush a wipe. No state
+/// transfer has this many chunks.
 pub(super) const FLUSH_CHUNK_NO: u64 = u64::MAX;
 
 /// Progress of a deletion.
@@ -96,8 +97,8 @@ impl Replica {
         })
     }
 
-    /// M3: no crash can bring the wiped state back any more, so the empty state becomes the
-    /// shard's.
+    /// Handles the flush of a wipe (M3). No crash can bring the old state back any more, so a
+    /// replica that a recovery chose now continues the shard empty.
     pub(super) fn on_wipe_flushed(&mut self, out: &mut Outputs) {
         if self.deletion != Deletion::Flushing {
             return;

@@ -23,11 +23,12 @@ pub(super) struct DownLink {
     disk: DiskId,
     pub(super) link: LinkId,
     pub(super) learner: bool,
-    /// The follower has sent `Welcome`: its log is truncated and records may flow.
+    /// True once the follower has sent `Welcome`: its log has been truncated and records may be
+    /// sent.
     live: bool,
     /// The follower's first `Welcome`: its resume position, and whether it needs a state transfer.
     welcomed: (Seq, bool),
-    /// The follower is pulling the state, so no records are sent.
+    /// True while the follower is in a state transfer, during which no records are sent.
     pub(super) transferring: bool,
     /// The log end named in our `Hello`.
     hello_last: Seq,
@@ -35,7 +36,7 @@ pub(super) struct DownLink {
     sent: Seq,
     in_flight: VecDeque<(Seq, usize)>,
     in_flight_bytes: usize,
-    /// A disk read of the log is in flight for this link.
+    /// True while a disk read of the log is in flight for this link.
     reading: bool,
     sent_watermark: Seq,
     sent_commit: Seq,
@@ -348,8 +349,8 @@ impl Replica {
         }
     }
 
-    /// Handles possible message loss to a peer: restarts the link down to it, and resends the state
-    /// of the link up to it.
+    /// Handles possible message loss to a peer: restarts the downstream link to that peer, and
+    /// resends our status if the peer is upstream.
     pub(super) fn on_link_lost(&mut self, to: NodeId) {
         if let Some(at) = self.find_down(to) {
             let old = self.down.remove(at);

@@ -18,7 +18,8 @@ use super::{Event, Meta, MetaNo, Mutant, Outputs, Persist, Replica};
 const REFUSE_EVERY: std::time::Duration = std::time::Duration::from_millis(20);
 
 impl Replica {
-    /// C1, C2: the only place where a chain config is accepted, from any source.
+    /// Checks an offered chain config against rules C1 and C2, and persists it if it is newer.
+    /// Configs from every source pass through here.
     pub(super) fn on_config(&mut self, now: Mono, chain: ChainConfig, out: &mut Outputs) {
         if chain.shard != self.id.shard {
             let why = format!(
@@ -107,8 +108,8 @@ impl Replica {
             && !(self.transfer_needed && lacks_origin)
     }
 
-    /// M3: after a complete state transfer, log and state descend from the current epoch's
-    /// recovery.
+    /// Records, after a complete state transfer, that log and state now belong to the history of
+    /// the chain's latest operator recovery (M3).
     pub(super) fn adopt_recovery(&mut self, out: &mut Outputs) {
         if let Some(recovered) = self.chain.as_ref().map(|c| c.recovered) {
             self.change_meta(out, |meta| meta.descends = recovered);
@@ -189,7 +190,8 @@ impl Replica {
         self.start_epoch(now, out);
     }
 
-    /// R3: waits for every peer of an older epoch in which our promise is still valid.
+    /// Starts to wait for each peer of an older epoch whose lease this replica has promised to
+    /// respect, if that promise is still valid (R3).
     fn start_lease_waits(&mut self, now: Mono, chain: &ChainConfig) {
         let me = self.id.node;
         if self.has_mutant(Mutant::DebtForgottenAtSecondChange) {
@@ -268,7 +270,8 @@ impl Replica {
         self.announce(out);
     }
 
-    /// C4: only in a creating epoch may a replica be in sync and empty.
+    /// Marks an empty member of a newly created chain as synced. Only in a chain's creating epoch
+    /// may a replica be in sync and empty (C4).
     fn create(&mut self, chain: &ChainConfig, out: &mut Outputs) {
         let empty = self.log.last() == Seq::ZERO && self.commit == Seq::ZERO;
         let Some(member) = self.membership().filter(|_| empty && !self.transfer_needed) else {
@@ -351,7 +354,8 @@ impl Replica {
         }
     }
 
-    /// R1: on seeing a round, promises all members of this epoch to respect its lease.
+    /// Records this replica's promise to respect the lease that `round` grants to the members of
+    /// this epoch (R1).
     pub(super) fn promise(&mut self, now: Mono, round: Round) {
         let Some(chain) = &self.chain else { return };
         let until = lease::promise_until(now, round);

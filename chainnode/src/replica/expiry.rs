@@ -21,14 +21,16 @@ pub use self::search::{
 };
 use super::{Mutant, Outputs, Replica};
 
-/// Weight of expiry records that may wait for their commit before the head stops working off a
-/// backlog: about three full records, so that clients' writes queue behind little.
+/// Bytes of uncommitted expiry records at which the head pauses work on a backlog of expired keys.
+/// This is about three full records, so client writes queue behind little.
 const UNCOMMITTED_BYTES_MAX: usize = 256 << 10;
-/// Weight of expiry records that may wait to be applied: one batch of the apply thread.
+/// Bytes of unapplied expiry records at which the head pauses work on a backlog: one batch of the
+/// apply thread.
 const UNAPPLIED_BYTES_MAX: usize = 4 << 20;
-/// Weight of a key beyond its length, for its memory in the log and the overlay.
+/// Bytes counted for an expired key beyond its length, for its memory in the log and the overlay.
 const KEY_OVERHEAD_BYTES: usize = 64;
-/// Least weight of a record, which bounds their number.
+/// Minimum size counted for an expiry record, in bytes, so that the byte limits also bound the
+/// number of records.
 const RECORD_BYTES_MIN: usize = 16 << 10;
 
 /// A head's expiry state.
@@ -39,7 +41,8 @@ pub(super) struct Expiry {
     schedule: Schedule,
     /// Expiry records that may not be applied yet, with their weights in bytes.
     records: VecDeque<(Seq, usize)>,
-    /// The last search failed or was unusable, so the next one waits for the round timer.
+    /// True if the last search failed or its result was unusable. The next one then waits for the
+    /// round timer.
     is_paused: bool,
 }
 
@@ -114,7 +117,8 @@ impl Replica {
         }
     }
 
-    /// Removes the keys that a search found by one record, unless they have a new deadline.
+    /// Handles the result of an expiry search: logs one record that removes the keys found, except
+    /// those whose deadline has changed since.
     pub(super) fn on_due(&mut self, now: Mono, due: ExpiryResponse, out: &mut Outputs) {
         if due.epoch != self.expiry.epoch || due.epoch != self.epoch() {
             return;

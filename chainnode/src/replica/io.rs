@@ -41,7 +41,8 @@ pub struct Identity {
 /// The settings of a replica. They may change at any time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaSettings {
-    /// Lease duration (L in the rules R), in milliseconds; at most `L_max`.
+    /// Lease duration (L in the lease rules), in milliseconds; at most the protocol's maximum,
+    /// `L_max`.
     pub lease_ms: u32,
     /// Time between lease rounds, in milliseconds.
     pub round_ms: u32,
@@ -67,8 +68,8 @@ pub(super) enum Activity {
 impl ReplicaSettings {
     /// Returns the interval between lease rounds (R1).
     ///
-    /// Without writes, rounds cannot share their frames, so the interval doubles, provided that a
-    /// second round still falls well within the lease of the first.
+    /// Without writes, a round cannot share a network frame with records, so the interval doubles,
+    /// provided that a second round still falls well within the lease of the first.
     pub(super) fn round_every(&self, activity: Activity) -> Duration {
         let (lease, round) = (u64::from(self.lease_ms), u64::from(self.round_ms.max(1)));
         let is_busy = activity == Activity::Busy;
@@ -111,7 +112,7 @@ pub struct Recovered {
     pub state: StateProgress,
     /// The sessions at the state's applied position, from the engine.
     pub sessions: Vec<SessionState>,
-    /// The log holds records after this position.
+    /// The position after which the log's retained records begin.
     pub log_start: Seq,
     /// The end of the log; already made durable (rule L5). `log_start` if it is empty.
     pub log_end: Seq,
@@ -159,7 +160,8 @@ pub enum Input {
     Learn(bool),
     /// The master allows a removed replica to delete its log and state (rule M5).
     Delete {
-        /// The epoch for which the rule holds; a replica in another epoch ignores the input.
+        /// The epoch for which the master allowed the deletion. A replica in another epoch ignores
+        /// the input.
         epoch: Epoch,
     },
     /// A message from a peer.
@@ -176,7 +178,7 @@ pub enum Input {
     },
     /// Client requests, in arrival order.
     Requests(Vec<Request>),
-    /// The log has made all requests durable up to and including these positions.
+    /// The log has made all [`Persist`] requests durable, up to and including the given positions.
     Persisted {
         /// The log generation of `durable`. An older generation is ignored (rule L3).
         generation: LogGeneration,
@@ -195,35 +197,35 @@ pub enum Input {
     },
     /// The engine has written a chunk of a state transfer (see [`Apply::Page`]).
     PageApplied {
-        /// The chunk.
+        /// The number of the chunk that was written.
         page_no: u64,
     },
     /// The response to a [`LogRead`].
     LogRead {
-        /// The link that requested the read.
+        /// The downstream link for which the log was read.
         link: LinkId,
         /// Contiguous groups after the requested position; empty if the log no longer has them.
         groups: Vec<Group>,
     },
     /// The response to a [`ChunkRead`].
     PageRead {
-        /// The follower.
+        /// The node id of the follower.
         to: NodeId,
-        /// The chunk.
+        /// The chunk that was read.
         page: Box<StatePage>,
     },
     /// The response to an [`ExpiryRequest`].
     Due(ExpiryResponse),
     /// The runtime trimmed the log: it holds records after this position only.
     LogTrimmed {
-        /// The new start.
+        /// The position after which the log now begins.
         start: Seq,
     },
     /// True if the disk is too full for more data. The head then accepts only deletes (D1).
     ReadOnly(bool),
     /// True if the log is too full for any record. The head then accepts nothing (D1).
     LogFull(bool),
-    /// Settings changed.
+    /// The replica's settings have changed.
     Settings(ReplicaSettings),
     /// This replica's share of the node's memory.
     Room(MemoryBudget),
@@ -268,12 +270,13 @@ pub enum Timer {
     Debt,
 }
 
-/// The destination of a reply. The runtime chooses it; the replica only echoes it.
+/// An opaque address that routes a reply to the client's request. The runtime chooses it, and the
+/// replica copies it into the reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplyTo {
-    /// The connection.
+    /// The id of the client's connection.
     pub connection: u64,
-    /// The request on that connection.
+    /// The id of the request within its connection.
     pub request: u64,
 }
 
@@ -288,11 +291,13 @@ pub struct Request {
     pub command: Command,
     /// The engine's rows for the keys on which the result depends ([`Command::needs_prior`]).
     pub prior: Option<PrereadRows>,
-    /// The request is refused without any work if it is evaluated at or after this time.
+    /// The request's deadline. From this time on, the head refuses the request without evaluating
+    /// it.
     pub deadline: Mono,
 }
 
-/// The actions that a replica requests. The caller reuses it from step to step.
+/// The actions that a replica requests from its driver. The driver reuses one value from step to
+/// step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outputs {
     /// Writes to the log, in order.
@@ -376,8 +381,8 @@ pub enum Apply {
     Groups {
         /// The records. Consecutive outputs are contiguous.
         groups: Vec<Group>,
-        /// Up to this position, stored rows may be newer than the records, so versions must be
-        /// compared.
+        /// The position up to which stored rows may be newer than the records, as after a state
+        /// transfer. Such records are applied only after a version comparison.
         merge_until: Seq,
     },
     /// Deletes the state, because a state transfer begins (its first chunk brings the sessions) or
@@ -399,7 +404,7 @@ pub enum Apply {
 /// A reply to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
-    /// The destination.
+    /// The address of the request that this reply belongs to.
     pub to: ReplyTo,
     /// The committed outcome, or the reason for a refusal.
     pub result: Result<Outcome, Refusal>,
@@ -430,7 +435,7 @@ impl Reply {
 /// A request to read part of the log from disk for a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogRead {
-    /// The follower's link; echoed in [`Input::LogRead`].
+    /// The link to the follower. The driver returns it in [`Input::LogRead`] with the records.
     pub link: LinkId,
     /// The read starts after this position.
     pub after: Seq,
@@ -443,9 +448,9 @@ pub struct LogRead {
 /// A request to read a chunk of the state for a follower.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChunkRead {
-    /// The follower; echoed in [`Input::PageRead`].
+    /// The follower that requested the chunk. The driver returns this id in [`Input::PageRead`].
     pub to: NodeId,
-    /// The link.
+    /// The link on which the follower requested the chunk.
     pub link: LinkId,
     /// The chunk's number.
     pub page_no: u64,
@@ -466,14 +471,14 @@ pub enum Event {
     ConfigRefused(ConfigError),
     /// The replica is in sync in this epoch (rule S2).
     InSync {
-        /// The epoch.
+        /// The replica's current epoch.
         epoch: Epoch,
         /// The epoch in which this member joined the chain.
         joined_epoch: Epoch,
     },
     /// No lease of an older epoch remains to be waited for (rule R3).
     DebtsPaid {
-        /// The epoch.
+        /// The replica's current epoch.
         epoch: Epoch,
     },
     /// The log was truncated, by a handshake or at startup.
@@ -485,7 +490,7 @@ pub enum Event {
     },
     /// A downstream link completed its handshake.
     LinkUp {
-        /// The follower.
+        /// The node id of the follower.
         to: NodeId,
         /// True if the follower is a learner.
         learner: bool,
@@ -501,7 +506,7 @@ pub enum Event {
     PeerRefused {
         /// The peer.
         from: NodeId,
-        /// The reason.
+        /// The reason why the message is invalid.
         why: String,
     },
     /// Alarm: the replica has stopped and keeps its data (rules C2, L2).

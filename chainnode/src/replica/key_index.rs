@@ -25,7 +25,7 @@ pub(super) struct KeyIndex<T> {
     first: u32,
     /// Number of newest entries that are in no bucket yet. Every lookup scans them.
     unchained: usize,
-    /// The length is a power of two, and at least the number of entries.
+    /// The hash table. Its length is a power of two, and at least the number of entries.
     buckets: Vec<Bucket>,
 }
 

@@ -8,8 +8,8 @@ use catena_proto::limits;
 use catena_proto::message::Round;
 use catena_proto::time::Mono;
 
-/// Rounds remembered: enough for those in flight during the longest lease at the shortest sensible
-/// interval.
+/// Number of lease rounds remembered: enough for those in flight during the longest lease at the
+/// shortest sensible interval.
 const SEEN_MAX: usize = 64;
 /// Consecutive rounds that must be slow before the lease grows: a single stall does not count.
 const ROUND_TIME_SAMPLES: usize = 3;
@@ -19,7 +19,7 @@ const SLOW_ROUND_MIN: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug)]
 struct SeenRound {
     round: Round,
-    /// The time of the first sighting, read before the round was forwarded (R2).
+    /// The time at which this member first saw the round, taken before forwarding it (R2).
     at: Mono,
     /// The link on which the round arrived; `None` at the head that started it.
     via: Option<LinkId>,
@@ -63,7 +63,7 @@ impl Lease {
         round
     }
 
-    /// Records a round from upstream. Returns true on its first sighting, when it must be forwarded
+    /// Records a round from upstream. Returns true if the round is new here and must be forwarded
     /// (R1).
     pub(super) fn on_down(&mut self, now: Mono, round: Round, via: LinkId) -> bool {
         if self.find(round).is_some() {
@@ -83,8 +83,8 @@ impl Lease {
         self.find(round).map(|seen| seen.via)
     }
 
-    /// Completes a round, in which every member has promised. The lease counts from the local
-    /// sighting of that round (R2).
+    /// Extends the lease after every member has seen `round` and promised to respect it. The lease
+    /// counts from when this member first saw the round (R2).
     pub(super) fn complete(&mut self, round: Round) {
         if self.completed == Some(round) {
             return;
@@ -110,10 +110,12 @@ impl Lease {
         self.complete(round);
     }
 
-    /// Returns L for the next round, in milliseconds: `configured_ms`, or more on a slow network.
+    /// Returns the lease duration L for the next round, in milliseconds: `configured_ms`, or more
+    /// on a slow network.
     ///
-    /// A lease counts from the start of its round, so it lapses unless it outlasts the round's
-    /// time plus `renewal`. Any L up to `L_max` is safe, because the round carries it (R1).
+    /// A lease counts from the start of its round, so it lapses unless it outlasts the round trip
+    /// plus `renewal`, the interval between rounds. Any L up to `L_max` is safe, because the round
+    /// carries it (R1).
     pub(super) fn length_ms(&self, configured_ms: u32, renewal: Duration) -> u32 {
         let round_time = self.round_times.into_iter().min().unwrap_or_default();
         if round_time < SLOW_ROUND_MIN {

@@ -9,7 +9,7 @@ use catena_proto::ids::{LogGeneration, Origin, Seq};
 use catena_proto::message::OriginSpan;
 use catena_proto::record::{Group, ORIGIN_NONE};
 
-/// The origins of a range of the log (rule L1), newest last.
+/// The origins (the head's epoch and incarnation, rule L1) of a range of log records, newest last.
 ///
 /// Position 0, before the first record, has the origin `ORIGIN_NONE` in every log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub(super) enum ForkPoint {
     },
     /// The logs differ at the first position that both know, so the fork point is unknown.
     Below { known: Seq },
-    /// No position is known to both.
+    /// The logs have no position in common whose origin both know, so they cannot be compared.
     Apart,
 }
 
@@ -149,7 +149,7 @@ impl Origins {
 
 #[derive(Clone, Debug)]
 struct CachedGroup {
-    /// The weight of all groups up to and including this one.
+    /// Cumulative size of all groups up to and including this one, in bytes.
     weight: u64,
     group: Group,
 }
@@ -160,9 +160,9 @@ pub(super) struct LogWindow {
     /// The log on disk holds records after this position.
     start: Seq,
     pub(super) origins: Origins,
-    /// Newest groups, contiguous, up to `last`; each with the weight of all groups up to it.
+    /// The newest groups, contiguous up to `last`.
     groups: VecDeque<CachedGroup>,
-    /// The total weight of all groups that have been released from the front.
+    /// Total size of the groups that have been released from the front, in bytes.
     released: u64,
     last: Seq,
     durable: Seq,
@@ -198,7 +198,7 @@ impl LogWindow {
         self.groups.push_back(CachedGroup { weight, group });
     }
 
-    /// Returns the total weight of all groups that were ever in the window.
+    /// Returns the cumulative size of the released and the cached groups, in bytes.
     fn weight(&self) -> u64 {
         self.groups.back().map_or(self.released, |k| k.weight)
     }
@@ -225,8 +225,8 @@ impl LogWindow {
         self.start
     }
 
-    /// Returns the position after which records can be sent: they are retained, and its own origin
-    /// is known.
+    /// Returns the lowest position from which a follower can resume: the records after it are
+    /// retained, and its own origin is known.
     pub(super) fn sendable_after(&self) -> Seq {
         self.start.max(self.origins.base())
     }
@@ -308,8 +308,8 @@ impl LogWindow {
         self.generation = self.generation.next();
     }
 
-    /// Records a disk completion. One of an older generation is ignored (rule L3) unless
-    /// `any_generation` is set.
+    /// Records that the log is durable up to `durable`. A completion from an older log generation
+    /// is ignored (rule L3) unless `any_generation` is set.
     pub(super) fn persisted(
         &mut self,
         generation: LogGeneration,

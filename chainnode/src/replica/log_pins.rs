@@ -12,7 +12,7 @@ use catena_proto::time::Mono;
 /// Time for which a silent learner keeps the log pinned.
 const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Retains all records after `at`.
+/// A learner's hold on the log: records after `at` are retained until the time `until`.
 #[derive(Clone, Copy, Debug)]
 struct Pin {
     at: Seq,

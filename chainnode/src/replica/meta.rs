@@ -19,8 +19,9 @@ pub struct Meta {
     pub paid: Epoch,
     /// The reason why the replica is fenced, if it is (rules C2, L2).
     pub fenced: Option<String>,
-    /// The recovery from which log and state descend (rule M3). They are invalid if the chain names
-    /// another recovery. A deletion (rule M5) sets this to an epoch that no chain has.
+    /// The epoch of the operator recovery whose history log and state continue (rule M3). Log and
+    /// state are invalid if the chain names another recovery. A deletion (rule M5) sets this to an
+    /// epoch that no chain has.
     pub descends: Epoch,
 }
 

@@ -136,7 +136,7 @@ pub struct Replica {
     /// The last position sent to the engine.
     applying: Seq,
     state: StateProgress,
-    /// The state is unusable, and only a state transfer can replace it.
+    /// True if the state is unusable, so that only a state transfer can replace it.
     transfer_needed: bool,
     deletion: Deletion,
     flushed: Seq,
@@ -144,7 +144,8 @@ pub struct Replica {
     sessions: Sessions,
     session_limits: SessionLimits,
 
-    /// The barrier of this epoch and incarnation (S2).
+    /// The log position that must be durable before the replica is in sync, and committed before it
+    /// serves reads (S2). It is valid only for this epoch and incarnation.
     barrier: Option<Seq>,
     in_sync: bool,
     up: Option<UpLink>,
@@ -155,7 +156,8 @@ pub struct Replica {
     log_pins: LogPins,
 
     lease: Lease,
-    /// The replica had every acknowledged write up to this time; `None` if unknown since startup.
+    /// The time up to which the replica is known to have every acknowledged write; `None` if it has
+    /// not been up to date since startup.
     fresh_until: Option<Mono>,
     promises: Vec<Promise>,
     /// The end of the log when the head last armed the round timer.
@@ -348,8 +350,8 @@ impl Replica {
             .is_some_and(|c| c.phase == ChainPhase::Serving)
     }
 
-    /// C2, L2: returns true from the moment of the alarm until the recovery that clears it is
-    /// durable (M3).
+    /// Returns true if the replica is fenced (C2, L2): from the detection of the conflict until the
+    /// recovery that clears the fence is durable (M3).
     fn is_fenced(&self) -> bool {
         let metas = self.meta.iter().chain(&self.meta_durable);
         metas.into_iter().any(|m| m.fenced.is_some())

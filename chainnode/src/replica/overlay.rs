@@ -48,12 +48,12 @@ enum Location {
 /// The overlay of one replica.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Overlay {
-    /// In `seq` order.
+    /// The effects in `seq` order, indexed by key.
     index: KeyIndex<EffectRef>,
     groups: VecDeque<Group>,
     /// Effects of the current step whose groups the head has not finished; empty between steps.
     decided: Vec<Effect>,
-    /// Entries at or below this may have been dropped.
+    /// The position up to which entries may have been dropped.
     floor: Seq,
 }
 

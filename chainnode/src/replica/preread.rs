@@ -26,7 +26,7 @@ const VALUES_BYTES_MAX: usize = 3 * limits::BATCH_BYTES_MAX;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PrereadRows {
     pub(super) as_of: Seq,
-    /// In key order. A key that was read and is not listed is absent.
+    /// The rows in key order. A key that was read and is not listed does not exist.
     rows: Vec<PrereadRow>,
 }
 
@@ -34,7 +34,7 @@ pub struct PrereadRows {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PrereadRow {
     key: Bytes,
-    /// `None` if the value is longer than the request can use.
+    /// The value; `None` if it is too long for the request to need its contents.
     pub(super) value: Option<Bytes>,
     /// The length of the value.
     bytes: usize,

@@ -36,7 +36,8 @@ pub struct ReadView {
     /// True if the replica is synced for its membership period (S1), not fenced, and not in a state
     /// transfer.
     pub whole: bool,
-    /// The replica had every acknowledged write up to this time; `None` if unknown since startup.
+    /// The time up to which the replica is known to have every acknowledged write; `None` if it has
+    /// not been up to date since startup.
     pub fresh_until: Option<Mono>,
 }
 

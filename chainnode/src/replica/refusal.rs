@@ -14,13 +14,13 @@ pub enum Refusal {
     /// This node is not the shard's head. The request was not executed.
     #[error("this node is not the head of shard {shard}: send writes to the head")]
     NotInCharge {
-        /// The shard.
+        /// The shard that refused the request.
         shard: ShardId,
     },
     /// The key belongs to another shard. The request was not executed.
     #[error("the key is outside the range of shard {shard}: refresh the routes")]
     OutOfRange {
-        /// The shard.
+        /// The shard that refused the request.
         shard: ShardId,
     },
     /// The keys of a batch are in several shards. The request was not executed.
@@ -28,7 +28,7 @@ pub enum Refusal {
         "the batch has keys in shard {shard} and keys outside: a batch is atomic inside one shard only"
     )]
     CrossShard {
-        /// The shard.
+        /// The shard that refused the request.
         shard: ShardId,
     },
     /// The rows that a batch reads exceed the response limit. The request was not executed.
@@ -40,15 +40,15 @@ pub enum Refusal {
     /// The replica is temporarily unavailable. The request was not executed.
     #[error("shard {shard} is not ready: {why}; retry")]
     NotReady {
-        /// The shard.
+        /// The shard that refused the request.
         shard: ShardId,
-        /// The reason.
+        /// The reason why the replica is unavailable.
         why: &'static str,
     },
     /// Too many writes are in flight. The request was not executed.
     #[error("shard {shard} has too many writes in flight: retry later")]
     Overloaded {
-        /// The shard.
+        /// The shard that refused the request.
         shard: ShardId,
     },
     /// The session does not exist. This attempt was not executed.
@@ -64,9 +64,9 @@ pub enum Refusal {
         "shard {shard} has reached its limit of {max} sessions and none can be evicted yet: retry"
     )]
     SessionsExhausted {
-        /// The shard.
+        /// The shard that refused the request.
         shard: ShardId,
-        /// The limit.
+        /// The limit that was reached.
         max: usize,
     },
     /// The shard's sessions use all their slots. The request was not executed.
@@ -75,9 +75,9 @@ pub enum Refusal {
          evicted yet: retry"
     )]
     SlotsExhausted {
-        /// The shard.
+        /// The shard that refused the request.
         shard: ShardId,
-        /// The limit.
+        /// The limit that was reached.
         max: usize,
     },
     /// The deadline had passed before any work was done.
@@ -88,7 +88,7 @@ pub enum Refusal {
         "the disk of node {node} is full: delete keys or free space on it; reads and deletes still work"
     )]
     ReadOnly {
-        /// The member.
+        /// The member that is out of disk space.
         node: NodeId,
     },
     /// A member cannot log any record until it has trimmed its log. The request was not executed.
@@ -96,7 +96,7 @@ pub enum Refusal {
         "the disk of node {node} is full and its log has no room left: retry, and free space on it if this persists"
     )]
     LogFull {
-        /// The member.
+        /// The member that is out of disk space.
         node: NodeId,
     },
     /// The request was appended, but this node stopped being the head before it committed.

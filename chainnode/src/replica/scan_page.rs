@@ -44,8 +44,8 @@ pub fn merge(
     merge_through(rows, covered, overlay, limit, reverse)
 }
 
-/// [`merge`] for rows that cover their range up to and including `covered`, which need not be one
-/// of them; `None` covers all of it.
+/// Like [`merge`], for engine rows that cover their range up to and including the key `covered`,
+/// which need not be among the rows. `None` means that the rows cover the whole range.
 ///
 /// # Errors
 /// [`MissingBase`].

@@ -14,9 +14,9 @@ use super::{Mutant, Refusal, Replica};
 /// A replica's knowledge of full disks in its chain.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Shortages {
-    /// This node has no space for more data.
+    /// True if this node has no space for more data.
     pub(super) disk_full: bool,
-    /// This node's log has no space for any record.
+    /// True if this node's log has no space for any record.
     pub(super) log_full: bool,
     /// The successor's latest report. It outlives the link, so a member that restarts on a full
     /// disk does not return to a backlog of writes.
@@ -24,7 +24,7 @@ pub(super) struct Shortages {
 }
 
 impl Replica {
-    /// Returns this node's own shortage.
+    /// Returns this node's own disk space shortage, if its disk or log is full.
     #[must_use]
     pub fn own_shortage(&self) -> Option<Shortage> {
         let Shortages {
@@ -36,7 +36,8 @@ impl Replica {
         (disk_full || log_full).then_some(Shortage { node, log_full })
     }
 
-    /// Returns the worst shortage from this member to the tail; the nearest one among equals.
+    /// Returns the worst disk space shortage among the members from this one to the tail. Of equal
+    /// shortages, returns the nearest.
     pub(super) fn shortage(&self) -> Option<Shortage> {
         let downstream = self.shortages.downstream.filter(|shortage| {
             self.is_downstream(shortage.node) && !self.has_mutant(Mutant::FullMemberIgnored)

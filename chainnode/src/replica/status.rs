@@ -12,7 +12,8 @@ use super::{CatchUpBytes, CatchUpProgress, Replica};
 pub struct Status {
     /// The replica's role in the chain.
     pub standing: ReplicaRole,
-    /// True if the replica has passed rule S2 in this epoch.
+    /// True if the replica is in sync in this epoch: its log is durable up to the barrier (rule
+    /// S2).
     pub in_sync: bool,
     /// True if the replica is synced for its current membership period (S1).
     pub synced: bool,
@@ -34,9 +35,9 @@ pub struct Status {
     pub why: String,
     /// Bytes of records that are not yet applied.
     pub pending_bytes: usize,
-    /// Effects in the overlay.
+    /// Number of key changes in the overlay, which the engine may not have applied yet.
     pub overlay_len: usize,
-    /// Open sessions.
+    /// Number of open sessions.
     pub sessions: usize,
     /// Progress of catching up, after an absence or as a new replica.
     pub catching_up: Option<CatchUpProgress>,

@@ -23,7 +23,8 @@ const KEEPALIVE_EVERY: std::time::Duration = std::time::Duration::from_millis(50
 pub(super) struct UpLink {
     pub(super) peer: NodeId,
     pub(super) link: LinkId,
-    /// All upstream members are durable up to this position. Restarts at 0 on each link (L3).
+    /// The position up to which all upstream members have durable logs. Restarts at 0 on each link
+    /// (L3).
     pub(super) watermark: Seq,
     /// The peer's commit point, as last reported.
     pub(super) known_commit: Seq,
@@ -36,7 +37,7 @@ pub(super) struct UpLink {
     sent_durable: Seq,
     sent_shortage: Option<Shortage>,
     unacked_bytes: usize,
-    /// The last `Commit` may have been lost and must be resent.
+    /// True if the last `Commit` message may have been lost and must be resent.
     pub(super) dirty: bool,
     pub(super) transfer: Option<Transfer>,
 }
@@ -318,8 +319,8 @@ impl Replica {
         }
     }
 
-    /// R1: makes the promise. On its first sighting, forwards the round on the current link, or
-    /// returns it at the tail.
+    /// Handles a lease round from upstream (R1): promises to respect its lease and, if the round is
+    /// new here, forwards it to the successor or, at the tail, sends it back upstream.
     fn on_round_down(&mut self, now: Mono, round: Round, via: LinkId) {
         if std::time::Duration::from_millis(u64::from(round.lease_ms)) > limits::LEASE_MAX {
             return;

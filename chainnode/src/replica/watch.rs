@@ -86,7 +86,7 @@ pub enum WatchEnd {
     /// The position does not exist: under a lease, the log contains every committed record.
     #[error("seq {asked} does not exist: the newest record is {last}")]
     Beyond {
-        /// The requested position.
+        /// The position after which the client asked to watch.
         asked: Seq,
         /// The end of the log.
         last: Seq,

@@ -1,4 +1,5 @@
-//! Chain configs that a script creates and offers, checked against the rules M as a master would.
+//! Chain configs that a script creates and offers, checked against the membership rules (M) as a
+//! master would check them.
 
 use catena_proto::config::{ChainConfig, ChainPhase, Member, accept_chain};
 use catena_proto::ids::{Epoch, NodeId, Seq};
@@ -153,8 +154,8 @@ impl World {
         }
     }
 
-    /// Returns the first scripted step that broke the rules M or the fault model, if any. A
-    /// violation after such a step does not indicate a bug.
+    /// Returns the first scripted step that broke the membership rules (M) or the fault model, if
+    /// any. A violation after such a step does not indicate a bug.
     #[must_use]
     pub const fn invalid_step(&self) -> Option<&'static str> {
         self.invalid_step

@@ -17,7 +17,7 @@ use crate::replica::{Apply, Input, Persist, Recovered};
 /// One replica's data on a simulated disk.
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
-    /// The synced writes.
+    /// The log contents that the synced writes have produced.
     pub(super) expected_log: ExpectedLog,
     /// The writes requested since the last sync, in order.
     unsynced: VecDeque<Persist>,
@@ -27,15 +27,16 @@ pub struct Disk {
     flushed: State,
     /// The flushed position that was last reported to the replica.
     reported_flushed: Seq,
-    /// The state was wiped after the last flush, so the flushed state must not be reported as
-    /// durable.
+    /// True if the state was wiped after the last flush, so the flushed state must not be reported
+    /// as durable.
     wiped: bool,
     queue: VecDeque<Apply>,
-    /// All applied records are flushed, and the replica has been notified.
+    /// True if all applied records are flushed and the replica has been notified.
     is_idle: bool,
-    /// The disk was restored from a backup, and has not been in sync since.
+    /// True if the disk was restored from a backup and has not been in sync since.
     pub(super) is_restored: bool,
-    /// A fault may have corrupted the log. The next start must detect that and persist it.
+    /// True if a fault may have corrupted the log. The next start must detect the corruption and
+    /// record it durably.
     pub(super) may_be_corrupt: bool,
 }
 
@@ -167,7 +168,7 @@ impl Disk {
         self.reported_flushed = self.flushed.progress.applied;
     }
 
-    /// Checks the log that a start has read in full into `found`. It must hold all synced writes,
+    /// Checks `found`, the complete log as read at startup. It must hold all synced writes,
     /// followed by a prefix of the unsynced ones.
     ///
     /// # Errors

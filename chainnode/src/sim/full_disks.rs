@@ -1,4 +1,5 @@
-//! The oracle's check of rule D1: the head admits writes by the disks of all members.
+//! The oracle's check of rule D1: the head admits a write only if the disks of all members have
+//! space for it.
 
 use catena_proto::batch::ChangeOp;
 use catena_proto::message::Shortage;
@@ -8,8 +9,8 @@ use super::world::World;
 use crate::replica::{Refusal, Replica};
 
 impl World {
-    /// Returns the members' shortages if node `head` must know them all: it heads a chain whose
-    /// members are running and linked, with no message in flight.
+    /// Returns the members' disk space shortages if node `head` must already know them all, because
+    /// it heads a chain whose members are running and linked, with no message in flight.
     pub(super) fn settled_shortages(&self, head: u64) -> Option<Vec<Shortage>> {
         let running = |n: u64| {
             let node = self.nodes.get(&n).filter(|node| node.paused.is_none())?;

@@ -15,10 +15,11 @@ use catena_wal::{Disk as _, Fault, LogError, LogOptions, SECTOR_BYTES, SimDisk};
 use crate::node_log::{LogContents, NodeLog};
 use crate::replica::{Input, LogRead, Meta, Persist, WATCH_READ_BYTES, WatchEnd};
 
-/// Small, so that a run of a few thousand steps fills and trims several segments.
+/// Segment size of the simulated log. It is small, so that a run of a few thousand steps fills and
+/// trims several segments.
 const SEGMENT_BYTES: u32 = 8 << 10;
 const RETAINED_BYTES: u64 = 3 * SEGMENT_BYTES as u64;
-/// The same interval as in the runtime.
+/// Interval between trims of the log, the same as in the runtime.
 const TRIM_EVERY_MS: u128 = 1_000;
 
 /// The result of a sync.
@@ -55,7 +56,7 @@ pub(super) struct LogDevice {
     /// The copies of each replica's newest epoch that a node keeps outside its log.
     epochs: BTreeMap<ShardId, Meta>,
     trimmed: Mono,
-    /// The replicas have been notified that the log is full.
+    /// True if the replicas have been notified that the log is full.
     pub(super) reported_full: bool,
 }
 
@@ -248,8 +249,8 @@ impl LogDevice {
         self.reported_full = false;
     }
 
-    /// Simulates a power cut that only the first `keep` pending writes survive. Returns their
-    /// number per shard.
+    /// Simulates a power cut in which only the first `keep` pending writes survive. Returns the
+    /// number of surviving writes per shard.
     pub(super) fn crash(&mut self, keep: usize) -> BTreeMap<ShardId, usize> {
         let mut kept = BTreeMap::new();
         self.waiting.truncate(keep);
@@ -273,7 +274,8 @@ impl LogDevice {
         self.close();
     }
 
-    /// Like `kill`, followed by a power cut that a random subset of the unsynced sectors survives.
+    /// Like `kill`, followed by a power cut in which a random subset of the unsynced sectors
+    /// survives.
     pub(super) fn crash_torn(&mut self, seed: u64) {
         self.kill();
         let mut rng = Rng::new(seed);

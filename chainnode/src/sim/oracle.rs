@@ -17,7 +17,7 @@ use catena_proto::time::Mono;
 pub struct Violation {
     /// The rule's number or name.
     pub rule: &'static str,
-    /// The evidence.
+    /// A description of the observed behavior that breaks the rule.
     pub what: String,
 }
 
@@ -59,7 +59,7 @@ pub struct Oracle {
     epochs: BTreeMap<NodeId, Epoch>,
     /// The time at which each node entered each epoch.
     epoch_started_at: BTreeMap<NodeId, BTreeMap<Epoch, Mono>>,
-    /// Each member that was in sync in an epoch (M5).
+    /// The pairs of an epoch and a node that was in sync in that epoch, for checking rule M5.
     pub(super) in_sync: BTreeSet<(Epoch, NodeId)>,
     violations: Vec<Violation>,
     seen: BTreeSet<&'static str>,

@@ -19,7 +19,7 @@ pub struct State {
     pub lives: BTreeMap<Bytes, LogTime>,
     /// Sessions by id.
     pub sessions: BTreeMap<SessionId, SessionState>,
-    /// The applied position.
+    /// The applied position, and the progress of any state transfer.
     pub progress: StateProgress,
 }
 

@@ -19,30 +19,37 @@ use std::time::Duration;
 
 use catena_proto::time::Mono;
 
-/// The end of the reserve that the engine never gets: it is for configs and other small files.
+/// The part of the reserve that is never lent to the engine. It is kept for configs and other small
+/// files.
 pub(crate) const RESERVE_FLOOR_BYTES: u64 = 256 << 10;
-/// The reserve is a multiple of this, so that it does not change with every write.
+/// The granularity of the reserve file's size, which keeps the file from being resized with every
+/// write.
 const RESERVE_STEP_BYTES: u64 = 4 << 20;
-/// Free space that refilling the reserve leaves to small files.
+/// Disk space that is left free for small files when the reserve is refilled.
 const SLACK_BYTES: u64 = 1 << 20;
-/// An oversized reserve is kept this long: the headroom rises and falls with every flush.
+/// Time for which an oversized reserve is kept, because the engine's headroom rises and falls with
+/// every flush.
 const RESERVE_SHRINKS_AFTER: Duration = Duration::from_secs(10);
-/// Writes leave a sixteenth of the disk free for those in flight, within these bounds.
+/// Bounds of the margin: the free space, normally a sixteenth of the disk, that is kept for writes
+/// in flight.
 const MARGIN_BYTES_MIN: u64 = 8 << 20;
 const MARGIN_BYTES_MAX: u64 = 256 << 20;
-/// The default warning threshold is a fifth of the disk, up to this size.
+/// Upper limit of the default warning threshold, which is otherwise a fifth of the disk.
 const WARN_BYTES_MAX: u64 = 2 << 30;
-/// With this much free space the reserve is only a precaution. It is then limited to one write
-/// buffer and an eighth of the state, so that it does not double a small data directory.
+/// Free space above which the reserve is only a precaution. The reserve is then limited to one
+/// write buffer plus an eighth of the state, so that it does not double a small data directory.
 const AMPLE_FREE_BYTES: u64 = 2 * WARN_BYTES_MAX;
 const WRITE_BUFFER_BYTES: u64 = 64 << 20;
-/// Less garbage than this is not worth exposing the reserve to other programs.
+/// Minimum garbage for which the reserve is lent to compaction. Lending exposes the space to other
+/// programs.
 const GARBAGE_BYTES_MIN: u64 = 1 << 20;
-/// The reserve is taken back from an engine whose files have not changed for this long.
+/// Time without a change of the engine's files after which the reserve is taken back from the
+/// engine.
 const COMPACTION_IDLE_AFTER: Duration = Duration::from_secs(10);
-/// A log that cannot grow keeps this much space for records in flight: one of the largest size.
+/// Space that a log that cannot grow keeps for records in flight: enough for one of the largest
+/// size.
 const LOG_ROOM_BYTES_MIN: u64 = 8 << 20;
-/// A log that is full for this long is not just waiting for the next flush.
+/// Time after which a full log counts as stuck, rather than as waiting for the next flush.
 const LOG_STUCK_AFTER: Duration = Duration::from_secs(3);
 
 /// Severity of a shortage of disk space.
@@ -74,10 +81,10 @@ pub(crate) struct Sample {
     pub(crate) log_bytes: u64,
     /// Bytes that the log can append without a new file.
     pub(crate) log_room_bytes: u64,
-    /// An append is waiting for space.
+    /// True if an append to the log is waiting for space.
     pub(crate) log_stalled: bool,
-    /// The latest flush, spare or growth of the reserve found no space. Under a quota this is the
-    /// only sign: `free_bytes` stays high.
+    /// True if the latest flush, creation of a spare segment or growth of the reserve found no
+    /// space. Under a quota this is the only sign of a full disk, since `free_bytes` stays high.
     pub(crate) allocation_failed: bool,
 }
 
@@ -85,17 +92,18 @@ pub(crate) struct Sample {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Plan {
     pub(crate) level: SpaceLevel,
-    /// Deletes must wait too.
+    /// True if the log has no space for any record, so that even deletes are refused.
     pub(crate) log_full: bool,
     /// Size that the reserve file should have now.
     pub(crate) reserve_bytes: u64,
-    /// The engine has garbage to compact, and gets its headroom from the reserve if necessary.
+    /// True if the engine has garbage to compact. It then gets its headroom from the reserve if
+    /// necessary.
     pub(crate) is_compacting: bool,
-    /// Upper bound on the log's retention.
+    /// Upper bound on the bytes of old records that the log retains.
     pub(crate) log_retained_bytes: u64,
-    /// The log may create another segment.
+    /// True if the log may create another segment.
     pub(crate) log_may_grow: bool,
-    /// A state transfer may write its next chunk. It never uses the reserve.
+    /// True if a state transfer may write its next chunk. A transfer never uses the reserve.
     pub(crate) may_transfer: bool,
 }
 
@@ -132,9 +140,10 @@ pub(crate) struct SpacePolicy {
 /// A period in which compaction may use the reserve.
 #[derive(Clone, Copy, Debug)]
 struct Loan {
-    /// The part that is not lent. It remains for a later delete if another program takes the rest.
+    /// The part of the reserve that is not lent. It remains for a later delete if another program
+    /// takes the rest.
     kept_bytes: u64,
-    /// The latest change of the engine's files.
+    /// The time of the latest change to the engine's files.
     active_at: Mono,
 }
 
@@ -234,7 +243,8 @@ impl SpacePolicy {
         });
     }
 
-    /// Returns the size for the reserve file, whose complete size is `target`.
+    /// Returns the size that the reserve file should have now. `target` is its size when nothing is
+    /// lent.
     fn reserve_bytes(&mut self, now: Mono, sample: &Sample, target: u64, headroom: u64) -> u64 {
         let held = sample.reserve_bytes;
         if held <= target {

@@ -13,7 +13,7 @@ use lsm_tree::Slice;
 use crate::engine::{meta, rows};
 
 pub(super) const FILE: &str = "hand-over";
-/// The value length of a delete.
+/// The value length that marks an entry as a delete.
 pub(super) const DELETED: u32 = u32::MAX;
 
 /// A key and its value; `None` is a delete.
@@ -21,7 +21,7 @@ type Change = (Slice, Option<Slice>);
 
 /// The record of the last ingestion that was begun.
 pub(super) struct IngestIntent {
-    /// A row that is in the tables exactly if the ingestion into `rows` has finished.
+    /// A row that is in the tables if and only if the ingestion into `rows` has finished.
     pub(super) probe_row: Change,
     /// The changes to `meta` that belong to the ingested rows.
     pub(super) meta_changes: Vec<Change>,

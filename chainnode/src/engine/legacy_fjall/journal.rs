@@ -33,7 +33,7 @@ const TRAILER: &[u8] = b"FJL\x03";
 pub(super) struct Entry {
     pub(super) keyspace_id: u64,
     pub(super) key: Slice,
-    /// `None` is a delete.
+    /// The new value; `None` for a delete.
     pub(super) value: Option<Slice>,
 }
 
@@ -142,7 +142,7 @@ fn read_array<const N: usize>(file: &mut impl Read) -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-/// Allocates only as much as the file holds, whatever a corrupt `len` says.
+/// Reads `len` bytes. Allocates no more than the file holds, even if `len` is corrupt.
 fn read_slice(file: &mut impl Read, len: u64) -> io::Result<Slice> {
     let mut bytes = Vec::new();
     file.take(len).read_to_end(&mut bytes)?;

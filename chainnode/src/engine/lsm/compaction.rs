@@ -29,27 +29,31 @@ use super::sstable::{Cell, SsTable, TableOptions, entry_bytes};
 use super::state::Storage;
 use super::version::{Fragment, Merge, SortedRun, Version};
 
-/// The thread gets a tenth of a contended core. With less, writers wait for it.
+/// Nice value of the compaction thread, which gives it a tenth of a contended core. With a smaller
+/// share, writers would wait for compaction.
 const NICENESS: i32 = 10;
 /// Interval at which an idle thread checks whether a pause is over or space has become short.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// The pause after a full compaction, as a multiple of its duration and at most. A small state
-/// that is overwritten quickly would otherwise be compacted after every flush.
+/// The pause after a full compaction, as a multiple of that compaction's duration; the pause also
+/// has a fixed upper limit. Without a pause, a small state that is overwritten quickly would be
+/// compacted after every flush.
 const FULL_PAUSE_FACTOR: u32 = 50;
 const FULL_PAUSE_MAX: Duration = Duration::from_secs(10);
-/// Garbage below the memtable size divided by this, 8 MiB by default, is left alone.
+/// Divisor of the memtable size that gives the amount of garbage not worth a compaction: 8 MiB by
+/// default.
 const SLACK_BUFFER_PART: u64 = 8;
-/// A step reads at most this many tables' worth of tombstones.
+/// Maximum size of the tombstones that one compaction step drops, as a multiple of the table size.
 const STEP_INPUT_TABLES: u64 = 4;
-/// A step writes at least this much however little space is free.
+/// Lower limit of a compaction step's output size, in bytes, however little disk space is free.
 const STEP_BYTES_MIN: u64 = 256 << 10;
-/// Larger than for a flush, since a compaction writes more and no request waits for it.
+/// Bytes that a compaction writes between two fsyncs. This is more than for a flush, since a
+/// compaction writes more and no request waits for it.
 const UNSYNCED_BYTES_MAX: u64 = 4 << 20;
 
 /// A merge of adjacent runs.
 struct Job {
-    /// Positions in the version. They stay valid because flushes append, and only the job of the
-    /// newest runs removes any.
+    /// Indexes of the input runs in the version. They stay valid because flushes only append runs,
+    /// and only the job of the newest runs removes any.
     runs: Range<usize>,
     /// Keys that are not merged yet.
     rest: KeySpan,
@@ -67,7 +71,7 @@ impl Job {
 /// The merges in progress.
 #[derive(Default)]
 struct Schedule {
-    /// Oldest runs first; the last job is the one that advances.
+    /// The jobs, ordered from the oldest runs to the newest. Only the last job advances.
     jobs: Vec<Job>,
     /// For the last full compaction: the end of its pause, and `dead_bytes` at its start.
     last_full: Option<(Instant, u64)>,
@@ -81,7 +85,7 @@ pub(super) struct Compactor {
     storage: Arc<Storage>,
     schedule: FairMutex<Schedule>,
     is_stopping: AtomicBool,
-    /// Set when the disk has failed in a step.
+    /// The disk error that ended compaction, if a step has had one.
     failure: Mutex<Option<String>>,
 }
 
@@ -274,7 +278,7 @@ struct StepInput<'a> {
     next: Option<Cell>,
     /// True if no older run exists, whose entries a tombstone would have to hide.
     drops_tombstones: bool,
-    /// Remaining budget for dropped tombstones.
+    /// Bytes of tombstones that this step may still drop.
     input_bytes_left: u64,
     options: TableOptions,
 }
@@ -305,7 +309,8 @@ impl<'a> StepInput<'a> {
         }
     }
 
-    /// Reads on to the next entry to keep, and returns whether the step may take it.
+    /// Advances to the next entry that must be kept. Returns false at the end of the job, or once
+    /// the step has used up its input budget.
     fn read_next(&mut self) -> Result<bool, Error> {
         loop {
             self.next = self.merge.try_next()?;

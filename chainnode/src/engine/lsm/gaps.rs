@@ -11,9 +11,10 @@ use catena_proto::config::key_after;
 use super::super::store::{ChangeList, Space};
 use super::keys::{self, KeySpan};
 
-/// Fewer consecutive tombstones cost less to read again than the seek after a jump.
+/// Minimum number of consecutive tombstones that are recorded as a gap. Reading fewer again is
+/// cheaper than seeking past them.
 pub(super) const GAP_TOMBSTONES_MIN: usize = 256;
-/// Gaps of all spaces; the one that was extended longest ago is forgotten first.
+/// Maximum number of gaps in all key spaces. The least recently extended gap is forgotten first.
 const GAPS_MAX: usize = 1024;
 
 #[derive(Clone, Debug)]

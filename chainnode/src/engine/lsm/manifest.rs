@@ -22,7 +22,7 @@ use super::keys::KeySpan;
 use super::sstable::{TableDir, TableInfo};
 use super::version::{Fragment, SortedRun, Version};
 
-/// The level that introduced this layout.
+/// The manifest's format version, which is the format level that introduced this layout.
 pub(super) const FORMAT: u32 = 3;
 const NAME: &str = "manifest";
 const NEW_NAME: &str = "manifest.new";

@@ -3,24 +3,30 @@
 /// Runs are merged when their total is this many times the largest. Each byte is then rewritten
 /// once for each fivefold growth of the state.
 const TIER_RATIO: u64 = 5;
-/// A get probes one filter for each run. Above this count runs are merged at any ratio.
+/// The number of runs above which runs are merged whatever their sizes, because a point read probes
+/// one filter for each run.
 const RUNS_TARGET: usize = 12;
-/// At this count a flush first runs compaction steps itself, which stalls the writer.
+/// The number of runs that causes a write stall: a flush first runs compaction steps itself.
 pub(super) const RUNS_MAX: usize = 32;
 /// All runs are merged when they exceed this percentage of the live data. The documented bound is
 /// 200; the rest is margin for the error of the estimate.
 const SPACE_PERCENT_MAX: u64 = 160;
-/// When space is short, all runs are merged once the garbage exceeds the live data divided by this.
+/// Divisor of the live data's size that gives the amount of garbage at which all runs are merged
+/// while disk space is short.
 const SHORT_GARBAGE_PART: u64 = 64;
-/// The library splits larger tables, and a compaction step should take about a second.
+/// Upper limit of a table's target size, in bytes. `lsm-tree` splits larger tables, and a
+/// compaction step should take about a second.
 const TABLE_BYTES_MAX: u64 = 64 << 20;
-/// A table is at most the file system's size divided by this, which keeps the headroom small too.
+/// Divisor of the file system's size that caps the size of a table. The cap also keeps the free
+/// space that compaction needs small.
 const TABLE_DISK_PART: u64 = 128;
-/// A compaction frees an input table only after passing its last key. On average half a table of
-/// each run is stored twice, in addition to the output of the current step.
+/// Free space that compaction needs, in tables. An input table is freed only once the compaction
+/// has passed its last key, so on average half a table of each run is stored twice, in addition to
+/// the output of the current step.
 const HEADROOM_TABLES: u64 = RUNS_TARGET as u64 / 2 + 2;
-/// Space is short well before the node refuses writes: below twice the headroom plus the file
-/// system's size divided by this, at most [`SHORT_BYTES_MAX`].
+/// Divisor of the file system's size that gives a margin of at most [`SHORT_BYTES_MAX`]. Disk space
+/// counts as short below that margin plus twice the compaction headroom, which is well before the
+/// node refuses writes.
 const SHORT_DISK_PART: u64 = 4;
 const SHORT_BYTES_MAX: u64 = 1 << 30;
 
@@ -48,7 +54,8 @@ pub(super) fn is_short(disk: DiskSize, headroom_bytes: u64) -> bool {
     disk.free_bytes < margin + 2 * headroom_bytes
 }
 
-/// Returns the position from which the runs of these sizes, oldest first, should be merged.
+/// Given the sizes of the runs, oldest first, returns the index of the oldest run to merge with all
+/// newer ones; `None` if no merge is needed.
 pub(super) fn tier_to_merge(run_bytes: &[u64]) -> Option<usize> {
     let (mut total, mut largest) = (0, 1);
     let (mut tier, mut smallest) = (None, None);
@@ -75,7 +82,7 @@ pub(super) struct Garbage {
     pub(super) live_bytes: u64,
     /// Estimated garbage made since the last full compaction started; `None` if there was none.
     pub(super) dead_bytes: Option<u64>,
-    /// Garbage that is never worth a compaction while space is not short.
+    /// Bytes of garbage that are tolerated without a compaction, unless disk space is short.
     pub(super) slack_bytes: u64,
     /// See [`is_short`].
     pub(super) is_short: bool,

@@ -15,7 +15,8 @@ use super::keys::{self, KeySpan, SAMPLE};
 use super::sstable::entry_bytes;
 use super::version::Version;
 
-/// One key in memory for this much data. The standard error is 10 % at 25 MiB, and 1 % at 2.5 GiB.
+/// The sampling interval: on average one key is kept in memory for this many bytes of data. The
+/// estimate's standard error is 10 % at 25 MiB, and 1 % at 2.5 GiB.
 const UNIT_BYTES: u64 = 256 << 10;
 
 /// The sampled keys and the estimates derived from them.
@@ -30,7 +31,7 @@ pub(super) struct ByteSample {
 /// The changes that a flush makes to the sample.
 #[derive(Debug, Default)]
 pub(super) struct SampleChanges {
-    /// In key order; `None` removes the key.
+    /// The new weight of each changed key, in key order; `None` removes the key from the sample.
     weights: Vec<(Bytes, Option<u64>)>,
     tombstone_bytes: u64,
 }

@@ -169,7 +169,7 @@ struct TombstoneRun {
     count: usize,
     first: Vec<u8>,
     last: Vec<u8>,
-    /// No live key lies between the previous gap and `first`.
+    /// True if no live key lies between the previous gap and `first`.
     follows_gap: bool,
 }
 

@@ -30,26 +30,30 @@ const TAG_BYTES: usize = 4;
 const TOMBSTONE: u32 = 1;
 /// Space that an entry takes beyond its key and value: tag, lengths and filter bits.
 pub(super) const ENTRY_OVERHEAD_BYTES: u64 = 10;
-/// An uncached get reads one block.
+/// Minimum size of a data block, in bytes. An uncached point read loads one block.
 const BLOCK_BYTES_MIN: u64 = 4 << 10;
-/// The index repeats one key of each block, so blocks grow with long keys.
+/// Minimum size of a data block, as a multiple of the mean key length. The index repeats one key of
+/// each block, so long keys need larger blocks.
 const BLOCK_KEYS_MIN: u64 = 16;
-/// Only a table smaller than its target size divided by this also takes the entries of the sample.
+/// Divisor of a table's target size. A table below that size also takes the byte sample's entries;
+/// a larger one ends before them.
 const BEFORE_SAMPLE_PART: u64 = 8;
-/// The cache size divided by this holds unpartitioned filters and indexes. They save a get two
-/// cache lookups for each run; further tables get partitioned ones, which live in the block cache.
+/// Divisor of the cache size that gives the memory for pinned (unpartitioned) filters and indexes,
+/// which save a point read two cache lookups for each run. Further tables get partitioned ones,
+/// which live in the block cache.
 const PINNED_PART: u64 = 8;
-/// Up to this size a copy costs no more than a reference to the block.
+/// Largest value, in bytes, that a read copies out of its block. Up to this size a copy costs no
+/// more than a reference to the block.
 const COPIED_BYTES_MAX: usize = 1024;
 
 /// The manifest's record of a table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct TableInfo {
-    /// Random; names the directory.
+    /// The table's random id, which is also the name of its directory.
     pub(super) id: u64,
-    /// Size of the table's files.
+    /// Size of the table's files, in bytes.
     pub(super) bytes: u64,
-    /// Mean length of its keys.
+    /// Mean length of the table's keys, in bytes.
     pub(super) key_bytes_mean: u64,
     /// See [`metadata_checksum`].
     pub(super) metadata_checksum: u64,
@@ -58,7 +62,7 @@ pub(super) struct TableInfo {
 /// Parameters of a new table.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TableOptions {
-    /// Target size.
+    /// Target size of the table, in bytes.
     pub(super) bytes_max: u64,
     /// Expected mean length of the keys.
     pub(super) key_bytes_mean: u64,
@@ -70,7 +74,8 @@ pub(super) struct TableOptions {
 pub(super) struct TableDir {
     path: PathBuf,
     cache: Arc<Cache>,
-    /// Used by writes and compactions, which would evict the blocks of reads.
+    /// A block cache of size zero, used by flushes and compactions so that they do not evict
+    /// the blocks that reads need.
     no_cache: Arc<Cache>,
     /// Memory of the open tables' filters and indexes outside the cache, and its limit.
     pinned_bytes: Arc<AtomicU64>,
@@ -93,7 +98,7 @@ impl TableDir {
         self.pinned_bytes.load(Ordering::Relaxed) < self.pinned_bytes_max
     }
 
-    /// Opens a table's tree for reads, and counts what it pins.
+    /// Opens a table's tree for reads, and accounts for the memory of its pinned filter and index.
     fn open_tree(&self, path: &Path, pins: bool) -> Result<(AnyTree, Pinned), Error> {
         let tree = config(path, &self.cache, pins).open()?;
         let bytes = (tree.pinned_filter_size() + tree.pinned_block_index_size()) as u64;
@@ -306,10 +311,10 @@ impl TableWriter<'_> {
         Ok(())
     }
 
-    /// Returns true if the next key, which has this prefix, should go into this table.
+    /// Returns true if the next key, which starts with `prefix`, should go into this table.
     ///
-    /// A large table ends before the sample. Those few entries sort last, and would keep the whole
-    /// table on disk until the end of a compaction.
+    /// A large table ends before the byte sample's entries. Those few entries sort last, and would
+    /// keep the whole table on disk until the end of a compaction.
     pub(super) fn has_room_for(&self, prefix: u8) -> bool {
         let starts_sample = prefix == SAMPLE && self.last.first() != Some(&SAMPLE);
         let part = if starts_sample { BEFORE_SAMPLE_PART } else { 1 };
@@ -350,7 +355,8 @@ impl Drop for TableFiles {
 /// An open table.
 pub(super) struct SsTable {
     pub(super) info: TableInfo,
-    /// Declared before `files`, so that it is closed first.
+    /// The table's `lsm-tree` tree. Declared before `files`, so that it is closed before they are
+    /// removed.
     tree: AnyTree,
     files: TableFiles,
     _pinned: Pinned,

@@ -52,24 +52,25 @@ pub(super) struct State {
 /// An open store, without its compaction thread.
 pub(super) struct Storage {
     pub(super) state: RwLock<State>,
-    /// Held while the version changes.
+    /// The manifest. Its lock is held throughout every change of the version.
     manifest: Mutex<Manifest>,
     sample: Mutex<ByteSample>,
     pub(super) dir: TableDir,
     /// Size of the memtable at which it is flushed.
     pub(super) buffer_bytes: u64,
-    /// Target size of a table.
+    /// Target size of a table, in bytes.
     pub(super) table_bytes: u64,
     /// Entries that walks have read, tombstones included.
     pub(super) entries_visited: AtomicU64,
-    /// Excludes other users of the directory.
+    /// The directory lock, which keeps other users out of the directory.
     _lock: DirLock,
 }
 
 struct DirLock(File);
 
 impl Drop for DirLock {
-    /// Closing the file is not enough while a child that is being spawned has a copy of it.
+    /// Unlocks explicitly. Closing the file would not release the lock while a child process that
+    /// is being spawned has a copy of the descriptor.
     fn drop(&mut self) {
         drop(self.0.unlock());
     }
@@ -213,8 +214,8 @@ impl Storage {
         Ok(Ok(()))
     }
 
-    /// Hides non-empty ranges of all tables. The memtable must be empty. This needs no disk space:
-    /// the next manifest makes it durable.
+    /// Removes key ranges, which must not be empty, by hiding them in all tables. The memtable must
+    /// be empty. Needs no disk space; the removal becomes durable with the next manifest.
     pub(super) fn remove_ranges(&self, ranges: &[KeySpan]) {
         let mut sample = self.sample.lock();
         let _manifest = self.manifest.lock();
@@ -242,8 +243,9 @@ impl Storage {
         }
     }
 
-    /// Durably applies a compaction's `edit`. Returns false instead if a range was removed since
-    /// the compaction read its input at `removals`: its output would bring those keys back.
+    /// Durably applies a compaction's `edit` to the version. `removals` is the count of range
+    /// removals when the compaction read its input. If the count has changed, returns false without
+    /// applying the edit, which would bring removed keys back.
     pub(super) fn edit_version(
         &self,
         removals: u64,

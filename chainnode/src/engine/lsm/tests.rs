@@ -18,7 +18,7 @@ const OPTIONS: EngineOptions = EngineOptions {
     row_cache_bytes: 0,
     write_buffer_bytes: 1 << 20,
 };
-/// With this buffer the garbage of a test stays below the slack, and is not compacted.
+/// Options with a write buffer so large that a test's garbage never triggers a compaction.
 const QUIET: EngineOptions = EngineOptions {
     write_buffer_bytes: 1 << 30,
     ..OPTIONS

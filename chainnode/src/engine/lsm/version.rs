@@ -11,11 +11,11 @@ use super::error::Error;
 use super::keys::KeySpan;
 use super::sstable::{Cell, Cells, SsTable, Value};
 
-/// The visible part of a table.
+/// A key range of one table that belongs to a run. The table's other keys are hidden.
 #[derive(Clone)]
 pub(super) struct Fragment {
     pub(super) table: Arc<SsTable>,
-    /// Never empty.
+    /// The visible key range; never empty.
     pub(super) keys: KeySpan,
 }
 
@@ -26,7 +26,7 @@ impl From<(SsTable, KeySpan)> for Fragment {
     }
 }
 
-/// Disjoint fragments in key order.
+/// A sorted run: disjoint table fragments in key order.
 #[derive(Clone, Default)]
 pub(super) struct SortedRun(pub(super) Vec<Fragment>);
 
@@ -129,10 +129,10 @@ impl Version {
 
 /// A merging iterator that yields the newest entry of each key of several runs.
 pub(super) struct Merge<'a> {
-    /// Oldest first, each with its next entry once that is read.
+    /// The input runs, oldest first, each with its next entry if that has been read.
     inputs: Vec<(Option<Cell>, std::iter::Fuse<Cells<'a>>)>,
     reverse: bool,
-    /// Position of the input that was read last, and so of the one that an error came from.
+    /// Index of the input that was read last. After an error, this is the input that failed.
     pub(super) last_input: usize,
 }
 

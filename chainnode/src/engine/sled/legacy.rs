@@ -18,9 +18,10 @@ use super::super::store::Space;
 use super::super::{EngineError, open};
 use super::NAME;
 
-/// The database is read once, in key order.
+/// Size of sled's cache. It is small because the database is read only once, in key order.
 const CACHE_BYTES: u64 = 1 << 20;
-/// After a failed migration in this process, sled's threads release the lock a moment later.
+/// Interval between attempts to lock the database. After a failed migration in this process, sled's
+/// threads release the lock a moment later.
 const LOCK_RETRY_EVERY: Duration = Duration::from_millis(10);
 const LOCK_RETRIES_MAX: u32 = 100;
 
@@ -64,7 +65,7 @@ fn remove_partial_snapshots(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// sled has no call that waits for its lock.
+/// Opens the database, retrying while it is locked. sled has no call that waits for its lock.
 fn open_when_unlocked(config: &Config) -> Result<Db, Error> {
     for _ in 0..LOCK_RETRIES_MAX {
         match config.open() {

@@ -23,10 +23,11 @@ use super::mirror::Mirror;
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// Pause between two steps of a build, in which commits get the lock.
 const STEP_PAUSE: Duration = Duration::from_millis(1);
-/// Pause after a failure.
+/// Pause before the mirror is built again after a failure.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
-/// The mirror leaves a quarter of the disk free, up to this size. That is more than the default
-/// threshold of the node's warning, so the mirror is gone before the node runs short.
+/// Upper limit of the disk space that the mirror leaves free, which is otherwise a quarter of the
+/// disk. It exceeds the default threshold of the node's low-space warning, so the mirror is
+/// discarded before the node runs short.
 const FREE_BYTES_MAX: u64 = 3 << 30;
 /// A build starts only with free space for this multiple of the durable store's live data.
 const ROOM_PER_LIVE_BYTE: u64 = 5;
@@ -34,7 +35,7 @@ const ROOM_PER_LIVE_BYTE: u64 = 5;
 /// The durable store and its mirror.
 pub(super) struct Mirrored {
     pub(super) durable: LsmStore,
-    /// Locked for writing from before a change of either store until both have it.
+    /// The mirror, if there is one. A writer holds this lock until both stores have its change.
     pub(super) mirror: RwLock<Option<Mirror>>,
     /// The latest measurement of the mirror. It has its own lock, which is never held during I/O.
     usage: Mutex<DiskUsage>,
@@ -43,7 +44,8 @@ pub(super) struct Mirrored {
 }
 
 impl Mirrored {
-    /// Removes the mirror that a crash left in `dir`. The lock of `durable` covers that directory.
+    /// Wraps `durable`, and removes any mirror that a crash left in `dir`. The directory lock of
+    /// `durable` also protects `dir`.
     pub(super) fn new(durable: LsmStore, dir: PathBuf, cache_bytes: u64) -> Self {
         // A mirror is only ever created in a new directory, so leftovers are never read.
         drop(fs::remove_dir_all(&dir));

@@ -18,32 +18,37 @@ use catena_proto::config::key_after;
 use super::super::store::{Reads, Space, Span};
 use super::super::{DiskUsage, EngineError};
 
-/// Longer keys are not mirrored, and a longer row only as [`LONG_ROW`]. sled's pages hold up to 16
-/// rows of any size, and up to 16,384 pages are in memory before its cache counts them.
+/// Longest key that is mirrored, in bytes. Long rows are likewise mirrored only as the marker
+/// [`LONG_ROW`]. The limits bound memory: a sled page holds up to 16 rows of any size, and up to
+/// 16,384 pages are in memory before sled's cache counts them.
 const KEY_BYTES_MAX: usize = 256;
 const ROW_BYTES_MAX: usize = 512;
-/// The value that sends a read to the durable store.
+/// The marker stored in place of a row that is too long to mirror. A read that finds it goes to the
+/// durable store.
 const LONG_ROW: &[u8] = &[];
 /// Bytes that a row takes in sled besides its key and value.
 const ROW_OVERHEAD_BYTES: usize = 16;
-/// sled counts a page by its size on disk, which is less than its size in memory.
+/// Bytes of memory that sled uses per byte of its cache capacity. sled counts a page by its size on
+/// disk, which is less than its size in memory.
 const MEMORY_PER_COUNTED_BYTE: u64 = 2;
 /// The smallest cache that sled accepts.
 const CACHE_BYTES_MIN: u64 = 256;
 /// The writer waits for sled's log after changing this many bytes. sled 0.34.7 deadlocks with
 /// seven of its 512 KiB buffers in flight: their threads wait for a lock that the writer holds.
 const UNWRITTEN_BYTES_MAX: u64 = 128 << 10;
-/// Bounds of one step of the build, during which commits wait.
+/// Maximum bytes copied in one step of building the mirror. Commits wait during a step.
 const STEP_BYTES_MAX: usize = 32 << 10;
 const STEP_TOMBSTONES_MAX: usize = 4096;
 /// The files may grow to this multiple of the rows, plus [`SLACK_BYTES`], before a rebuild.
 const AMPLIFICATION_MAX: u64 = 4;
 const SLACK_BYTES: u64 = 8 << 20;
 
-/// Numbers the directories, because sled's threads remove a closed one asynchronously.
+/// The number of the next mirror directory. Names are not reused, because sled's threads remove a
+/// closed directory asynchronously.
 static NEXT_DIR: AtomicU64 = AtomicU64::new(0);
 
-/// A mirror, which covers the keys below its cursor.
+/// A sled copy of the durable store's small rows. While it is being built, it covers only the keys
+/// below its cursor.
 pub(super) struct Mirror {
     db: Db,
     dir: PathBuf,
@@ -134,7 +139,8 @@ impl Mirror {
         !span.is_empty() && self.with_db(first) != Some(None)
     }
 
-    /// Follows a change of the durable store. The build picks up changes beyond its cursor.
+    /// Applies a change of the durable store to the mirror. Keys beyond the cursor are skipped,
+    /// since the build copies them later.
     pub(super) fn set(&mut self, key: &[u8], row: Option<&[u8]>) {
         if self.covers(key) {
             self.write(key, row);
@@ -202,7 +208,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Measures the files. Their live part is the space that a rebuild would not free.
+    /// Returns the mirror's disk usage. `live_bytes` is the space that a rebuild would not free.
     pub(super) fn measure(&self) -> DiskUsage {
         let disk_bytes = self.db.size_on_disk().unwrap_or(0);
         // Without this condition, files that are large when new would be rebuilt forever.

@@ -53,7 +53,8 @@ impl SledStore {
         })
     }
 
-    /// Runs `write`. If the disk is full, gives it the mirror's space and runs it once more.
+    /// Runs `write`. If the disk is full, discards the mirror to free space and runs `write` once
+    /// more.
     fn with_space(
         &self,
         mut write: impl FnMut(&LsmStore) -> Result<(), EngineError>,

@@ -21,7 +21,8 @@ use super::search::{ExpiryPosition, ExpirySearch};
 
 /// Deadlines of TTLs up to this length are kept in memory, one entry per millisecond.
 const SHORT_TTL_MS_MAX: u64 = 10_000;
-/// Enough for all future deadlines of short TTLs and the newest overdue ones; under 1 MiB.
+/// Maximum number of short-TTL deadlines kept in memory: enough for all future ones and the newest
+/// overdue ones, in under 1 MiB.
 const SHORT_DEADLINES_MAX: usize = 1 << 14;
 /// Interval at which the searched part of the index is searched again. It then holds only rows
 /// that were corrupt or missing at the first search and have been repaired since.
@@ -56,7 +57,8 @@ struct ShortDeadline {
 /// The search state of one head in one epoch.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Schedule {
-    /// Every earlier deadline has been searched or is in `backlog`.
+    /// The boundary of the searches so far: every earlier deadline has been searched or is in
+    /// `backlog`.
     frontier: LogTime,
     backlog: Option<Range<ExpiryPosition>>,
     short: BTreeMap<LogTime, ShortDeadline>,
@@ -65,7 +67,7 @@ pub(crate) struct Schedule {
     unapplied: VecDeque<(Seq, LogTime)>,
     /// The earliest deadline in the index at or after `frontier`, as of the last search.
     in_engine: Option<LogTime>,
-    /// The earliest deadline that the index may have lacked at that search.
+    /// The earliest deadline set by records that the index may have lacked at the last search.
     in_log: Option<LogTime>,
     /// True if `in_engine` and `in_log` cover all deadlines after `frontier`.
     knows_earliest: bool,
@@ -185,8 +187,8 @@ impl Schedule {
         Some(ExpiryPosition { expires, key }..ExpiryPosition::first_at(expires.plus_ms(1)))
     }
 
-    /// Ends the search in flight; all keys that it found have been dealt with. `rest` and `next`
-    /// are those of its result.
+    /// Ends the search in flight, once all keys that it found have been handled. `rest` and `next`
+    /// are the fields of its `ExpirySearchResult`.
     pub(crate) fn finish(&mut self, rest: Option<Range<ExpiryPosition>>, next: Option<LogTime>) {
         let Some((kind, span)) = self.in_flight.take() else {
             return;

@@ -26,18 +26,18 @@ impl ExpiryPosition {
 /// One bounded step through a part of the expiry index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExpirySearch {
-    /// The part to search.
+    /// The part of the index to search.
     pub span: Range<ExpiryPosition>,
     /// True to start at the span's end.
     pub newest_first: bool,
-    /// The search stops before the live key that would exceed this number.
+    /// Maximum number of live keys to return. The search stops before the next one.
     pub keys_max: usize,
 }
 
 /// The result of an [`ExpirySearch`], read from one snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExpirySearchResult {
-    /// The applied position of that snapshot.
+    /// The shard's applied position in the snapshot that was searched.
     pub as_of: Seq,
     /// Key, version and deadline of each live row, the earliest first.
     pub keys: Vec<(Bytes, Seq, LogTime)>,
@@ -97,7 +97,7 @@ impl ExpiryRequest {
 pub struct ExpiryResponse {
     /// The epoch of the request.
     pub epoch: Epoch,
-    /// The engine could not search; the fields below are empty.
+    /// True if the search failed in the engine. The remaining fields are then empty.
     pub failed: bool,
     /// See [`ExpirySearchResult::as_of`].
     pub as_of: Seq,

@@ -26,7 +26,7 @@ pub(crate) struct MaintenanceService {
     identity: NodeIdentity,
     lifecycle: Arc<Lifecycle>,
     storage: Arc<Storage>,
-    /// One permit, held while the engine works on a request.
+    /// A semaphore with one permit, so that only one requested compaction runs at a time.
     slot: Arc<Semaphore>,
 }
 

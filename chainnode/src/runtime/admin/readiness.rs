@@ -1,7 +1,8 @@
 //! Readiness of a node: the result behind `/readyz` and gRPC health.
 //!
-//! A rolling restart stops the next node when this one is ready. So a member is ready once it
-//! serves, and a node that its chains are about to take back does not pass for a spare.
+//! A rolling restart stops the next node as soon as this one is ready. A chain member is therefore
+//! ready only once it serves, and a former member that its chains are about to take back is not
+//! mistaken for a spare node.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -12,7 +12,8 @@ pub(crate) fn until(at: Mono) -> Duration {
     at.since(now())
 }
 
-/// Returns the time until [`Mono::next`]. Periodic tasks use it to share their wake-ups.
+/// Returns the time until the clock's next multiple of `span` ([`Mono::next`]). Periodic tasks
+/// sleep that long so that they wake up together.
 pub(crate) fn until_next(span: Duration) -> Duration {
     let now = now();
     now.next(span).since(now)

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tonic::transport::{Channel, Endpoint};
 
-/// Connect timeout. The kernel accepts a connection however busy the process is.
+/// Connect timeout. It can be short, because the peer's kernel accepts a connection however busy
+/// its process is.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeouts of gRPC connections to peers and masters. The leader sends a heartbeat every second, so

@@ -29,7 +29,8 @@ struct Queue<T> {
 pub(crate) struct Full<T>(pub(crate) T);
 
 impl<T> Inbox<T> {
-    /// Creates a queue that refuses offers beyond `weight_max`.
+    /// Creates a queue in which [`Self::offer`] refuses items once their total weight would exceed
+    /// `weight_max`.
     pub(crate) const fn new(weight_max: usize) -> Self {
         Self {
             queue: Mutex::new(Queue {

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use catena_proto::limits;
 
-/// Requests in flight on one pipe; further ones are refused. One frame may carry this many.
+/// Maximum requests in flight on one pipe (the SDK's bidirectional stream); further ones are
+/// refused. One frame may carry this many.
 pub(crate) const PIPE_IN_FLIGHT_MAX: usize = limits::PIPE_FRAME_REQUESTS_MAX;
 /// Bytes of requests that may wait for the driver: twice a shard's limit of uncommitted data.
 /// Further requests are refused.
@@ -13,32 +14,34 @@ pub(crate) const INBOX_BYTES_MAX: usize = 2 * limits::PENDING_BYTES_MAX;
 /// HTTP/2 streams per connection. This exceeds the limit on calls, so that an excess call is
 /// refused with a retry delay instead of waiting for a stream.
 pub(crate) const STREAMS_MAX: u32 = 2 * limits::CALLS_PER_CONNECTION_MAX as u32;
-/// Connections in the overflow pool: a node has some dozens of peers, and refused clients leave.
+/// Maximum connections in the overflow pool, which admits peers and operators once the client limit
+/// is reached. A node has some dozens of peers, and refused clients disconnect.
 pub(crate) const OVERFLOW_CONNECTIONS_MAX: usize = 512;
-/// Connections to the HTTP port. There are few probes and scrapers, and each takes milliseconds.
+/// Maximum connections to the HTTP port. Health probes and scrapers are few, and each request takes
+/// milliseconds.
 pub(crate) const HTTP_CONNECTIONS_MAX: usize = 256;
 /// Bytes queued for one peer: a window of records plus a state transfer chunk. Beyond this the peer
 /// is too slow, and its links are reset.
 pub(crate) const LINK_QUEUE_BYTES_MAX: usize = 2 * limits::FORWARD_WINDOW_BYTES_MAX;
-/// Messages queued for one peer: one for each shard that a node may have.
+/// Maximum messages queued for one peer: one for each shard that a node may have.
 pub(crate) const LINK_QUEUE_MESSAGES_MAX: usize = limits::SHARDS_MAX;
-/// Messages queued for a peer without a stream: handshakes that should go out as soon as it
-/// connects.
+/// Maximum messages queued for a disconnected peer. These are handshakes that should go out as soon
+/// as it connects.
 pub(crate) const LINK_QUEUE_UNCONNECTED_MAX: usize = 1_000;
-/// Frames queued for a slow master; further reports are dropped.
+/// Maximum frames queued for a slow master; further reports are dropped.
 pub(crate) const MASTER_FRAMES_MAX: usize = 8;
-/// Pages of a scan that have been read and not yet sent.
+/// Maximum pages of a scan that have been read and not yet sent.
 pub(crate) const SCAN_PAGES_MAX: usize = 2;
-/// Unsent messages of a watch. With HTTP/2's buffers, this is all the memory that a slow client
-/// holds.
+/// Maximum unsent messages of a watch. With HTTP/2's buffers, this is all the memory that a slow
+/// client holds.
 pub(crate) const WATCH_MESSAGES_MAX: usize = 2;
 /// Corrupt keys tracked at a time. The next scrub pass finds any further ones again.
 pub(crate) const CORRUPT_KEYS_MAX: usize = 1_000;
 
-/// The timeout of a request that has none.
+/// The timeout of a request whose client specified none.
 pub(crate) const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 
-/// The longest timeout; longer ones are capped.
+/// The longest timeout that a client may request; longer ones are capped.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 const _: () = assert!(INBOX_BYTES_MAX > limits::UNARY_BYTES_MAX);

@@ -11,7 +11,7 @@ pub const MEMORY_BUDGET_BYTES_MIN: u64 = 128 << 20;
 /// The default budget is the available memory divided by this. The rest serves as the kernel's page
 /// cache, and covers the queues of an overloaded node.
 const DEFAULT_DIVISOR: u64 = 4;
-/// Assumed where the kernel reports no size.
+/// The machine's memory size that is assumed if the kernel reports none.
 const UNKNOWN_MEMORY_BYTES: u64 = 2 << 30;
 
 /// Returns a quarter of the machine's memory or of this process's cgroup limit, whichever is less,

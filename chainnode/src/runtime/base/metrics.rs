@@ -30,7 +30,7 @@ pub(crate) struct Metrics {
     registry: Mutex<Registry>,
     /// Duration of one fsync of the log.
     pub(crate) sync_seconds: Histogram,
-    /// Groups per fsync.
+    /// Number of record groups made durable by one fsync of the log.
     pub(crate) sync_groups: Histogram,
     /// Linearizable and stale reads served.
     pub(crate) reads: Counter,

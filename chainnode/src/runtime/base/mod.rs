@@ -1,5 +1,5 @@
-//! Building blocks that depend on no other group: the clock, limits, the batch queue, metrics and
-//! gRPC options.
+//! Building blocks that depend on no other part of the runtime: the clock, limits, the batch queue,
+//! metrics and gRPC options.
 
 pub(crate) mod clock;
 pub(crate) mod grpc;

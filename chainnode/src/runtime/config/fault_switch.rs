@@ -12,10 +12,10 @@ pub const TESTING: bool = cfg!(feature = "testing");
     allow(dead_code, reason = "only tests switch it")
 )]
 pub(crate) enum Mode {
-    /// Accept them normally.
+    /// Accept newer configs normally.
     #[default]
     Off,
-    /// Refuse every pushed item.
+    /// Refuse every item of a config push.
     Nack,
     /// Persist and acknowledge pushes, but do not put them in force.
     Ignore,

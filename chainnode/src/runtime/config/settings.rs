@@ -102,7 +102,8 @@ impl SettingsStore {
     }
 }
 
-/// Marks settings as good once they have soaked, until the node stops.
+/// Runs until the node stops, and marks the settings in force as last known good once they have
+/// completed their soak time.
 pub(crate) async fn watch(
     settings: Arc<SettingsStore>,
     lifecycle: Arc<Lifecycle>,

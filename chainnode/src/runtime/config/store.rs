@@ -60,8 +60,8 @@ pub fn stored_address(dir: &Path, cluster: ClusterId, node: NodeId) -> Option<St
     config.nodes.get(&node).map(|info| info.addr.clone())
 }
 
-/// Loads the restore fence of the previous process. `held` lifts it if that config comes from the
-/// restored masters.
+/// Loads the restore fence that the previous process left. The fence is lifted if the node's
+/// config, at position `held`, already comes from the restored masters.
 pub(crate) fn load_restore_fence(dir: &Path, held: ConfigPosition) -> RestoreFence {
     let (now, mut fence) = (clock::now(), RestoreFence::default());
     if let Ok(text) = std::fs::read_to_string(dir.join(RESTORE_FENCE_FILE)) {

@@ -6,7 +6,8 @@ use std::time::Duration;
 use catena_proto::config::MasterInfo;
 use catena_proto::limits;
 
-/// The shortest backoff; then its initial and its final upper bound.
+/// Bounds of the reconnect backoff: the shortest delay, followed by the initial and the final value
+/// of the longest delay.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX_INITIAL: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);

@@ -1,5 +1,5 @@
 //! The node's side of the control plane: the subscription to the masters, reports and alarms.
-//! Serving never depends on this group.
+//! Serving never depends on these modules.
 
 pub(crate) mod alarms;
 pub(crate) mod masters;

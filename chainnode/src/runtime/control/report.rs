@@ -23,7 +23,8 @@ use crate::runtime::storage::disk_space::{SpaceLevel, SpaceState};
 
 /// The alarm of a fenced replica (C2, L2).
 const FENCED: &str = "REPLICA_FENCED";
-/// Up to this many replicas are inspected at every check; more only after an event.
+/// The number of replicas up to which a node inspects all of them at every check for changes. A
+/// node with more inspects them only after an event.
 const FEW_REPLICAS: usize = 16;
 
 /// The sources of a report.

@@ -46,7 +46,7 @@ use crate::runtime::storage::disk_watch::DiskWatch;
 const MASTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest interval between reports, even if nothing changed.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
-/// Changes within this time share a report.
+/// Time for which changes are collected into one report.
 const COALESCE: Duration = Duration::from_millis(20);
 /// Interval between checks of the peer links, since a silent link raises no event.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
@@ -302,7 +302,7 @@ struct Session<'a> {
     last_frame: Mono,
     reported: Mono,
     last_check: Mono,
-    /// Until this time every check also inspects the replicas.
+    /// The time until which every periodic check also inspects the replicas, following an event.
     settle_until: Mono,
 }
 

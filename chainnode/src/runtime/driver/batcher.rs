@@ -24,8 +24,9 @@ const WAIT_MAX: Duration = Duration::from_millis(20);
 /// Time within which a busy client sends its next write after a response: a few round trips inside
 /// a data center.
 const RETURN_WITHIN: Duration = Duration::from_millis(2);
-/// The queued requests must exceed the expected ones by 1/16. Otherwise two equal halves of the
-/// clients would alternate forever. Small counts need no lead.
+/// Divisor of the lead that releases a batch: the queued requests must exceed the expected ones by
+/// a sixteenth, rounded down. Without a lead, two equal halves of the clients would alternate
+/// forever.
 const LEAD_DIVISOR: u64 = 16;
 /// Number of queued requests that releases the batch at once.
 const COUNT_MAX: usize = 4096;
@@ -51,7 +52,7 @@ pub(crate) struct WriteBatcher {
 /// The released requests of one shard that are not committed yet.
 #[derive(Debug)]
 struct InFlight {
-    /// Number of such requests.
+    /// Number of released requests that are not committed yet.
     count: u64,
     /// The time of the first release or of the latest commit.
     at: Mono,

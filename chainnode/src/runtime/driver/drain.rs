@@ -40,8 +40,8 @@ impl WriteDrain {
         self.held.push((shard, requests));
     }
 
-    /// Returns the held writes whose chain has a new head; their replica refuses them with the new
-    /// route. In [`WriteMode::Refuse`], also refuses all the others.
+    /// Returns the held writes whose chain has a new head, so that their replica can refuse them
+    /// with the new route. In [`WriteMode::Refuse`], also refuses all other held writes.
     pub(crate) fn take_ready(
         &mut self,
         heads: impl Fn(ShardId) -> bool,

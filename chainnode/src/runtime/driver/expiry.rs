@@ -20,12 +20,14 @@ use crate::runtime::storage::read_pool::Lane;
 
 /// Interval between checks for garbage while there is none.
 const COLLECT_EVERY: Duration = Duration::from_secs(1);
-/// The collector rests this many times as long as it has worked, and so takes a quarter of one
-/// thread and of the engine's writer lock at most.
+/// The garbage collector's pause after a step, as a multiple of the step's duration. It therefore
+/// uses at most a quarter of one thread and of the engine's writer lock.
 const REST_FACTOR: u32 = 3;
-/// Shorter rests are saved up: the timer counts in milliseconds.
+/// The collector's shortest pause. Shorter ones are accumulated, because the timer counts in
+/// milliseconds.
 const REST_MIN: Duration = Duration::from_millis(5);
-/// Removed entries that are worth a flush of their own: some 100 KiB of the index.
+/// Minimum number of removed index entries for which an idle collector flushes the engine: about
+/// 100 KiB of the index.
 const FLUSH_ENTRIES_MIN: usize = 4096;
 
 /// The state that expiry searches and the garbage collector use.
@@ -65,7 +67,7 @@ async fn in_pool<T: Send + 'static>(
     done.map_err(|why| why.to_string())?
 }
 
-/// The collector of one shard.
+/// The garbage collector of one shard's expiry index.
 #[derive(Default)]
 struct Collector {
     gc: IndexGc,

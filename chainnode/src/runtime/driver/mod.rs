@@ -84,8 +84,7 @@ pub(crate) struct Driver {
 }
 
 impl Drop for Driver {
-    /// Closes the queues of the storage threads, which have no other producer that keeps them
-    /// running.
+    /// Closes the queues of the log and apply threads, so that those threads end with the driver.
     fn drop(&mut self) {
         self.log.close();
         self.apply.close();
@@ -314,9 +313,9 @@ impl Driver {
         self.collect(id);
     }
 
-    /// Returns true for a peer's refusal whose config the restore fence blocks. Must be called with
-    /// the replica locked, so that every config that it has accepted is reported to the restored
-    /// masters.
+    /// Returns true if `input` is a peer's `Refuse` message with a config that the restore fence
+    /// blocks. Must be called with the replica locked, so that every config that the replica has
+    /// accepted is reported to the restored masters.
     fn is_blocked_by_restore_fence(&self, replica: &Replica, input: &Input) -> bool {
         let Input::Message { from, message } = input else {
             return false;

@@ -1,4 +1,4 @@
-//! Construction of the state that more than one group uses.
+//! Construction of the state that several parts of the runtime share.
 //!
 //! [`Components`] exists only during startup. No task holds it: each gets the handles that it
 //! needs.

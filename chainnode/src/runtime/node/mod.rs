@@ -1,5 +1,5 @@
-//! Startup and shutdown of a node. This is the only group that knows all the others: it creates
-//! their state and gives each one its handles.
+//! Startup and shutdown of a node. Only this module knows all other parts of the runtime: it
+//! creates their state and gives each one its handles.
 
 mod components;
 mod services;
@@ -88,7 +88,7 @@ pub enum StartError {
     /// A listen address cannot be bound.
     #[error("cannot listen on {addr}: {why}")]
     Listen {
-        /// The address.
+        /// The address that could not be bound.
         addr: SocketAddr,
         /// The I/O error.
         why: std::io::Error,
@@ -152,7 +152,8 @@ pub struct RunningNode {
     stop: watch::Sender<bool>,
     threads: Vec<std::thread::JoinHandle<()>>,
     server: tokio::task::JoinHandle<Result<(), tonic::transport::Error>>,
-    /// Closes when the node's threads and tasks have ended and the data directory is unlocked.
+    /// A channel that closes when the node's threads and tasks have ended and the data directory is
+    /// unlocked.
     gone: mpsc::Receiver<std::convert::Infallible>,
 }
 

@@ -48,7 +48,8 @@ pub(crate) struct ShutdownContext {
 }
 
 impl ShutdownContext {
-    /// Records on disk that this exit is no crash, then releases the node's state. Blocks.
+    /// Records on disk that this exit is not a crash, then releases the node's state. Blocks on the
+    /// disk.
     pub(super) fn record_clean_exit(self) {
         self.settings.stop();
         // The data directory had to stay locked during that write.

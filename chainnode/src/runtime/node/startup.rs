@@ -26,7 +26,8 @@ use crate::runtime::storage::spare_segment::SPARE_NAME;
 /// The longest wait for another process to release the data directory or an address. A killed
 /// process keeps them until its last disk write returns, which its supervisor cannot see.
 const PREDECESSOR_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval between attempts during that wait.
+/// Interval between attempts to lock the data directory or bind an address that another process
+/// still holds.
 const RETRY_EVERY: Duration = Duration::from_millis(20);
 
 /// Locks the data directory, waiting up to [`PREDECESSOR_EXIT_TIMEOUT`] for its previous holder.
@@ -149,8 +150,9 @@ pub(crate) fn open_log(
     }
 }
 
-/// Gives a log of one segment its spare at once if space is short. Opening the log has removed a
-/// half-made spare, and the reserve would otherwise take a part of that space.
+/// Creates the spare segment at once if the log has only one segment and disk space is short.
+/// Opening the log removes any incomplete spare, and the reserve file would otherwise take part of
+/// that space.
 fn restore_spare(
     data_dir: &DataDir,
     log: &NodeLog<RealDisk>,

@@ -23,8 +23,8 @@ use crate::runtime::base::clock;
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::state::lifecycle::{Fatal, Lifecycle};
 
-/// Timeout of each query during a restart at the usual address, which a dead host must barely
-/// delay.
+/// Timeout of each query for a duplicate when the node restarts at its usual address. It is short,
+/// so that a dead host barely delays the start.
 const RESTART_QUERY_TIMEOUT: Duration = Duration::from_millis(150);
 /// Timeout of a connection attempt and of every other query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,12 +38,14 @@ const WATCH_FOR: Duration = Duration::from_secs(600);
 /// Number of other nodes that are queried for this node's address at startup.
 const NODES_QUERIED_MAX: usize = 4;
 
-/// Metadata of a `NodeStatus` response: the process is about to exit, so no duplicate may yield to
-/// it.
+/// Metadata key of a `NodeStatus` response. It marks a process that is about to exit, so its
+/// duplicate must keep running.
 const YIELDING: &str = "catena-yielding";
-/// Metadata of a `NodeStatus` request: the address of a duplicate that has run for longer.
+/// Metadata key of a `NodeStatus` request. Its value is the address of a duplicate that has run for
+/// longer than the receiver.
 const DUPLICATE_AT: &str = "catena-duplicate-at";
-/// Precedes the holder's address in the refusal of a stream, which has no structured form on TCP.
+/// The text before the address of the process that holds a node id, in the message that refuses a
+/// stream. Refusals on plain TCP have no structured form.
 const HELD_AT: &str = "this node id is held by the process at ";
 
 /// A running node's knowledge of duplicates.
@@ -52,8 +54,9 @@ pub(crate) struct Duplicates {
     /// The address to check next.
     suspect: Mutex<Option<String>>,
     suspected: Notify,
-    /// Set from before the last query to a duplicate until the exit. Of two processes that query
-    /// each other, at least one therefore sees the other's flag and stays.
+    /// True from just before the last query to a duplicate until this process exits. Of two
+    /// processes that query each other, at least one therefore sees the other's flag and keeps
+    /// running.
     is_yielding: AtomicBool,
     /// The reason for which this process ends as a duplicate.
     pub(crate) verdict: Mutex<Option<String>>,
@@ -74,15 +77,17 @@ impl Duplicates {
         }
     }
 
-    /// Waits for new evidence against `addr`. The earlier one may be out of date: while the other
-    /// process was slow to respond, this one may have taken over and acknowledged writes.
+    /// Returns true if new evidence of a duplicate at `addr` arrives in time. The earlier evidence
+    /// may be out of date: while the other process was slow to respond, this one may have taken
+    /// over and acknowledged writes.
     async fn is_suspected_again(&self, addr: &str) -> bool {
         self.suspect.lock().take();
         let next = timeout(QUERY_TIMEOUT, self.next_suspect()).await;
         next.is_ok_and(|next| next == addr)
     }
 
-    /// Follows up on the reason for which a chain peer ended a stream.
+    /// Schedules a duplicate check if a peer ended a stream because another process holds this
+    /// node's id.
     pub(crate) fn on_stream_ended(&self, reason: &str) {
         if let Some((_, addr)) = reason.split_once(HELD_AT) {
             self.suspect(addr);
@@ -90,7 +95,8 @@ impl Duplicates {
     }
 }
 
-/// Returns the message that refuses a stream in favour of the process at `addr`.
+/// Returns the message that refuses a stream because the process at `addr` holds the sender's node
+/// id.
 pub(crate) fn refusal(addr: &str) -> String {
     format!("{HELD_AT}{addr}")
 }
@@ -136,8 +142,8 @@ async fn connect(addr: &str) -> Option<wire::admin_client::AdminClient<Channel>>
     Some(client.max_decoding_message_size(2 * limits::CONFIG_BYTES_MAX))
 }
 
-/// Returns the duplicate that runs at `addr`, if any. With `senior`, requests that it yield to the
-/// process at that address.
+/// Returns the duplicate that runs at `addr`, if any. If `senior` is set, also asks that duplicate
+/// to exit in favor of the process at the address `senior`.
 async fn query(me: NodeIdentity, addr: &str, senior: Option<&str>) -> Option<Duplicate> {
     let mut request = tonic::Request::new(wire::NodeStatusRequest::default());
     if let Some(Ok(senior)) = senior.map(str::parse) {
@@ -195,7 +201,8 @@ pub(crate) async fn find_at_start(
     elsewhere.or(here)
 }
 
-/// Returns `addr` if a duplicate runs there. Waits for one that is ending.
+/// Returns `addr` if a duplicate runs there. If that process is about to exit, waits for it to do
+/// so, for at most `within`.
 async fn runs_at(me: NodeIdentity, addr: &str, within: Duration) -> Option<String> {
     let querying = async {
         while query(me, addr, None).await?.is_yielding {

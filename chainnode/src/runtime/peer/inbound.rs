@@ -342,7 +342,8 @@ impl Incoming for Streaming<wire::LinkFrame> {
         frame.transpose().map_err(|why| invalid(&why.to_string()))
     }
 
-    /// HTTP/2 handles pings itself, and drops the call when the sender is gone.
+    /// Always returns true: HTTP/2 handles pings itself, and drops the call when the sender is
+    /// gone.
     async fn is_sender_alive(&mut self) -> bool {
         true
     }

@@ -88,9 +88,9 @@ pub(crate) struct Peers {
 struct Stall {
     /// The time of the latest tick.
     last_tick: Mono,
-    /// The last tick before the stall.
+    /// The time of the last tick before the stall.
     began: Mono,
-    /// The first tick after the stall.
+    /// The time of the first tick after the stall.
     resumed: Mono,
 }
 

@@ -26,7 +26,8 @@ use crate::runtime::state::work::Work;
 /// The initial and the longest reconnect backoff. A returning peer is reached within the latter.
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(320);
-/// A stream that lasted this long was not refused, since a refusal is the first response.
+/// Lifetime after which a stream counts as accepted, since a refusal would be the peer's first
+/// response.
 const STREAM_STABLE_AFTER: Duration = Duration::from_secs(1);
 /// Timeout for the peer's greeting. A peer that is still recovering misses it and is dialed again.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(4);

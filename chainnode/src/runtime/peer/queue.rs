@@ -107,8 +107,8 @@ impl LinkQueue {
         fits || !connected
     }
 
-    /// Starts a new stream. Also returns true if messages were lost before it, so the links must be
-    /// reset.
+    /// Starts a new stream and returns its frames. The flag is true if messages were lost before
+    /// this stream, in which case the replicas' links must be reset.
     pub(crate) fn connect(
         self: &Arc<Self>,
         open: LinkOpen,

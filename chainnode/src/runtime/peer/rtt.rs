@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 const PROBE_EVERY: Duration = Duration::from_millis(250);
 /// The size of the sample window. The median is reported, so a few outliers have no effect.
 const SAMPLES: usize = 9;
-/// After this time an unanswered log probe counts with its waiting time, because the log may be
-/// hung.
+/// Time after which an unanswered log probe is reported with its waiting time as the latency,
+/// because the peer's log may be hung.
 const OVERDUE: Duration = Duration::from_secs(1);
 
 /// A ring buffer of the latest latencies.
@@ -62,7 +62,7 @@ struct State {
     sent_at: Mono,
     link: Samples,
     log: Samples,
-    /// The oldest probe that the peer's log has not echoed.
+    /// The send time of the oldest probe that the peer has not echoed through its log.
     log_waits_for: Option<Mono>,
     echo: Option<Echo>,
     log_echo: Option<Echo>,
@@ -72,7 +72,8 @@ struct State {
 #[derive(Debug, Default)]
 pub(crate) struct RttProbe {
     state: Mutex<State>,
-    /// The peer's probe that is in this node's log queue, or 0. There is at most one.
+    /// The timestamp of the peer's probe that is in this node's log queue, or 0 if none is. At most
+    /// one is queued.
     at_log: AtomicU64,
 }
 

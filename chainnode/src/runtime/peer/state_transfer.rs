@@ -51,7 +51,8 @@ impl Drop for InFlightChunk<'_> {
 #[derive(Clone, Debug)]
 enum StateSize {
     Complete(u64),
-    /// `bytes` are measured, and `rest` is still to be scanned.
+    /// An unfinished measurement: `bytes` have been counted, and the range `rest` is still to be
+    /// scanned.
     Partial {
         bytes: u64,
         rest: KeyRange,

@@ -25,7 +25,7 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 /// The first bytes in each direction. As long as the HTTP/2 preface, so that a gRPC-only server
 /// rejects it at once; the first byte distinguishes the two.
 pub(crate) const GREETING: &[u8; 24] = b"catena.v1.Chain/Link\r\n\r\n";
-/// A length value that stands for no frame and only prompts a receipt.
+/// The frame length that marks a ping. No frame follows; it only prompts a receipt.
 const PING: u32 = u32::MAX;
 const RECEIPT: u8 = 0;
 
@@ -44,12 +44,14 @@ const RECEIPT_TIMEOUT: Duration = Duration::from_secs(4);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time allowed for delivering the reason for a refusal.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The longest reason that is read; it is a sentence or two.
+/// Maximum length of a refusal's reason that the sender reads, in bytes. A reason is a sentence or
+/// two.
 const REFUSAL_BYTES_MAX: u64 = 1 << 10;
 /// The limit for the first frame, which only names the sender. It bounds the memory that an
 /// unidentified connection can claim.
 const OPENING_BYTES_MAX: usize = 16 << 10;
-/// The buffer that each end reuses between frames: a group of a few hundred small records.
+/// Size of the buffer that each end reuses between frames: enough for a group of a few hundred
+/// small records.
 const BUFFER_BYTES: usize = 64 << 10;
 
 const _: () =
@@ -213,7 +215,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiver<S> {
         Ok(())
     }
 
-    /// Keeps the sender waiting under backpressure, and fails if it is gone. Must be called often.
+    /// Sends receipts while backpressure stops the receiver from reading, so that the sender does
+    /// not time out. Fails if the sender is gone. Must be called often.
     pub(crate) async fn hold(&mut self) -> Result<(), LinkError> {
         self.send_receipt(RECEIPT_EVERY_HELD).await
     }

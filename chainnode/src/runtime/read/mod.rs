@@ -32,7 +32,7 @@ pub(crate) struct ReadPath {
     pub(crate) slowdown: Slowdown,
 }
 
-/// Retry delay for a client that finds the queue full.
+/// The retry delay suggested to a client whose read finds the read pool's queue full.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 impl ReadPath {

@@ -23,9 +23,9 @@ use crate::runtime::storage::read_pool::Lane;
 /// The storage that a read may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// The engine's memory only: for async tasks.
+    /// Only the engine's memory may be read. Async tasks use this source.
     Memory,
-    /// The disk too: for jobs of the read pool. Such a read never misses.
+    /// The disk may be read too, so the read never misses. Jobs of the read pool use this source.
     Disk,
 }
 
@@ -163,8 +163,8 @@ impl ReadPath {
         Ok(Lookup::Found(row))
     }
 
-    /// Reads a key from the engine. The outer `None` is a miss in `source`; the inner one an absent
-    /// key.
+    /// Reads a key from the engine. Returns `None` if `source` cannot supply the row, and
+    /// `Some(None)` if the key is absent.
     pub(crate) fn engine_row(
         &self,
         key: &[u8],

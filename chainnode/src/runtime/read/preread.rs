@@ -1,5 +1,5 @@
-//! Prereads: the rows that decide a write are read before it reaches the driver, which must not
-//! block.
+//! Prereads: the rows on which a write's outcome depends are read before the write reaches the
+//! driver, which must not block.
 
 use std::sync::Arc;
 
@@ -26,11 +26,11 @@ impl From<replica::Refusal> for PrereadError {
     }
 }
 
-/// Reads the rows that decide a command from the engine's memory.
+/// Reads the rows on which a command's outcome depends, from the engine's memory only.
 ///
 /// A single key that is in the overlay needs no row, because the head checks the overlay first. If
-/// the key has left it by then, the head sends the write back, and `force` reads the row
-/// regardless.
+/// the key has left the overlay by then, the head sends the write back, and the caller retries with
+/// `force` to read the row regardless.
 pub(crate) fn preread_from_memory(
     reads: &ReadPath,
     shard: ShardId,
@@ -40,7 +40,7 @@ pub(crate) fn preread_from_memory(
     read(reads, shard, command, force, Source::Memory)
 }
 
-/// Reads the rows that decide a command. Blocks.
+/// Reads the rows on which a command's outcome depends. May wait for the disk.
 pub(crate) fn preread_from_disk(
     reads: &ReadPath,
     shard: ShardId,
@@ -54,7 +54,8 @@ pub(crate) fn preread_from_disk(
     }
 }
 
-/// Reads the rows that decide a command from memory, or else in the read pool.
+/// Reads the rows on which a command's outcome depends: from memory if possible, otherwise in the
+/// read pool.
 pub(crate) async fn preread(
     reads: &Arc<ReadPath>,
     shard: ShardId,

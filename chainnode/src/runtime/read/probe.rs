@@ -16,9 +16,9 @@ use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::topology::Topology;
 
-/// Twenty probes a second are enough for a verdict within three seconds, and cost less than a
-/// thousandth of a core. They run in pairs, so that they wake the process no more often than
-/// heartbeats do.
+/// Interval between pairs of probes. Twenty probes a second are enough for a rollout verdict within
+/// three seconds, and cost less than a thousandth of a core. Running them in pairs wakes the
+/// process no more often than heartbeats do.
 const PROBE_EVERY: Duration = Duration::from_millis(100);
 const PROBES_PER_TICK: usize = 2;
 /// Time after which a probe counts as failed.

@@ -17,7 +17,8 @@ use crate::runtime::base::limits::TIMEOUT_DEFAULT;
 use crate::runtime::state::topology::Shard;
 use crate::runtime::storage::read_pool::Lane;
 
-/// Attempts at a snapshot. One fails only if two batches are applied while the view is taken.
+/// Maximum attempts to take a consistent snapshot of the engine and the overlay. An attempt fails
+/// only if two batches are applied while the engine's view is taken.
 const SNAPSHOT_ATTEMPTS_MAX: usize = 16;
 
 /// Deleted keys after which a page ends, so that a scan frees its thread every few milliseconds

@@ -15,8 +15,8 @@ pub(crate) const RANGE_LIMIT: PageLimit = PageLimit {
     rows: limits::SCAN_PAGE_ROWS_MAX,
     bytes: limits::SCAN_PAGE_BYTES_MAX,
 };
-/// The limit for a peer's range. The two replicas are at different positions, so this one may
-/// briefly hold more rows in it.
+/// The most that is read of a range that a peer asks to compare. The two replicas are at different
+/// log positions, so this one may briefly hold more rows in the range.
 const COMPARED_MAX: PageLimit = PageLimit {
     rows: 2 * RANGE_LIMIT.rows,
     bytes: 2 * RANGE_LIMIT.bytes,

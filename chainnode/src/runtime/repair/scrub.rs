@@ -34,8 +34,9 @@ const PASS_EVERY: Duration = Duration::from_secs(5);
 /// The fixed cost of visiting a shard, in bytes of the budget, so that many empty shards are still
 /// rate limited.
 const VISIT_COST_BYTES: usize = 32 << 10;
-/// The cost of visiting a shard that is empty, or small and unchanged. Only the disk can have
-/// corrupted it, and a cluster of many such shards should stay idle.
+/// The cost, in bytes of the budget, of visiting a shard that is empty, or small and unchanged. It
+/// is higher because only the disk can have corrupted such a shard, and a cluster with many of them
+/// should stay idle.
 const IDLE_VISIT_COST_BYTES: usize = 128 << 10;
 /// Idle visits that are charged together, because most of their cost is the wake-up.
 const IDLE_VISITS_PER_CHARGE: usize = 8;
@@ -45,7 +46,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// retried later.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const CATCH_UP_POLL: Duration = Duration::from_millis(5);
-/// Keys repaired per range. The next pass finds the others again.
+/// Maximum keys repaired per scrubbed range. The next pass finds the others again.
 const REPAIRS_PER_RANGE_MAX: usize = 1000;
 /// Interval between retries of unrepaired keys.
 const RETRY_EVERY: Duration = Duration::from_secs(1);

@@ -36,7 +36,7 @@ type ChannelKey = (NodeId, String, Purpose);
 /// The traffic that a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Purpose {
-    /// Short calls.
+    /// All forwarded calls other than watches.
     Calls,
     /// Watches. They have their own connection, so that an unread watch does not block other calls.
     Watches,

@@ -37,7 +37,7 @@ use crate::runtime::state::work::{Work, request_bytes};
 
 /// Concurrent reads of one `GetMany` call.
 const CONCURRENT_GETS_MAX: usize = 64;
-/// Chains in one page of routes.
+/// Maximum chains in one page of routes.
 const ROUTES_MAX: usize = 256;
 const READ_AGAIN_MAX: usize = 16;
 

@@ -308,7 +308,7 @@ impl KvService {
         }
     }
 
-    /// Adds the previous value to each change, where it is cached and fits into a message.
+    /// Adds the previous value to each change, if that value is cached and fits into a message.
     async fn with_previous(&self, shard: &Shard, batch: WatchBatch) -> Vec<WatchBatch> {
         let Some(newest) = batch.changes.last().map(|change| change.seq) else {
             return vec![batch];

@@ -1,5 +1,5 @@
-//! The in-memory state that the upper groups communicate through: the replica table and routes, the
-//! driver's inbox, reply routing, the settings in force and shutdown signals.
+//! The in-memory state through which the runtime's upper layers communicate: the replica table and
+//! routes, the driver's inbox, reply routing, the settings in force and shutdown signals.
 //!
 //! Nothing here does I/O or runs a task.
 

@@ -1,4 +1,4 @@
-//! Signals between the subscription to the masters and the groups below it.
+//! Signals between the subscription to the masters and the runtime's lower layers.
 
 use std::sync::atomic::AtomicBool;
 

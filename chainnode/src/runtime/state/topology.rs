@@ -62,7 +62,8 @@ impl Shard {
 #[derive(Debug)]
 pub(crate) struct Topology {
     pub(crate) shards: RwLock<BTreeMap<ShardId, Arc<Shard>>>,
-    /// The newest cluster config, for routes and addresses. Each replica decides its own epoch.
+    /// The newest cluster config, used for routes and addresses. A replica's epoch comes from the
+    /// replica's own chain config, not from here.
     pub(crate) config: RwLock<Arc<ClusterConfig>>,
     /// The origin of the newest config: `none`, `disk`, `snapshot`, `push` or `peer`.
     pub(crate) config_source: Mutex<&'static str>,

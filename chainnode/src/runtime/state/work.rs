@@ -1,4 +1,5 @@
-//! The driver's inbox and the items in it. Other groups reach the replicas only through this queue.
+//! The driver's inbox and the items in it. Other parts of the runtime send inputs to the replicas
+//! only through this queue.
 
 use std::sync::Arc;
 
@@ -42,12 +43,12 @@ pub(crate) enum Work {
 /// The treatment of new writes for chains that this node heads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum WriteMode {
-    /// Execute them.
+    /// Execute new writes normally.
     #[default]
     Accept,
-    /// Hold them until their chain has a new head.
+    /// Hold new writes until their chain has a new head.
     Hold,
-    /// Refuse them, because no new head will be ready in time.
+    /// Refuse new writes, because no new head will be ready in time.
     Refuse,
 }
 

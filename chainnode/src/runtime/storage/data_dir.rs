@@ -90,7 +90,7 @@ pub enum DataDirError {
         dir: PathBuf,
         /// The node that owns the directory.
         node: NodeId,
-        /// The cluster of that node.
+        /// The cluster that the directory belongs to.
         cluster: ClusterId,
     },
     /// Both copies of the identity file are corrupt or of an unknown format.
@@ -101,7 +101,7 @@ pub enum DataDirError {
     Damaged {
         /// The data directory.
         dir: PathBuf,
-        /// The defect of the file.
+        /// A description of what is wrong with the identity file.
         why: String,
     },
     /// A file system call failed.

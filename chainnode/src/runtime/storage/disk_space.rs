@@ -19,7 +19,8 @@ use crate::space::{Plan, Sample, SpacePolicy};
 
 pub(crate) use crate::space::SpaceLevel;
 
-/// Interval between measurements. The fastest writer uses a fraction of the margin in this time.
+/// Interval between measurements. In this time even the fastest writer uses only a fraction of the
+/// free space that the policy keeps as a margin.
 const MEASURE_EVERY: Duration = Duration::from_millis(200);
 
 /// The latest measurement of the disk. All zero before the first one.
@@ -35,9 +36,9 @@ pub(crate) struct DiskSpace {
 /// The log's use of the disk.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LogSpace {
-    /// Size of its segments and spares.
+    /// Size of the log's segments and spare segments, in bytes.
     pub(crate) bytes: u64,
-    /// Bytes that it can append without a new file.
+    /// Bytes that the log can append without creating a file.
     pub(crate) room_bytes: u64,
 }
 
@@ -48,11 +49,11 @@ pub(crate) struct SpaceState {
     /// Unix time in milliseconds at which the level last changed.
     pub(crate) level_since_ms: AtomicU64,
     pub(crate) log: Mutex<LogSpace>,
-    /// An append is waiting for room.
+    /// True while an append to the log is waiting for space.
     pub(crate) log_stalled: AtomicBool,
-    /// The latest attempt to create a spare segment found no space.
+    /// True if the latest attempt to create a spare segment found no space.
     pub(crate) spare_failed: AtomicBool,
-    /// The latest flush found no space.
+    /// True if the latest flush of the engine found no space.
     pub(crate) flush_failed: AtomicBool,
 }
 

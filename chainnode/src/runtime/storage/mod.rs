@@ -28,9 +28,11 @@ use crate::runtime::state::lifecycle::AliveGuard;
 pub(crate) struct Storage {
     pub(crate) engine: SharedEngine,
     pub(crate) read_pool: ReadPool,
-    /// Declared after `engine`, so that the lock is released only when the engine is closed.
+    /// The locked data directory. Declared after `engine`, so that the lock is released only when
+    /// the engine is closed.
     pub(crate) data_dir: DataDir,
-    /// Declared last, so that shutdown returns only when the lock is released.
+    /// The guard that shutdown waits for. Declared last, so that shutdown returns only when the
+    /// lock is released.
     _alive: AliveGuard,
 }
 

@@ -19,17 +19,18 @@ use crate::runtime::base::clock;
 
 /// Jobs that may wait in one queue: a few for each of a thousand busy connections.
 const QUEUED_JOBS_MAX: usize = 8192;
-/// Queueing time after which a job without a client is dropped. Its owner repeats it.
+/// Queueing time after which a background job is dropped. The task that submitted it tries again
+/// later.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A point read that has been queued this long gets another thread. Most rows are in the page
-/// cache, and there more threads than cores only add context switches.
+/// Queueing time after which a point read gets another thread. Threads are not added sooner because
+/// most rows are in the page cache, where more threads than cores only add context switches.
 const ADD_THREAD_AFTER: Duration = Duration::from_millis(4);
 
 /// A kind of work with its own queue and threads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
-    /// Gets, and the rows that decide a write.
+    /// Gets, and prereads of the rows on which a write depends.
     Point,
     /// Pages of clients' scans and range deletes.
     Scan,
@@ -44,7 +45,7 @@ pub(crate) enum Lane {
 impl Lane {
     const COUNT: usize = Self::Admin as usize + 1;
 
-    /// Threads that start without waiting for [`ADD_THREAD_AFTER`].
+    /// Returns the number of threads that start without waiting for [`ADD_THREAD_AFTER`].
     fn threads_eager(self) -> usize {
         match self {
             Self::Point => Handle::current()
@@ -55,7 +56,8 @@ impl Lane {
         }
     }
 
-    /// Threads start on demand. All lanes together stay far below tokio's limit of 512.
+    /// Returns the lane's maximum number of threads, which start on demand. All lanes together stay
+    /// far below tokio's limit of 512.
     const fn threads_max(self) -> usize {
         match self {
             // The queue depth at which an SSD reaches its rate of random reads.
@@ -88,7 +90,7 @@ struct Queue {
     threads: usize,
 }
 
-/// The queues of a node.
+/// A node's pool of threads for blocking engine calls, with one queue for each [`Lane`].
 #[derive(Default)]
 pub(crate) struct ReadPool([Arc<Mutex<Queue>>; Lane::COUNT]);
 
@@ -146,7 +148,7 @@ impl ReadPool {
         result.unwrap_or(Err(PoolError::Aborted))
     }
 
-    /// [`Self::run`] for a job that has no client, and so no deadline of its own.
+    /// Like [`Self::run`], for a background job that has no client and so no deadline of its own.
     pub(crate) async fn run_background<T: Send + 'static>(
         &self,
         lane: Lane,

@@ -16,9 +16,11 @@ use crate::engine::EngineError;
 use crate::space::RESERVE_FLOOR_BYTES;
 
 const FILE: &str = "reserve";
-/// The first loan to a small file: a few blocks for it and for its directory entry.
+/// Space first released from the reserve for writing a small file: a few blocks for the file and
+/// its directory entry.
 const SMALL_FILE_BYTES: u64 = 16 << 10;
-/// The least that the engine gets: a small table and its manifest.
+/// Minimum space released from the reserve for an engine call: enough for a small table and its
+/// manifest.
 const ENGINE_BYTES_MIN: u64 = 256 << 10;
 /// Zeros written at a time where the file system cannot preallocate.
 const ZEROS_BYTES: usize = 256 << 10;
@@ -74,13 +76,15 @@ impl Reserve {
         Ok(wanted <= held || *loans == 0)
     }
 
-    /// Writes a small file, with as much of the reserve as that takes.
+    /// Runs `write`, which writes a small file. If the disk is full, releases as much of the
+    /// reserve as the write needs.
     pub(crate) fn lend_to_file(&self, write: impl FnMut() -> io::Result<()>) -> io::Result<()> {
         self.lend(SMALL_FILE_BYTES, 0, write, is_full)
     }
 
-    /// Runs an engine call that writes about `bytes`, with as much of the reserve as that takes,
-    /// up to three quarters: another program may take the loan, and a later delete needs the rest.
+    /// Runs an engine call that writes about `bytes`, and releases as much of the reserve as the
+    /// call needs, up to three quarters. The rest is kept for a later delete, since another program
+    /// may take the released space.
     pub(crate) fn lend_to_engine<T>(
         &self,
         bytes: u64,
@@ -106,7 +110,8 @@ impl Reserve {
         result
     }
 
-    /// Repeats `write` while it finds the disk full, releasing more each time, down to `floor`.
+    /// Retries `write` while it finds the disk full, shrinking the reserve further each time, down
+    /// to `floor` bytes.
     fn lend<T, E>(
         &self,
         mut bytes: u64,

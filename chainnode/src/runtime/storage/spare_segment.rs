@@ -22,8 +22,9 @@ const CHECK_EVERY_IDLE: Duration = Duration::from_millis(500);
 
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 
-/// If segments fill faster than this, spares are allocated without zeroing. Such a load has large
-/// groups that amortize a slower fsync, and the zeros would be a third of all disk writes.
+/// If a segment fills in less than this time, the next spare is allocated without zeroing. Under
+/// such a load, large groups amortize the slower fsync, and the zeros would be a third of all disk
+/// writes.
 const SKIP_ZEROING_WITHIN: Duration = Duration::from_secs(1);
 
 /// Keeps a spare file ready to become the next segment, until the node stops.

@@ -15,9 +15,10 @@ use crate::runtime::base::clock;
 use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::settings::CurrentSettings;
 
-/// The scrub runs continuously, so it gets only 1/256 of the budget. At the default of 128 KiB/s it
-/// costs a few thousandths of a core here and on a peer, and covers 1 GiB in two and a half hours.
-/// At 2 MiB/s it cost a twelfth of the CPU time of puts.
+/// Divisor of the repair budget that gives the scrub's share, which is small because the scrub runs
+/// continuously. At the default share of 128 KiB/s it costs a few thousandths of a core here and on
+/// a peer, and covers 1 GiB in two and a half hours. At 2 MiB/s it cost a twelfth of the CPU time
+/// of puts.
 const SCRUB_SHARE_DIVISOR: u64 = 256;
 
 /// The rate limiters for background reads of a node.
@@ -26,7 +27,7 @@ pub(crate) struct RepairThrottle {
     settings: Arc<CurrentSettings>,
     /// Limits state transfer relative to the foreground writes.
     transfer: Mutex<TransferThrottle>,
-    /// The whole budget.
+    /// The limiter for the whole budget, `repair_bytes_per_s`.
     total: Mutex<RateLimiter>,
     /// The scrub's share of the budget.
     scrub: Mutex<RateLimiter>,
@@ -66,7 +67,8 @@ impl RepairThrottle {
         }
     }
 
-    /// Charges a read of state or old log for a learner. The next read waits for it.
+    /// Charges a read of state or old log for a learner against the budget, which delays the next
+    /// such read.
     pub(crate) fn charge_transfer(&self, shard: ShardId, amount: Volume) {
         let now = clock::now();
         let needed = {

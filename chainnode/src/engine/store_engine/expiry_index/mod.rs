@@ -10,23 +10,24 @@ use super::{StoreEngine, StoreView};
 use crate::engine::store::{ChangeList, Reads, Space, Span, Store};
 use crate::engine::{EngineError, ExpiryPosition, ExpirySearch, ExpirySearchResult, View, meta};
 
-/// Index entries that one search visits, each with a read of its row: about 10 ms.
+/// Maximum index entries that one search visits. Each needs a read of its row, about 10 ms in all.
 const ENTRIES_MAX: usize = 4096;
 /// Bytes of values after which a search stops reading rows.
 const VALUE_BYTES_MAX: usize = 16 << 20;
 /// Index entries that are read ahead of their rows. A search wastes less than one such chunk.
 const CHUNK_ENTRIES: usize = 128;
-/// Tombstones that the read of one chunk passes, so a search passes 32 times as many at most.
+/// Maximum tombstones skipped while reading one chunk of the index. A search skips at most 32 times
+/// as many.
 const CHUNK_TOMBSTONES_MAX: usize = 1024;
 
 /// An entry of the index.
 struct Entry {
     position: ExpiryPosition,
-    /// The version of the row that wrote it.
+    /// The version of the row for which the entry was written.
     version: Seq,
 }
 
-/// Entries from one end of a span.
+/// Consecutive index entries, read from one end of the span that is being searched.
 struct Chunk {
     entries: Vec<Entry>,
     /// The last position that was read, if the span may hold more.
@@ -95,7 +96,7 @@ fn position_of(index_key: &Bytes) -> Result<ExpiryPosition, EngineError> {
     Ok(ExpiryPosition { expires, key })
 }
 
-/// Removes `position`, and all that a search meets before it, from `span`.
+/// Shrinks `span` so that the search continues just past `position`, in its direction.
 fn advance(span: &mut Range<ExpiryPosition>, mut position: ExpiryPosition, reverse: bool) {
     if reverse {
         span.end = position;
@@ -137,7 +138,8 @@ impl<S: Store> StoreEngine<S> {
         Ok(found)
     }
 
-    /// Sorts entries into live and stale ones until a bound is reached; returns the rest.
+    /// Classifies index entries as live or stale until a limit of the search is reached. Returns
+    /// the part of the span that was not searched.
     fn visit_entries(
         &self,
         index: &Index<impl Reads>,

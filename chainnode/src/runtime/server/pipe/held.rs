@@ -17,7 +17,8 @@ use crate::replica::{PrereadRows, Request};
 use crate::runtime::read::preread::preread_from_memory;
 use crate::runtime::state::work::request_bytes;
 
-/// Memory of one connection's held writes, with the rows that were read for them.
+/// Maximum memory of one connection's held writes, including the rows that were read for them, in
+/// bytes.
 const HELD_BYTES_MAX: usize = 2 * limits::BATCH_BYTES_MAX;
 
 struct HeldWrite {

@@ -24,15 +24,16 @@ use crate::runtime::read::point::Source;
 use crate::runtime::read::preread::preread_from_disk;
 use crate::runtime::storage::read_pool::Lane;
 
-/// Jobs of one connection in the pool: a quarter of the threads for point reads.
+/// Maximum jobs of one connection in the read pool: a quarter of the threads for point reads.
 const JOBS_MAX: usize = 8;
-/// A job ends after values of this size, and the rest of its batch is queued again. This bounds
-/// the memory of a client that does not take its responses.
+/// Bytes of values after which a job ends and the rest of its batch is queued again. This bounds
+/// the memory held for a client that does not read its responses.
 const JOB_BYTES_MAX: usize = limits::PIPE_FRAME_BYTES_MAX;
-/// Memory of the gets that wait for a job. Beyond it no further frame is read.
+/// Maximum memory of the gets that wait for a job, in bytes. Beyond it the connection reads no
+/// further frame.
 const QUEUED_BYTES_MAX: usize = limits::PIPE_RESPONSES_BYTES_MAX;
 
-/// The read of the rows that decide a held write.
+/// A disk read of the rows on which a held write's outcome depends.
 pub(super) struct Preread {
     /// The write's number in [`super::held::HeldWrites`].
     pub(super) number: u64,
@@ -43,7 +44,8 @@ pub(super) struct Preread {
 
 type PrereadResult = Result<Option<PrereadRows>, Refusal>;
 
-/// A batch, and the results for a prefix of it or the reason why there are none.
+/// A finished job: its batch of reads, with the results for a prefix of the batch or the reason why
+/// the job failed.
 enum Finished {
     Gets(Arc<[Get]>, Result<GetResults, Refusal>),
     Prereads(Arc<[Preread]>, Result<Vec<PrereadResult>, Refusal>),
@@ -61,10 +63,10 @@ struct GetResults {
 pub(super) struct Misses {
     gets: VecDeque<Get>,
     gets_bytes: usize,
-    /// Bounded by the limits on held writes.
+    /// The prereads that wait for a job. The limits on held writes bound their number.
     pub(super) prereads: VecDeque<Preread>,
     jobs: FuturesUnordered<BoxFuture<'static, Finished>>,
-    /// Gets and prereads alternate while both are queued.
+    /// True if prereads get the next job. Gets and prereads alternate while both are queued.
     prereads_next: bool,
 }
 

@@ -76,7 +76,7 @@ struct Get {
 #[derive(Default)]
 struct ResponseQueue {
     queue: VecDeque<(CallId, CallResponse)>,
-    /// Bytes of the values among them.
+    /// Total size of the values in the queued responses, in bytes.
     bytes: usize,
 }
 

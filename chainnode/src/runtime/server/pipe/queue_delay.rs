@@ -10,13 +10,15 @@ use std::time::Duration;
 
 use catena_proto::time::Mono;
 
-/// The fastest frame is tracked over this window and the previous one. That limits the error from
-/// clock drift (ρ ≤ 0.001) to about 30 ms, which [`DELAY_MIN`] covers.
+/// Length of a measurement window. The fastest frame is tracked over the current window and the
+/// previous one, which limits the error from clock drift (at most 0.1 %) to about 30 ms.
+/// [`DELAY_MIN`] covers that error.
 const WINDOW: Duration = Duration::from_secs(10);
-/// Smaller delays are network or scheduler jitter and count as zero.
+/// The smallest delay that is counted. Smaller ones are network or scheduler jitter.
 const DELAY_MIN: Duration = Duration::from_millis(50);
 
-/// Frames that keep a constant offset for this long were not queued.
+/// Time after which a constant offset between the client's clock and this node's is taken as the
+/// new baseline rather than as queueing delay.
 const STEADY: Duration = Duration::from_millis(100);
 
 /// The delay estimator of one pipe. It tracks offsets between the two clocks; only differences

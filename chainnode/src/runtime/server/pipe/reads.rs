@@ -38,7 +38,7 @@ pub(super) struct Reader<'a> {
     pub(super) path: &'a ReadPath,
     pub(super) source: Source,
     pub(super) responses: &'a mut ResponseQueue,
-    /// The pass ends when the values in `responses` reach this size.
+    /// Size of the values in `responses`, in bytes, at which the pass ends.
     pub(super) response_bytes_max: usize,
     pub(super) waits: Vec<CommitWait>,
     /// Reads that need the disk.
@@ -64,7 +64,8 @@ impl Connection {
         }
     }
 
-    /// Moves reads whose wait for a commit is over to the postponed ones.
+    /// Requeues the reads that have finished waiting for a commit, or refuses them if the wait
+    /// failed.
     pub(super) fn poll_commit_waits(&mut self, context: &mut Context<'_>) {
         while let Poll::Ready(Some((get, waited))) = self.commit_waits.poll_next_unpin(context) {
             match waited {

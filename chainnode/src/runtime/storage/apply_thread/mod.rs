@@ -96,7 +96,7 @@ pub(crate) struct ApplyThread {
     pub(crate) corruption: Arc<CorruptRows>,
     pub(crate) prev_values: Arc<PrevValues>,
     pub(crate) queue: Arc<ApplyQueue>,
-    /// The engine's progress by shard. `flushed` has the part of it that is durable.
+    /// The engine's applied progress, by shard. `flushed` holds each shard's durable position.
     pub(crate) progress: BTreeMap<ShardId, Progress>,
     pub(crate) flushed: BTreeMap<ShardId, Seq>,
     /// Bytes of records applied since the last flush.
