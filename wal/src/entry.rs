@@ -13,7 +13,7 @@ pub const ENTRY_BYTES_MAX: usize = catena_proto::limits::GROUP_BYTES_MAX;
 pub enum Entry {
     /// A contiguous batch of records, which is opaque to the log.
     Group {
-        /// The shard.
+        /// The shard whose log the entry belongs to.
         shard: ShardId,
         /// The epoch and incarnation of the head that created the records.
         origin: Origin,
@@ -27,7 +27,7 @@ pub enum Entry {
     /// Truncates the shard's log: records after `after` are discarded, and the next group continues
     /// from there.
     Cut {
-        /// The shard.
+        /// The shard whose log the entry belongs to.
         shard: ShardId,
         /// The last seq that is kept.
         after: Seq,
@@ -36,7 +36,7 @@ pub enum Entry {
     },
     /// Discards all records of the shard and restarts its log after `base`.
     Reset {
-        /// The shard.
+        /// The shard whose log the entry belongs to.
         shard: ShardId,
         /// The seq that precedes the next record.
         base: Seq,
@@ -47,7 +47,7 @@ pub enum Entry {
     },
     /// The shard's metadata. The newest entry wins and survives trimming.
     Meta {
-        /// The shard.
+        /// The shard whose log the entry belongs to.
         shard: ShardId,
         /// The encoded metadata. It should be small, and must not exceed [`ENTRY_BYTES_MAX`].
         blob: Bytes,

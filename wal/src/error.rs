@@ -11,7 +11,7 @@ pub enum LogError {
     /// is safe, and reads still work.
     #[error("cannot append {bytes} bytes to the log: the disk is full; free some space")]
     Full {
-        /// The size of the rejected append.
+        /// The size of the rejected append, in bytes.
         bytes: u64,
     },
     /// A write or fsync failed. The disk's contents are unknown, and the process must exit with
@@ -25,7 +25,7 @@ pub enum LogError {
     /// written.
     #[error("invalid log entry for shard {shard}: {why}")]
     Entry {
-        /// The shard.
+        /// The shard whose log is affected.
         shard: ShardId,
         /// The reason for the rejection.
         why: String,
@@ -41,7 +41,7 @@ pub enum ReadError {
     /// The records were trimmed. The reader needs a state transfer.
     #[error("the log of shard {shard} is trimmed up to {start}")]
     Trimmed {
-        /// The shard.
+        /// The shard whose log is affected.
         shard: ShardId,
         /// The log holds the records after this seq.
         start: Seq,
@@ -49,7 +49,7 @@ pub enum ReadError {
     /// The records are corrupt or unreadable. The replica must be repaired from a peer.
     #[error("the log of shard {shard} is corrupt at {at}: {why}")]
     Damaged {
-        /// The shard.
+        /// The shard whose log is affected.
         shard: ShardId,
         /// The first record that cannot be read.
         at: Seq,

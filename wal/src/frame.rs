@@ -70,9 +70,9 @@ pub(crate) enum Kind {
     /// Records only the durable position, so that corruption in the last batch of an idle log can
     /// be distinguished from a torn write.
     Mark,
-    /// Recovery has attributed all earlier holes. A shard whose first frame comes after them is
-    /// intact unless a `Loss` follows. This outlives the frames that proved it, which may be
-    /// trimmed.
+    /// Records that a recovery has determined which shards all earlier unreadable regions (holes)
+    /// affect. A shard whose first frame comes after those holes is intact unless a `Loss` follows.
+    /// The record remains after the frames that proved this have been trimmed.
     Settled,
     /// Recovery found the shard corrupt: its log ends at `end`, regardless of earlier frames. The
     /// last intact record is in the frame at `intact_to`. Later frames stay discarded even after a

@@ -61,9 +61,9 @@ const _: () = assert!(
 /// Limits on the log's use of a disk that is short of space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SpaceLimit {
-    /// Replaces [`LogOptions::retained_bytes`] if it is lower.
+    /// A retention limit in bytes, which replaces [`LogOptions::retained_bytes`] if it is lower.
     pub retained_bytes: u64,
-    /// Whether the log may create files. Otherwise it reuses its segments.
+    /// True if the log may create files. Otherwise it reuses its segments.
     pub may_grow: bool,
 }
 
@@ -97,7 +97,7 @@ pub struct Log<D> {
     pub(crate) disk: D,
     pub(crate) options: LogOptions,
     pub(crate) index: Index,
-    /// Oldest first; the last one is the active segment. Never empty once the log is open.
+    /// The segments, oldest first; the last one is active. Never empty once the log is open.
     pub(crate) segments: VecDeque<Segment>,
     /// The position of the next frame.
     pub(crate) next: Position,

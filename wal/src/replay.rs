@@ -27,7 +27,8 @@ enum Lost {
     No,
     /// A later frame may prove that nothing was lost.
     Maybe,
-    /// The shard first appears after a hole. Only the result of an earlier recovery can clear it.
+    /// The shard first appears after a hole, so it may have begun there. Only the recorded result
+    /// of an earlier recovery can prove it intact.
     Unproven,
     /// Lost, and already reported by an earlier recovery.
     Reported,
@@ -66,7 +67,8 @@ pub(crate) struct Replay {
     oldest: u32,
     /// The latest hole that names no shard. Shards that first appear later may have begun in it.
     hole: Option<String>,
-    /// The start of a copy-forward in progress, and the number of its frames still expected.
+    /// The position at which a trim began to copy a shard's log forward, and the number of copied
+    /// frames still expected; `None` outside such a copy.
     copy: Option<(Position, u32)>,
 }
 
@@ -78,7 +80,8 @@ impl Replay {
         }
     }
 
-    /// Returns the start of an incomplete copy-forward. It was never synced, so the log ends there.
+    /// Returns the position of an incomplete copy of a shard's log, made by a trim. The copy was
+    /// never synced, so the log ends there.
     pub(crate) fn unfinished_copy(&self) -> Option<Position> {
         self.copy.map(|(at, _)| at)
     }

@@ -35,7 +35,8 @@ pub(crate) struct ScanResult {
     pub(crate) tail: Tail,
     /// The end offset of unreadable bytes after `end`, which must be zeroed.
     pub(crate) torn_to: Option<u32>,
-    /// The latest hole that no earlier recovery has attributed.
+    /// A description of the latest unreadable region that no earlier recovery has attributed to
+    /// shards.
     pub(crate) hole: Option<String>,
     /// Segments whose header must be rewritten. Their frames prove that they belong to this log.
     pub(crate) missing_headers: Vec<u32>,
@@ -71,7 +72,7 @@ struct Scan<'a, D> {
     durable: Option<Position>,
     /// If set, the log is truncated at this position regardless of what follows.
     limit: Option<Position>,
-    /// Reused for every segment.
+    /// The contents of the segment being scanned. The buffer is reused for every segment.
     buffer: Vec<u8>,
 }
 

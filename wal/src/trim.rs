@@ -1,9 +1,9 @@
 //! Log trimming: frees the oldest segments after copying forward what is still needed.
 //!
 //! A segment can be freed when no shard needs its records. Anything that recovery could not
-//! reconstruct without it is appended again first: the newest metadata, the position of a shard
-//! with no records left, and log generations. So is the whole remaining log of a cold shard, which
-//! would otherwise pin the segment forever.
+//! reconstruct without the segment is first appended again: the newest metadata, the position of a
+//! shard with no records left, and log generations. The whole remaining log of a rarely written
+//! (cold) shard is copied too, since it would otherwise pin the segment forever.
 
 use std::collections::BTreeMap;
 
