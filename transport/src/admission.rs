@@ -1,7 +1,7 @@
 //! Admission control: a call is refused early, with a retry delay, before any of it is buffered.
 //!
-//! Bounded here are the calls in flight on one connection, the bytes of unary requests that wait
-//! for their response, and the number of subscriptions. Peers' streams have their own bounds.
+//! This module limits the calls in flight on one connection, the bytes of unary requests that wait
+//! for their response, and the number of subscriptions. Peers' streams have their own limits.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -26,24 +26,27 @@ use crate::connection::{Activity, ConnectionInfo, OVERFLOW_IDLE_MAX};
 
 /// Retry delay when a limit on calls or bytes is reached: most calls end within it.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
-/// Time limit for receiving a unary request, whose first part counts against the shared bound.
+/// Time limit for receiving a whole unary request. A partly received request already counts against
+/// the server's byte limit.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The kind of callers of a service, which selects the limits that apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Callers {
-    /// Clients with unary requests: refused in the overflow pool; calls and bytes are bounded.
+    /// Clients that make unary calls. Their calls and request bytes are limited, and they are
+    /// refused on a connection in the overflow pool.
     Clients,
-    /// Clients with a pipe: the same, but the pipe bounds its own bytes.
+    /// Clients that use a pipe (the SDK's bidirectional stream). They are treated like `Clients`,
+    /// except that the pipe limits its own bytes.
     Pipes,
-    /// Operators of a node: served in the overflow pool too.
+    /// Operators of a node. They are served even on a connection in the overflow pool.
     Operators,
-    /// Peers: never refused, and their connections are never evicted.
+    /// Peers of this process. They are never refused, and their connections are never evicted.
     Peers,
-    /// Nodes at a master: like peers, but their number is bounded, so that they leave permits for
-    /// other masters and for operators.
+    /// Nodes that subscribe to a master. They are treated like peers, but their number is limited,
+    /// so that connections remain for other masters and for operators.
     Subscribers {
-        /// The bound on their calls in flight.
+        /// Maximum calls in flight of all subscribers together.
         calls_max: usize,
     },
 }
@@ -61,7 +64,7 @@ pub struct Admission {
     on_refusal: Box<dyn Fn() + Send + Sync>,
     /// Bytes of unary requests that have no response yet.
     waiting_bytes: AtomicUsize,
-    /// Calls of subscribers in flight.
+    /// Number of subscribers' calls in flight.
     subscriptions: AtomicUsize,
 }
 
@@ -193,12 +196,13 @@ struct Call {
     admission: Arc<Admission>,
     activity: Option<Arc<Activity>>,
     callers: Callers,
-    /// Bytes of its request received so far.
+    /// Bytes of the call's request received so far.
     bytes: AtomicUsize,
 }
 
 impl Call {
-    /// Accounts for a part of the request.
+    /// Counts `bytes` more of the request against the server's byte limit, and refuses the call if
+    /// that is exceeded.
     fn take(&self, bytes: usize) -> Result<(), Refusal> {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         let waiting = &self.admission.waiting_bytes;
@@ -228,7 +232,7 @@ impl Drop for Call {
 struct RequestBody {
     body: Body,
     call: Arc<Call>,
-    /// Set when the body first has to be waited for.
+    /// The timer for receiving the request; started when the body is first not ready.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 

@@ -25,13 +25,14 @@ pub(crate) const OVERFLOW_IDLE_MAX: Duration = Duration::from_secs(1);
 /// Lifetime of a connection to the HTTP port. A scraper gives up sooner.
 const HTTP_LIFETIME: Duration = Duration::from_secs(15);
 
-/// The use of one connection: updated by its calls, read by its pool.
+/// The activity on one connection. Its calls update it, and its pool reads it to choose a
+/// connection to evict.
 #[derive(Debug)]
 pub(crate) struct Activity {
     admitted: Instant,
-    /// Calls in flight.
+    /// Number of calls in flight.
     calls: AtomicUsize,
-    /// Calls of peers among them.
+    /// Number of calls in flight that come from peers.
     peer_calls: AtomicUsize,
     /// End of the last call, in milliseconds since `admitted`.
     last_call_ms: AtomicU64,
@@ -120,11 +121,11 @@ pub struct ConnectionInfo {
 /// An admitted connection.
 #[derive(Debug)]
 pub struct Connection {
-    /// Declared before `slot`, so that the socket is closed before its permit is returned.
+    /// The socket. Declared before `slot`, so that it is closed before its permit is returned.
     stream: TcpStream,
     slot: Slot,
     lifetime: Lifetime,
-    /// `None` once only eviction can close the connection.
+    /// The timer that closes the connection; `None` once it has no deadline any more.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
@@ -188,7 +189,8 @@ impl Connection {
         false
     }
 
-    /// Fails a blocked write if the connection has to close: a server does not read meanwhile.
+    /// Turns a blocked write into an error if the connection must close. The check on reads is not
+    /// enough, because a server does not read while its write is blocked.
     fn unless_closed(
         &mut self,
         context: &mut Context<'_>,
@@ -215,7 +217,8 @@ impl Connected for Connection {
 }
 
 impl AsyncRead for Connection {
-    /// A connection that has to close reads as if the client had closed it.
+    /// Reads from the socket. A connection that must close returns end of file, as if the client
+    /// had closed it.
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,

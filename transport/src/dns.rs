@@ -18,7 +18,8 @@ use tokio::sync::watch;
 use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint};
 
-/// Lookups in flight, each with a thread. Beyond this, a connection attempt fails and is retried.
+/// Maximum name lookups in flight, each on its own thread. Beyond this, a connection attempt fails
+/// and is retried.
 const LOOKUPS_MAX: usize = 64;
 
 type Outcome = Option<Result<Vec<SocketAddr>, String>>;
@@ -54,7 +55,7 @@ fn connector(endpoint: &Endpoint) -> HttpConnector<Resolver> {
     let mut connector = HttpConnector::new_with_resolver(Resolver);
     connector.set_nodelay(endpoint.get_tcp_nodelay());
     connector.set_keepalive(endpoint.get_tcp_keepalive());
-    // The connector divides it among the addresses of a name.
+    // The connector divides this timeout among the addresses of a name.
     connector.set_connect_timeout(endpoint.get_connect_timeout());
     connector
 }

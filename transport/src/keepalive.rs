@@ -1,4 +1,4 @@
-//! gRPC clients and servers that notice a dead connection. Daemons build theirs only here.
+//! gRPC clients and servers that detect dead connections with keepalive pings.
 //!
 //! A connection whose other end lost power, or whose route drops packets, neither delivers nor
 //! closes. HTTP/2 pings detect that end to end, also through a proxy. A ping is sent only after
@@ -24,7 +24,7 @@ pub struct Keepalive {
     pub timeout: Duration,
 }
 
-/// Describes a connection to `addr` (`host:port`).
+/// Returns a gRPC endpoint for `addr` (`host:port`) with the given timeouts.
 ///
 /// # Errors
 /// `addr` is not a valid address.

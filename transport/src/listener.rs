@@ -49,8 +49,9 @@ impl GrpcListener {
         }
     }
 
-    /// Never evicts from the main pool. When that is full, connections enter `overflow`, where
-    /// peers and operators are served and clients get `OVERLOADED` with a retry delay.
+    /// Adds an overflow pool and turns off eviction from the main pool. When the main pool is full,
+    /// connections enter `overflow`, where peers and operators are served and clients get
+    /// `OVERLOADED` with a retry delay.
     #[must_use]
     pub fn with_overflow(mut self, overflow: Pool) -> Self {
         self.overflow = Some(overflow);

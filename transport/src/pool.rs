@@ -30,7 +30,7 @@ pub fn open_files_max() -> usize {
     })
 }
 
-/// Permits for connections. Clones share them.
+/// A bounded pool of connection permits. Clones share the same permits.
 #[derive(Clone, Debug)]
 pub struct Pool {
     permits: Arc<Semaphore>,
@@ -39,7 +39,7 @@ pub struct Pool {
 
 #[derive(Debug, Default)]
 struct Members {
-    /// Keyed by admission order: oldest first.
+    /// The activity of each connection, keyed by admission order, oldest first.
     by_age: BTreeMap<u64, Arc<Activity>>,
     admitted: u64,
 }
