@@ -1,4 +1,4 @@
-//! The clocks of a daemon: a monotonic one for decisions, and the wall clock for people.
+//! The clocks of a daemon: a monotonic one for decisions, and the wall clock for timestamps.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

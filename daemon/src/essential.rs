@@ -94,7 +94,7 @@ async fn supervise<F: Future>(name: &'static str, task: F) -> F::Output {
 
 struct Progress {
     name: &'static str,
-    /// Starts and ends of polls: odd while the task is being polled.
+    /// Number of polls begun plus polls ended. It is odd while the task is being polled.
     poll_edges: AtomicU64,
 }
 
@@ -122,7 +122,7 @@ impl Drop for Registration {
     }
 }
 
-/// Reports a panic that unwinds past it.
+/// A guard that reports the named task or thread as panicked if it is dropped during unwinding.
 struct PanicGuard(&'static str);
 
 impl Drop for PanicGuard {

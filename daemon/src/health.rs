@@ -17,19 +17,21 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use crate::essential;
 
-/// A runtime that takes longer to run a task, or a task that takes longer to yield, is stuck. Peers
-/// give up on a silent process after about as long.
+/// Time after which the runtime counts as stuck if it has not run a task, or a task has not
+/// yielded. Peers give up on a silent process after about as long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Probes and HTTP requests on the runtime at once. It bounds what piles up on a stuck one.
+/// Maximum probes and HTTP requests pending on the daemon's runtime, which bounds what piles up
+/// while it is stuck.
 const PENDING_MAX: usize = 1024;
 /// Pause between two evaluations for a `Watch` stream.
 const WATCH_EVERY: Duration = Duration::from_millis(200);
-/// Open `Watch` streams. Each evaluates a probe five times a second.
+/// Maximum open `Watch` streams of the gRPC health service. Each evaluates a probe five times a
+/// second.
 const WATCHES_MAX: usize = 1024;
 /// The gRPC service name for liveness. The empty name stands for readiness.
 const LIVENESS_SERVICE: &str = "liveness";
 
-/// The probes of one daemon. An `Err` says why a probe fails.
+/// The liveness and readiness probes of one daemon. A failed probe returns its reason as the error.
 #[derive(Clone)]
 pub struct Health(Arc<Probes>);
 
@@ -42,7 +44,8 @@ struct Probes {
 }
 
 impl Health {
-    /// Probes the current runtime. `readiness` must not block; `stopping` turns true at shutdown.
+    /// Creates the probes for the current runtime. `readiness` must not block, and `stopping` must
+    /// turn true at shutdown.
     pub fn new(
         readiness: impl Fn() -> Result<(), String> + Send + Sync + 'static,
         stopping: watch::Receiver<bool>,
@@ -102,7 +105,7 @@ impl Health {
 
     /// Resolves at shutdown.
     pub(crate) async fn stopped(&self) {
-        // A sender that is gone means the same.
+        // A dropped sender also means shutdown.
         let _ = self.0.stopping.clone().wait_for(|stop| *stop).await;
     }
 
@@ -125,7 +128,8 @@ impl Health {
         })
     }
 
-    /// Waits for a status other than `sent`. Returns `None` at shutdown, once the last is sent.
+    /// Waits for a status other than `sent`. Returns `None` at shutdown, once the final status has
+    /// been sent.
     async fn next_status(
         &self,
         service: &str,

@@ -74,7 +74,8 @@ impl Write for Writer {
     }
 }
 
-/// The descriptor itself. `io::Stderr` would hide `EBADF`, and hold its lock while it blocks.
+/// Direct access to the stderr file descriptor. `io::Stderr` would hide `EBADF`, and hold its lock
+/// while it blocks.
 struct Descriptor;
 
 impl Write for Descriptor {
@@ -105,7 +106,7 @@ struct State {
     lines: VecDeque<Box<[u8]>>,
     /// Total length of `lines`.
     bytes: usize,
-    /// The writer holds a line that is not written yet.
+    /// True while the writer thread holds a line that it has not finished writing.
     is_writing: bool,
 }
 
@@ -124,7 +125,8 @@ impl Queue {
         }
     }
 
-    /// Makes room by dropping the oldest lines: the newest ones explain an exit.
+    /// Queues a line. If the queue is full, drops the oldest lines, because the newest ones explain
+    /// an exit.
     fn push(&self, line: &[u8]) {
         if line.len() > self.bytes_max {
             return self.count_drop();
@@ -175,7 +177,7 @@ impl Queue {
         }
     }
 
-    /// Returns whether everything was written in time.
+    /// Waits for at most `timeout` until the queue is written. Returns false on timeout.
     fn flush(&self, timeout: Duration) -> bool {
         let is_busy = |state: &mut State| state.is_writing || !state.lines.is_empty();
         let mut state = self.state.lock();
