@@ -16,7 +16,8 @@ use super::operation::DisplayBytes;
 use super::property::PropertyReport;
 use super::scan::CompletedScan;
 
-/// Checks every scan without a limit that returned exactly one page.
+/// Checks that all scans of the same range show the same total. Only scans that had no limit and
+/// returned exactly one page are checked.
 #[must_use]
 pub fn check(history: &History) -> PropertyReport {
     let mut report = PropertyReport::new("bank", "consistent reads of all accounts");
@@ -76,7 +77,8 @@ mod tests {
     use crate::check::report::Verdict;
     use crate::check::{Options, check_history, json_lines};
 
-    /// A transfer of 10 from `a` to `b`, concurrent with two scans.
+    /// Returns a history with a transfer of 10 from `a` to `b`, and two concurrent scans that
+    /// return the balances `first` and `second`.
     fn history(first: (&str, &str), second: (&str, &str)) -> History {
         let page = |(a, b): (&str, &str)| {
             format!(r#"[{{"key":"a","value":"{a}"}},{{"key":"b","value":"{b}"}}]"#)

@@ -1,4 +1,4 @@
-//! Value interning: maps each content that a key can have to a small id.
+//! Value interning: maps each *content* of a key (its value, or its absence) to a small id.
 //!
 //! A search must not copy a value of many kilobytes for every append, so a content is stored as a
 //! parent content plus a suffix. Equal bytes always get the same id, however they were built: a
@@ -48,7 +48,8 @@ pub(super) struct Contents {
     nodes: Vec<Node>,
     by_hash: FixedMap<(u64, usize), Vec<ContentId>>,
     appended: FixedMap<(u32, u32), ContentId>,
-    /// During a search, the only appends that do not yield [`ContentId::OTHER`].
+    /// Maps (content, appended chunk) to the result. While this is set, every other append yields
+    /// [`ContentId::OTHER`].
     edges: Option<FixedMap<(u32, u32), ContentId>>,
 }
 

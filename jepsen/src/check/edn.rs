@@ -12,9 +12,9 @@ const DEPTH_MAX: u32 = 32;
 /// An EDN value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Edn {
-    /// `nil`
+    /// The literal `nil`.
     Nil,
-    /// `true`, `false`
+    /// The literal `true` or `false`.
     Bool(bool),
     /// A 64-bit integer.
     Int(i64),

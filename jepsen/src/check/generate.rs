@@ -362,8 +362,8 @@ pub(super) fn brute_force(model: Model, history: &History) -> bool {
     extend(&operations, &mut placed, &initial, &writes, &initial)
 }
 
-/// Tries to place the remaining operations. `writes` has the version of each placed write, if
-/// known.
+/// Returns true if the operations that are not yet `placed` in the order can be added to it
+/// consistently. `writes` has the version of each placed write, if known.
 fn extend(
     operations: &[&Operation],
     placed: &mut Vec<bool>,

@@ -39,7 +39,7 @@ pub enum HistoryError {
     /// The response is for a different kind of request.
     #[error("the response to process {process} is not valid for `{op}`")]
     WrongAnswer {
-        /// The process.
+        /// The number of the process that received the response.
         process: u64,
         /// The name of the operation in flight.
         op: &'static str,
@@ -53,13 +53,13 @@ pub enum HistoryError {
 #[derive(Clone, Debug, Default)]
 pub struct History {
     operations: Vec<Operation>,
-    /// The index of each process's open operation.
+    /// The index in `operations` of the operation that each process has in flight.
     open: BTreeMap<Process, usize>,
     event_count: u32,
     scans: Vec<CompletedScan>,
     open_scans: BTreeMap<Process, (Scan, EventIndex)>,
     watches: Vec<WatchRecord>,
-    /// The range of `operations` that belongs to each process's open batch.
+    /// The range of `operations` that belongs to the batch that each process has in flight.
     open_batches: BTreeMap<Process, Range<usize>>,
     /// Values with a TTL, by the earliest time at which they can expire, in nanoseconds.
     expiring: BTreeMap<(u64, usize), Expiring>,

@@ -21,19 +21,19 @@ pub(super) const FUNCTIONS: [&str; 10] = [
 /// One event of a Jepsen history.
 #[derive(Debug)]
 pub(super) struct JepsenEvent<'a> {
-    /// The client.
+    /// The client that the event belongs to.
     pub(super) process: Process,
-    /// `invoke`, `ok`, `fail` or `info`.
+    /// The event's `:type`: `invoke`, `ok`, `fail` or `info`.
     pub(super) kind: &'a str,
-    /// The function's name.
+    /// The event's `:f`: the name of the operation, such as `read` or `cas`.
     pub(super) function: &'a str,
-    /// The key; histories of a single register have none.
+    /// The key of the operation; empty in a history of a single register.
     pub(super) key: Bytes,
-    /// The argument or the result.
+    /// The event's `:value`: the argument of an invocation, or the result of a completion.
     pub(super) value: &'a Edn,
     /// True if the event has an `:error`.
     pub(super) has_error: bool,
-    /// Nanoseconds since the start of the run.
+    /// The time of the event, in nanoseconds since the start of the run.
     pub(super) time_ns: Option<u64>,
 }
 

@@ -161,7 +161,8 @@ pub(super) fn finish(mut event: Value, time_ns: Option<u64>) -> String {
     event.to_string()
 }
 
-/// Counts the values in a JSON text without parsing it. An object counts as four, for its memory.
+/// Counts the values in a JSON text without parsing it. An object counts as four values, because it
+/// takes more memory when parsed.
 fn count_values(line: &str) -> usize {
     let (mut count, mut is_in_string) = (0, false);
     let mut bytes = line.bytes();
@@ -279,7 +280,8 @@ impl Fields<'_> {
         }
     }
 
-    /// Parses a signed integer, which may be a string, as the CLI prints the result of `incr`.
+    /// Parses the field `name` as a signed integer. A string is accepted too, because the CLI
+    /// prints the result of `incr` as one.
     fn signed(&self, name: &'static str) -> Result<Option<i64>, LineError> {
         let number = match self.0.get(name) {
             None | Some(Value::Null) => return Ok(None),

@@ -14,9 +14,9 @@ use super::content::{ContentId, Contents};
 pub(super) enum Version {
     /// The history has no versions for this key.
     Untracked,
-    /// Exactly this version.
+    /// The key has exactly this version.
     Known(u64),
-    /// This version or a higher one.
+    /// The key has this version or a higher one.
     AtLeast(u64),
 }
 
@@ -53,7 +53,7 @@ impl Version {
 /// The state of one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct KeyState {
-    /// The key's content.
+    /// The key's interned value, or its absence.
     pub(super) content: ContentId,
     /// The key's version; for a deleted key, the version of the deletion.
     pub(super) version: Version,
@@ -73,59 +73,59 @@ pub(super) enum Condition {
 pub(super) enum CasResult {
     /// The outcome is unknown.
     Nothing,
-    /// The condition held. Holds the new version, if reported.
+    /// The condition held. The field is the key's new version, if reported.
     Matched(Option<u64>),
-    /// The condition failed. Holds the key's version, if reported.
+    /// The condition failed. The field is the key's current version, if reported.
     Mismatch(Option<u64>),
 }
 
 /// An operation together with its response. `None` in a field means that it was not reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Action {
-    /// A read.
+    /// A read of the key's value.
     Read {
         /// The content that was read.
         content: ContentId,
         /// The version that was read.
         version: Option<u64>,
     },
-    /// A put.
+    /// An unconditional write of the entire value.
     Put {
-        /// The new content.
+        /// The content that the operation writes.
         content: ContentId,
-        /// The new version.
+        /// The version that the write created.
         version: Option<u64>,
     },
-    /// A deletion.
+    /// A deletion of the key.
     Delete {
         /// True if the key existed.
         existed: Option<bool>,
         /// The deletion's version.
         version: Option<u64>,
     },
-    /// A compare-and-swap.
+    /// A write of the entire value that happens only if a condition holds.
     Cas {
-        /// The condition.
+        /// The condition that the key must meet for the write to happen.
         condition: Condition,
-        /// The new content.
+        /// The content that the operation writes.
         content: ContentId,
-        /// The result.
+        /// The reported result: the condition held, failed, or is unknown.
         result: CasResult,
     },
-    /// An increment.
+    /// An addition to the value as a decimal integer.
     Incr {
-        /// The amount.
+        /// The amount to add, which may be negative.
         by: i64,
-        /// The sum, as a content.
+        /// The value after the increment, interned in its decimal form.
         sum: Option<ContentId>,
-        /// The new version.
+        /// The version that the write created.
         version: Option<u64>,
     },
-    /// An append.
+    /// An append to the end of the value.
     Append {
         /// The appended bytes.
         chunk: ContentId,
-        /// The new version.
+        /// The version that the write created.
         version: Option<u64>,
     },
 }
@@ -231,7 +231,8 @@ impl Action {
         }
     }
 
-    /// Returns true if the action changes no content in any state.
+    /// Returns true if the action is an *observation*: a read, a failed compare-and-swap, or a
+    /// deletion of an absent key. An observation never changes the key's content.
     pub(super) const fn is_observation(&self) -> bool {
         self.with_unknown_outcome().is_none()
     }

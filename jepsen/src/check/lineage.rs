@@ -1,8 +1,9 @@
 //! Lineage analysis: traces each content in a response back to the writes that can have produced
 //! it.
 //!
-//! Before the search, every such content is traced back through the appends that could have ended
-//! it, to the writes that could have started it. That yields three facts about every linearization:
+//! The *lineage* of a content consists of the appends that could have built it and the writes that
+//! could have started it; an *item* is the byte string of one append. Tracing the lineages before
+//! the search yields three facts about every linearization:
 //!
 //! - No response distinguishes contents outside these lineages, so they are merged into
 //!   [`ContentId::OTHER`], and the writes that produce only them form one class.
@@ -21,7 +22,8 @@ use super::fixed_map::FixedMap;
 use super::key_state::{Action, CasResult, Condition};
 use super::model::KeyOp;
 
-/// The limit of traced contents per operation. An unambiguous history needs about one.
+/// The maximum number of traced contents per operation, beyond which the analysis is skipped. An
+/// unambiguous history needs about one.
 const TRACED_PER_OP_MAX: usize = 16;
 
 /// The lineages of the contents that occur in responses.
@@ -31,9 +33,10 @@ pub(super) struct Lineage {
     edges: FixedMap<(u32, u32), ContentId>,
     /// All contents in the lineages.
     traced: FixedMap<u32, Traced>,
-    /// Per item: the number of operations that append it.
+    /// The number of operations that append each item (byte string), by the item's content id.
     items: FixedMap<u32, u32>,
-    /// Per pinned item: the content before it.
+    /// The content that the key must have had before each pinned item was appended, by the item's
+    /// content id.
     pins: FixedMap<u32, ContentId>,
     /// The contents that are produced exactly once, each with its item if an append produces it.
     produced_once: Vec<(ContentId, Option<u32>)>,
@@ -140,7 +143,8 @@ impl Lineage {
         self.pins.get(&item.get()).copied()
     }
 
-    /// Takes the appends within the lineages, for [`Contents::restrict`].
+    /// Moves out the map of the appends that lie within the lineages, to be passed to
+    /// [`Contents::restrict`].
     pub(super) fn take_edges(&mut self) -> FixedMap<(u32, u32), ContentId> {
         std::mem::take(&mut self.edges)
     }

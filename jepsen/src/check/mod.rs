@@ -68,7 +68,7 @@ use self::specification::{CheckResult, Specification};
 /// The options of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// The limits for the search of the entire history.
+    /// The step and memory limits of the search. All keys of the history share the step limit.
     pub limits: Limits,
     /// The maximum number of steps for minimizing each violation.
     pub shrink_steps_max: u64,
@@ -182,7 +182,8 @@ struct KeyCheck<'a> {
 }
 
 impl KeyCheck<'_> {
-    /// Searches the key and adds any violation to `report`. Returns the key if it is undecided.
+    /// Searches for a linearization of this key's operations, and adds any violation to `report`.
+    /// Returns the key and the limit that was reached if the search is undecided.
     fn check(
         mut self,
         steps_max: u64,
@@ -227,11 +228,11 @@ impl KeyCheck<'_> {
 /// The number of operations with each outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OutcomeCounts {
-    /// Operations that were executed.
+    /// The number of operations that were executed.
     pub ok: u64,
-    /// Operations that were not executed.
+    /// The number of operations that were not executed.
     pub failed: u64,
-    /// Operations that may have been executed.
+    /// The number of operations that may or may not have been executed.
     pub unknown: u64,
 }
 

@@ -18,7 +18,7 @@ use super::content::{ContentId, Contents};
 use super::key_state::{Action, CasResult, Condition, KeyState, Version};
 use super::operation::{Expect, Op, Operation, Outcome, Response};
 
-/// A sequential specification.
+/// The sequential specification that each key's operations are checked against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Model {
     /// A register with compare-and-swap.
@@ -95,7 +95,7 @@ pub(super) struct KeyOp {
     /// The event index of the return; `None` if the operation may take effect at any time after its
     /// call, or never.
     pub(super) ret: Option<u32>,
-    /// The index among the key's recorded operations.
+    /// The operation's index among the key's recorded operations.
     pub(super) source: usize,
 }
 

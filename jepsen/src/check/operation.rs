@@ -73,21 +73,21 @@ pub enum Op {
     Get,
     /// Sets the value.
     Put {
-        /// The new value.
+        /// The value to write.
         value: Bytes,
     },
     /// Deletes the key.
     Delete,
     /// Sets the value if the condition holds.
     Cas {
-        /// The condition.
+        /// The condition that the key must meet for the write to happen.
         expect: Expect,
-        /// The new value.
+        /// The value to write.
         value: Bytes,
     },
     /// Adds to the value as a decimal 64-bit integer; absent counts as 0.
     Incr {
-        /// The amount, which may be negative.
+        /// The amount to add, which may be negative.
         by: i64,
     },
     /// Appends to the value; absent counts as empty.
@@ -234,7 +234,8 @@ impl fmt::Display for Response {
     }
 }
 
-/// The outcome of an operation. No code may convert one outcome into another.
+/// The outcome of an operation as its client saw it. Parsers and recorders must preserve it, and
+/// never turn an unknown outcome into a failure, for example.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
     /// The operation was executed exactly once, between its call and its return.
@@ -248,17 +249,18 @@ pub enum Outcome {
 /// One operation of a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// The client.
+    /// The client that issued the operation.
     pub process: Process,
-    /// The key.
+    /// The key that the operation reads or writes.
     pub key: Bytes,
-    /// The request.
+    /// The request that the client sent.
     pub op: Op,
-    /// The invocation event.
+    /// The position of the invocation in the history's order of events.
     pub call: EventIndex,
-    /// The completion event; `None` while the operation is in flight, with the outcome `Unknown`.
+    /// The position of the completion in the history's order of events. `None` while the operation
+    /// is in flight; the outcome is then `Unknown`.
     pub end: Option<EventIndex>,
-    /// The outcome.
+    /// The outcome that the client saw, including the response if the operation succeeded.
     pub outcome: Outcome,
     /// The time of the invocation, in nanoseconds since the start of the run.
     pub call_time_ns: Option<u64>,

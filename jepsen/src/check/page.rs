@@ -30,7 +30,7 @@ struct Writes<'a> {
     maybe_deleted: bool,
 }
 
-/// Checks every page of every scan.
+/// Checks that every page of every scan in the history is a snapshot of its shard.
 #[must_use]
 pub fn check(history: &History) -> PropertyReport {
     let mut keys: BTreeMap<&Bytes, Writes<'_>> = BTreeMap::new();

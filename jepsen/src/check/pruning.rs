@@ -1,8 +1,11 @@
 //! Search pruning: detects early that a partial linearization cannot be completed.
 //!
 //! Each rule is a necessary condition for success, so pruning must never change a verdict. It only
-//! skips orders that a later response contradicts. An operation *needs* the content that its
-//! response shows the key had; a *producer* is a write that could create that content.
+//! skips orders that a later response contradicts.
+//!
+//! An operation is *placed* once it is in the partial linearization. Its *need* is the content that
+//! the key must have had before it, according to its response; a *producer* is a write that could
+//! create that content. The `timeline` module defines *certain*, *optional* and *class*.
 //!
 //! - **Supply**: prune if an unplaced operation needs `v`, the key does not have `v`, and no
 //!   producer of `v` is left.
@@ -24,38 +27,41 @@ use super::key_state::{Action, CasResult, Condition, KeyState};
 use super::lineage::{Lineage, needed};
 use super::timeline::Timeline;
 
-/// A class that could produce more needed contents than this is treated as able to produce any.
+/// The maximum number of needed contents that are tracked for one class of equal writes. A class
+/// that could produce more is treated as able to produce any content.
 const SUPPLIES_MAX: usize = 64;
 
 /// The contents that unplaced operations still need, and the writes that could produce them.
 #[derive(Debug)]
 pub(super) struct Pruner {
-    /// The contents that certain operations need.
+    /// The distinct contents that responses show the key had before their operations (the needs).
     contents: Vec<ContentId>,
     /// The index of each content in `contents`.
     index: FixedMap<u32, u32>,
-    /// Per certain operation: its need, as an index into `contents`.
+    /// For each operation with a known outcome, the index in `contents` of its needed content.
     need_of: Vec<Option<u32>>,
-    /// Per class: the need of its optional operation, if that operation must take effect.
+    /// For each class, the index in `contents` of the content that its optional operation needs, if
+    /// that operation must take effect.
     need_of_optional: Vec<Option<u32>>,
-    /// Per index in return order: the first operation from there on that has a need.
+    /// For each index in return order, the first operation from there on that needs a specific
+    /// content.
     next_needing: Vec<u32>,
-    /// Per need: the number of unplaced operations that have it, and (`producers`) that could
-    /// produce it.
+    /// For each entry of `contents`, the number of unplaced operations that need it. `producers`
+    /// counts the unplaced operations that could produce it.
     needed: Vec<u32>,
     producers: Vec<u32>,
-    /// Per class: the needs that it could produce; `None` means any.
+    /// For each class, the indices in `contents` that its writes could produce; `None` means any.
     supplies: Vec<Option<Vec<u32>>>,
     /// The number of unplaced operations that could produce any content.
     wildcard_producers: u32,
-    /// Per need: the classes that could produce it, excluding `wildcard_classes`.
+    /// For each entry of `contents`, the classes that could produce it, except `wildcard_classes`.
     producer_classes: Vec<Vec<u32>>,
     /// The classes that could produce any content.
     wildcard_classes: Vec<u32>,
     /// The classes that set the entire value, with that value. `None` unless the history has
     /// appends and no increments.
     resets: Option<Vec<(u32, ContentId)>>,
-    /// Per need, computed lazily: the classes in `resets` whose value is a prefix of it.
+    /// For each entry of `contents`, the cached classes in `resets` whose value is a prefix of it.
     bases: Vec<Option<Vec<u32>>>,
     /// True if the history has appends.
     has_appends: bool,
@@ -68,7 +74,7 @@ pub(super) struct Pruner {
     by_version: Vec<u32>,
 }
 
-/// The condition under which an optional write is worth placing.
+/// The condition under which a write with an unknown outcome is worth adding to the linearization.
 #[derive(Debug)]
 pub(super) enum Purpose {
     /// Any write may be useful.
@@ -81,11 +87,11 @@ pub(super) enum Purpose {
 /// The search's view of the unplaced operations.
 pub(super) struct Remaining<'a> {
     pub(super) timeline: &'a Timeline,
-    /// The unplaced certain operations, in call order.
+    /// The operations with a known outcome that are not yet in the linearization, in call order.
     pub(super) unplaced: &'a DancingLinks,
-    /// Per class: its unplaced certain operations.
+    /// The operations in `unplaced`, with one list per class of equal operations.
     pub(super) members: &'a DancingLinks,
-    /// Per class: the number of its optional operations that are placed.
+    /// For each class, the number of its operations with an unknown outcome in the linearization.
     pub(super) used: &'a [u32],
     pub(super) placed: &'a [bool],
 }
@@ -107,7 +113,7 @@ impl Remaining<'_> {
 pub(super) enum Outlook {
     /// Some response can no longer be explained.
     DeadEnd,
-    /// No rule applies.
+    /// No rule prunes the state or restricts the next step.
     Open,
     /// The search may continue, but the next append must keep the value a prefix of this content.
     PrefixOf(ContentId),
@@ -280,7 +286,7 @@ impl Pruner {
         ends
     }
 
-    /// Records that a certain operation was placed.
+    /// Updates the counts after operation `id`, whose outcome is known, joined the linearization.
     pub(super) fn place(&mut self, id: u32, class: u32) {
         if let Some(need) = self.need_of[id as usize] {
             self.needed[need as usize] -= 1;
@@ -296,7 +302,7 @@ impl Pruner {
         self.restore_producer(class);
     }
 
-    /// Records that an optional operation of `class` was placed.
+    /// Updates the counts after a write of `class` with an unknown outcome was linearized.
     pub(super) fn place_optional(&mut self, class: u32) {
         if let Some(need) = self.need_of_optional[class as usize] {
             self.needed[need as usize] -= 1;
@@ -335,7 +341,7 @@ impl Pruner {
     }
 
     /// Applies the *supply* rule after an operation of `class` changed the content from `before` to
-    /// `after`. Returns false to prune.
+    /// `after`. Returns false if a content that is still needed can no longer be produced.
     pub(super) fn is_supplied(&self, class: u32, before: ContentId, after: ContentId) -> bool {
         if self.wildcard_producers > 0 || before == after {
             return true;
@@ -350,8 +356,8 @@ impl Pruner {
         !left.into_iter().chain(used).any(starved)
     }
 
-    /// Applies the *next need* and *prefix* rules. `first` is the first unplaced operation in
-    /// return order.
+    /// Checks that the content which the next response needs can still be reached from `state` (the
+    /// *next need* and *prefix* rules). `first` is the first unplaced operation in return order.
     pub(super) fn outlook(
         &mut self,
         state: KeyState,
@@ -385,7 +391,7 @@ impl Pruner {
         }
     }
 
-    /// Returns the first unplaced operation from `first` on, in return order, that has a need.
+    /// Returns the first unplaced operation from `first` on, in return order, that needs a content.
     fn next_needing(&self, first: u32, remaining: &Remaining<'_>) -> u32 {
         let mut next = self.next_needing[first as usize];
         while remaining.placed.get(next as usize) == Some(&true) {
@@ -394,7 +400,8 @@ impl Pruner {
         next
     }
 
-    /// Applies the *purpose* rule.
+    /// Returns the condition under which a write with an unknown outcome could affect an upcoming
+    /// response (the *purpose* rule).
     pub(super) fn purpose(
         &self,
         state: KeyState,
@@ -480,8 +487,8 @@ impl Pruner {
     }
 }
 
-/// Returns the content that the key must have had before a certain operation, according to its
-/// response.
+/// Returns the content that the key must have had before an operation with a known outcome,
+/// according to its response.
 fn need(action: &Action, sums_imply_content: bool, contents: &mut Contents) -> Option<ContentId> {
     match *action {
         Action::Incr {
@@ -498,16 +505,16 @@ fn need(action: &Action, sums_imply_content: bool, contents: &mut Contents) -> O
     }
 }
 
-/// The states that contradict an operation's response, apart from its need.
+/// The states that rule out an operation's response, other than by lacking the content it needs.
 enum Contradicts {
     Nothing,
     Content(ContentId),
-    /// The states depend on the version.
+    /// The key's version decides whether the response is possible.
     Version,
 }
 
-/// Returns true if some content or version contradicts the operation's response, apart from its
-/// need.
+/// Returns true if the operation's response rules out some content or version, other than by
+/// needing one specific content.
 pub(super) fn can_be_contradicted(action: &Action) -> bool {
     !matches!(contradicts(action), Contradicts::Nothing)
 }

@@ -62,7 +62,7 @@ pub struct Row {
 /// A key that is not linearizable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The key.
+    /// The key whose operations were checked.
     pub key: Bytes,
     /// The number of operations on this key in the history.
     pub operations: usize,
@@ -164,7 +164,7 @@ impl Violation {
 /// A key for which the search reached a limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UndecidedKey {
-    /// The key.
+    /// The key whose operations were checked.
     pub key: Bytes,
     /// The limit that was reached.
     pub exhausted: Exhausted,
@@ -218,7 +218,8 @@ impl Report {
         }
     }
 
-    /// Returns the verdict.
+    /// Returns the verdict on the entire history. A violation takes precedence over an undecided
+    /// key.
     #[must_use]
     pub const fn verdict(&self) -> Verdict {
         if !self.violations.is_empty() {
@@ -295,7 +296,7 @@ impl Report {
     }
 }
 
-/// Formats an outcome.
+/// Formats an outcome as its response, `failed` or `unknown`.
 pub(super) fn outcome_text(outcome: &Outcome) -> String {
     match outcome {
         Outcome::Ok(response) => response.to_string(),

@@ -16,7 +16,8 @@ use super::operation::{EventIndex, Op, Operation, Outcome, Process, Response};
 #[doc(hidden)]
 pub use crate::compat::check_scan::*;
 
-/// The limit of reads created from scans, about 500 MB. Further scans are counted as not checked.
+/// The maximum number of single-key reads that are created from scans, about 500 MB. Further scans
+/// are counted as not checked.
 const READS_MAX: usize = 4_000_000;
 
 /// The parameters of a scan.
@@ -26,7 +27,7 @@ pub struct Scan {
     pub from: Bytes,
     /// The exclusive end of the range; `None` is the end of the key space.
     pub to: Option<Bytes>,
-    /// The maximum number of rows.
+    /// The maximum number of rows to return; `None` is unlimited.
     pub limit: Option<u64>,
     /// True for descending key order.
     pub reverse: bool,
@@ -35,24 +36,24 @@ pub struct Scan {
 /// A row that a scan returned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// The key.
+    /// The row's key.
     pub key: Bytes,
-    /// The value.
+    /// The value that the scan returned for the key.
     pub value: Bytes,
-    /// The version, if the history records it.
+    /// The version of the value, if the history records it.
     pub version: Option<Seq>,
 }
 
 /// A scan that returned all its pages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompletedScan {
-    /// The client.
+    /// The client that issued the scan.
     pub process: Process,
     /// The parameters of the scan.
     pub scan: Scan,
-    /// The invocation event.
+    /// The position of the invocation in the history's order of events.
     pub call: EventIndex,
-    /// The completion event, after the last page.
+    /// The position of the completion, after the last page, in the history's order of events.
     pub end: EventIndex,
     /// The pages in order of arrival. A page never spans shards.
     pub pages: Vec<Vec<Row>>,

@@ -1,13 +1,15 @@
 //! The linearizability search for one key's history.
 //!
 //! The algorithm is Wing and Gong's (1993) with Lowe's memoization (2017), as in Porcupine: *place*
-//! operations one at a time, each invoked before the first unplaced return; remember every position
-//! tried; backtrack at a dead end. It has these optimizations:
+//! operations into the linearization one at a time, each invoked before the first unplaced return;
+//! remember every *position* (the placed operations and the key's state) that was tried; backtrack
+//! at a dead end. A *certain* operation has a known outcome, and an *optional* one does not. The
+//! search has these optimizations:
 //!
 //! - `lineage` first derives constraints on every linearization, which alone decides many
 //!   histories.
-//! - Observations that match the state are placed immediately, without branching: they change
-//!   nothing, so placing them early excludes nothing.
+//! - Observations (operations that change nothing) that match the state are placed immediately,
+//!   without branching, because placing them early excludes no order.
 //! - Only one operation per class of equal actions is tried (`timeline`), and a position that used
 //!   fewer optional operations subsumes one that used more (`visited`).
 //! - Positions that a later response contradicts are abandoned early (`pruning`).
@@ -82,8 +84,8 @@ pub(super) fn decide(
     found
 }
 
-/// Returns every content that the key can have when all certain operations except the last to
-/// return are placed. Returns `None` if the search reaches a limit.
+/// Returns every content that the key can have just before the operation that returns last, given
+/// all other operations. Returns `None` if the search reaches a limit.
 pub(super) fn contents_before_last(
     ops: &[KeyOp],
     initial: KeyState,
@@ -100,18 +102,19 @@ pub(super) fn contents_before_last(
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Goal {
-    /// Find one linearization.
+    /// The search stops at the first linearization that it finds.
     Decide,
-    /// Visit every position in which only the last return is unplaced, without ever placing it.
+    /// The search collects every content that the key can have before the operation that returns
+    /// last. It never places that operation.
     Survey,
 }
 
 /// An operation that the search can place next.
 #[derive(Clone, Copy, Debug)]
 enum Choice {
-    /// A certain operation, by its index in return order.
+    /// An operation with a known outcome, by its index in return order.
     Certain(u32),
-    /// The earliest unused optional operation of a class.
+    /// The earliest unused operation with an unknown outcome in the class with this index.
     Optional(u32),
 }
 
@@ -121,16 +124,17 @@ struct Frame {
     state: KeyState,
     first: u32,
     outlook: Outlook,
-    /// The length of the trail at this position.
+    /// The number of operations that were placed when the search entered this position.
     trail_len: usize,
     /// The start of this position's untried choices in `choices`.
     choices_start: usize,
-    /// True once the optional operations are listed, which happens after all certain ones have
-    /// failed.
+    /// True once the operations with unknown outcomes have been added to the choices, which happens
+    /// after all other choices have failed.
     optional_listed: bool,
 }
 
-/// The result of entering a position.
+/// The result of entering a search position: the linearization is complete, the position is a dead
+/// end, or it has choices to try.
 enum EnterResult {
     Done,
     DeadEnd,
@@ -148,14 +152,15 @@ struct Search<'a> {
     goal: Goal,
     pruner: Pruner,
     visited: Visited,
-    /// The unplaced certain operations, in call order.
+    /// The operations with a known outcome that are not yet in the linearization, in call order.
     unplaced: DancingLinks,
-    /// The unplaced certain operations of each class.
+    /// The operations in `unplaced`, with one list per class of equal operations.
     members: DancingLinks,
-    /// The unplaced certain operations that report a version, in version order.
+    /// The operations in `unplaced` that report a version, in version order.
     versions: DancingLinks,
     placed: Vec<bool>,
-    /// Per class: the number of placed optional operations.
+    /// For each class of equal operations, the number of its members with an unknown outcome that
+    /// are in the linearization.
     used: Vec<u32>,
     /// The sparse form of `used`.
     used_set: Used,
@@ -180,7 +185,8 @@ const fn leads_to_other(action: &Action) -> bool {
     )
 }
 
-/// The overhead of an interned value, excluding the bytes that it shares with the history.
+/// The memory overhead of an interned value in bytes, excluding the data that it shares with the
+/// history.
 const CONTENT_BYTES: usize = 192;
 
 impl<'a> Search<'a> {
@@ -285,7 +291,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Enters a position: places the operations that need no choice, and lists the certain choices.
+    /// Enters a search position: places the operations that need no branching, then lists the
+    /// operations with a known outcome that could come next.
     fn enter(&mut self, state: KeyState, first: u32) -> EnterResult {
         let first = self.place_observations(state, first);
         if first as usize == self.placed.len() {
@@ -310,7 +317,8 @@ impl<'a> Search<'a> {
         EnterResult::Branch
     }
 
-    /// Returns true if `id` is the operation that a survey never places.
+    /// Returns true if the goal is a survey and `id` is the operation that returns last, which a
+    /// survey never places.
     fn is_last(&self, id: u32) -> bool {
         self.goal == Goal::Survey && id as usize + 1 == self.placed.len()
     }
@@ -435,7 +443,8 @@ impl<'a> Search<'a> {
         self.choices.truncate(start + kept);
     }
 
-    /// Lists the optional choices of the top frame.
+    /// Adds the operations with unknown outcomes that could come next to the choices of the top
+    /// frame.
     fn list_optional(&mut self) {
         let Some(frame) = self.frames.last_mut() else {
             return;

@@ -218,8 +218,8 @@ fn a_search_that_reaches_a_limit_is_undecided() {
     }
 }
 
-/// A gap in the *purpose* rule that was found by mutating the rule; random histories did not reach
-/// it.
+/// Tests a case of the *purpose* pruning rule that random histories do not reach. It was found by
+/// mutating the rule.
 #[test]
 fn an_unknown_write_can_matter_only_through_a_later_append() {
     let history = json_lines::parse(

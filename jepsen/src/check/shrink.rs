@@ -17,14 +17,15 @@ use super::search::{Limits, SearchResult, contents_before_last, decide};
 /// The maximum number of relaxed writes that are shown, so that a report fits on a screen.
 pub(super) const OPTIONAL_SHOWN_MAX: usize = 12;
 
-/// The step budget covers this many undecided attempts to find the shortest prefix. They get a
-/// large share because the unexplained operation depends on that prefix.
+/// The number of attempts to find the shortest failing prefix that the step budget is divided
+/// among. Each gets a large share, because that prefix determines which operation is reported as
+/// unexplained.
 const PREFIX_ATTEMPTS: u64 = 4;
 
 /// The upper bound of the step limit for one attempt to relax operations.
 const ATTEMPT_STEPS_MAX: u64 = 500_000;
 
-/// The lower bound of that step limit.
+/// The lower bound of the step limit for one attempt to relax operations.
 const ATTEMPT_STEPS_MIN: u64 = 20_000;
 
 /// The step limit of an attempt, as a multiple of the cost of the last contradiction.
@@ -45,12 +46,13 @@ pub(super) struct Counterexample {
     /// The relaxed writes that could have produced a value that the contradicting operations
     /// observed.
     pub(super) optional: Vec<usize>,
-    /// The number of such writes that are omitted from `optional`.
+    /// The number of relevant relaxed writes that are omitted from `optional`.
     pub(super) optional_more: usize,
     /// The contents that the key could have had when the unexplained operation took effect, if they
     /// could be determined.
     pub(super) could_hold: Option<BTreeSet<ContentId>>,
-    /// True if no further single operation can be relaxed.
+    /// True if the counterexample is minimal: relaxing any one more operation would make it
+    /// linearizable.
     pub(super) is_least: bool,
 }
 

@@ -101,7 +101,7 @@ impl FromStr for Specification {
 }
 
 impl CheckResult {
-    /// Returns the verdict.
+    /// Returns the verdict of the check: passed, violated or undecided.
     #[must_use]
     pub const fn verdict(&self) -> Verdict {
         match self {

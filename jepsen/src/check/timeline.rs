@@ -31,27 +31,28 @@ pub(super) struct Certain {
 #[derive(Clone, Debug)]
 pub(super) struct Class {
     pub(super) action: Action,
-    /// The certain operations, in call order.
+    /// The indices of the class's operations with a known outcome, in call order.
     pub(super) certain: Vec<u32>,
-    /// The calls of the optional operations, in order.
+    /// The invocation event of each of the class's operations with an unknown outcome, in ascending
+    /// order.
     pub(super) optional: Vec<u32>,
 }
 
-/// One key's operations, indexed.
+/// One key's operations, indexed by return order, call order, version and class.
 #[derive(Clone, Debug)]
 pub(super) struct Timeline {
-    /// The certain operations, in return order.
+    /// The operations with a known outcome, in return order.
     pub(super) certain: Vec<Certain>,
-    /// The indices of the certain operations, in call order.
+    /// The indices into `certain`, in call order.
     pub(super) by_call: Vec<u32>,
-    /// The certain operations that report a version, in version order, with writes before
-    /// observations.
+    /// The indices into `certain` of the operations that report a version, in version order, with
+    /// writes before observations.
     pub(super) by_version: Vec<u32>,
-    /// All classes.
+    /// The groups of operations that have the same action.
     pub(super) classes: Vec<Class>,
-    /// The classes that have optional operations.
+    /// The indices of the classes that have operations with an unknown outcome.
     pub(super) optional_classes: Vec<u32>,
-    /// The number of 64-bit words in a mask of slots.
+    /// The number of 64-bit words in a bit mask that has one bit for each concurrent operation.
     pub(super) mask_words: usize,
 }
 
@@ -118,7 +119,8 @@ impl Timeline {
     }
 }
 
-/// Gives each operation the lowest slot that is free at its call. Returns the number of slots.
+/// Gives each operation the lowest mask bit (slot) that no overlapping operation has. Returns the
+/// number of slots.
 fn assign_slots(certain: &mut [Certain], by_call: &[u32]) -> usize {
     let mut free: BTreeSet<u32> = BTreeSet::new();
     let mut slots = 0;

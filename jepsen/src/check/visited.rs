@@ -6,23 +6,24 @@
 
 use super::fixed_map::FixedMap;
 
-/// The number of used optional operations per class, sorted by class, without zero counts.
+/// The number of operations with an unknown outcome that a partial linearization uses, as (class,
+/// count) pairs. Sorted by class, without zero counts.
 pub(super) type Used = Vec<(u32, u32)>;
 
-/// The positions that were tried.
+/// The search positions that were already tried.
 #[derive(Debug, Default)]
 pub(super) struct Visited {
-    /// Per (bound, mask, state): the minimal sets of used optional operations, as indices into
-    /// `sets`.
+    /// For each combination of placed certain operations and key state, the minimal sets of
+    /// optional operations that were tried with it, as indices into `sets`.
     positions: FixedMap<Box<[u64]>, Vec<u32>>,
-    /// The interned sets; `numbers` is the reverse index.
+    /// The distinct sets of used optional operations; `numbers` maps each back to its index.
     sets: Vec<Used>,
     numbers: FixedMap<Used, u32>,
     bytes: usize,
 }
 
-/// The overhead of a map entry: the key's pointer, the list's header and the control byte, at a
-/// load factor of 7/8.
+/// The memory overhead of a map entry in bytes: the key's pointer, the list's header and the
+/// control byte, at a load factor of 7/8.
 const ENTRY_BYTES: usize = 64;
 
 impl Visited {

@@ -20,13 +20,13 @@ pub use crate::compat::check_watch::*;
 /// Everything that one watch of a shard delivered, across all its reconnections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchRecord {
-    /// The client.
+    /// The client that ran the watch.
     pub process: Process,
     /// The watched key prefix.
     pub prefix: Bytes,
-    /// The position after which the watch started.
+    /// The sequence number after which the watch started.
     pub after: Seq,
-    /// The position up to which the watch delivered all changes.
+    /// The sequence number up to which the watch delivered all changes.
     pub to: Seq,
     /// The changes, in delivery order.
     pub changes: Vec<WatchChange>,

@@ -81,8 +81,8 @@ impl ClusterStatus {
         members.iter().map(state).collect()
     }
 
-    /// Returns, for each role, how many should be filled and how many are. Each shard needs one
-    /// head and one tail.
+    /// Returns the availability of each role, such as head or tail: how many holders it should
+    /// have, and how many are serving. Each shard needs one head and one tail.
     fn roles(&self) -> [(&'static str, Availability); 4] {
         let mut shards: BTreeMap<u64, [bool; 3]> = BTreeMap::new();
         for replica in self.nodes.values().flat_map(|node| &node.replicas) {

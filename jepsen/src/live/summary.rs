@@ -38,7 +38,7 @@ pub struct FinalCheck {
     pub detail: String,
 }
 
-/// The result of a run.
+/// The result of a live run: its faults, statistics and check results.
 #[derive(Clone, Debug)]
 pub struct Summary {
     /// The seed that repeats the run's random choices.
@@ -61,7 +61,8 @@ pub struct Summary {
     pub endings: Vec<FinalCheck>,
     /// Number of history segments.
     pub chapters: u64,
-    /// The history files that are not linearizable or are undecided. They are not deleted.
+    /// The history files that are not linearizable or are undecided. The run keeps them for
+    /// inspection.
     pub bad_histories: Vec<std::path::PathBuf>,
 }
 

@@ -24,11 +24,11 @@ const INITIAL_SLOT: Duration = Duration::from_millis(500);
 /// The outcome of an operation, without its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpOutcome {
-    /// Succeeded.
+    /// The operation succeeded.
     Ok,
-    /// Failed without effect.
+    /// The operation failed without effect.
     Failed,
-    /// May or may not have taken effect.
+    /// The operation may or may not have taken effect.
     Unknown,
 }
 
@@ -48,11 +48,11 @@ pub enum MemberState {
 /// Counts and latencies of the reads, or of the writes, in a slot.
 #[derive(Clone, Debug, Default)]
 pub struct OpStats {
-    /// Succeeded.
+    /// The number of operations that succeeded.
     pub ok: u64,
-    /// Failed without effect.
+    /// The number of operations that failed without effect.
     pub failed: u64,
-    /// May or may not have taken effect.
+    /// The number of operations that may or may not have taken effect.
     pub unknown: u64,
     /// Latencies of the successful operations.
     pub latencies: Latencies,
@@ -61,9 +61,9 @@ pub struct OpStats {
 /// The statistics of one time slot.
 #[derive(Clone, Debug, Default)]
 pub struct Slot {
-    /// Gets and scans.
+    /// The statistics of gets and scans.
     pub reads: OpStats,
-    /// All other operations.
+    /// The statistics of all operations other than gets and scans.
     pub writes: OpStats,
     /// The number of probes that saw each member in each state, in the order of [`MemberState`].
     pub members: BTreeMap<Member, [u32; 4]>,
@@ -74,7 +74,7 @@ pub struct Slot {
 pub struct Availability {
     /// Number of times that the role was probed.
     pub looked: u64,
-    /// Number of those probes that found it filled and serving.
+    /// Number of probes that found the role filled and serving.
     pub served: u64,
 }
 

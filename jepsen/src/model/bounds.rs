@@ -2,7 +2,8 @@
 
 use super::state::{EPOCHS, NODES, ROUNDS, WRITES};
 
-/// The bounds of one search. A count of 0 disables that kind of step.
+/// The bounds of one search: the size of the cluster, and the maximum number of steps of each kind.
+/// A count of 0 disables that kind of step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
     /// The number of members in the initial chain, 1 to 3. They start linked and in sync.
@@ -11,22 +12,23 @@ pub struct Bounds {
     pub nodes: u8,
     /// The number of epochs including the first, at most 4.
     pub epochs: u8,
-    /// The number of writes that heads accept, at most 3.
+    /// The total number of writes that heads may accept, at most 3.
     pub writes: u8,
-    /// The number of crashes. A crashed node may restart.
+    /// The maximum number of crashes. A crashed node may restart.
     pub crashes: u8,
-    /// The number of lease rounds that heads start, at most 2.
+    /// The total number of lease rounds that heads may start, at most 2.
     pub rounds: u8,
-    /// The number of link failures without a crash.
+    /// The maximum number of link failures that no crash causes.
     pub breaks: u8,
-    /// The number of reads that take several steps. With 0, reads are instantaneous.
+    /// The maximum number of reads whose admission, lookup and verification are separate steps.
+    /// With 0, reads are instantaneous.
     pub reads: u8,
-    /// The number of disks that are replaced with empty ones while their node is down (C4).
+    /// The maximum number of disks that are replaced with empty ones while their node is down (C4).
     pub swaps: u8,
-    /// The number of logs found corrupt at startup; the replica is then unsynced and empty (S1,
-    /// M3).
+    /// The maximum number of logs that are found corrupt at startup; the replica is then unsynced
+    /// and empty (S1, M3).
     pub damages: u8,
-    /// The number of crashes that lose synced records. Only applies with one epoch.
+    /// The maximum number of crashes that lose fsynced records. Ignored unless `epochs` is 1.
     pub rollbacks: u8,
     /// True if spares replicate as learners before they are appended (L4).
     pub learners: bool,
@@ -36,7 +38,7 @@ pub struct Bounds {
 }
 
 impl Bounds {
-    /// Three members, one epoch, and no other steps.
+    /// The base for other bounds: three members, one epoch, and no writes, reads or faults.
     const NONE: Self = Self {
         members: 3,
         nodes: 3,
@@ -53,7 +55,8 @@ impl Bounds {
         deletions: false,
     };
 
-    /// Two members, two epochs, two writes and one crash: small enough for every test run.
+    /// Bounds with two members, two epochs, two writes and one crash: small enough for every test
+    /// run.
     pub const TINY: Self = Self {
         members: 2,
         nodes: 2,
@@ -64,7 +67,7 @@ impl Bounds {
         ..Self::NONE
     };
 
-    /// Three members, three epochs, two writes, one crash.
+    /// Bounds with three members, three epochs, two writes and one crash.
     pub const THREE: Self = Self {
         epochs: 3,
         writes: 2,
@@ -73,7 +76,7 @@ impl Bounds {
         ..Self::NONE
     };
 
-    /// Two members and a spare, four epochs.
+    /// Bounds with two members, a spare node, four epochs and one write.
     pub const SPARE: Self = Self {
         members: 2,
         epochs: 4,
@@ -103,12 +106,12 @@ impl Bounds {
     }
 }
 
-/// Named bounds, for the command line and for mutations that need only a few kinds of steps.
+/// A named set of bounds, which the command line selects and which mutations refer to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scenario {
-    /// The name, in kebab case.
+    /// The scenario's name on the command line, in kebab case.
     pub name: &'static str,
-    /// The bounds.
+    /// The bounds within which the scenario is searched.
     pub bounds: Bounds,
 }
 

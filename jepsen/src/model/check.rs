@@ -12,7 +12,7 @@ use super::step::{Step, format_steps};
 /// The limits of a search. The default is unlimited, on one thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
-    /// The approximate maximum number of generated states.
+    /// The approximate number of generated states after which the search stops.
     pub states_max: Option<usize>,
     /// The maximum number of steps in a trace.
     pub depth_max: Option<usize>,
@@ -23,16 +23,17 @@ pub struct Limits {
 /// The result of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// The number of distinct states.
+    /// The number of distinct states that the search visited.
     pub states: usize,
     /// The number of generated states, including duplicates.
     pub generated: usize,
-    /// The greatest distance of a state from the initial state.
+    /// The greatest number of steps from the initial state to a visited state.
     pub depth: usize,
     /// True if the search covered every state within its bounds, without reaching a limit or a
     /// violation.
     pub complete: bool,
-    /// A violated property and the steps that lead to it.
+    /// The name of a violated property and the steps that lead to it; `None` if no violation was
+    /// found.
     pub broken: Option<(&'static str, Vec<Step>)>,
 }
 

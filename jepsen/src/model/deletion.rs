@@ -6,7 +6,8 @@ use super::state::{Member, State, Violation};
 use super::step::Step;
 
 impl Rules {
-    /// Adds the steps of a deletion that are possible at a running node.
+    /// Adds to `steps` the deletion step that is enabled at running node `id`, if any: the master's
+    /// permission, or the deletion itself.
     pub(super) fn deletion_steps(self, state: &State, id: u8, steps: &mut Vec<Step>) {
         let node = state.node(id);
         let is_outside = state.config(node.epoch).position(id).is_none();
@@ -32,7 +33,8 @@ impl Rules {
             && (members.iter().all(in_sync) || self.is(Mutation::DeletedBeforeInSync))
     }
 
-    /// Deletes the log of a node. Each acknowledged write in it must keep a full set of copies.
+    /// Deletes the log of a node, and records a violation if that leaves an acknowledged write with
+    /// too few copies.
     pub(super) fn delete(self, state: &mut State, id: u8) {
         let node = state.node_mut(id);
         let deleted = std::mem::take(&mut node.log);

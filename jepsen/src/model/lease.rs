@@ -1,11 +1,16 @@
-//! The model of rules R1 to R4: lease rounds, windows, promises and lease waits.
+//! The model of the lease rules R1 to R4.
+//!
+//! The head sends a lease *round* down the chain and back. A member that receives a round opens a
+//! *window*: the period of its lease, if the round completes. It also *promises* to respect the
+//! leases of the other members. On entering a newer epoch, it is in a *lease wait* until its
+//! promises have expired or its peers have announced that epoch.
 
 use super::mutation::Mutation;
 use super::rules::Rules;
 use super::state::{EPOCHS, ROUNDS, State, Windows, window, windows_of};
 
 impl Rules {
-    /// R1: the head starts a round, which counts as its own receipt of it.
+    /// R1: the head starts a lease round, which counts as its own receipt of that round.
     pub(super) fn start_round(self, state: &mut State, head: u8) {
         let epoch = state.node(head).epoch;
         let round = state.rounds_started() + 1;
@@ -17,8 +22,8 @@ impl Rules {
         }
     }
 
-    /// R1, R2: a member receives a round from upstream. It forwards the round only the first time,
-    /// on its current link.
+    /// R1, R2: a member receives a lease round from upstream. It forwards the round only the first
+    /// time, on its current link.
     pub(super) fn on_round_down(self, state: &mut State, node: u8) {
         let round = std::mem::take(&mut state.node_mut(node).round_in);
         let epoch = state.round_epoch(round);
@@ -42,7 +47,8 @@ impl Rules {
         }
     }
 
-    /// R1: a member receives a round from downstream. At the head, this completes the round.
+    /// R1: a member receives a lease round back from downstream. At the head, this completes the
+    /// round.
     pub(super) fn on_round_up(self, state: &mut State, from: u8, to: u8) {
         let round = std::mem::take(&mut state.node_mut(from).round_out);
         let epoch = state.round_epoch(round);
@@ -58,16 +64,16 @@ impl Rules {
         }
     }
 
-    /// R2: opens the lease window at the first receipt of a round. Earlier promises do not cover
-    /// it.
+    /// R2: opens the node's lease window when it first receives `round`. Promises that were made
+    /// earlier do not cover the new window.
     fn open_window(state: &mut State, node: u8, round: u8) {
         state.node_mut(node).seen = round;
         Self::close_windows(state, window(node, round));
         state.windows |= window(node, round);
     }
 
-    /// R1: the node promises to respect every lease that the windows now open in this epoch can
-    /// become.
+    /// R1: records the node's promise to respect every lease that can result from a window that is
+    /// now open in `epoch`.
     fn promise(state: &mut State, node: u8, epoch: u8) {
         let of_epoch = (1..=ROUNDS as u8).filter(|round| state.round_epoch(*round) == epoch);
         let mask = of_epoch.fold(0, |mask, round| {
@@ -77,7 +83,7 @@ impl Rules {
         state.node_mut(node).promises[usize::from(epoch)] = open;
     }
 
-    /// Closes these windows, and removes them from all promises.
+    /// Closes the lease windows in `closed`, and removes them from the promises of all nodes.
     pub(super) fn close_windows(state: &mut State, closed: Windows) {
         state.windows &= !closed;
         for node in &mut state.nodes {
@@ -88,7 +94,8 @@ impl Rules {
         }
     }
 
-    /// Returns the windows whose end some node waits for. Closing any other would enable no step.
+    /// Returns the lease windows whose end some node waits for. Closing any other window would
+    /// enable no step.
     pub(super) fn awaited_windows(self, state: &State) -> Windows {
         let waits = state
             .nodes
@@ -123,7 +130,8 @@ impl Rules {
         })
     }
 
-    /// R3, R4: starts the lease wait of a node that enters a newer epoch.
+    /// R3, R4: makes a node that enters a newer epoch wait for the leases of the previous epoch to
+    /// expire.
     pub(super) fn start_lease_wait(self, state: &mut State, id: u8, epoch: u8) {
         let before = state.node(id).epoch;
         if !self.is(Mutation::LeaseSurvivesEpoch) {
@@ -149,8 +157,8 @@ impl Rules {
         node.restart_wait |= node.forgotten_promises != 0;
     }
 
-    /// R4: a crash erases the node's promises, so it must assume afterward that any of them still
-    /// holds.
+    /// R4: a crash erases the node's lease promises, so after a restart the node must assume that
+    /// they all still hold.
     pub(super) fn forget_promises(self, state: &mut State, id: u8) {
         Self::close_windows(state, windows_of(id));
         let node = state.node_mut(id);

@@ -6,14 +6,15 @@ use super::state::{Config, Member, Nodes, State, Violation};
 use super::step::Step;
 
 impl Rules {
-    /// Returns true if the node is synced for this entry's membership period and disk (S1, C4).
+    /// Returns true if the member's node has completed its sync for this membership period, and
+    /// still has the disk that the config names (S1, C4).
     pub(super) fn is_synced(state: &State, member: &Member) -> bool {
         let node = state.node(member.node);
         node.synced == member.joined && node.disk == member.disk
     }
 
-    /// Returns the members that the master believes to be in sync. That is the truth, unless it
-    /// ignores disk ids.
+    /// Returns the members that the master believes to be in sync. The belief is correct unless the
+    /// mutation that ignores disk ids is enabled.
     fn confirmed(self, state: &State, config: &Config) -> Nodes {
         let synced = config
             .members()
@@ -27,7 +28,8 @@ impl Rules {
         }
     }
 
-    /// Mutation of C4: a confirmed member stays confirmed even if its disk is replaced.
+    /// Updates the members that the master remembers as in sync. Only the mutation of C4 uses this
+    /// set: a member stays in it even if its disk is replaced.
     pub(super) fn update_confirmed(self, state: &mut State) {
         let config = *state.config(state.newest);
         state.confirmed = if self.is(Mutation::DiskIdIgnored) {
@@ -37,7 +39,7 @@ impl Rules {
         };
     }
 
-    /// Adds the changes that the master may make now.
+    /// Adds to `steps` the membership changes that the master may make in `state`.
     pub(super) fn changes(self, state: &State, steps: &mut Vec<Step>) {
         if state.newest >= self.bounds.epochs {
             return;
@@ -57,7 +59,7 @@ impl Rules {
         }
         for node in 0..self.bounds.nodes {
             let spare = state.node(node);
-            // M4: up for longer than L_max.
+            // M4: the node must have been up for longer than L_max.
             if config.position(node).is_none()
                 && spare.up
                 && spare.forgotten_promises == 0
@@ -81,7 +83,7 @@ impl Rules {
         Self::issue(state, config);
     }
 
-    /// M1: appends a tail, which starts its membership period.
+    /// M1: appends `node` as the new tail, which starts its membership period.
     pub(super) fn append(state: &mut State, node: u8) {
         let member = Member {
             node,

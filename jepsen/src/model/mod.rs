@@ -6,6 +6,8 @@
 //! protocol rule to show that the search detects it, and [`script`] converts a trace for the
 //! production replicas.
 //!
+//! Rule numbers such as C3 and R2 refer to `docs/internals/protocol.md`.
+//!
 //! # Granularity of the steps
 //!
 //! - *Records, the watermark, the commit point and round completions* pass between neighbors in one

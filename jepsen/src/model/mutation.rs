@@ -2,7 +2,7 @@
 
 macro_rules! mutations {
     ($($(#[doc = $doc:literal])+ $name:ident = $kebab:literal in $scenario:literal;)+) => {
-        /// One weakened rule.
+        /// A deliberately weakened protocol rule, which the model checker must detect.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Mutation {
             $($(#[doc = $doc])+ $name,)+

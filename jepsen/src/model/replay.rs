@@ -17,7 +17,7 @@ struct Script {
     writes: u32,
 }
 
-/// Returns the simulator script for these steps. The script numbers nodes from 1.
+/// Returns the simulator script that reproduces `steps`. The script numbers nodes from 1.
 #[must_use]
 pub fn script(bounds: Bounds, steps: &[Step]) -> String {
     let members: Vec<u8> = (0..bounds.members).collect();

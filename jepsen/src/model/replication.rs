@@ -1,4 +1,5 @@
-//! The model of rules L and S: links, records, commit points, barriers and crashes.
+//! The model of the log rules L1 to L5 and the sync rules S1 and S2: links, records, commit points,
+//! barriers and crashes.
 
 use super::mutation::Mutation;
 use super::rules::Rules;
@@ -27,14 +28,14 @@ impl Rules {
         (runs(id) && runs(below)).then_some(below)
     }
 
-    /// Returns the successor if it is in the same epoch (C3).
+    /// Returns the node's successor, if both are in the same epoch (C3).
     pub(super) fn same_epoch_successor(self, state: &State, id: u8) -> Option<u8> {
         let below = self.successor(state, id)?;
         self.membership(state, below)?;
         (state.node(below).epoch == state.node(id).epoch).then_some(below)
     }
 
-    /// Returns the successor if the link to it is established.
+    /// Returns the node's successor, if the link between them is established.
     pub(super) fn live_successor(self, state: &State, id: u8) -> Option<u8> {
         self.same_epoch_successor(state, id)
             .filter(|below| state.node(*below).linked)
@@ -97,7 +98,8 @@ impl Rules {
         (agree, agree >= below.commit && !(older && synced))
     }
 
-    /// L2: establishes a link.
+    /// L2: establishes the link from `from` to its successor `to`, which truncates its log to their
+    /// common prefix. Fences both nodes if that truncation is not allowed.
     pub(super) fn handshake(self, state: &mut State, from: u8, to: u8) {
         let (agree, may_truncate) = self.compare(state, from, to);
         if !may_truncate && !self.is(Mutation::CutBelowCommit) {
@@ -146,7 +148,8 @@ impl Rules {
         }
     }
 
-    /// Forwards records, the watermark and the latest completed round.
+    /// Forwards new records, the durability watermark and the latest completed lease round from
+    /// `from` to its successor `to`.
     pub(super) fn forward(self, state: &mut State, from: u8, to: u8) {
         let above = *state.node(from);
         let head = self
@@ -203,7 +206,7 @@ impl Rules {
         }
     }
 
-    /// C1, S2: a node enters an epoch.
+    /// C1, S2: node `id` accepts the config of `epoch` and enters that epoch.
     pub(super) fn accept(self, state: &mut State, id: u8, epoch: u8) {
         if epoch < state.node(id).epoch {
             state.record_violation(Violation::EpochWentBack);
@@ -221,7 +224,8 @@ impl Rules {
         }
     }
 
-    /// S2: resets the link and the barrier. The head's barrier is the end of its own log.
+    /// S2: resets the node's upstream link and its barrier, the log position that it must reach to
+    /// be in sync. The head's barrier is the end of its own log.
     fn start_epoch(self, state: &mut State, id: u8) {
         let head = self
             .membership(state, id)

@@ -41,7 +41,7 @@ impl Rules {
         self.check_global_properties(state);
     }
 
-    /// C3, L3: drops rounds in flight that no node will accept.
+    /// C3, L3: drops the lease rounds in flight that no node will accept.
     fn drop_rounds(self, state: &mut State) {
         for id in 0..self.bounds.nodes {
             let node = *state.node(id);
@@ -56,7 +56,7 @@ impl Rules {
         }
     }
 
-    /// Returns the node that will accept the round that `from` has sent upstream.
+    /// Returns the node that will accept the lease round that `from` has sent upstream.
     fn round_receiver(self, state: &State, from: u8) -> Option<u8> {
         let epoch = state.round_epoch(state.node(from).round_out);
         let config = state.config(epoch);
@@ -65,7 +65,7 @@ impl Rules {
         (node.up && !node.fenced && node.epoch == epoch).then_some(above)
     }
 
-    /// Adds the steps of a running node.
+    /// Adds to `steps` the steps that are enabled at running node `id`.
     fn node_steps(self, state: &State, id: u8, steps: &mut Vec<Step>) {
         let node = state.node(id);
         let membership = self.membership(state, id);
@@ -98,7 +98,7 @@ impl Rules {
         }
     }
 
-    /// Adds the steps of a member on its downstream link.
+    /// Adds to `steps` the steps that are enabled on the link from member `id` to its successor.
     fn link_steps(self, state: &State, id: u8, head: bool, steps: &mut Vec<Step>) {
         let node = state.node(id);
         if let Some(to) = self.same_epoch_successor(state, id)
@@ -140,7 +140,8 @@ impl Rules {
         }
     }
 
-    /// R2: adds the next phase of a multi-step read.
+    /// R2: adds to `steps` the next phase of a read at node `id`: admission, lookup or
+    /// verification.
     fn read_steps(self, state: &State, id: u8, steps: &mut Vec<Step>) {
         match state.read {
             Read::None if state.reads < self.bounds.reads => {
@@ -161,7 +162,7 @@ impl Rules {
         }
     }
 
-    /// Adds the faults and restarts of a node.
+    /// Adds to `steps` the crashes, disk faults and restart that are enabled at node `id`.
     fn fault_steps(self, state: &State, id: u8, steps: &mut Vec<Step>) {
         let node = state.node(id);
         if !node.up {

@@ -10,7 +10,7 @@ pub(super) const EPOCHS: usize = 4;
 pub(super) const WRITES: usize = 3;
 /// The maximum number of lease rounds.
 pub(super) const ROUNDS: usize = 2;
-/// A barrier that is not known yet (S2).
+/// The value of a barrier that the node has not yet learned from its predecessor (S2).
 pub(super) const UNKNOWN: u8 = u8::MAX;
 
 /// A bit set of nodes.
@@ -18,12 +18,12 @@ pub(super) type Nodes = u8;
 /// A bit set of lease windows; see [`window`].
 pub(super) type Windows = u8;
 
-/// Returns the bit of a node's window for a round.
+/// Returns the bit that stands for the lease window of `node` for `round`.
 pub(super) fn window(node: u8, round: u8) -> Windows {
     1 << (usize::from(node) * ROUNDS + usize::from(round) - 1)
 }
 
-/// Returns all windows of a node.
+/// Returns the bits of all lease windows of a node.
 pub(super) fn windows_of(node: u8) -> Windows {
     ((1 << ROUNDS) - 1) << (usize::from(node) * ROUNDS)
 }
@@ -69,7 +69,7 @@ impl Log {
     }
 }
 
-/// One node with its disk.
+/// The state of one node, including its disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Node {
     pub(super) up: bool,
@@ -81,7 +81,8 @@ pub(super) struct Node {
     pub(super) epoch: u8,
     /// The newest epoch whose lease wait is over, persisted (R3).
     pub(super) wait_cleared: u8,
-    /// The join epoch of the membership for which this disk is synced, persisted (S1); 0 for none.
+    /// The `joined` epoch of the membership period for which this disk is synced, or 0 for none.
+    /// Persisted (S1).
     pub(super) synced: u8,
     pub(super) log: Log,
     /// The length of the log that survives a crash.
@@ -94,19 +95,20 @@ pub(super) struct Node {
     pub(super) linked: bool,
     pub(super) barrier: u8,
     pub(super) watermark: u8,
-    /// The newest round received from upstream.
+    /// The newest lease round received from upstream.
     pub(super) seen: u8,
-    /// The newest round known to be complete.
+    /// The newest lease round that the node knows to be complete.
     pub(super) complete: u8,
-    /// The round in flight from the predecessor.
+    /// The lease round in flight from the predecessor; 0 for none.
     pub(super) round_in: u8,
-    /// The round in flight to the predecessor.
+    /// The lease round in flight to the predecessor; 0 for none.
     pub(super) round_out: u8,
-    /// Per epoch: the windows that the node's promise covers. Empty once the promise has expired.
+    /// For each epoch, the lease windows that the node has promised to respect. Empty once the
+    /// promise has expired.
     pub(super) promises: [Windows; EPOCHS + 1],
-    /// Per epoch: the peers whose leases the node waits for (R3).
+    /// For each epoch, the peers whose leases from that epoch the node waits for (R3).
     pub(super) waiting_for: [Nodes; EPOCHS + 1],
-    /// The windows covered by promises from before the last restart (R4).
+    /// The lease windows that the node had promised to respect before its last restart (R4).
     pub(super) forgotten_promises: Windows,
     /// True if the node is in a lease wait until `forgotten_promises` is empty (R4).
     pub(super) restart_wait: bool,
@@ -162,7 +164,7 @@ impl Config {
     }
 }
 
-/// The origin of a record (L1).
+/// The epoch and incarnation of the head that created a record (L1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Origin {
     pub(super) epoch: u8,
@@ -213,9 +215,9 @@ pub struct State {
     /// The config of each epoch; index 0 is epoch 1.
     pub(super) configs: [Config; EPOCHS],
     pub(super) newest: u8,
-    /// The open windows.
+    /// The lease windows that are open, over all nodes and rounds.
     pub(super) windows: Windows,
-    /// The epoch of each round, or 0 if it has not started; index 0 is round 1.
+    /// The epoch of each lease round, or 0 if the round has not started; index 0 is round 1.
     pub(super) rounds: [u8; ROUNDS],
     /// The origin of each write; index 0 is write 1.
     pub(super) origins: [Origin; WRITES],
@@ -302,12 +304,12 @@ impl State {
         &self.configs[usize::from(epoch.max(1)) - 1]
     }
 
-    /// Returns the epoch of a round.
+    /// Returns the epoch in which a lease round started, or 0 if it has not started.
     pub(super) fn round_epoch(&self, round: u8) -> u8 {
         self.rounds[usize::from(round.max(1)) - 1]
     }
 
-    /// Returns the number of rounds that have started.
+    /// Returns the number of lease rounds that have started.
     pub(super) fn rounds_started(&self) -> u8 {
         self.rounds.iter().filter(|epoch| **epoch != 0).count() as u8
     }

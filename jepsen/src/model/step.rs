@@ -25,62 +25,64 @@ use std::fmt;
 pub enum Step {
     /// A node that is the head in its own epoch appends a write.
     Write {
-        /// The head.
+        /// The index of the head node.
         node: u8,
     },
     /// A node syncs its entire log.
     Sync {
-        /// The node.
+        /// The index of the node that the step applies to.
         node: u8,
     },
     /// A link is established (L2).
     Handshake {
-        /// The predecessor.
+        /// The index of the predecessor, the upstream end of the link.
         from: u8,
-        /// The successor.
+        /// The index of the successor, the downstream end of the link.
         to: u8,
     },
     /// Records, the watermark and round completions are forwarded downstream.
     Forward {
-        /// The predecessor.
+        /// The index of the predecessor, the upstream end of the link.
         from: u8,
-        /// The successor.
+        /// The index of the successor, the downstream end of the link.
         to: u8,
     },
     /// The commit point is sent upstream.
     Commit {
-        /// The successor.
+        /// The index of the successor, the downstream end of the link.
         from: u8,
-        /// The predecessor.
+        /// The index of the predecessor, the upstream end of the link.
         to: u8,
     },
     /// The head starts a lease round and sends it downstream (R1).
     StartRound {
-        /// The head.
+        /// The index of the head node.
         node: u8,
     },
-    /// A member receives a round from upstream, promises, and forwards it (R1, R2).
+    /// A member receives a lease round from upstream, promises to respect its leases, and forwards
+    /// it (R1, R2).
     RoundDown {
-        /// The member.
+        /// The index of the member that acts.
         node: u8,
     },
-    /// A member receives a round back from its successor, promises, and forwards it upstream (R1).
+    /// A member receives a lease round back from its successor, promises to respect its leases, and
+    /// forwards it upstream (R1).
     RoundUp {
-        /// The successor that sent it.
+        /// The index of the successor that sent the round.
         from: u8,
     },
-    /// A node's lease windows for this round and all earlier ones end.
+    /// A node's lease windows for `round` and all earlier rounds expire.
     WindowEnds {
-        /// The node.
+        /// The index of the node that the step applies to.
         node: u8,
-        /// The round.
+        /// The newest lease round whose window expires.
         round: u8,
     },
     /// A node persists the config of an epoch and enters that epoch (C1).
     Accept {
-        /// The node.
+        /// The index of the node that the step applies to.
         node: u8,
-        /// The epoch.
+        /// The epoch that the node enters.
         epoch: u8,
     },
     /// The master removes members (M1, M2).
@@ -90,79 +92,79 @@ pub enum Step {
     },
     /// The master appends a tail (M1).
     Append {
-        /// The node.
+        /// The index of the node that the step applies to.
         node: u8,
     },
     /// The master allows a removed node to delete its data in the node's epoch (M5).
     AllowDeletion {
-        /// The node.
+        /// The index of the node that the step applies to.
         node: u8,
     },
-    /// The permission arrives, and the node deletes its data (M5).
+    /// The master's permission to delete arrives, and the node deletes its data (M5).
     Delete {
-        /// The node.
+        /// The index of the node that the step applies to.
         node: u8,
-        /// The epoch of the permission.
+        /// The epoch for which the master allowed the deletion.
         epoch: u8,
     },
     /// A node crashes.
     Crash {
-        /// The node.
+        /// The index of the node that the step applies to.
         node: u8,
         /// The number of log records that survive.
         kept: u8,
     },
     /// A crashed node restarts.
     Restart {
-        /// The node.
+        /// The index of the node that the step applies to.
         node: u8,
     },
     /// The disk of a node that is down is replaced by an empty one.
     SwapDisk {
-        /// The node.
+        /// The index of the node that the step applies to.
         node: u8,
     },
     /// The log of a node that is down is corrupted; the node restarts unsynced and empty (S1).
     Damage {
-        /// The node.
+        /// The index of the node that the step applies to.
         node: u8,
     },
     /// A link breaks, and the messages in flight on it are lost.
     Break {
-        /// The downstream end of the link.
+        /// The index of the node at the downstream end of the link.
         to: u8,
     },
     /// A learner gets records from a member (L4).
     Learn {
-        /// The member.
+        /// The index of the member that acts.
         from: u8,
-        /// The learner.
+        /// The index of the learner that receives the records.
         to: u8,
     },
     /// A node admits a read: it takes a view and reads its clock (R2).
     ReadAdmit {
-        /// The node.
+        /// The index of the node that the step applies to.
         node: u8,
     },
-    /// A read starts and looks up the state. This is a step only if it misses an acknowledged
-    /// write.
+    /// An admitted read looks up the node's state. This step exists only if that state lacks an
+    /// acknowledged write.
     ReadLook {
-        /// The node.
+        /// The index of the node that the step applies to.
         node: u8,
     },
     /// The node verifies its lease and responds to the read.
     ReadVerify {
-        /// The node.
+        /// The index of the node that the step applies to.
         node: u8,
     },
     /// Mutation of L3: a frame of a broken link arrives.
     LateFrame {
-        /// The receiving node.
+        /// The index of the receiving node.
         node: u8,
     },
     /// Mutation of L3: an fsync completion of an older log generation arrives.
     StaleCompletion {
-        /// The receiving node.
+        /// The index of the receiving node.
         node: u8,
     },
 }

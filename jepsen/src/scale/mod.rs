@@ -1,4 +1,4 @@
-//! The scale test: measures the cost of the control plane with many nodes (`catena jepsen crowd`).
+//! The scale test: measures the cost of the control plane with many nodes (`catena jepsen scale`).
 //!
 //! The masters are real processes. The nodes are fake: each has its own connection and
 //! subscription, boots from the snapshot store, applies pushes and reports like a storage node.
@@ -60,7 +60,7 @@ struct NodeProgress {
 #[derive(Debug)]
 pub struct FakeFleet {
     shared: Arc<Shared>,
-    /// Dropping the set aborts the nodes' tasks.
+    /// The nodes' tasks, which are aborted when this set is dropped.
     _nodes: JoinSet<()>,
 }
 

@@ -8,13 +8,13 @@ use parking_lot::Mutex;
 /// framing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// Messages from the leader to nodes.
+    /// The number of messages from the leader to nodes.
     pub down: u64,
-    /// Total size of those messages.
+    /// The total size in bytes of the messages from the leader to nodes.
     pub down_bytes: u64,
-    /// Messages from nodes to the leader.
+    /// The number of messages from nodes to the leader.
     pub up: u64,
-    /// Total size of those messages.
+    /// The total size in bytes of the messages from nodes to the leader.
     pub up_bytes: u64,
     /// The most messages from the leader in one second.
     pub down_peak: u64,
@@ -33,7 +33,7 @@ pub(super) struct Meter(Mutex<Counters>);
 #[derive(Debug)]
 struct Counters {
     sum: Traffic,
-    /// The second being counted, since `began`.
+    /// The current one-second interval, counted from `began`.
     second: u64,
     down: u64,
     down_bytes: u64,

@@ -26,7 +26,8 @@ pub(super) struct Cluster {
     world: World,
     pub(super) masters: Option<Masters>,
     pub(super) clients: Clients,
-    /// Without masters: the replicas that are configured as learners. This survives a restart.
+    /// The replicas, as (shard, node), that are configured as learners in a run without masters. A
+    /// replica stays in this set across restarts.
     pub(super) learners: BTreeSet<(ShardId, u64)>,
     any_mutant: Option<AnyMutant>,
 }
@@ -208,13 +209,15 @@ impl Cluster {
             .report_violation("linearizability per key", broken);
     }
 
-    /// Returns true if the run's mutant deliberately disables M1 and the safeguard in S1.
+    /// Returns true if the run's mutant lets a tail be appended while another is still joining,
+    /// which disables M1 and the safeguard in S1.
     pub(super) fn appends_while_joining(&self) -> bool {
         self.any_mutant == Some(AnyMutant::Control(ControlMutant::AppendWhileJoining))
     }
 
-    /// Returns the script's own violation of rules M, unless the mutant intends it. After such a
-    /// violation, a broken invariant says nothing about the code under test.
+    /// Returns the membership rule (M1 to M5) that the script itself has violated, unless the
+    /// mutant intends that. After such a violation, a broken invariant says nothing about the code
+    /// under test.
     pub(super) fn invalid_step(&self) -> Option<&'static str> {
         let is_intended =
             |rule: &&str| self.appends_while_joining() && rule.starts_with("M1: no member");

@@ -1,5 +1,5 @@
-//! A scripted config source for runs without masters. It must obey rules M1 to M5, and prefers
-//! awkward moments within them.
+//! A scripted source of chain configs, which replaces the masters in some runs. It must obey the
+//! membership rules M1 to M5, but times its changes adversarially.
 
 use catena_chainnode::sim::World;
 use catena_proto::config::Member;
@@ -14,7 +14,7 @@ use super::fault_kinds::{Fault, Faults};
 pub(super) struct ScriptedConfigs {
     /// The maximum chain length.
     length_max: usize,
-    /// True if it also appends nodes that were not learners first.
+    /// True if the source also appends nodes that were not learners first.
     skips_learning: bool,
 }
 

@@ -50,7 +50,8 @@ pub(super) struct Rates {
     recoveries: u64,
     settings: u64,
     trims: u64,
-    /// The usual upper bound of a tick; a few ticks are longer.
+    /// The usual maximum time that a tick step advances the clocks by, in milliseconds. A few ticks
+    /// are longer.
     tick_ms_max: u64,
 }
 
@@ -232,7 +233,8 @@ pub(super) fn inject(
     (!commands.is_empty()).then_some((kind, commands))
 }
 
-/// Returns a crash that keeps none, all, or a prefix of the unsynced writes.
+/// Returns the command for a crash of node `n` that keeps none, all, or a prefix of its unsynced
+/// writes.
 fn crash(world: &Cluster, rng: &mut Rng, n: u64) -> String {
     let unsynced = world.unsynced(n);
     match rng.below(3) {
@@ -285,7 +287,7 @@ fn partition(rng: &mut Rng, nodes: &[u64], both: bool) -> Vec<String> {
     rng.pick(&others).map(cut).into_iter().collect()
 }
 
-/// Partitions the network into two sides.
+/// Returns the commands that partition the network into two random sides.
 fn split(rng: &mut Rng, nodes: &[u64]) -> Vec<String> {
     let (here, there): (Vec<u64>, Vec<u64>) = nodes.iter().partition(|_| rng.one_in(2));
     let pairs = here
@@ -294,7 +296,7 @@ fn split(rng: &mut Rng, nodes: &[u64]) -> Vec<String> {
     pairs.collect()
 }
 
-/// Crashes nodes and restarts them before any lease expires.
+/// Returns the commands that crash nodes and restart them before any lease expires.
 fn bounce(world: &World, rng: &mut Rng, nodes: &[u64]) -> Vec<String> {
     let members = config_source::members(world);
     let all = rng.one_in(2);
@@ -326,7 +328,7 @@ fn break_stream(world: &World, rng: &mut Rng) -> Vec<String> {
     broken.into_iter().collect()
 }
 
-/// Delays the completion of a finished fsync.
+/// Returns the commands that delay the completion of a finished fsync.
 fn slow_disk(world: &World, rng: &mut Rng) -> Vec<String> {
     let nodes = world.nodes.keys().copied();
     let waiting = nodes.filter(|n| world.is_up(*n) && world.unsynced(*n) > 0);

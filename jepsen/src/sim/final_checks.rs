@@ -27,7 +27,7 @@ const RESTORED_WITHIN_MS: u64 = 300_000;
 const POLL_MS: u64 = 1_000;
 /// The time for removed replicas to delete their data once every chain is restored.
 const DELETED_WITHIN_MS: u64 = 10_000;
-/// The default lease duration and round interval.
+/// The default lease duration in milliseconds; `ROUND_MS` is the default lease round interval.
 const LEASE_MS: u64 = 500;
 const ROUND_MS: u64 = 100;
 /// The time for a new client's first write to a healthy chain, including discovery and opening a
@@ -38,11 +38,12 @@ const WRITE_WITHIN_MS: u64 = 1_000;
 const REPORTED_WITHIN_MS: u64 = 10_000;
 
 const LIVENESS: &str = "liveness after healing";
-/// A rule of its own, so that shrinking does not mistake a script that never had a chain for a
-/// shorter reproduction of a liveness failure.
+/// The rule that is reported if a chain has no member with data. It is separate from the liveness
+/// rules, so that shrinking does not mistake a script that never had a chain for a shorter
+/// reproduction of a liveness failure.
 const NO_MEMBER_LEFT: &str = "a member with data is left after healing";
 
-/// A violation has been reported to the oracle; later checks would be meaningless.
+/// The error that ends the final checks once a violation has been reported to the oracle.
 struct Violated;
 
 type Checked = Result<(), Violated>;
@@ -206,8 +207,9 @@ fn are_deleted(cluster: &Cluster) -> ShardCheck {
     Ok(())
 }
 
-/// Thaws restored masters. They wait for a report from every disk that a chain names, and a lost
-/// disk never reports, so an operator ends the wait after all other nodes have reported.
+/// Makes restored masters stop waiting for node reports (`catena master thaw`). They wait for every
+/// disk that a chain names, and a lost disk never reports, so an operator ends the wait after all
+/// other nodes have reported.
 fn thaw(cluster: &mut Cluster) -> Checked {
     let waits = |cluster: &Cluster| cluster.masters.as_ref().is_some_and(Masters::is_frozen);
     if waits(cluster) {

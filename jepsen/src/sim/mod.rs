@@ -6,10 +6,12 @@
 //! test. An oracle checks the invariants after each step. At the end all faults are healed; then
 //! every chain must serve, replicas must be equal, and the clients' history must be linearizable.
 //!
-//! Chain configs come from a scripted source that obeys rules M, or from three masters that run the
-//! production state machine and control loop. Half of the runs have two or three shards, each with
-//! its own chain and oracle, which share the nodes, logs and network. Raft and the on-disk storage
-//! engines are not simulated.
+//! Chain configs come from a scripted source that obeys the membership rules, or from three masters
+//! that run the production state machine and control loop. Half of the runs have two or three
+//! shards, each with its own chain and oracle, which share the nodes, logs and network. Raft and
+//! the on-disk storage engines are not simulated.
+//!
+//! Rule numbers such as C1 and M2 refer to `docs/internals/protocol.md`.
 //!
 //! | module | contents |
 //! |---|---|

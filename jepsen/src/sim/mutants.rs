@@ -57,13 +57,13 @@ impl ControlMutant {
 /// A mutant of any component; the value of `--mutant`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AnyMutant {
-    /// A mutant of every replica.
+    /// A deliberate bug in the replica code, enabled on every node.
     Replica(Mutant),
-    /// A mutant of the masters' state machine or control loop.
+    /// A deliberate bug in the masters' state machine or control loop.
     Master(MasterMutant),
-    /// A mutant of the leader or of the nodes' config acceptor.
+    /// A deliberate bug in the leader or in the nodes' config acceptor.
     Control(ControlMutant),
-    /// A mutant of every client.
+    /// A deliberate bug in the SDK, enabled in every client.
     Client(ClientMutant),
 }
 

@@ -32,7 +32,7 @@ const DELAY_MS_MAX: u64 = 3_000;
 /// The source of chain configs in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConfigSource {
-    /// No masters: a scripted source that prefers awkward moments.
+    /// There are no masters; a scripted source changes the configs at adversarial moments.
     Alone,
     /// Three masters that run the production state machine and control loop.
     Masters,
@@ -133,7 +133,7 @@ struct RuleViolation {
     what: String,
 }
 
-/// Runs one seed.
+/// Runs the simulation for one seed, and returns its statistics.
 ///
 /// # Errors
 /// Returns a [`Failure`] if an invariant is violated, a chain does not recover, replicas differ, or

@@ -1,5 +1,5 @@
-//! The directed schedule of each mutant: a script that violates a rule with the mutant, and none
-//! without it.
+//! Directed schedules: for each mutant, a fixed script that violates a rule with the mutant
+//! enabled, and no rule without it.
 
 use catena_chainnode::replica::Mutant;
 use catena_client::plan::Mutant as ClientMutant;

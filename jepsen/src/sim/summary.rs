@@ -16,7 +16,7 @@ pub struct Summary {
     pub seeds: u64,
     /// The number of seeds that violated a rule.
     pub failed: u64,
-    /// The number of shards.
+    /// The total number of shards over all runs.
     pub shards: u64,
     /// The simulated time, in milliseconds.
     pub simulated_ms: u64,
@@ -43,7 +43,7 @@ pub fn run(seeds: Range<u64>, setup: &Setup) -> Result<Summary, Box<Failure>> {
 }
 
 impl Summary {
-    /// Adds a run that passed.
+    /// Adds the statistics of a run that passed.
     pub fn record(&mut self, outcome: &Outcome) {
         self.seeds += 1;
         self.shards += outcome.shards;

@@ -18,7 +18,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Returns the commands.
+    /// Returns the script's commands in order, without their `> ` prefix.
     #[must_use]
     pub fn lines(&self) -> &[String] {
         &self.lines
@@ -34,14 +34,15 @@ impl Trace {
     }
 
     /// Replays the script and returns the first violated rule; a replica's panic counts as one.
-    /// Returns `None` if the script itself violates rules M first.
+    /// Returns `None` if no rule is violated, or if the script itself first violates a membership
+    /// rule (M1 to M5).
     #[must_use]
     pub fn violated_rule(&self, mutant: Option<AnyMutant>) -> Option<&'static str> {
         rule_broken_by(&self.lines, mutant, MembershipRules::Enforced).0
     }
 
-    /// Like [`Trace::violated_rule`], but allows the script to violate rules M, as a directed
-    /// schedule may.
+    /// Like [`Trace::violated_rule`], but allows the script to violate the membership rules, as a
+    /// mutant's directed schedule may.
     #[must_use]
     pub fn first_violation(&self, mutant: Option<AnyMutant>) -> Option<&'static str> {
         rule_broken_by(&self.lines, mutant, MembershipRules::Ignored).0
@@ -126,7 +127,7 @@ impl Trace {
     }
 }
 
-/// The handling of a replay in which the script itself violates rules M.
+/// The handling of a replay in which the script itself violates a membership rule (M1 to M5).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum MembershipRules {
     Enforced,

@@ -16,7 +16,8 @@ const UNLIMITED: PageLimit = PageLimit {
     rows: usize::MAX,
     bytes: usize::MAX,
 };
-/// Point reads of existing rows in one comparison of a whole state.
+/// The maximum number of existing rows that are also read individually when an entire state is
+/// compared.
 const POINT_READS_MAX: usize = 64;
 
 /// Turns an engine's error into a failure of the test.
@@ -44,7 +45,8 @@ fn same_row(key: &Bytes, found: Option<&StoredRow>, expected: Option<&StoredRow>
     Err(format!("key {key:?} has {found}, expected {expected}"))
 }
 
-/// Compares point reads of the newest state, which go through the row cache.
+/// Reads each of `keys` from the engine, through its row cache, and compares the result with
+/// `state`.
 pub(crate) fn gets<'a>(
     engine: &dyn Engine,
     state: &State,
@@ -80,7 +82,7 @@ pub(crate) fn page(
     equal("the page's (rows, more)", &found, &expected)
 }
 
-/// Compares the entire contents of a view.
+/// Compares the entire contents of an engine's view with `state`.
 pub(crate) fn entire_view(view: &dyn View, state: &State) -> Checked {
     for shard in SHARDS {
         let (progress, sessions) = (view.progress(shard.id()), view.sessions(shard.id()));

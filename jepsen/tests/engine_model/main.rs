@@ -34,12 +34,14 @@ use parking_lot::Mutex;
 
 use self::run::Coverage;
 
-/// Seeds of the short run. They include 10, which brings a deleted key back in catena 0.2.
+/// The first seed of the default run. Its range includes seed 10, in which catena 0.2 resurrects a
+/// deleted key.
 const FIRST_SEED_DEFAULT: u64 = 6;
 const SEEDS_DEFAULT: u64 = 6;
 
-/// A mount starts a process, which holds the file locks of all threads until it has called `exec`.
-/// An engine that reopens in another test at that moment would find its directory locked.
+/// The lock that serializes the tests. A mount starts a process, which holds the file locks of all
+/// threads until it has called `exec`. An engine that reopens in another test at that moment would
+/// find its directory locked.
 static ONE_TEST_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 fn number_from_env(name: &str) -> Option<u64> {

@@ -10,7 +10,8 @@ use catena_chainnode::engine::{
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq, SessionId, ShardId};
 
-/// The shards. Their ranges meet at multiples of [`SHARD_WIDTH`] in a key's first byte.
+/// All shards of the test. Their boundaries are the multiples of [`SHARD_WIDTH`] in a key's first
+/// byte.
 pub(crate) const SHARDS: [Shard; 3] = [Shard(0), Shard(1), Shard(2)];
 const SHARD_WIDTH: u8 = 0x55;
 
@@ -46,7 +47,7 @@ pub(crate) enum Mutation {
     Wipe(Shard, Progress),
 }
 
-/// The entire contents of a view.
+/// The expected contents of an engine at one point in time.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct State {
     pub(crate) rows: BTreeMap<Bytes, StoredRow>,
@@ -164,7 +165,8 @@ impl State {
     }
 }
 
-/// The current state, and how it came from the last state that is known to be durable.
+/// The engine's expected state: the current one, the last one known to be durable, and the
+/// mutations in between.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Model {
     pub(crate) current: State,
@@ -178,7 +180,7 @@ impl Model {
         self.unflushed.push(mutation);
     }
 
-    /// Records a successful flush.
+    /// Records a successful flush, after which no earlier mutation may be lost.
     pub(crate) fn mark_durable(&mut self) {
         for mutation in self.unflushed.drain(..) {
             self.durable.mutate(&mutation);

@@ -21,9 +21,9 @@ use crate::check::{self, Checked, ok};
 use crate::model::{Model, Mutation, Shard, State};
 use crate::workload::{self, Crash, KEYS, Keys, RngExt, Step, TIME_PER_SEQ, Workload, key};
 
-/// Views that are held at the same time.
+/// The maximum number of engine views (snapshots) that are held open at a time.
 const VIEWS_MAX: usize = 3;
-/// Searches after which [`Step::Expire`] must have found every due row.
+/// The maximum number of searches that [`Step::Expire`] may need to find every expired row.
 const EXPIRY_SEARCHES_MAX: usize = 200;
 
 /// Counts of the faults that the runs exercised.
@@ -39,7 +39,8 @@ pub(crate) struct Coverage {
 
 /// The directory under test, on a faulty disk if the machine can mount one.
 struct Mount {
-    /// Declared first, so that it is unmounted before the directory is removed.
+    /// The faulty disk. It is declared first, so that it is unmounted before the directory is
+    /// removed.
     disk: Option<FaultyDisk>,
     dir: TempDir,
 }
@@ -64,16 +65,18 @@ struct Run<'a> {
     workload: Workload,
     mount: Mount,
     model: Model,
-    /// Reseeded for each step, so that the outcome of a crash does not change later steps.
+    /// The generator for random choices within a step. It is reseeded for each step, so that the
+    /// outcome of a crash does not change later steps.
     rng: Rng,
     seq: u64,
     is_disk_full: bool,
-    /// The crash that is being sampled. Flushes do not count meanwhile: it may precede them.
+    /// The crash to simulate at a random disk operation of the current step. While it is set, a
+    /// flush does not count as durable, because the crash may precede it.
     pending_crash: Option<Crash>,
     coverage: &'a mut Coverage,
 }
 
-/// Views with the states that they must keep showing, the oldest first.
+/// The open views, oldest first, each with the state that it must keep showing.
 type HeldViews<'a> = VecDeque<(Box<dyn View + 'a>, State)>;
 
 /// Runs one seed, without the steps in the comma-separated list `skipped`.
@@ -123,7 +126,7 @@ pub(crate) fn run(
 
 impl Run<'_> {
     /// Opens the engine, checks what it recovered, and executes steps until one stops the engine.
-    /// Breaks when no step is left.
+    /// Returns `Break` when no step is left.
     fn until_stop<'s>(
         &mut self,
         steps: &mut impl Iterator<Item = (&'s Step, Rng)>,
@@ -131,7 +134,7 @@ impl Run<'_> {
         let dir = self.mount.dir.path().join("state");
         let engine = ok(open(self.kind, &dir, self.workload.options))?;
         if let Some(image) = self.take_image() {
-            // The crash fell into the restart that has just ended.
+            // The simulated crash happened during the restart that has just ended.
             drop(engine);
             self.continue_from(image);
             return Ok(ControlFlow::Continue(()));
@@ -183,7 +186,8 @@ impl Run<'_> {
         self.is_disk_full = false;
     }
 
-    /// Continues from the recovered state. It must be durable, since a node trims its log up to it.
+    /// Checks the state that the reopened engine recovered, and makes it the model's state. That
+    /// state must be durable, since a node trims its log up to it.
     fn recover(&mut self, engine: &dyn Engine) -> Checked {
         let model = std::mem::take(&mut self.model);
         let (state, lost) = check::recovered(&*ok(engine.view())?, model)?;
@@ -193,7 +197,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Executes a step. Breaks if the engine has to stop.
+    /// Executes a step. Returns `Break` if the step requires the engine to stop.
     fn step<'e>(
         &mut self,
         engine: &'e dyn Engine,
@@ -322,7 +326,8 @@ impl Run<'_> {
         Err("the search for expired rows does not end".into())
     }
 
-    /// Returns whether an operation succeeded. Only a full disk may prevent that.
+    /// Returns true if the operation succeeded, and false if it failed because the disk is full as
+    /// intended. Any other error fails the test.
     fn had_space(&mut self, result: Result<(), EngineError>) -> Checked<bool> {
         match result {
             Err(EngineError::Full { .. }) if self.is_disk_full => {
@@ -404,7 +409,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Leaves no free byte, or room for a few small files.
+    /// Fills the disk, leaving either no free space or room for a few small files.
     fn fill_disk(&mut self) {
         let Some(disk) = &self.mount.disk else { return };
         let mut filler = File::create(self.mount.filler()).expect("a filler file");

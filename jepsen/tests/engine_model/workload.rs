@@ -1,7 +1,7 @@
 //! The steps that a seed generates, and the keys and rows that they write.
 //!
-//! Each seed also picks the sizes and leaves some kinds of steps out (swarm testing): frequent
-//! wipes or crashes would otherwise keep every state young.
+//! Each seed also picks the sizes and leaves some kinds of steps out (swarm testing). Otherwise
+//! frequent wipes or crashes would keep the engine from ever accumulating much data.
 
 use std::ops::Range;
 use std::sync::LazyLock;
@@ -19,11 +19,11 @@ use catena_proto::rng::Rng;
 
 use crate::model::{SHARDS, Shard};
 
-/// Steps of one seed.
+/// The minimum number of steps that each seed generates.
 const STEPS: usize = 160;
-/// Key numbers of a shard.
+/// The number of distinct keys in a shard.
 pub(crate) const KEYS: u32 = 8000;
-/// Log time that passes with each batch.
+/// The amount by which each batch advances the log time.
 pub(crate) const TIME_PER_SEQ: u64 = 10;
 
 /// Incompressible bytes, of which every value is a slice.
@@ -33,7 +33,7 @@ static VALUES: LazyLock<Bytes> = LazyLock::new(|| {
     words.collect()
 });
 
-/// Draws that [`Rng`] does not offer.
+/// Additional random choices for [`Rng`].
 pub(crate) trait RngExt {
     /// Returns a number in `range`, which must not be empty.
     fn within(&mut self, range: Range<u32>) -> u32;
@@ -52,7 +52,7 @@ impl RngExt for Rng {
     }
 }
 
-/// Consecutive key numbers of one shard; never empty.
+/// A non-empty range of consecutive keys in one shard, identified by their numbers.
 #[derive(Clone, Debug)]
 pub(crate) struct Keys {
     pub(crate) shard: Shard,
@@ -77,8 +77,9 @@ impl Keys {
     }
 }
 
-/// Returns a shard's key with this number; keys sort like their numbers. The first keys are
-/// prefixes of each other, both ends touch the neighbouring shards, and a few have the full length.
+/// Returns a shard's key with this number; keys sort like their numbers. To cover edge cases, the
+/// first keys are prefixes of each other, the first and last keys lie at the shard's boundaries,
+/// and a few keys have the maximum length.
 pub(crate) fn key(shard: Shard, number: u32) -> Bytes {
     let (low, high) = shard.first_bytes();
     let mut key = vec![low];
@@ -98,7 +99,7 @@ pub(crate) fn key(shard: Shard, number: u32) -> Bytes {
 /// One step of a run.
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
-    /// One batch of up to this many puts and deletes, with session changes.
+    /// Writes one batch of up to this many puts and deletes, with session changes.
     Write(Keys, u32),
     /// Puts a short value under every key.
     Fill(Keys),
@@ -106,11 +107,11 @@ pub(crate) enum Step {
     DeleteRange(Keys),
     /// Deletes every key of the range, whether it exists or not.
     DeleteBlindly(Keys),
-    /// Deletes the rows that are due, as the head does.
+    /// Deletes the shard's expired rows, as the head of a chain does.
     Expire(Shard),
     Wipe(Shard),
     Flush,
-    /// Compacts on another thread while writing to these keys.
+    /// Runs a compaction on another thread while writing to the given keys.
     Compact(Keys),
     /// Reads pages and single keys, from the newest state and from every held view.
     Read(Keys),
@@ -127,7 +128,7 @@ pub(crate) enum Step {
 }
 
 impl Step {
-    /// Returns whether `name` is the name of this step's variant.
+    /// Returns true if `name` is the name of this step's variant.
     pub(crate) fn is_named(&self, name: &str) -> bool {
         format!("{self:?}").split(['(', ' ']).next() == Some(name)
     }
@@ -136,26 +137,28 @@ impl Step {
 /// The ways to stop an engine without closing it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Crash {
-    /// The operating system keeps unsynced changes, which a later power cut can still take.
+    /// The process is killed. The operating system keeps its unsynced changes, which a later power
+    /// cut can still lose.
     Kill,
     PowerCut,
 }
 
-/// The sizes of one seed.
+/// The engine options and size limits that a seed has chosen.
 #[derive(Clone, Debug)]
 pub(crate) struct Workload {
     pub(crate) options: EngineOptions,
     shard_count: usize,
-    /// Most steps stay below this key number.
+    /// The size of the hot key range: most steps use only key numbers below it.
     hot_keys: u32,
-    /// Length limit of the occasional long value.
+    /// The maximum length in bytes of the occasional long value.
     value_bytes_max: usize,
 }
 
 /// Generates the steps of one kind.
 type Generator = fn(&Workload, &mut Rng) -> Vec<Step>;
 
-/// Each kind of step with its weight, and whether a seed may leave it out.
+/// The generator of each kind of step, its relative weight, and a flag that is true if a seed may
+/// leave it out.
 const GENERATORS: [(Generator, usize, bool); 16] = [
     (|w, rng| vec![Step::Write(w.keys(rng), 3)], 12, false),
     (|w, rng| vec![Step::Write(w.keys(rng), 300)], 12, false),
@@ -260,7 +263,8 @@ impl Workload {
         steps
     }
 
-    /// Reads repeatedly over thousands of deleted keys, then puts some of them again.
+    /// Returns steps that read repeatedly over thousands of deleted keys, then put some of them
+    /// again.
     fn drained_queue(&self, rng: &mut Rng) -> Vec<Step> {
         let (shard, start) = (self.shard(rng), rng.choose(&[0, 100, KEYS / 2]));
         let numbers = start..start + rng.within(1500..KEYS / 2);
@@ -282,8 +286,9 @@ impl Workload {
         steps
     }
 
-    /// Deletes all rows, in flushes of mixed sizes, and then writes only deletes. A compaction can
-    /// then leave no table at all, and whatever else is on disk decides what a restart finds.
+    /// Returns steps that delete all rows, in flushes of mixed sizes, and then write only deletes.
+    /// A compaction can then leave no table at all, so that a restart must recover from the
+    /// engine's other files.
     fn delete_everything(&self, rng: &mut Rng) -> Vec<Step> {
         let keys = |shard, numbers| Keys { shard, numbers };
         let mut steps = vec![Step::Flush];
@@ -318,7 +323,7 @@ impl Workload {
         }
     }
 
-    /// Returns the batch of [`Step::Write`].
+    /// Returns the random batch of puts, deletes and session changes that [`Step::Write`] applies.
     pub(crate) fn mixed_batch(&self, keys: &Keys, count: u32, seq: u64, rng: &mut Rng) -> Batch {
         // A merged row may be older than the stored one, or as old.
         let merge = rng.one_in(8);
@@ -391,7 +396,8 @@ pub(crate) fn delete(key: Bytes, seq: u64) -> RowChange {
     }
 }
 
-/// Returns a progress that identifies batch `seq`.
+/// Returns the shard progress to store with batch `seq`. It differs for each batch, and so
+/// identifies the batch after a crash.
 pub(crate) fn progress(seq: u64) -> Progress {
     Progress {
         applied: Seq::new(seq),

@@ -123,7 +123,8 @@ mod tests {
     use crate::check::history::History;
     use crate::check::operation::{Process, Response};
 
-    /// `a` then `b` acknowledged, `c` failed, `d` unknown.
+    /// Returns a history of four sequential appends: `a` and `b` are acknowledged, `c` fails, and
+    /// `d` has an unknown outcome.
     fn history() -> History {
         let written = Outcome::Ok(Response::Written { version: None });
         let mut history = History::new();

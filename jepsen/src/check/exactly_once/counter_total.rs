@@ -17,9 +17,9 @@ pub enum CounterTotalError {
         "the counter ends at {last}, below {lowest}: an acknowledged increment was lost, or a negative one counted twice"
     )]
     TooLow {
-        /// The final value.
+        /// The counter's final value.
         last: i128,
-        /// The lower bound.
+        /// The lowest value that the increments allow.
         lowest: i128,
     },
     /// The value is above the upper bound: an increment was applied twice.
@@ -27,9 +27,9 @@ pub enum CounterTotalError {
         "the counter ends at {last}, above {highest}: an increment counted twice, or a failed one was executed"
     )]
     TooHigh {
-        /// The final value.
+        /// The counter's final value.
         last: i128,
-        /// The upper bound.
+        /// The highest value that the increments allow.
         highest: i128,
     },
 }
@@ -81,7 +81,8 @@ mod tests {
     use crate::check::history::History;
     use crate::check::operation::{Process, Response};
 
-    /// Acknowledged 5 and -1, failed 100, unknown 10 and -3.
+    /// Returns a history of increments: 5 and -1 are acknowledged, 100 fails, and 10 and -3 have
+    /// unknown outcomes.
     fn history() -> History {
         let counted = Outcome::Ok(Response::Counted {
             value: None,

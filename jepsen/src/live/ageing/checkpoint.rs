@@ -1,4 +1,5 @@
-//! The checks of an idle cluster: disk use settles, and every replica has the right contents.
+//! Checkpoints of an ageing run: once the cluster is idle, its disk use must fall within bounds and
+//! every replica must match the model.
 
 use std::time::{Duration, Instant};
 
@@ -18,8 +19,8 @@ use super::{Abort, Cluster, usage};
 use crate::live::probe;
 use crate::live::testbed::Member;
 
-/// The time that chains have to become complete. A node that was excluded repeatedly rejoins after
-/// a backoff of up to 160 s.
+/// The timeout for all chains to reach full length and serve. A node that was excluded repeatedly
+/// rejoins after a backoff of up to 160 s.
 const COMPLETE_WITHIN: Duration = Duration::from_secs(300);
 
 /// A key range and the nodes that serve it.
@@ -68,7 +69,8 @@ async fn chains_now(cluster: &Cluster<'_>, replicas: usize) -> Result<Vec<Chain>
     Ok(newest.chains.iter().map(chain).collect())
 }
 
-/// Checks the cluster right after its last write. Wrong rows go to the store's observations.
+/// Takes a checkpoint right after the last write: waits for disk use to settle, and compares every
+/// replica with the model. Mismatched rows are recorded in the store's observations.
 pub(super) async fn take(
     cluster: &Cluster<'_>,
     store: &Store<'_>,
@@ -121,7 +123,8 @@ pub(super) async fn take(
     Ok(checkpoint)
 }
 
-/// Returns the first measurement that is small enough, or else one taken after `deadline`.
+/// Polls the nodes' resource usage until `is_small` accepts it. Returns that measurement, or else
+/// the first one taken after `deadline`.
 async fn settle(
     cluster: &Cluster<'_>,
     deadline: Instant,
@@ -137,7 +140,7 @@ async fn settle(
     }
 }
 
-/// Reads one node's own replica of a chain.
+/// Scans the chain's key range at `node`, reading only that node's own replica.
 async fn scan(cluster: &Cluster<'_>, node: Member, chain: &Chain) -> Result<Rows, Status> {
     let late = |_| Status::deadline_exceeded(format!("{node} does not respond"));
     let url = format!("http://{}", cluster.testbed.address(node).grpc);

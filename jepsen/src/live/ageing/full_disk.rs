@@ -1,8 +1,8 @@
-//! The phases in which disks fill.
+//! The phases of an ageing run that fill disks.
 //!
-//! Writers go on until they are refused, and keep trying for a while. They then delete their keys
-//! while the disk is still full, and writes must resume without an operator. Only the first shard
-//! is written, so that each of its members gets all the data.
+//! Writers write until the cluster refuses them, and keep trying for a while. They then delete
+//! their keys while the disk is still full, and writes must resume without an operator. Only the
+//! first shard is written, so that each of its members gets all the data.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -20,16 +20,16 @@ use super::verdict::{Measurement, millis};
 use super::{Abort, Cluster, Phase, Plan, checkpoint};
 use crate::live::testbed::Member;
 
-/// The name of the file that another program leaves in a data directory.
+/// The name of the file that fills a node's disk, as if another program had written it.
 const FOREIGN_FILE: &str = "foreign-file";
-/// Disks stay full for a sixtieth of the run, within these bounds. The upper one leaves time for
-/// several flushes and for a spare to take over.
+/// The minimum time for which disks stay full. The actual time is a sixtieth of the run, up to
+/// `HOLD_MAX`, which allows for several flushes and for a spare to take over.
 const HOLD_MIN: Duration = Duration::from_secs(1);
 const HOLD_MAX: Duration = Duration::from_secs(20);
-/// A disk that is not full after this long leaves the run undecided.
+/// The timeout for filling a disk. If no write has been refused by then, the run is undecided.
 const FILL_TIME_MAX: Duration = Duration::from_secs(300);
 
-/// Runs one phase for which [`Phase::fills_a_disk`] holds.
+/// Runs one of the phases that fill a disk; see [`Phase::fills_a_disk`].
 pub(super) async fn run(
     cluster: &Cluster<'_>,
     store: &Store<'_>,
@@ -51,7 +51,7 @@ pub(super) async fn run(
     let mut writers = Writer::all(store, plan, rng, &SHARDS[..1], "full");
     let mut foreign_files = Vec::new();
     if is_foreign {
-        // Something to delete while the disk is full.
+        // Write data that can be deleted while the disk is full.
         let bytes = plan.disk_bytes / 16 / plan.writers;
         try_join_all(writers.iter_mut().map(|writer| writer.fill(bytes))).await?;
         let directories = victims.iter().filter_map(|v| cluster.directories.get(v));
@@ -85,7 +85,7 @@ pub(super) async fn run(
 
 /// The progress of all writers towards a full disk.
 struct Filling {
-    /// Values that may still be written: at first, as much as a victim's disk holds.
+    /// The bytes of values that may still be written; initially the size of the disk to fill.
     bytes_left: Cell<u64>,
     began: Instant,
     first_refusal: Cell<Option<Instant>>,
@@ -117,7 +117,8 @@ impl Filling {
     }
 }
 
-/// Gives the victims disks of `bytes`, and the other nodes disks that the phase does not fill.
+/// Resizes the disks of `victims` to `bytes`, and all other disks to three times that, so that only
+/// the victims' disks fill.
 fn resize_disks(cluster: &Cluster<'_>, victims: &[Member], bytes: u64) -> Result<(), Abort> {
     for (node, disk) in &cluster.disks {
         let factor = if victims.contains(node) { 1 } else { 3 };

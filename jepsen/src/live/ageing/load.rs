@@ -1,6 +1,6 @@
-//! The phases that fill no disk: queue, churn, and fill and delete.
+//! The phases of an ageing run that fill no disk: `queue`, `churn` and `fill-delete`.
 //!
-//! Each writer owns the keys under its prefix. Writers alternate between the two shards.
+//! Each writer owns the keys under its prefix. Writers are assigned to the two shards round-robin.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -16,20 +16,23 @@ use super::{Abort, Plan, probes};
 
 /// The key prefix of each shard.
 pub(super) const SHARDS: [&str; 2] = ["a", "z"];
-/// A phase stops producing after this long, so that a slow machine still sees every phase.
+/// The maximum time for which a phase writes new data, so that a slow machine still runs every
+/// phase.
 const PRODUCE_TIME_MAX: Duration = Duration::from_secs(40);
-/// Disk bytes per queue item: 131,072 items for 1 GiB.
+/// The disk size in bytes per item of the queue phase: a disk of 1 GiB gets 131,072 items.
 const DISK_BYTES_PER_ITEM: u64 = 8 << 10;
-/// Disk bytes per churned key and per expiring key: 32,768 of each for 1 GiB.
+/// The disk size in bytes per key of the churn phase: a disk of 1 GiB gets 32,768 churned keys and
+/// as many expiring ones.
 const DISK_BYTES_PER_KEY: u64 = 32 << 10;
-/// Keys in a batch of small values.
+/// The number of keys in a batch of small values.
 const BATCH_KEYS: usize = 200;
-/// Items that a queue holds while it is being filled.
+/// The number of items that a queue holds before its writer starts to dequeue.
 const QUEUE_DEPTH: usize = 5 * BATCH_KEYS;
-/// Scans of each kind in one comparison of a drained queue.
+/// The number of scans of the drained queues, and of control scans, from which each median is
+/// taken.
 const SCAN_SAMPLES: usize = 21;
 
-/// One writer of one phase.
+/// A writer that owns the keys under one prefix during one phase.
 pub(super) struct Writer<'a> {
     store: &'a Store<'a>,
     pub(super) prefix: String,
@@ -76,8 +79,8 @@ impl<'a> Writer<'a> {
         numbers.map(|number| self.put(number, len, ttl)).collect()
     }
 
-    /// Returns puts of new keys and the size of their values: from 1 KiB to 5 MiB in all, with
-    /// values from 1 KiB to 256 KiB.
+    /// Returns a random batch of puts of new keys, and the total size of its values in bytes. A
+    /// batch has 1 KiB to 5 MiB, and each value 1 KiB to 256 KiB.
     pub(super) fn bulk(&mut self) -> (Vec<Change>, u64) {
         let (count, len) = match self.rng.below(16) {
             0 => (160, 32 << 10),
@@ -89,7 +92,7 @@ impl<'a> Writer<'a> {
         (self.append(count, len, Ttl::None), (count * len) as u64)
     }
 
-    /// Writes `bytes` of new values.
+    /// Writes new keys until their values total `bytes` or the phase's time limit is reached.
     pub(super) async fn fill(&mut self, bytes: u64) -> Result<(), Abort> {
         let mut written = 0;
         while written < bytes && self.has_time() {
@@ -100,7 +103,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Reads and deletes the oldest items.
+    /// Reads and deletes one batch of the oldest items in the writer's queue.
     async fn dequeue(&self) -> Result<(), Abort> {
         let keys = self.store.first_keys(&self.prefix, BATCH_KEYS).await?;
         let deletes: Vec<_> = keys.into_iter().map(Change::delete).collect();
@@ -174,8 +177,9 @@ pub(super) async fn queue(
     Ok(Measurement::None)
 }
 
-/// Measures scans over the drained queues until they are within their bound or the time is up.
-/// Nothing else may run meanwhile, or slow scans of the queues would delay the control scans too.
+/// Measures the latency of scans over the drained queues, repeating until it is within its bound or
+/// `SETTLE_TIME_MAX` has passed. No other load may run meanwhile, or slow scans of the queues would
+/// delay the control scans too.
 pub(super) async fn measure_drained_queues(store: &Store<'_>) -> Result<Measurement, Abort> {
     let drained = Instant::now();
     loop {
@@ -190,8 +194,9 @@ pub(super) async fn measure_drained_queues(store: &Store<'_>) -> Result<Measurem
     }
 }
 
-/// Returns the median times of a one-row scan over the queues and over keys without tombstones.
-/// The two alternate, so that other work on the machine slows both alike.
+/// Returns the median latencies, in microseconds, of a one-row scan over the queues and of a
+/// control scan over keys without tombstones. The two alternate, so that other work on the machine
+/// slows both alike.
 async fn compare_scans(store: &Store<'_>) -> Result<(u64, u64), Abort> {
     let prefixes = [probes::QUEUES, probes::CONSTANT_KEYS[0]];
     let mut times = [Vec::new(), Vec::new()];
@@ -205,7 +210,8 @@ async fn compare_scans(store: &Store<'_>) -> Result<(u64, u64), Abort> {
     Ok((drained, control))
 }
 
-/// Churns keys that live on from cycle to cycle, and waits until every short TTL has ended.
+/// Overwrites and deletes a set of keys that persists across cycles, then waits until every key
+/// with a short TTL has expired.
 pub(super) async fn churn(
     store: &Store<'_>,
     plan: &Plan,
@@ -235,8 +241,9 @@ pub(super) async fn churn(
     Ok(Measurement::Churn { expiry_delay_ms })
 }
 
-/// Writes a quarter of the disk and deletes most of it. The survivors are spread over all files, so
-/// space comes back only if files are rewritten; the next cycle deletes them.
+/// Fills a quarter of the disk, then deletes all but every 16th key. The remaining keys are spread
+/// over all files, so space is reclaimed only if compaction rewrites those files. The next cycle
+/// deletes them.
 pub(super) async fn fill_delete(
     store: &Store<'_>,
     plan: &Plan,

@@ -1,8 +1,10 @@
-//! The ageing workload: a long life of writes, deletes, expiry and full disks on real processes.
+//! The ageing workload: a soak test of writes, deletes, TTL expiry and full disks on real
+//! processes.
 //!
-//! A run repeats its [`Phase`]s until its time is up. Each phase ends with a checkpoint: the cluster
-//! goes idle, its disk use must settle, and every replica is compared with a model. Two restarts of
-//! all nodes, each with a checkpoint, end the run.
+//! A run repeats its [`Phase`]s until its time is up; one pass over all phases is a *cycle*. Each
+//! phase ends with a checkpoint: the cluster goes idle, its disk use must fall within bounds, and
+//! every replica is compared with a model. Two restarts of all nodes, each with a checkpoint, end
+//! the run.
 //!
 //! | module | job |
 //! |---|---|
@@ -42,7 +44,7 @@ use super::disks::SmallDisk;
 use super::testbed::{Member, Testbed};
 
 catena_proto::named! {
-    /// One kind of load.
+    /// A phase of an ageing run, which applies one kind of load.
     pub enum Phase {
         /// Queues that are filled at one end and drained at the other.
         Queue = "queue",
@@ -69,30 +71,30 @@ impl Phase {
     }
 }
 
-/// The parameters of a run.
+/// The parameters of an ageing run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The time limit for starting phases. Each phase runs at least once regardless.
     pub length: Duration,
-    /// Seed of keys, sizes and victims.
+    /// The seed for the choice of keys, value sizes and the nodes whose disks are filled.
     pub seed: u64,
-    /// The phases, in order; at least one.
+    /// The phases of each cycle, in order. Must not be empty.
     pub phases: Vec<Phase>,
-    /// Concurrent writers, each with its own keys.
+    /// The number of concurrent writers, each with its own keys.
     pub writers: u64,
-    /// Members of a complete chain.
+    /// The number of members in a chain at full length.
     pub replicas: usize,
-    /// Size of each node's disk. The amount of work in a phase is proportional to it.
+    /// The size of each node's disk in bytes. The amount of work in a phase is proportional to it.
     pub disk_bytes: u64,
-    /// The memory budget that the nodes were started with.
+    /// The memory budget in bytes that each node was started with.
     pub memory_budget_bytes: u64,
 }
 
-/// A serving cluster whose shards are split between `a/` and `z/`, and whose `log_retained_bytes`
-/// is [`LOG_RETAINED_BYTES`].
+/// The cluster under test. It must be serving, keep the prefixes `a/` and `z/` in different shards,
+/// and have `log_retained_bytes` set to [`LOG_RETAINED_BYTES`].
 #[derive(Debug)]
 pub struct Cluster<'a> {
-    /// The cluster's processes.
+    /// The testbed that runs the cluster's processes.
     pub testbed: &'a Testbed,
     /// The data directory of each node.
     pub directories: BTreeMap<Member, PathBuf>,
@@ -101,7 +103,7 @@ pub struct Cluster<'a> {
 }
 
 impl Cluster<'_> {
-    /// Every process with its gRPC address.
+    /// Returns every node and master with its gRPC address.
     fn members(&self) -> Vec<(Member, String)> {
         let addressed = |member| (member, self.testbed.address(member).grpc.to_string());
         self.testbed.members().map(addressed).collect()

@@ -2,7 +2,8 @@
 //!
 //! Each key has one writer, so its last acknowledged write is known. A write with an unknown
 //! outcome may take effect at any later time, even after later writes, so it stays a candidate for
-//! the rest of the run. Values are derived from a stamp, so the model does not store them.
+//! the rest of the run. Each value is generated from a unique number, its *stamp*, so the model
+//! does not store values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -10,16 +11,18 @@ use std::ops::Bound;
 use bytes::Bytes;
 use catena_proto::rng::Rng;
 
-/// Bytes that a row counts besides its key and value, as in the bound on disk use.
+/// The bytes that each row adds to the live data size besides its key and value, as in the bound on
+/// disk use.
 const ROW_OVERHEAD_BYTES: u64 = 32;
 const STAMP_BYTES: usize = size_of::<u64>();
 
-/// An incompressible value: its stamp, then pseudo-random bytes seeded by the stamp.
+/// An incompressible value: a unique 8-byte number (the stamp), then pseudo-random bytes seeded by
+/// that number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Value {
-    /// Unique in a run.
+    /// The number that identifies the value and seeds its bytes. It is unique within a run.
     pub(super) stamp: u64,
-    /// At least the 8 bytes of the stamp.
+    /// The length of the value in bytes, including the 8 bytes of the stamp.
     pub(super) len: usize,
 }
 
@@ -35,7 +38,7 @@ impl Value {
         bytes.into()
     }
 
-    /// Returns `None` for bytes that no stamp yields.
+    /// Recovers the stamp and length from a value's bytes. Returns `None` if the bytes are corrupt.
     pub(super) fn identify(bytes: &[u8]) -> Option<Self> {
         let stamp = u64::from_le_bytes(*bytes.first_chunk()?);
         let len = bytes.len();
@@ -47,9 +50,9 @@ impl Value {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ttl {
     None,
-    /// Ends within the phase.
+    /// A TTL that expires within the current phase.
     Short,
-    /// Outlasts the run.
+    /// A TTL that outlasts the run.
     Long,
 }
 
@@ -59,7 +62,7 @@ pub(super) struct Put {
     pub(super) ttl: Ttl,
 }
 
-/// A put, or a delete if there is none.
+/// A write to one key: a put, or a delete if `put` is `None`.
 #[derive(Clone, Debug)]
 pub(super) struct Change {
     pub(super) key: Bytes,
@@ -76,7 +79,7 @@ impl Change {
 /// A row that a read returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Row {
-    /// `None` if the value is corrupt.
+    /// The row's value; `None` if its bytes are corrupt.
     pub(super) value: Option<Value>,
     pub(super) has_ttl: bool,
     pub(super) version: u64,
@@ -84,7 +87,8 @@ pub(super) struct Row {
 
 pub(super) type Rows = BTreeMap<Bytes, Row>;
 
-/// The states that one key may be in; `None` is absent.
+/// The states that one key may be in: that of its last acknowledged write, or of any write with an
+/// unknown outcome. `None` means that the key is absent.
 #[derive(Debug, Default)]
 struct Candidates {
     acknowledged: Option<Put>,
@@ -111,7 +115,7 @@ impl Candidates {
     }
 }
 
-/// The keys that may exist. All others must be absent.
+/// The possible states of each key that may exist. All other keys must be absent.
 #[derive(Debug, Default)]
 pub(super) struct Model(BTreeMap<Bytes, Candidates>);
 
@@ -131,7 +135,7 @@ impl Model {
         }
     }
 
-    /// Notes that every acknowledged short TTL has ended.
+    /// Records that every acknowledged put with a short TTL has expired.
     pub(super) fn on_expired(&mut self) {
         self.0.retain(|_, candidates| {
             candidates.acknowledged.take_if(|put| put.ttl == Ttl::Short);
@@ -139,7 +143,8 @@ impl Model {
         });
     }
 
-    /// Returns the most live data that there can be: keys, values and a fixed overhead per row.
+    /// Returns an upper bound on the size of the live data in bytes: keys, values and a fixed
+    /// overhead per row.
     pub(super) fn live_bytes(&self) -> u64 {
         let row_bytes = |(key, candidates): (&Bytes, &Candidates)| {
             let len = candidates.iter().flatten().map(|put| put.value.len).max()?;
@@ -148,7 +153,8 @@ impl Model {
         self.0.iter().filter_map(row_bytes).sum()
     }
 
-    /// Describes each key in `start..end` for which `rows` has something that it must not have.
+    /// Compares `rows` with the model over `start..end`, and returns a message for each key that is
+    /// missing, unexpected or wrong.
     pub(super) fn mismatches(&self, start: &[u8], end: Option<&[u8]>, rows: &Rows) -> Vec<String> {
         let end = end.map_or(Bound::Unbounded, Bound::Excluded);
         let expected = self.0.range::<[u8], _>((Bound::Included(start), end));

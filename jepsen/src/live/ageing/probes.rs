@@ -15,7 +15,7 @@ use crate::live::latencies::Latencies;
 
 /// One key in each shard that is written once and read throughout the run.
 pub(super) const CONSTANT_KEYS: [&str; 2] = ["a/constant", "z/constant"];
-/// The prefix of the first shard's queues.
+/// The key prefix of the queue phase's items in the first shard.
 pub(super) const QUEUES: &str = "a/queue/";
 /// The keys that the put probe overwrites.
 const PUT_KEYS: [&str; 2] = ["a/probe", "z/probe"];
@@ -23,7 +23,7 @@ const VALUE_BYTES: usize = 100;
 /// The pause between rounds of probes.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// The latency histogram of each probe.
+/// One latency histogram for each kind of probe request.
 #[derive(Debug, Default)]
 pub(super) struct Histograms {
     get: Latencies,
@@ -64,7 +64,8 @@ pub(super) async fn prepare(store: &Store<'_>) -> Result<(), Abort> {
     Ok(())
 }
 
-/// Probes until `done` is set. Times include retries.
+/// Sends gets, scans and, if `with_puts`, puts until `done` is set. Returns their latencies, which
+/// include retries.
 pub(super) async fn run(
     store: &Store<'_>,
     with_puts: bool,

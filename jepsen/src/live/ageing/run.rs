@@ -17,7 +17,8 @@ const SAMPLE_EVERY: Duration = Duration::from_millis(250);
 /// The time that a node has to shut down cleanly before it is killed.
 const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Runs the plan. `stop_requested` ends it early, and `progress` gets a line for each step.
+/// Runs the ageing workload. The run ends early if `stop_requested` resolves. `progress` is called
+/// with a line of text for each step.
 pub async fn run(
     cluster: &Cluster<'_>,
     plan: &Plan,
@@ -76,7 +77,7 @@ async fn start_nodes(cluster: &Cluster<'_>, replicas: usize) -> Result<(), Abort
         .map(drop)
 }
 
-/// Records peak usage, and returns when a process has ended by itself.
+/// Records the nodes' peak disk and memory use, and returns once a process has exited unexpectedly.
 async fn sample_until_exit(
     cluster: &Cluster<'_>,
     observations: &RefCell<Observations>,
@@ -176,8 +177,9 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Restarts all nodes after a kill and after a clean shutdown. The masters go first, so that no
-    /// member is replaced and each replica has only what its own disk kept.
+    /// Kills and restarts all nodes, then shuts them down cleanly and restarts them, with a
+    /// checkpoint after each restart. The masters are killed first, so that no member is replaced
+    /// and each replica has only what its own disk kept.
     async fn restarts(&self) -> Result<(), Abort> {
         let (testbed, nodes) = (self.cluster.testbed, self.cluster.nodes());
         let masters = testbed.members().filter(|m| matches!(m, Member::Master(_)));

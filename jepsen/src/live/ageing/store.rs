@@ -13,8 +13,9 @@ use super::model::{Change, Model, Put, Row, Rows, Ttl, Value};
 use super::verdict::Observations;
 use super::{Abort, Cluster};
 
-/// An operation that has not succeeded after this long ends the run. It is above every bound of the
-/// verdict, so that a slow operation is reported with its time.
+/// The time after which an operation that has not succeeded ends the run as stalled. It exceeds
+/// every latency bound in `verdict`, so that an operation that is merely slow is reported with its
+/// latency.
 const STALL_AFTER: Duration = Duration::from_secs(90);
 /// The timeout of one attempt.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,7 +26,7 @@ pub(super) const SHORT_TTL: Duration = Duration::from_secs(1);
 /// The duration of [`Ttl::Long`].
 const LONG_TTL: Duration = Duration::from_secs(TTL_MAX.as_secs() / 2);
 
-/// Repeats `attempt` until it succeeds.
+/// Repeats `attempt` until it succeeds. After `STALL_AFTER`, fails with a stall that names `what`.
 pub(super) async fn retry<T, E: Display>(
     what: &str,
     attempt: impl AsyncFn() -> Result<T, E>,
@@ -51,17 +52,18 @@ pub(super) async fn retry_for<T, E: Display>(
     }
 }
 
-/// The cluster as the phases use it. All users are futures of one task.
+/// The client through which the phases access the cluster, with the model of the expected contents.
+/// It is not thread-safe: all its users run on one task.
 pub(super) struct Store<'a> {
     client: Client,
-    /// A connection of its own, so that probes do not queue behind the load in the client.
+    /// A separate client for the latency probes, so that they do not queue behind the load.
     probe_client: Client,
     pub(super) model: RefCell<Model>,
     pub(super) observations: &'a RefCell<Observations>,
     stamps: Cell<u64>,
 }
 
-/// The connection that a request takes.
+/// The client that sends a request: that of the load, or that of the latency probes.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Via {
     Load,
@@ -98,7 +100,7 @@ impl<'a> Store<'a> {
         }
     }
 
-    /// Returns a put of a new value of `len` bytes, at least 8.
+    /// Returns a put of a new, unique value of `len` bytes. `len` must be at least 8.
     pub(super) fn put(&self, key: String, len: usize, ttl: Ttl) -> Change {
         let stamp = self.stamps.replace(self.stamps.get() + 1);
         let value = Value { stamp, len };
@@ -108,7 +110,8 @@ impl<'a> Store<'a> {
         }
     }
 
-    /// Writes changes of distinct keys of one shard atomically, until that is acknowledged.
+    /// Writes `changes` atomically, retrying until the write is acknowledged. The keys must be
+    /// distinct and in one shard.
     pub(super) async fn write(&self, via: Via, changes: &[Change]) -> Result<(), Abort> {
         retry("a write", async || self.attempt(via, changes).await).await
     }
@@ -151,7 +154,7 @@ impl<'a> Store<'a> {
         result
     }
 
-    /// Returns the rows of a range, unchecked.
+    /// Returns the rows of a range, without comparing them with the model.
     pub(super) async fn scan(&self, via: Via, range: ScanRange) -> Result<Vec<ScanRow>, Abort> {
         let attempt = async || {
             let (mut scan, mut rows) = (self.client(via).scan(range.clone()), Vec::new());
@@ -163,7 +166,8 @@ impl<'a> Store<'a> {
         retry("a scan", attempt).await
     }
 
-    /// Returns the first keys under a prefix that only the caller writes, and checks their rows.
+    /// Returns the first `count` keys under `prefix`, and compares their rows with the model. Only
+    /// the caller may write under that prefix.
     pub(super) async fn first_keys(&self, prefix: &str, count: usize) -> Result<Vec<Bytes>, Abort> {
         let range = ScanRange::prefix(prefix.to_owned()).limited(count as u64);
         let found = self.scan(Via::Load, range.clone()).await?;
@@ -178,14 +182,16 @@ impl<'a> Store<'a> {
         Ok(rows.into_keys().collect())
     }
 
-    /// Records the rows of `start..end` that contradict the model.
+    /// Compares the rows of `start..end` with the model, and records each mismatch. `place` names
+    /// the source of the rows in the message.
     pub(super) fn check(&self, place: &str, start: &[u8], end: Option<&[u8]>, rows: &Rows) {
         let mismatches = self.model.borrow().mismatches(start, end, rows);
         let mut observations = self.observations.borrow_mut();
         observations.on_mismatches(place, &mismatches);
     }
 
-    /// Deletes the keys under a prefix of one shard, except those whose position `keep` accepts.
+    /// Deletes the keys under `prefix`, which must lie in one shard. A key is kept if `keep`
+    /// returns true for its index in key order.
     pub(super) async fn delete_prefix(
         &self,
         prefix: &str,
@@ -216,7 +222,8 @@ fn is_full(error: &Error) -> bool {
     matches!(error, Error::Failed(Cause::ReadOnly(_)))
 }
 
-/// Sends a single change as a plain put or delete, which take another path than batches.
+/// Sends `changes` as a batch. A single delete, or a single put without a TTL, is sent as a plain
+/// request instead, which exercises a different code path.
 async fn send(client: &Client, changes: &[Change]) -> Result<(), Error> {
     match changes {
         [Change { key, put: None }] => return client.delete(key.clone()).await.map(drop),

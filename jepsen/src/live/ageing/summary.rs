@@ -1,4 +1,4 @@
-//! The result of a run, as text and as JSON.
+//! The result of an ageing run, as text and as JSON.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ impl Summary {
         }
     }
 
-    /// Returns the verdict.
+    /// Returns the verdict on the run: good, bad or undecided.
     #[must_use]
     pub const fn outcome(&self) -> Outcome {
         self.result

@@ -1,4 +1,4 @@
-//! Disk and memory use of the nodes, measured from outside.
+//! Measures the disk and memory use of the nodes, from their data directories and `/proc`.
 
 use std::path::Path;
 
@@ -16,7 +16,8 @@ impl Usage {
     }
 }
 
-/// Returns the largest use of any node. Memory is the peak since the node's start.
+/// Returns the maximum over all nodes of the state size, log size and memory use. Memory use is the
+/// peak since the node started.
 pub(super) async fn largest(cluster: &Cluster<'_>) -> Result<Usage, Abort> {
     let nodes = cluster.directories.iter();
     let nodes = nodes.map(|(node, directory)| (cluster.testbed.pid(*node), directory.clone()));
@@ -33,7 +34,8 @@ pub(super) async fn largest(cluster: &Cluster<'_>) -> Result<Usage, Abort> {
     measured.map_err(|why| Abort::Harness(format!("measuring the nodes: {why}")))
 }
 
-/// Files that disappear during the walk count as empty.
+/// Returns the total size in bytes of the files under `path`. Files that disappear during the walk
+/// count as empty.
 fn directory_bytes(path: &Path) -> u64 {
     let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
     let sizes = entries.map(|entry| match entry.metadata() {

@@ -1,8 +1,9 @@
 //! The bounds of an ageing run, and the checks of its observations against them.
 //!
-//! The bounds on disk and memory are the product's. Those on time are wide enough for a small, busy
-//! machine: they catch stalls and collapses, and are no benchmark. The exception is the scan of a
-//! drained queue, which is compared with a scan that was measured at the same time.
+//! The bounds on disk and memory use are those that Catena promises. The bounds on latency are wide
+//! enough for a small, busy machine: they catch stalls and collapses, and are not a benchmark. The
+//! exception is the scan of a drained queue, which is compared with a control scan that is measured
+//! at the same time.
 
 use std::time::Duration;
 
@@ -10,34 +11,42 @@ use serde::Serialize;
 
 const MIB: u64 = 1 << 20;
 
-/// The `log_retained_bytes` of the cluster: the least allowed, so that trimming starts early.
+/// The cluster's `log_retained_bytes` setting: the lowest value allowed, so that log trimming
+/// starts early.
 pub const LOG_RETAINED_BYTES: u64 = 64 * MIB;
-/// Bound on an idle node's log: the retention plus four segments (the active one and spares).
+/// The maximum size of an idle node's log: the retained bytes plus four segments (the active one
+/// and spares).
 pub(super) const LOG_BYTES_MAX: u64 = LOG_RETAINED_BYTES + 4 * 32 * MIB;
-/// The time that an idle node has to give space back, and a freed disk to take writes again.
+/// The time within which an idle node must reclaim disk space, and within which writes must resume
+/// after a full disk is freed.
 pub(super) const SETTLE_TIME_MAX: Duration = Duration::from_secs(60);
-/// The time that an idle node has to trim its log. A learner that was dropped pins it for a minute.
+/// The time within which an idle node must trim its log. A dropped learner prevents trimming for a
+/// minute.
 pub(super) const LOG_SETTLE_TIME_MAX: Duration = Duration::from_secs(90);
-/// The time that a burst of keys has to disappear after its TTL has ended.
+/// The time within which a burst of keys must disappear after their TTL has expired.
 pub(super) const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(30);
-/// The median of a probe in any phase. Probes queue behind batches of several MiB.
+/// The maximum median latency of a probe in any phase, in microseconds. It is high because probes
+/// queue behind batches of several MiB.
 const MEDIAN_US_MAX: u64 = 1_000_000;
-/// The slowest read: a failover and the client's retries fit several times.
+/// The maximum latency of any read probe, in microseconds. It is several times the duration of a
+/// failover and the client's retries.
 const READ_US_MAX: u64 = 15_000_000;
-/// The 99th percentile of a probe over the whole run.
+/// The maximum 99th percentile latency of a probe over the whole run, in microseconds.
 const P99_US_MAX: u64 = 5_000_000;
 
-/// The size of an idle node's `state/` directory.
+/// Returns the maximum size in bytes of an idle node's `state/` directory, given the size of the
+/// live data.
 pub(super) const fn state_bytes_max(live_bytes: u64) -> u64 {
     2 * live_bytes + 16 * MIB
 }
 
-/// Bound on the median one-row scan of a drained queue, from the median without tombstones.
+/// Returns the maximum median latency of a one-row scan of a drained queue, given that of a scan
+/// without tombstones. Both are in microseconds.
 pub(super) const fn drained_scan_us_max(control_us: u64) -> u64 {
     5 * control_us + 1_000
 }
 
-/// Percentiles of one probe, in microseconds; all zero without samples.
+/// The latency percentiles of one kind of probe request, in microseconds; all zero without samples.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(super) struct Latency {
     pub(super) p50_us: u64,
@@ -45,7 +54,7 @@ pub(super) struct Latency {
     pub(super) max_us: u64,
 }
 
-/// The latency of each probe.
+/// The latency percentiles of the get, scan and put probes.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(super) struct ProbeLatencies {
     pub(super) get: Latency,
@@ -59,7 +68,7 @@ impl ProbeLatencies {
     }
 }
 
-/// The measurement that is particular to a kind of phase.
+/// The additional measurement that a queue, churn or full-disk phase takes.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(untagged)]
 pub(super) enum Measurement {
@@ -69,31 +78,33 @@ pub(super) enum Measurement {
     FullDisk { filled: bool, resumed_ms: u64 },
 }
 
-/// One completed phase.
+/// The measurements of one completed phase.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct PhaseRecord {
-    /// The phase and its cycle.
+    /// A label that names the phase and the cycle in which it ran.
     pub(super) name: String,
     pub(super) elapsed_ms: u64,
     pub(super) latency: ProbeLatencies,
     pub(super) measurement: Measurement,
 }
 
-/// The idle cluster after a phase or a restart.
+/// The measurements of the idle cluster after a phase or a restart.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Checkpoint {
     pub(super) after: String,
     pub(super) live_bytes: u64,
-    /// The largest `state/` directory, once within its bound or after [`SETTLE_TIME_MAX`].
+    /// The size of the largest `state/` directory of any node, measured once it is within its bound
+    /// or after [`SETTLE_TIME_MAX`].
     pub(super) state_bytes: u64,
-    /// The largest `log/` directory, likewise with [`LOG_SETTLE_TIME_MAX`].
+    /// The size of the largest `log/` directory of any node, measured once it is within its bound
+    /// or after [`LOG_SETTLE_TIME_MAX`].
     pub(super) log_bytes: u64,
     pub(super) settled_ms: u64,
     pub(super) replicas_compared: u64,
     pub(super) rows_compared: u64,
 }
 
-/// The largest use of any node at any time.
+/// Disk and memory use in bytes. Each field is the maximum over the measured nodes.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(super) struct Usage {
     pub(super) state_bytes: u64,
@@ -101,22 +112,23 @@ pub(super) struct Usage {
     pub(super) resident_bytes: u64,
 }
 
-/// Counts of write requests and their contents.
+/// The counts of write requests by outcome, and of the keys and bytes that they wrote.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(super) struct Writes {
     pub(super) acknowledged: u64,
     pub(super) failed: u64,
     pub(super) unknown: u64,
-    /// Failed because a disk was full.
+    /// The number of requests that failed because a disk was full.
     pub(super) refused: u64,
-    /// Requests that were refused although they contained only deletes.
+    /// The number of requests that were refused on a full disk although they contained only
+    /// deletes.
     pub(super) deletes_refused: u64,
     pub(super) keys_put: u64,
     pub(super) keys_deleted: u64,
     pub(super) value_bytes: u64,
 }
 
-/// Everything that a run has observed.
+/// All measurements and failures of a run, from which its verdict is computed.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Observations {
     pub(super) memory_budget_bytes: u64,
@@ -125,10 +137,10 @@ pub(super) struct Observations {
     pub(super) peak: Usage,
     pub(super) phases: Vec<PhaseRecord>,
     pub(super) checkpoints: Vec<Checkpoint>,
-    /// Rows that contradict the model or another replica.
+    /// The number of mismatches between a replica's rows and the model or another replica.
     pub(super) mismatches: u64,
     pub(super) first_mismatch: Option<String>,
-    /// Processes that ended by themselves.
+    /// A description of each process that exited unexpectedly.
     pub(super) exits: Vec<String>,
     /// The operation that made no progress and ended the run.
     pub(super) stall: Option<String>,
@@ -136,7 +148,7 @@ pub(super) struct Observations {
     pub(super) interruption: Option<String>,
 }
 
-/// The result of a run.
+/// The verdict on an ageing run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
@@ -157,7 +169,7 @@ pub(super) enum Unit {
     Ms,
 }
 
-/// The observation that came closest to its bound, or exceeded it most.
+/// The result of one check: the observation that came closest to its bound, or exceeded it most.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Check {
     pub(super) check: &'static str,
@@ -171,7 +183,8 @@ pub(super) struct Check {
 /// An observed value, its bound, and where it was observed.
 type Sample = (u64, u64, String);
 
-/// Returns `None` if the run has no sample for the check.
+/// Builds a check from the sample with the highest ratio of observed value to bound. Returns `None`
+/// if there is no sample.
 fn worst(
     check: &'static str,
     unit: Unit,
@@ -318,7 +331,7 @@ mod tests {
         Measurement::FullDisk { filled, resumed_ms }
     }
 
-    /// A run in which every observation is exactly at its bound.
+    /// Returns the observations of a run in which every value is exactly at its bound.
     fn at_the_bounds() -> Observations {
         let latency = Latency {
             p50_us: 1_000_000,

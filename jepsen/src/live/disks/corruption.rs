@@ -15,7 +15,7 @@ use catena_proto::rng::Rng;
 /// The location of a flipped bit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Flipped {
-    /// The file.
+    /// The path of the corrupted file.
     pub file: PathBuf,
     /// The byte offset in the file.
     pub byte: u64,

@@ -21,7 +21,8 @@ impl DiskImage {
         Self(tree)
     }
 
-    /// Mounts what a killed process leaves: unsynced changes are visible, and still unsynced.
+    /// Mounts the image on `dir` as a killed process would leave it: unsynced changes are visible,
+    /// and still unsynced.
     ///
     /// # Errors
     /// The mount fails.
@@ -29,7 +30,8 @@ impl DiskImage {
         FaultyDisk::mount_tree(dir, self.0, Rng::new(seed))
     }
 
-    /// Mounts what a power cut leaves. The seed decides which unsynced changes survive.
+    /// Mounts the image on `dir` as a power cut would leave it. `seed` decides which unsynced
+    /// changes survive.
     ///
     /// # Errors
     /// The mount fails.
@@ -40,7 +42,8 @@ impl DiskImage {
     }
 }
 
-/// Reservoir sampling of one image from a sequence of moments whose length is not known.
+/// Picks one image uniformly at random from a sequence of disk states of unknown length (reservoir
+/// sampling).
 #[derive(Debug)]
 pub(super) struct Sampler {
     rng: Rng,

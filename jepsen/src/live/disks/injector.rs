@@ -89,7 +89,7 @@ impl FromStr for DiskFault {
     }
 }
 
-/// The class of a call, which determines the faults that affect it.
+/// The class of a file system call, which determines the faults that affect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Call {
     Read,
@@ -97,7 +97,7 @@ pub(super) enum Call {
     Sync,
 }
 
-/// The failure of a call.
+/// The reason why a file system call failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallError {
     /// An injected fault, a power cut, or a blocked call that was failed.
@@ -112,10 +112,10 @@ impl From<FsError> for CallError {
     }
 }
 
-/// A call, including the code that sends its reply.
+/// A file system call, including the code that sends its reply to the kernel.
 type Job = Box<dyn FnOnce(Result<&mut Disk, CallError>) + Send>;
 
-/// The state that calls operate on.
+/// The disk state that file system calls operate on.
 #[derive(Debug)]
 pub(super) struct Disk {
     pub(super) tree: Tree,

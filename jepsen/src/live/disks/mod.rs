@@ -54,7 +54,8 @@ pub struct FaultyDisk {
     dir: PathBuf,
     injector: Arc<Injector>,
     rng: Mutex<Rng>,
-    /// Unmounts on drop, which must happen before the guard is dropped.
+    /// The FUSE session. Dropping it unmounts the disk, which must happen before the guard is
+    /// dropped.
     session: Option<BackgroundSession>,
     _guard: MountGuard,
 }
@@ -183,14 +184,15 @@ impl FaultyDisk {
         self.injector.with(|disk| DiskImage::of(&disk.tree))
     }
 
-    /// Starts to sample the moments before each write and sync, for [`FaultyDisk::take_sample`].
+    /// Starts to sample the disk's state before each write and sync, for
+    /// [`FaultyDisk::take_sample`].
     pub fn start_sampling(&self, seed: u64) {
         let sampler = Sampler::new(seed);
         self.injector.with(|disk| disk.sampler = Some(sampler));
     }
 
-    /// Ends the sampling and returns the disk as it was before one of the writes and syncs since
-    /// its start, each with equal probability. Returns `None` if there was none.
+    /// Ends the sampling, and returns the disk as it was just before a uniformly chosen write or
+    /// sync since [`FaultyDisk::start_sampling`]. Returns `None` if there was no write or sync.
     #[must_use]
     pub fn take_sample(&self) -> Option<DiskImage> {
         self.injector.with(|disk| disk.sampler.take())?.into_image()

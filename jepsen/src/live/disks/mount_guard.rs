@@ -14,7 +14,8 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-/// In `/proc/PID/stat` the state follows the name, which may contain any character. `Z` is a killed
+/// The watchdog's shell script, which unmounts `$2` once process `$1` is gone or a zombie. In
+/// `/proc/PID/stat` the state follows the name, which may contain any character; `Z` is a killed
 /// process that cannot finish exiting.
 const SCRIPT: &str = r#"trap "" HUP INT TERM
 while read -r stat <"/proc/$1/stat"; do

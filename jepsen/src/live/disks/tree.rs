@@ -27,7 +27,7 @@ pub(super) enum Kind {
     Link(PathBuf),
 }
 
-/// An inode.
+/// An inode: a file, directory or symbolic link.
 #[derive(Clone, Debug)]
 pub(super) struct Node {
     pub(super) kind: Kind,

@@ -9,8 +9,8 @@ use crate::check::operation::Op;
 
 /// Number of lists in use at a time.
 pub(super) const ACTIVE_KEYS: u32 = 2;
-/// Requests per list before it is retired. Low, because each read returns and records the whole
-/// list.
+/// Requests per list before it is replaced with a new one. The limit is low because each read
+/// returns and records the whole list.
 pub(super) const USES_MAX: u32 = 150;
 
 /// Appends and reads until the segment ends.

@@ -22,7 +22,7 @@ use crate::live::timeline::OpOutcome;
 
 /// Number of banks in use at a time.
 pub(super) const ACTIVE_KEYS: u32 = 2;
-/// Requests per bank before it is retired.
+/// Requests per bank before it is replaced with a new one.
 pub(super) const USES_MAX: u32 = 250;
 /// The accounts of each bank.
 const ACCOUNTS: [&str; 4] = ["a", "b", "c", "d"];

@@ -9,7 +9,7 @@ use crate::check::operation::Op;
 
 /// Number of counters in use at a time.
 pub(super) const ACTIVE_KEYS: u32 = 2;
-/// Requests per counter before it is retired.
+/// Requests per counter before it is replaced with a new one.
 pub(super) const USES_MAX: u32 = 300;
 
 /// Increments and reads until the segment ends.

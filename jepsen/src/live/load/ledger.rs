@@ -24,7 +24,7 @@ pub struct Ledger {
 #[derive(Clone, Copy, Debug)]
 struct FinalState {
     segment: u64,
-    /// `None` if the key did not exist.
+    /// The key's version at its final read; `None` if the key did not exist.
     version: Option<Seq>,
     /// True if no write with an unknown outcome can still change the key.
     is_certain: bool,
@@ -64,7 +64,8 @@ impl Ledger {
         self.evicted
     }
 
-    /// Describes each tracked key whose version in `found` is not permitted.
+    /// Compares the versions in `found` with the ledger, and returns a message for each key that
+    /// was lost or changed unexpectedly.
     #[must_use]
     pub fn violations(&self, found: &BTreeMap<Bytes, Seq>) -> Vec<String> {
         let violation = |(key, expected): (&Bytes, &FinalState)| {

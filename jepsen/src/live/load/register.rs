@@ -11,7 +11,7 @@ use crate::check::operation::{Expect, Op, Outcome, Response};
 
 /// Number of keys in use at a time.
 pub(super) const ACTIVE_KEYS: u32 = 3;
-/// Requests per key before it is retired.
+/// Requests per key before it is replaced with a new one.
 pub(super) const USES_MAX: u32 = 300;
 
 /// The key, value and version of a client's last read, for its next condition.

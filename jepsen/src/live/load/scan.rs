@@ -16,7 +16,7 @@ use crate::live::timeline::OpOutcome;
 
 /// Number of keys in use at a time.
 pub(super) const ACTIVE_KEYS: u32 = 8;
-/// Requests per key before it is retired. Retired keys stay in the scanned range.
+/// Requests per key before it is replaced with a new one. Replaced keys stay in the scanned range.
 pub(super) const USES_MAX: u32 = 400;
 
 /// Writes, deletes and scans until the segment ends.

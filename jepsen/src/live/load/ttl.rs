@@ -12,7 +12,7 @@ use crate::check::operation::Op;
 
 /// Number of keys in use at a time.
 pub(super) const ACTIVE_KEYS: u32 = 8;
-/// Requests per key before it is retired.
+/// Requests per key before it is replaced with a new one.
 pub(super) const USES_MAX: u32 = 200;
 
 /// Writes with and without TTLs, deletes and reads until the segment ends.

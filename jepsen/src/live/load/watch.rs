@@ -14,7 +14,7 @@ use crate::check::watch::WatchRecord;
 
 /// Number of keys in use at a time.
 pub(super) const ACTIVE_KEYS: u32 = 8;
-/// Requests per key before it is retired.
+/// Requests per key before it is replaced with a new one.
 pub(super) const USES_MAX: u32 = 300;
 /// Maximum number of messages before a watch is dropped and resumed from its token.
 const MESSAGES_MAX: u64 = 400;

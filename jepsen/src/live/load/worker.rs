@@ -49,9 +49,9 @@ pub(super) struct Worker {
     pub(super) process: Process,
     pub(super) rng: Rng,
     shared: Arc<SharedState>,
-    /// `None` until connected.
+    /// The SDK client; `None` while the worker is disconnected.
     client: Option<Client>,
-    /// Number of values generated, which makes each one unique.
+    /// The number of values generated so far. Each value includes it, and is therefore unique.
     writes: u64,
 }
 

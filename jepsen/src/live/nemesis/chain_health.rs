@@ -27,14 +27,14 @@ pub(super) struct Chain {
     pub(super) serving: BTreeSet<u64>,
 }
 
-/// The chains at one point in time.
+/// The members and health of all chains at one point in time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ChainHealth {
     pub(super) chains: Vec<Chain>,
 }
 
 impl ChainHealth {
-    /// Queries every running node.
+    /// Requests the status of every node, and builds the chains' health from the responses.
     pub(super) async fn new(testbed: &Testbed) -> Self {
         let nodes = testbed.members().filter(|m| matches!(m, Member::Node(_)));
         let statuses = join_all(nodes.map(async |node| {

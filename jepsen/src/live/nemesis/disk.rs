@@ -28,7 +28,8 @@ const SLOW_MS: [u64; 3] = [2, 20, 200];
 pub(super) enum Active {
     /// Heal the disk, and restart the node if it exited.
     Faulty,
-    /// Like `Faulty`, but cut the power first, which loses the data of the fake fsyncs.
+    /// Like `Faulty`, but cut the power first, which loses the data that the disk only pretended to
+    /// fsync.
     Lying,
     /// The node is down; restart it.
     Down,

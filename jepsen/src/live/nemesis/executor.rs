@@ -48,7 +48,7 @@ pub struct FaultContext<'a> {
     pub disks: BTreeMap<Member, FaultyDisk>,
 }
 
-/// A step in the life of a fault.
+/// The stage or outcome of a fault that a [`FaultEvent`] reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// The fault starts.
@@ -68,7 +68,7 @@ pub struct FaultEvent {
     pub number: usize,
     /// The kind of fault.
     pub kind: Kind,
-    /// The step that the fault has reached.
+    /// The stage that the fault has reached.
     pub phase: Phase,
     /// A description of the fault.
     pub text: String,

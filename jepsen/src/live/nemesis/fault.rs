@@ -1,4 +1,4 @@
-//! One fault, with its kind, victims and severity, drawn from a seed. Pure.
+//! Generates one fault from a seed: its victims and severity. This module does no I/O.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -14,15 +14,15 @@ use crate::live::testbed::{Sandbox, clock_library};
 /// The machine capability that a kind of fault requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Requirement {
-    /// Only control over child processes.
+    /// The fault needs only control over child processes.
     Nothing,
-    /// Network namespaces.
+    /// The fault needs network namespaces.
     Hosts,
-    /// Network namespaces and a TUN interface.
+    /// The fault needs network namespaces and a TUN interface.
     Relay,
-    /// Network namespaces and libfaketime.
+    /// The fault needs network namespaces and libfaketime.
     Clocks,
-    /// FUSE mounts.
+    /// The fault needs FUSE mounts.
     Disks,
 }
 

@@ -12,7 +12,8 @@ use catena_proto::rng::Rng;
 use super::{Fault, Kind, Topology};
 use crate::live::testbed::Member;
 
-/// A fault-free start, in which clients connect and the report gets a baseline.
+/// The fault-free time at the start of a run, in which clients connect and the report gets a
+/// baseline.
 const QUIET_START: Duration = Duration::from_secs(2);
 /// Time that a victim needs to be detected as failed, catch up as a learner and rejoin its chains.
 const RECOVERY: Duration = Duration::from_secs(4);
@@ -24,9 +25,9 @@ const PAUSE_MS_MAX: u64 = 3_000;
 pub struct Planned {
     /// The start time, relative to the start of the run.
     pub at: Duration,
-    /// The duration.
+    /// The time from the fault's start until it is healed.
     pub lasts: Duration,
-    /// The fault.
+    /// The fault to inject, with its victims and parameters.
     pub fault: Fault,
 }
 
@@ -50,8 +51,7 @@ impl Planned {
             && !disturbs(other, &mine)
     }
 
-    /// Returns true if the fault is too severe or too delicate to overlap with one that impairs a
-    /// member.
+    /// Returns true if the fault must not overlap with another one that degrades or stops a member.
     fn is_exclusive(&self) -> bool {
         !matches!(
             self.fault.kind,

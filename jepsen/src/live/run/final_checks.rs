@@ -21,7 +21,7 @@ use crate::live::testbed::{Member, UnexpectedExit};
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout of a segment's final reads after all faults are healed.
 const READ_BACK_TIMEOUT: Duration = Duration::from_secs(120);
-/// Replaces both timeouts after a stop request.
+/// The timeout that replaces `HEALTHY_TIMEOUT` and `READ_BACK_TIMEOUT` after a stop request.
 const STOPPING_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between polls of a cluster that is not healthy yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -162,7 +162,8 @@ impl Run<'_> {
         Client::connect(endpoints.collect::<Vec<_>>(), Options::default()).await
     }
 
-    /// Checks that no process exited unexpectedly. Only a node whose disk failed may, and it must.
+    /// Checks that no process exited unexpectedly. In a run with disk faults, a node may exit with
+    /// the status for a failed disk.
     pub(super) fn check_exits(&self) -> FinalCheck {
         let unexpected_exits = self.context.lab.unexpected_exits();
         let has_disk_faults = self

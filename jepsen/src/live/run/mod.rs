@@ -32,7 +32,8 @@ use crate::check::report::Verdict;
 #[doc(hidden)]
 pub use crate::compat::harness::run::*;
 
-/// Duration of a segment. Its history has some ten megabytes and takes a second or two to check.
+/// The duration of a history segment. Its history has about ten megabytes and takes a second or two
+/// to check.
 const SEGMENT_DURATION: Duration = Duration::from_secs(180);
 /// Number of passing histories kept besides the newest one. Failing ones are all kept.
 const PASSED_HISTORIES_KEPT: usize = 2;
@@ -62,9 +63,9 @@ pub enum RunError {
     /// The history could not be written or read.
     #[error("cannot access the history {}: {why}", path.display())]
     History {
-        /// The file.
+        /// The path of the history file.
         path: PathBuf,
-        /// The I/O error.
+        /// The error from accessing the file.
         why: io::Error,
     },
     /// The testbed failed.
@@ -98,7 +99,7 @@ struct Run<'a> {
     faults: BTreeMap<usize, FaultRecord>,
     /// Failures of the cluster to recover from a fault.
     findings: Vec<String>,
-    /// True after a stop request.
+    /// True if a stop request has ended the run early.
     is_cut_short: bool,
 }
 

@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 use super::TestbedError;
 use super::member::Member;
 
-/// The thread-safe build of the library.
+/// The file name of libfaketime's thread-safe build.
 const LIBRARY: &str = "libfaketimeMT.so.1";
-/// The directories in which distributions install it.
+/// The directories in which Linux distributions install libfaketime.
 const LIBRARY_DIRS: [&str; 5] = [
     "/usr/lib/x86_64-linux-gnu/faketime",
     "/usr/lib/aarch64-linux-gnu/faketime",
@@ -33,7 +33,7 @@ pub(super) struct Clocks {
     dir: tempfile::TempDir,
 }
 
-/// Returns the path of the library, if it is installed.
+/// Returns the path of libfaketime, if it is installed.
 pub(crate) fn library() -> Option<PathBuf> {
     let paths = LIBRARY_DIRS.iter().map(|dir| Path::new(dir).join(LIBRARY));
     paths.into_iter().find(|path| path.exists())

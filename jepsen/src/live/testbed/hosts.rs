@@ -35,7 +35,7 @@ pub(super) struct Hosts {
     faults: NetFaults,
     /// The rate limits currently configured, in bytes per second.
     rates: BTreeMap<Member, u32>,
-    /// Started with the first delay fault.
+    /// The task that delays packets; `None` until the first delay fault.
     relay: Option<Relay>,
 }
 

@@ -73,9 +73,9 @@ pub struct Addresses {
 
 /// The clients' address, and every host's gateway.
 pub(super) const CLIENTS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
-/// The gRPC port. It is below the kernel's range of ephemeral ports.
+/// The gRPC port of every member. It is below the kernel's range of ephemeral ports.
 const GRPC: u16 = 7401;
-/// The HTTP port.
+/// The HTTP port of every member.
 const HTTP: u16 = 7402;
 
 /// Assigns each member an address: on its own host if `isolated`, or else on loopback.

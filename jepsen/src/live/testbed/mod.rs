@@ -60,17 +60,17 @@ pub enum TestbedError {
     /// An external tool failed.
     #[error("{what}: {why}")]
     Tool {
-        /// The command.
+        /// The command line of the tool.
         what: String,
-        /// The error.
+        /// The cause of the failure.
         why: String,
     },
     /// A system call failed.
     #[error("{what}: {why}")]
     System {
-        /// The operation.
+        /// The operation that the testbed attempted.
         what: String,
-        /// The error.
+        /// The cause of the failure.
         why: std::io::Error,
     },
     /// The operation needs network namespaces, but the harness runs on loopback.
@@ -103,7 +103,7 @@ pub struct NetFaultHandle(NetFaultId);
 pub struct Testbed {
     sandbox: Sandbox,
     addresses: BTreeMap<Member, Addresses>,
-    /// `None` on loopback.
+    /// The members' network namespaces; `None` if the testbed runs on loopback.
     hosts: Option<tokio::sync::Mutex<Hosts>>,
     clocks: Option<Clocks>,
     spawner: process::Spawner,

@@ -14,9 +14,9 @@ use super::relay;
 /// A directed link between two peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Link {
-    /// The sender.
+    /// The peer that sends packets on the link.
     pub from: Peer,
-    /// The receiver.
+    /// The peer that receives packets on the link.
     pub to: Peer,
 }
 

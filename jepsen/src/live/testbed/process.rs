@@ -42,7 +42,7 @@ pub struct UnexpectedExit {
     pub at: Instant,
     /// The member whose process exited.
     pub member: Member,
-    /// The exit status.
+    /// The exit code or signal with which the process ended.
     pub status: ExitStatus,
     /// The last lines of the process's log.
     pub last_words: String,
@@ -193,8 +193,8 @@ impl Spawner {
         Ok(Self(requests))
     }
 
-    /// Spawns a command. With `bound`, the process dies with this thread; that replaces the PID
-    /// namespace on loopback.
+    /// Spawns a command. If `bound` is true, the process is killed when the spawner thread ends,
+    /// which ensures cleanup when there is no PID namespace.
     pub(super) async fn spawn(
         &self,
         mut argv: Vec<String>,

@@ -124,7 +124,7 @@ pub fn enter() -> Result<Entered, TestbedError> {
 /// Like [`enter`], but with explicit arguments and stdout for the inner process.
 ///
 /// # Errors
-/// As [`enter`].
+/// See [`enter`].
 pub fn enter_with(
     arguments: impl IntoIterator<Item = OsString>,
     stdout: Stdio,
@@ -170,8 +170,8 @@ fn try_namespaces(user: &[&str]) -> Result<(), String> {
     Err(stderr.trim().replace('\n', "; "))
 }
 
-/// Runs the inner harness to completion. Its stdin is a lifeline, which closes when this process
-/// requests a stop or dies.
+/// Runs the inner harness to completion. Its stdin is a pipe (the *lifeline*) that closes when this
+/// process requests a stop or dies.
 fn outside(
     user: &[&str],
     arguments: impl IntoIterator<Item = OsString>,
@@ -229,7 +229,8 @@ fn ended(status: std::io::Result<std::process::ExitStatus>) -> Result<u8, Testbe
     }
 }
 
-/// Mounts private copies of the directories that the testbed writes to, and watches the lifeline.
+/// Sets up the inner harness: mounts a private tmpfs on each directory that the testbed writes to,
+/// and watches stdin for the outer process's stop request or death.
 fn inside() -> Result<Sandbox, TestbedError> {
     for dir in ["/run", "/dev/shm"] {
         let mounted = mount("tmpfs", dir, "tmpfs", MountFlags::empty(), None);

@@ -21,12 +21,13 @@ const RULE: &str = "a watch delivers exactly the committed changes";
 #[derive(Debug)]
 struct Watcher {
     cursor: Cursor,
-    /// The node that it is connected to, that node's incarnation, and the server side of the watch.
+    /// The watcher's connection: the node, that node's incarnation, and the server side of the
+    /// watch.
     at: Option<(u64, Incarnation, Watch)>,
     /// The highest position delivered, tracked independently of the cursor under test. `None`
     /// before the first batch.
     delivered: Option<Seq>,
-    /// True if no node can resume from its position, so that it must start over.
+    /// True if no node can resume from the watcher's position, so that the watcher must start over.
     must_restart: bool,
 }
 

@@ -52,7 +52,7 @@ pub(super) struct PendingWrite {
     kind: Kind,
     began: Mono,
     attempt: Attempt,
-    /// Set while this worker opens the session, which is a request with retries of its own.
+    /// The retry state of the request that opens the session, while this worker is opening it.
     opening: Option<Attempt>,
     request_id: Option<RequestId>,
     at: WriteState,

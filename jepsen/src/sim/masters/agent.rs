@@ -20,18 +20,18 @@ use catena_proto::time::Mono;
 use super::CLUSTER;
 use super::rollouts::Load;
 
-/// The way in which a node handles configs.
+/// The way in which a simulated node handles pushed configs: normally, or with an injected fault.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Mode {
     #[default]
     Normal,
-    /// Accepts and persists configs, but does not put them into effect.
+    /// The node accepts and persists configs, but does not put them into effect.
     Deaf,
-    /// Refuses every push.
+    /// The node refuses every push.
     Nack,
-    /// Cannot persist a config.
+    /// The node cannot persist a config.
     Unwritable,
-    /// Cannot persist a config, and subscribes again after each push.
+    /// The node cannot persist a config, and subscribes again after each push.
     Flapping,
 }
 
@@ -153,7 +153,7 @@ impl Agent {
         }
     }
 
-    /// Passes the permissions to delete on to the replicas (M5).
+    /// Forwards the masters' permissions to delete removed replicas to node `n`'s replicas (M5).
     pub(super) fn delete(n: u64, world: &mut World, deletions: &[Deletion]) {
         for Deletion { shard, epoch } in deletions.iter().copied() {
             // Every simulated node has a replica of every shard. A real node has none for a shard
@@ -191,7 +191,7 @@ impl Agent {
         }
     }
 
-    /// Offers a full config. Returns true if it was accepted.
+    /// Offers a full config to the node's acceptor. Returns true if it was accepted.
     pub(super) fn accept(&mut self, n: u64, world: &mut World, offered: &ClusterConfig) -> bool {
         if matches!(self.mode, Mode::Deaf | Mode::Nack) {
             return false;

@@ -14,7 +14,8 @@ use super::link::Sender;
 pub(super) const RULE: &str = "C6: one process holds an identity";
 
 impl Masters {
-    /// Lets each copy subscribe once; one that is declared a duplicate exits.
+    /// Lets each duplicate process subscribe to the leader once. A process that the leader rejects
+    /// as a duplicate exits.
     pub(super) fn subscribe_duplicates(&mut self, leader: &mut Leader, world: &mut World) {
         let now = world.now;
         self.duplicates.retain(|n| {

@@ -35,7 +35,7 @@ const TOLERANCE: Duration = Duration::from_millis(50);
 /// A process that has not run for this long is certainly unavailable.
 const DOWN_AFTER: Duration = Duration::from_secs(4);
 
-/// The state of the invariants that span time.
+/// The past events that the invariant checks need to remember.
 #[derive(Debug, Default)]
 pub(super) struct Invariants {
     /// The last time at which each node reached each master.
@@ -43,8 +43,8 @@ pub(super) struct Invariants {
     /// The send time of the last message that each master received from each node; `None` after a
     /// disconnect.
     last_received: BTreeMap<(u64, usize), Option<Mono>>,
-    /// The members that, as far as the proposer of a removal could know, had all committed records;
-    /// by shard and by the epoch that the removal ends.
+    /// For each proposed removal, the members that its proposer could know to have all committed
+    /// records. The key is the shard and the epoch that the removal ends.
     known: BTreeMap<(ShardId, Epoch), BTreeSet<NodeId>>,
     /// The control loop's exclusions since each chain was last at full length and in sync.
     unhealed: Vec<(WallMs, NodeId, ShardId)>,
@@ -166,8 +166,8 @@ fn exclusions(command: &Command) -> Option<(ShardId, &[Removal])> {
 }
 
 impl Invariants {
-    /// Returns the state for restored masters. Only the nodes' configs carry over, since they still
-    /// must not regress.
+    /// Returns the checker's state after the masters are restored. Only the nodes' configs carry
+    /// over, since they still must not regress.
     pub(super) fn after_restore(before: Self) -> Self {
         Self {
             held: before.held,
@@ -232,8 +232,8 @@ impl Invariants {
         known.or_default().extend(complete);
     }
 
-    /// Returns the members known to have all committed records when the end of `epoch` was
-    /// proposed.
+    /// Returns the members that were known to have all committed records when the removal that ends
+    /// `epoch` was proposed.
     pub(super) fn known_complete(&self, shard: ShardId, epoch: Epoch) -> BTreeSet<NodeId> {
         self.known.get(&(shard, epoch)).cloned().unwrap_or_default()
     }
@@ -277,8 +277,8 @@ impl Invariants {
                 let rule = "SUSPICION_HOLD: an isolated leader excludes no node";
                 world.oracle.report_violation(rule, what);
             }
-            // The exclusion counts as one for death if its cause says so, or if the node has not
-            // reached this master for a long time.
+            // The node counts as excluded for being dead if the stated cause says so, or if it has
+            // not reached this master for a long time.
             let signs = [
                 AbsenceReason::NeverCame,
                 AbsenceReason::Broken,

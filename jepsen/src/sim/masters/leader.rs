@@ -23,14 +23,14 @@ const STORE_INTERVAL: Duration = Duration::from_secs(10);
 /// A deposed leader steps down after this time without a quorum.
 const STEP_DOWN_AFTER: Duration = Duration::from_millis(1_500);
 
-/// One master.
+/// A simulated master: its replicated state and, while it leads, its term.
 #[derive(Debug)]
 pub(super) struct Master {
     pub(super) up: bool,
     pub(super) state: MasterState,
-    /// The number of log entries that it has applied.
+    /// The number of log entries that this master has applied.
     pub(super) applied: usize,
-    /// True while it applies nothing (`mlag`).
+    /// True while this master applies no log entries (script command `mlag`).
     pub(super) lags: bool,
     pub(super) term: Option<Term>,
 }
@@ -55,8 +55,8 @@ pub(super) struct Term {
     /// Commands that are proposed and not committed, in order.
     pub(super) proposing: VecDeque<Command>,
     proposed_at: Mono,
-    /// The log length after its last committed proposal. A proposer learns of a commit by applying
-    /// it.
+    /// The log length after this leader's last committed proposal. A proposer learns of a commit by
+    /// applying it.
     committed: usize,
     stored: ConfigPosition,
     stored_at: Option<Mono>,

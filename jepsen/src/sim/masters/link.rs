@@ -22,12 +22,12 @@ pub(super) enum ToNode {
     Closed,
 }
 
-/// One subscription.
+/// The two message queues of one node's subscription to a master.
 #[derive(Clone, Debug)]
 pub(super) struct Stream {
     pub(super) node: u64,
     pub(super) master: usize,
-    /// The arrival time, the send time and the message.
+    /// The messages in flight to the master, as (arrival time, send time, message).
     up: VecDeque<(Mono, Mono, ToMaster)>,
     down: VecDeque<(Mono, ToNode)>,
 }

@@ -79,11 +79,12 @@ pub(in crate::sim) struct Masters {
     commit_delay: Duration,
     /// Operator commands in flight, each with its commit time.
     operator_commands: VecDeque<(Mono, Command)>,
-    /// The last backup.
+    /// The masters' state at the last backup, if one was taken.
     backup: Option<MasterState>,
-    /// True while the masters run on old data directories and have not noticed.
+    /// True while the masters run on outdated copies of their data directories and have not
+    /// detected that.
     is_rolled_back: bool,
-    /// The nodes that have a running duplicate.
+    /// The nodes for which a second process runs from a copy of the data directory.
     duplicates: BTreeSet<u64>,
 }
 

@@ -54,8 +54,9 @@ impl Masters {
         self.truth.frozen().is_some()
     }
 
-    /// Registers the chain configs that a committed command decided with the `World`. `thawed` is
-    /// the config from which restored masters continue.
+    /// Registers with the `World` the chain configs that a committed command has decided. If the
+    /// command ended the wait after a restore, `thawed` is the config from which the masters
+    /// continue.
     pub(super) fn decide(&self, world: &mut World, thawed: Option<&ClusterConfig>) {
         let Some(config) = self
             .truth

@@ -26,8 +26,8 @@ const LATENCY_NORMAL: Duration = Duration::from_millis(1);
 const LATENCY_BAD: Duration = Duration::from_secs(2);
 /// The soak time, short enough for some rollouts to finish within a run.
 const SOAK: Duration = Duration::from_secs(6);
-/// One statistics window plus the delays of a report and a proposal. A node without a request for
-/// this long has contributed no data.
+/// The time without a request after which a node has contributed no data to a rollout: one
+/// statistics window, plus the delays of a report and a proposal.
 const DATA_AGE_MAX: Duration = Duration::from_secs(9);
 
 /// A node's simulated request load and the statistics that it reports.

@@ -161,7 +161,7 @@ impl Masters {
         Some(())
     }
 
-    /// Checks a liveness condition that a directed schedule has waited for.
+    /// Executes an `expect` command: reports a violation unless the named condition holds now.
     fn expect(&self, world: &mut World, what: &[&str]) -> Option<()> {
         let (rule, violation) = match what {
             ["outside", n] => {
