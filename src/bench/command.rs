@@ -1,4 +1,4 @@
-//! `catena bench`: the flags, and the setup of clients and load from them.
+//! `catena bench`: parses the flags, and sets up the clients and the load.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -19,9 +19,10 @@ use crate::cli::runtime::{run_multi_threaded, run_single_threaded};
 
 /// Minimum timeout of a write under `--gap`, which has to outlast the outage that it measures.
 const GAP_TIMEOUT_MIN: Duration = Duration::from_secs(60);
-/// See [`Load::warm_up`].
+/// The time under load before the measurement starts; see [`Load::warm_up`].
 const WARM_UP: Duration = Duration::from_secs(1);
-/// See [`Load::error_backoff`]. Short compared with any gap that is worth reporting.
+/// A worker's pause after an error; see [`Load::error_backoff`]. It is much shorter than any outage
+/// that `--gap` is meant to measure.
 const ERROR_BACKOFF: Duration = Duration::from_millis(1);
 
 /// Arguments of `catena bench`.

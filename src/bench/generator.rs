@@ -19,9 +19,9 @@ use super::meter::{Meter, OperationError, Totals, Window};
 use super::process_stats::{CpuSample, CpuUsage};
 use super::schedule::Schedule;
 
-/// Concurrent writes of [`preload`].
+/// The number of concurrent writes during [`preload`].
 pub const PRELOAD_WORKERS: usize = 256;
-/// Rows that one operation of [`Workload::Scan`] reads.
+/// The number of rows that one operation of [`Workload::Scan`] reads.
 const SCAN_ROWS: u64 = 100;
 /// Redraw interval of the progress bar.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
@@ -55,9 +55,9 @@ impl Workload {
 /// The parameters of one measurement.
 #[derive(Clone, Debug)]
 pub struct Load {
-    /// The kind of operations.
+    /// The kind of operations to generate.
     pub workload: Workload,
-    /// The key space.
+    /// The keys to choose from, and their popularity distribution.
     pub keys: Keys,
     /// The value of every write.
     pub value: Bytes,
@@ -81,7 +81,7 @@ pub struct Load {
 /// The result of [`measure`].
 #[derive(Clone, Debug)]
 pub struct Measurement {
-    /// The counts and latencies.
+    /// The operation counts and latencies within the measurement window.
     pub totals: Totals,
     /// The actual length of the measurement.
     pub elapsed: Duration,

@@ -14,14 +14,14 @@ use crate::cli::output::Output;
 #[derive(Debug, Serialize)]
 pub(super) struct IdleReport {
     workload: &'static str,
-    /// The total over all processes; 100 is one core.
+    /// The total CPU use of all server processes; 100 is one core.
     server_cpu_percent: f64,
     server_memory_peak_mib: Option<u64>,
     processes: usize,
     seconds: u64,
 }
 
-/// Measures the processes `pids` for `seconds`.
+/// Measures the CPU and memory use of the processes `pids` over `seconds`.
 pub(super) async fn measure(pids: &[u32], seconds: u64) -> Result<IdleReport, Failure> {
     let (before, started) = (CpuSample::now(pids), Instant::now());
     let used = || {
@@ -45,7 +45,7 @@ pub(super) async fn measure(pids: &[u32], seconds: u64) -> Result<IdleReport, Fa
 }
 
 impl IdleReport {
-    /// Prints the report.
+    /// Prints the report as JSON or as a table.
     pub(super) fn print(&self, output: &mut Output) -> Result<(), Failure> {
         if output.is_json() {
             return output.json(self);

@@ -12,21 +12,24 @@ const LATENCY_NS_MAX: u64 = 3_600_000_000_000;
 const DIGITS: u8 = 3;
 /// Number of separately locked histograms, so that workers on different cores rarely contend.
 const STRIPES: usize = 16;
-/// The value of a window bound that has not been reached yet.
+/// The value of `begin_ns` or `end_ns` before the measurement window has begun or ended.
 const NOT_YET: u64 = u64::MAX;
 
 static THREADS: AtomicUsize = AtomicUsize::new(0);
 thread_local! {
-    /// Each thread uses one stripe, which stays in its cache: recording counts as client CPU time.
+    /// The index of this thread's histogram. A fixed one stays in the CPU cache, which matters
+    /// because recording counts as client CPU time.
     static STRIPE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % STRIPES;
 }
 
 /// The rule that decides whether an operation belongs to the measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Window {
-    /// Count the operations that complete during it, and abandon those in flight at its end.
+    /// Count the operations that complete during the measurement, and abandon those in flight at
+    /// its end.
     Completed,
-    /// Count the operations that start during it, and wait for all of them to complete.
+    /// Count the operations that start during the measurement, and wait for all of them to
+    /// complete.
     Started,
 }
 
@@ -62,11 +65,11 @@ struct Stripe {
 /// The counts and latencies of a measurement.
 #[derive(Clone, Debug)]
 pub struct Totals {
-    /// Operations that succeeded.
+    /// The number of operations that succeeded.
     pub succeeded: u64,
-    /// Operations that failed and were not applied.
+    /// The number of operations that failed and were not applied.
     pub errors: u64,
-    /// Writes that may or may not have been applied.
+    /// The number of writes that may or may not have been applied.
     pub unknown: u64,
     /// The latencies of the successful operations, in nanoseconds.
     pub latencies: Histogram<u64>,
@@ -175,7 +178,7 @@ impl Meter {
         u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Merges the stripes.
+    /// Returns the counts and latencies, merged over all threads' histograms.
     pub(super) fn totals(&self) -> Totals {
         let mut totals = Totals {
             succeeded: 0,

@@ -82,7 +82,7 @@ impl Report {
         }
     }
 
-    /// Prints the report.
+    /// Prints the report as JSON or as a table.
     pub(crate) fn print(&self, output: &mut Output) -> Result<(), Failure> {
         if output.is_json() {
             return output.json(self);

@@ -1,4 +1,4 @@
-//! The start times of an open loop.
+//! The schedule of an open-loop benchmark, which starts operations at a fixed rate.
 //!
 //! A dedicated thread releases the operations, because Tokio's timers have a resolution of one
 //! millisecond, which would be added to every latency.

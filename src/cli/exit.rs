@@ -8,7 +8,7 @@ use std::process::ExitCode;
 /// Exit status of every command except the daemons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
-    /// Failed; nothing was changed.
+    /// The command failed, and nothing was changed.
     Failed = 1,
     /// The command line is invalid.
     Usage = 2,
@@ -46,7 +46,7 @@ pub(crate) struct Failure {
     pub(crate) code: &'static str,
     /// The operation that failed, such as `put greeting`.
     pub(crate) what: String,
-    /// The cause.
+    /// The reason why the operation failed.
     pub(crate) why: String,
     /// The suggested next step. May be empty.
     pub(crate) help: String,

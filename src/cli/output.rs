@@ -127,11 +127,11 @@ pub(crate) fn table(headers: &[&str], rows: Vec<Vec<String>>) -> String {
     expecting = "expected a key or value as a string or as {\"base64\":\"…\"}"
 )]
 pub(crate) enum JsonBytes {
-    /// Valid UTF-8.
+    /// Bytes that are valid UTF-8, written as a JSON string.
     Text(String),
-    /// Any other bytes.
+    /// Bytes that are not valid UTF-8, written as a JSON object.
     Binary {
-        /// Standard alphabet, padded.
+        /// The bytes in base64, with the standard alphabet and padding.
         base64: String,
     },
 }
@@ -148,7 +148,7 @@ impl From<&[u8]> for JsonBytes {
 }
 
 impl JsonBytes {
-    /// Decodes the bytes.
+    /// Returns the original bytes, or an error if the base64 is invalid.
     pub(crate) fn bytes(self) -> Result<Vec<u8>, base64::DecodeError> {
         match self {
             Self::Text(text) => Ok(text.into_bytes()),

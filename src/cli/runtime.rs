@@ -7,8 +7,8 @@ use tokio::runtime::Builder;
 
 use super::exit::Failure;
 
-/// Time that blocking tasks get to finish after the command has. A DNS lookup or a disk that hangs
-/// must not keep the process alive.
+/// The time that blocking tasks get to finish after the command has ended. A DNS lookup or a disk
+/// that hangs must not keep the process alive.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs a client command on the current thread, which has the shortest startup time.

@@ -15,7 +15,7 @@ pub(crate) struct Args {
     shell: Shell,
 }
 
-/// Prints the script.
+/// Prints the completion script for the selected shell.
 pub(crate) fn run(
     args: Args,
     mut definition: clap::Command,

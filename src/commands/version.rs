@@ -26,7 +26,7 @@ fn features() -> Vec<&'static str> {
         .collect()
 }
 
-/// Prints the version.
+/// Prints the version, build features and storage engines.
 pub(crate) fn run(output: &mut Output) -> Result<(), Failure> {
     let version = Version {
         version: env!("CARGO_PKG_VERSION"),

@@ -105,7 +105,8 @@ impl std::fmt::Display for Scalar {
     }
 }
 
-/// An array, or one string with commas as the matching flag takes it.
+/// A list in a config file: a TOML array, or one comma-separated string as the matching flag takes
+/// it.
 #[derive(Debug, Deserialize)]
 #[serde(untagged, expecting = "expected an array of strings, or one string")]
 pub(crate) enum List {
@@ -114,7 +115,7 @@ pub(crate) enum List {
 }
 
 impl List {
-    /// Returns the items.
+    /// Returns the list's items, splitting a single string at its commas.
     pub(crate) fn into_items(self) -> Vec<String> {
         match self {
             Self::Items(items) => items,

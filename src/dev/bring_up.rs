@@ -21,8 +21,8 @@ use crate::cli::output::note;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout of one status request.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
-/// Time that the masters of an existing cluster get to elect a leader before it is announced
-/// anyway.
+/// The time that the masters of an existing cluster get to elect a leader. After it, the cluster is
+/// reported as ready without one.
 const LEADER_GRACE: Duration = Duration::from_secs(3);
 /// Interval between "still waiting" messages.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -45,10 +45,11 @@ pub(crate) async fn until_serving(layout: &Layout, config: ClusterConfig) -> Res
     Ok(())
 }
 
-/// Waits until every chain serves and, in a new cluster, until all processes respond.
+/// Waits until every chain of a cluster with masters serves and, in a new cluster, until all
+/// processes respond.
 ///
-/// An existing cluster does not need its masters for that. They get [`LEADER_GRACE`] to elect a
-/// leader, so that an admin command that follows finds one.
+/// An existing cluster serves without its masters. They get [`LEADER_GRACE`] to elect a leader, so
+/// that an admin command that follows finds one.
 pub(crate) async fn under_masters(cluster: &ClusterFile) {
     let new = cluster.to_bootstrap.is_some();
     wait(async || {

@@ -21,13 +21,13 @@ const MASTERS_DEFAULT: u32 = 3;
 const NODES_DEFAULT: u32 = 3;
 /// Default number of replicas per shard, if there are enough nodes.
 const REPLICAS_DEFAULT: u32 = 3;
-/// Time that the start of an existing cluster waits for its snapshot store.
+/// The timeout for reading the snapshot store when an existing cluster starts.
 const STORE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// A local cluster whose processes are ready to be started.
 #[derive(Debug)]
 pub(crate) struct LocalCluster {
-    /// The IDs and addresses.
+    /// The IDs and addresses of the cluster and its processes.
     pub(crate) cluster: ClusterFile,
     /// The config in the snapshot store, for a cluster without masters; otherwise `None`.
     pub(crate) config: Option<ClusterConfig>,
@@ -228,7 +228,8 @@ pub(crate) async fn reopen(
         ));
     }
     let config = if cluster.masters.is_empty() {
-        // The state is needed only to finish creating chains; nodes start from their own disks.
+        // The stored config is needed only to finish creating chains; nodes start from their own
+        // disks.
         let newest = tokio::time::timeout(STORE_TIMEOUT, store::newest(layout, cluster.cluster_id));
         let newest = newest.await.ok().transpose()?;
         if newest.is_none() {

@@ -25,7 +25,8 @@ use crate::cli::exit::Failure;
 
 /// The name of `cluster.json` until the cluster is completely created.
 const UNFINISHED: &str = "cluster.json.new";
-/// Time that a start waits for the lock. A `dev` that was just killed may still hold it.
+/// The timeout for acquiring the directory lock, which a `catena dev` that was just killed may
+/// still hold.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 const LOCK_RETRY: Duration = Duration::from_millis(10);
 
@@ -79,9 +80,10 @@ pub(crate) struct NodeEntry {
 #[derive(Debug)]
 pub(crate) struct Layout {
     dir: PathBuf,
-    /// The kernel releases the lock when the process ends, even if it is killed.
+    /// The lock on the directory. The kernel releases it when the process ends, even if it is
+    /// killed.
     _lock: DirLock,
-    /// Deletes a temporary directory when dropped.
+    /// The temporary directory, if no `--dir` was given. It is deleted when dropped.
     temporary: Option<tempfile::TempDir>,
 }
 
@@ -129,7 +131,7 @@ impl Layout {
         self.temporary.is_some()
     }
 
-    /// Returns the directory.
+    /// Returns the absolute path of the cluster's directory.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
@@ -193,7 +195,8 @@ impl Layout {
         }
     }
 
-    /// Lists what an interrupted creation left behind. `None` if the directory holds anything else.
+    /// Lists the files that an interrupted creation left behind. Returns `None` if the directory
+    /// holds anything else.
     fn leftovers(&self) -> std::io::Result<Option<Vec<PathBuf>>> {
         let (mut leftovers, mut is_marked) = (Vec::new(), false);
         for entry in std::fs::read_dir(&self.dir)? {
@@ -235,7 +238,8 @@ impl Layout {
         begin().map_err(|why| write_failed(&self.dir.join(UNFINISHED), &why))
     }
 
-    /// Turns the mark of [`Layout::begin_creation`] into `cluster.json`, in one step.
+    /// Completes the creation: writes `cluster` to the marker file of [`Layout::begin_creation`],
+    /// and renames that file atomically to `cluster.json`.
     pub(crate) fn finish_creation(&self, cluster: &ClusterFile) -> Result<(), Failure> {
         let path = self.dir.join("cluster.json");
         write_and_rename(&self.dir.join(UNFINISHED), &path, cluster)

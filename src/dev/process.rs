@@ -50,7 +50,7 @@ pub(crate) struct ChildExit {
     pub(crate) index: usize,
     /// The child's PID.
     pub(crate) pid: u32,
-    /// The exit status.
+    /// The exit code or signal with which the child ended.
     pub(crate) status: ExitStatus,
 }
 

@@ -19,13 +19,13 @@ pub(crate) struct Ready {
     nodes: Vec<Entry>,
 }
 
-/// One process.
+/// The ready file's entry for one node or master.
 #[derive(Clone, Debug, Serialize)]
 struct Entry {
     id: u64,
     addr: String,
     http: String,
-    /// Null while the process is not running.
+    /// The process ID; null while the process is not running.
     pid: Option<u32>,
     dir: String,
     cmd: Vec<String>,

@@ -60,7 +60,7 @@ pub(crate) fn start(filter: Option<&str>, format: LogFormat) -> Result<(), Failu
     };
     let mut filter = EnvFilter::try_new(log).map_err(|why| invalid(&why))?;
     if !log.contains("lsm_tree") {
-        // The library logs several lines at the level info for every table.
+        // `lsm_tree` logs several lines at the info level for every table.
         let quiet = "lsm_tree=error".parse().map_err(|why| invalid(&why))?;
         filter = filter.add_directive(quiet);
     }

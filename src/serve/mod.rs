@@ -113,22 +113,22 @@ fn apply(config: &CommonConfig) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Configures the C library's allocator. It reads its tunables only when a program starts, so the
-/// program starts again, as the same process. A tunable that the environment sets is kept.
+/// Configures glibc's allocator. glibc reads its tunables only at program start, so the process
+/// re-executes itself with them set. Tunables that the environment already sets are kept.
 fn tune_allocator() {
     const VARIABLE: &str = "GLIBC_TUNABLES";
-    // The C library removes the tunables from the environment of a program that is setuid or
-    // setgid, or has capabilities. Only this marker shows that the program has started again.
+    // glibc removes the tunables from the environment of a program that is setuid or setgid, or has
+    // capabilities. Only this marker then shows that the process has already re-executed itself.
     const MARKER: &str = "_CATENA_ALLOCATOR_TUNED";
     if std::env::var_os(MARKER).is_some() {
         return;
     }
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let tunables = [
-        // Huge pages: an uncached read mostly waits for the page tables.
+        // Use huge pages, because an uncached read mostly waits for page table walks.
         ("glibc.malloc.hugetlb", 1),
-        // Each arena keeps what its threads have freed. With the default of eight a core, and
-        // large buffers inside them, a node that stores large values exceeds its memory budget.
+        // Each arena keeps what its threads have freed. With the default of eight arenas per core,
+        // and large buffers inside them, a node that stores large values exceeds its memory budget.
         ("glibc.malloc.arena_max", cores.max(2)),
         ("glibc.malloc.mmap_threshold", 512 << 10),
         ("glibc.malloc.trim_threshold", 8 << 20),
@@ -139,14 +139,14 @@ fn tune_allocator() {
         .map(|(name, value)| format!(":{name}={value}"))
         .collect();
     if !added.is_empty() {
-        // It returns only on failure, and then the defaults stay.
+        // `exec_self` returns only on failure, and then the allocator keeps its defaults.
         let tuned = current + &added;
         exec_self(&[(VARIABLE, tuned.trim_start_matches(':')), (MARKER, "1")]);
     }
 }
 
-/// Starts this program again in the same process, with the same arguments and these additional
-/// variables. Returns only on failure.
+/// Re-executes this program in the same process, with the same arguments and the additional
+/// environment `variables`. Returns only on failure.
 fn exec_self(variables: &[(&str, &str)]) -> std::io::Error {
     let program = match std::env::current_exe() {
         Ok(program) => program,

@@ -1,4 +1,4 @@
-//! Signals of the daemons and of `catena dev`.
+//! Signal handling of nodes, masters and `catena dev`.
 
 use std::task::Poll;
 
@@ -12,7 +12,8 @@ use crate::cli::exit::Failure;
 pub(crate) struct StopSignals(Vec<Signal>);
 
 impl StopSignals {
-    /// Handles a daemon's signals: SIGTERM and SIGINT stop it, SIGHUP is logged.
+    /// Installs the signal handlers of a node or master: SIGTERM and SIGINT stop it, and SIGHUP is
+    /// only logged.
     pub(crate) fn of_daemon() -> Result<Self, Failure> {
         let mut hangup = listen(Number::HUP)?;
         catena_daemon::essential::spawn("signals", async move {
@@ -23,7 +24,8 @@ impl StopSignals {
         Self::new(&[Number::TERM, Number::INT])
     }
 
-    /// Handles the signals of `catena dev`. It also stops with its terminal, except under `nohup`.
+    /// Installs the signal handlers of `catena dev`: SIGTERM, SIGINT and SIGHUP stop it. SIGHUP
+    /// stays ignored under `nohup`.
     pub(crate) fn of_dev() -> Result<Self, Failure> {
         if is_ignored(Number::HUP) {
             return Self::new(&[Number::TERM, Number::INT]);
@@ -39,7 +41,7 @@ impl StopSignals {
         signals.collect::<Result<_, _>>().map(Self)
     }
 
-    /// Returns at the next signal.
+    /// Waits for the next stop signal.
     pub(crate) async fn next(&mut self) {
         std::future::poll_fn(|context| {
             let mut signals = self.0.iter_mut();

@@ -38,7 +38,7 @@ Examples:
     },
 }
 
-/// The JSON result.
+/// The JSON output of `catena backup create` and `verify`.
 #[derive(Clone, Debug, Serialize)]
 struct BackupLine {
     file: String,
@@ -46,7 +46,7 @@ struct BackupLine {
     cluster_id: String,
     generation: u64,
     config_version: u64,
-    /// Unix time in milliseconds; 0 for an object from the snapshot store.
+    /// The time of the backup in Unix milliseconds; 0 for an object from the snapshot store.
     taken_at_ms: u64,
     nodes: usize,
     chains: usize,

@@ -30,7 +30,7 @@ Examples:
     Versions,
 }
 
-/// One node's versions.
+/// The output for one node: how far the cluster config has propagated to it.
 #[derive(Debug, Serialize)]
 struct VersionLine<'a> {
     node: u64,

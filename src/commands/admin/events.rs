@@ -33,7 +33,7 @@ pub(crate) struct Args {
     limit: Option<u32>,
 }
 
-/// One event.
+/// One entry of the event log, as printed in JSON or as a table row.
 #[derive(Debug, Serialize)]
 struct EventLine {
     no: u64,

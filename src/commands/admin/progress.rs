@@ -31,7 +31,8 @@ impl Spinner {
     }
 }
 
-/// Extrapolates linearly. Returns an empty string unless `fraction` is strictly between 0 and 1.
+/// Formats the remaining time, extrapolated linearly from the completed `fraction`. Returns an
+/// empty string unless `fraction` is strictly between 0 and 1.
 fn format_time_left(elapsed: Duration, fraction: f64) -> String {
     if fraction <= 0.0 || fraction >= 1.0 {
         return String::new();

@@ -23,7 +23,7 @@ pub(crate) struct Args {
     target: String,
 }
 
-/// The JSON result.
+/// The JSON output of `catena why`.
 #[derive(Debug, Serialize)]
 struct WhyLine {
     thing: String,

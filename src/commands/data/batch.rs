@@ -50,7 +50,8 @@ struct ResultLine {
     rows: Option<Vec<PreviousLine>>,
 }
 
-/// Adds one object to the batch. `is_else` is true once an `else` has been read.
+/// Adds the operation in the JSON object `line` to the batch. `is_else` is true once an `else` has
+/// been read.
 fn add(batch: Batch, mut line: Object, is_else: &mut bool) -> Result<Batch, String> {
     if let Some(name) = line.unknown() {
         return Err(format!("unknown field `{name}`"));
@@ -76,7 +77,8 @@ fn add(batch: Batch, mut line: Object, is_else: &mut bool) -> Result<Batch, Stri
         }
         "del" | "delete" => batch.delete(line.required_bytes("key")?),
         "incr" => {
-            // A null may be a number that a script failed to compute.
+            // Reject null instead of using the default: a script may have failed to compute the
+            // number.
             let by = match line.is_null("by") {
                 true => return Err("`by` is null".into()),
                 false => line.integer("by")?.unwrap_or(1),
@@ -125,7 +127,8 @@ fn condition(line: &mut Object) -> Result<Expect, String> {
     }
 }
 
-/// Returns the batch, and its conditions in words. An object may span lines.
+/// Parses the batch from `input`, where a JSON object may span lines. Also returns a description of
+/// each condition, for error messages.
 fn read(input: impl Read) -> Result<(Batch, Vec<String>), Failure> {
     const HELP: &str = "nothing was written; `catena batch --help` shows the format and the limits";
     let text = text::read(input, limits::BATCH);
@@ -163,7 +166,7 @@ fn read(input: impl Read) -> Result<(Batch, Vec<String>), Failure> {
     Ok((batch, conditions))
 }
 
-/// Runs the command.
+/// Runs `catena batch`.
 pub(super) async fn run(_: &Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let (batch, conditions) = read(std::io::stdin().lock())?;
     let client = connect(global).await?;

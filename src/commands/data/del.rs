@@ -36,12 +36,12 @@ struct RangeLine {
     deleted: u64,
 }
 
-/// Runs the command.
+/// Runs `catena del`.
 pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let Some(key) = &args.key else {
         let range = args.range.range(args.encoding)?;
         if range.is_everything() && !args.all {
-            // Usually an unset variable in a script.
+            // An empty prefix or bound usually comes from an unset variable in a script.
             return Err(Failure::usage(
                 "del",
                 "the prefix or bounds are empty, which would delete every key",

@@ -18,7 +18,7 @@ pub(super) struct Header {
     pub(super) cluster_id: String,
 }
 
-/// One key.
+/// The line of one exported key, with its value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RowLine {
     pub(super) key: JsonBytes,

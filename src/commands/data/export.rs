@@ -46,8 +46,8 @@ struct ResultLine {
     bytes: u64,
 }
 
-/// The export being written. `shard` holds the current shard, with the offset and checksum at its
-/// start.
+/// The writer of an export file. `shard` holds the shard being exported, with the file offset and
+/// checksum at its start, so that its rows can be discarded.
 struct ExportWriter {
     file: BufWriter<File>,
     checksum: RowChecksum,
@@ -116,7 +116,7 @@ impl ExportWriter {
     }
 }
 
-/// Runs the command.
+/// Runs `catena export`.
 pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let range = args.range.range(args.encoding)?.snapshot();
     let what = format!("export {}", args.file.display());
@@ -128,7 +128,8 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         };
         Failure::local(what.as_str(), why, help)
     };
-    // An interrupted shard is read again, and stdout cannot take its rows back.
+    // Buffer stdout in a temporary file: an interrupted shard is read again, and rows that were
+    // already printed could not be discarded.
     let (new, file) = if to_stdout {
         (None, tempfile::tempfile().map_err(local)?)
     } else {

@@ -34,7 +34,8 @@ pub(crate) struct Args {
 #[derive(Serialize)]
 struct ReadLine {
     key: JsonBytes,
-    /// `null` for a missing key among several; a single missing key prints only the error.
+    /// The key's value, or `null` if it is one of several keys and is missing. A single missing key
+    /// prints only the error.
     value: Option<JsonBytes>,
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<u64>,
@@ -57,7 +58,7 @@ fn line(key: &[u8], row: Option<&Value>) -> ReadLine {
     }
 }
 
-/// Runs the command.
+/// Runs `catena get`.
 pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let keys = args.keys.iter().map(|key| args.encoding.bytes("key", key));
     let keys: Vec<Bytes> = keys.collect::<Result<_, _>>()?;

@@ -159,7 +159,8 @@ pub(crate) struct ExpectArgs {
 }
 
 impl Encoding {
-    /// Decodes an argument. `what` names it in the error.
+    /// Converts a command-line argument to bytes, decoding it under `--hex`. `what` names the
+    /// argument in the error.
     fn bytes(self, what: &str, word: &str) -> Result<Bytes, Failure> {
         if self.hex {
             arguments::hex(word).map_err(|why| {
@@ -234,16 +235,16 @@ struct WriteLine {
     value: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     deleted: Option<bool>,
-    /// `null` if there was no such key.
+    /// The key's state before the write, under `--previous`; `null` if the key did not exist.
     #[serde(skip_serializing_if = "Option::is_none")]
     previous: Option<PreviousLine>,
 }
 
-/// The staleness of a stale read.
+/// The JSON fields that report how far behind a stale read may be.
 #[derive(Serialize)]
 struct StalenessLine {
     seq: u64,
-    /// `null` if the node cannot determine its lag.
+    /// The replica's lag in milliseconds; `null` if the node cannot determine it.
     lag_ms: Option<u64>,
 }
 
@@ -272,8 +273,8 @@ enum PreviousLine {
 }
 
 impl PreviousLine {
-    /// Converts the SDK's type. `Lost` needs a retried write, which a client without a session
-    /// never sends.
+    /// Converts the SDK's previous state of a key. `Previous::Lost` cannot occur here: it results
+    /// from a retried write, which a client without a session never sends.
     fn of(previous: &Previous) -> Self {
         match previous {
             Previous::Known(Some(row)) => Self::Row {

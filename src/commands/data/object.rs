@@ -1,4 +1,4 @@
-//! The flat JSON objects of `batch` and `import`.
+//! The parser of the flat JSON objects that `catena batch` and `catena import` read.
 //!
 //! Parsing stops at the first nested value, so an object takes no more memory than its text.
 
@@ -15,7 +15,7 @@ use serde::{Deserialize, Deserializer};
 
 use crate::cli::arguments::{self, Ttl};
 
-/// The fields that any line may have. The values of others are skipped.
+/// The names of all fields that an input line may have. The values of other fields are skipped.
 const NAMES: [&str; 16] = [
     "op",
     "key",
@@ -48,16 +48,17 @@ enum Field {
     Base64(String),
 }
 
-/// One object. Each accessor removes its field, and treats `null` as absent.
+/// A parsed JSON object. Each typed accessor removes the field that it returns, and treats `null`
+/// as absent.
 #[derive(Debug, Default)]
 pub(super) struct Object {
     fields: BTreeMap<&'static str, Field>,
-    /// The first name that is not in [`NAMES`].
+    /// The first field name that is not in [`NAMES`].
     unknown: Option<String>,
 }
 
 impl Object {
-    /// Returns true if the field is present.
+    /// Returns true if the field is present and not `null`.
     pub(super) fn has(&self, name: &str) -> bool {
         !matches!(self.fields.get(name), None | Some(Field::Null))
     }
@@ -72,7 +73,8 @@ impl Object {
         self.unknown.as_deref()
     }
 
-    /// Returns a field that no accessor has taken.
+    /// Returns the name of a field that is unknown or that no accessor has removed, if there is
+    /// one.
     pub(super) fn unused(&self) -> Option<&str> {
         self.unknown()
             .or_else(|| self.fields.keys().next().copied())
@@ -83,7 +85,7 @@ impl Object {
         field.filter(|field| !matches!(field, Field::Null))
     }
 
-    /// Takes a string, or the digits of a number.
+    /// Removes a field and returns it as text. It may be a string or a number.
     pub(super) fn text(&mut self, name: &str) -> Result<Option<String>, String> {
         Ok(match self.take(name) {
             None => None,
@@ -96,7 +98,7 @@ impl Object {
         })
     }
 
-    /// Takes a whole number, with or without quotes.
+    /// Removes a field and returns it as an integer. It may be written with or without quotes.
     pub(super) fn integer<T: std::str::FromStr>(
         &mut self,
         name: &str,
@@ -108,7 +110,7 @@ impl Object {
         self.text(name)?.map(parse).transpose()
     }
 
-    /// Takes `true` or `false`.
+    /// Removes a field and returns it as a boolean.
     pub(super) fn flag(&mut self, name: &str) -> Result<Option<bool>, String> {
         match self.take(name) {
             None => Ok(None),
@@ -117,8 +119,8 @@ impl Object {
         }
     }
 
-    /// Takes a key or a value. A whole number stands for its digits; a fraction is refused, because
-    /// its spelling is lost by now.
+    /// Removes a key or value field and returns its bytes. An integer stands for its decimal
+    /// digits; a fraction is rejected, because parsing has lost its original spelling.
     pub(super) fn bytes(&mut self, name: &str) -> Result<Option<Bytes>, String> {
         Ok(Some(match self.take(name) {
             None => return Ok(None),
@@ -135,13 +137,13 @@ impl Object {
         }))
     }
 
-    /// Takes a key or a value that must be present.
+    /// Removes a key or value field and returns its bytes. Fails if the field is missing or `null`.
     pub(super) fn required_bytes(&mut self, name: &str) -> Result<Bytes, String> {
         self.bytes(name)?
             .ok_or_else(|| format!("`{name}` is missing or null"))
     }
 
-    /// Takes `ttl` or `ttl_ms`.
+    /// Removes the fields `ttl` and `ttl_ms`, and returns the TTL that one of them gives.
     pub(super) fn ttl(&mut self) -> Result<Option<Ttl>, String> {
         ttl(
             self.text("ttl")?.as_deref(),
@@ -164,8 +166,8 @@ pub(super) fn ttl(ttl: Option<&str>, ttl_ms: Option<&str>) -> Result<Option<Ttl>
     Ok(Some(parsed))
 }
 
-/// Returns the message of a JSON error without its line, which the caller counts in the whole
-/// input.
+/// Returns the message of a JSON error without its line number. The caller adds the line number
+/// within the entire input.
 pub(super) fn describe(error: &serde_json::Error) -> String {
     let text = error.to_string();
     let cause = text
@@ -221,7 +223,7 @@ impl<'de> Visitor<'de> for ObjectVisitor {
     }
 }
 
-/// Reads the value of the named field.
+/// The serde visitor for one field's value. It holds the field's name for error messages.
 struct FieldVisitor(&'static str);
 
 impl<'de> DeserializeSeed<'de> for FieldVisitor {

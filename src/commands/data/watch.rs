@@ -51,13 +51,13 @@ struct EventLine {
     seq: u64,
     r#type: &'static str,
     key: JsonBytes,
-    /// `null` for a delete or an expiry.
+    /// The key's new value; `null` for a delete or an expiry.
     value: Option<JsonBytes>,
     version: u64,
     /// For an append, the version of the value that was appended to.
     #[serde(skip_serializing_if = "Option::is_none")]
     base: Option<u64>,
-    /// `null` if there was no such key.
+    /// The key's state before the change, under `--previous`; `null` if the key did not exist.
     #[serde(skip_serializing_if = "Option::is_none")]
     previous: Option<PreviousLine>,
 }

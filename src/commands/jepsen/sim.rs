@@ -22,8 +22,8 @@ use indicatif::{ProgressBar, ProgressStyle};
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 
-/// Failures that are shrunk and printed in full, which can take a minute each. Later ones get one
-/// line.
+/// The maximum number of failures that are shrunk and printed in full, which can take a minute
+/// each. Later failures get one line each.
 const DETAILED_FAILURES_MAX: u64 = 10;
 
 /// Arguments of `catena jepsen sim`.

@@ -249,7 +249,7 @@ fn listen(
     file: Option<Scalar>,
     port: u16,
 ) -> Result<SocketAddr, Failure> {
-    // An overridden host name need not resolve.
+    // Ignore the file's value if a flag overrides it, because its host name might not resolve.
     let file = file.filter(|_| flag.is_none());
     let given = key(name, flag, file, address::listen)?;
     Ok(given.unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], port))))

@@ -97,7 +97,7 @@ fn merge(flags: MasterFlags, file: &str) -> Result<MasterStartup, Failure> {
     let mut common = CommonConfig::resolve(flags.common, file.take_common(), DEFAULT_PORT)?;
     common.warnings.append(&mut warnings);
     check_masters(&common.masters)?;
-    // A shared file keeps `bootstrap`, also for a master that has joined or moved since.
+    // A shared config file may still have `bootstrap` for a master that has since joined or moved.
     let is_founding = matches!(beginning, Some(StartMode::New(_) | StartMode::Restore(_)))
         && !catena_master::raft::is_used(&common.dir);
     let listed = listed_address(id, &common.masters, is_founding)?;
@@ -131,8 +131,9 @@ fn count<const MAX: u32>(text: &str) -> Result<u32, String> {
         .ok_or_else(|| format!("{text} is not in 1..={MAX}"))
 }
 
-/// Returns what to do with an empty data directory. One of `--bootstrap`, `--join` and `--restore`
-/// overrides all three keys, so a master can join with the file that created the cluster.
+/// Returns how to initialize an empty data directory. Any of the flags `--bootstrap`, `--join` and
+/// `--restore` overrides all three config keys, so a master can join with the file that created the
+/// cluster.
 fn beginning(
     mut flags: MasterFlags,
     file: &mut MasterFile,
@@ -232,8 +233,9 @@ fn check_masters(masters: &[String]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns entry `id` of the list, counted from 1. A founding master must have one; for a master
-/// that joined later, the entry may be missing or belong to another master.
+/// Returns entry `id` of the `--masters` list, counted from 1. A master that bootstraps or restores
+/// the cluster must have an entry; for one that joined later, the entry may be missing or belong to
+/// another master.
 fn listed_address(
     id: u64,
     masters: &[String],

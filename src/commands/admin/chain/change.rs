@@ -59,7 +59,7 @@ pub(crate) struct ReorderArgs {
 }
 
 impl Args {
-    /// Runs the change that `kind` builds from the node ID.
+    /// Builds the chain change by calling `kind` with the node ID, and runs it.
     pub(crate) async fn run(
         self,
         kind: fn(u64) -> Kind,
@@ -118,7 +118,7 @@ impl Kind {
         }
     }
 
-    /// Returns the nodes on the command line.
+    /// Returns the IDs of the nodes that the change names, in command-line order.
     fn nodes(&self) -> Vec<u64> {
         match self {
             Self::Remove(node) | Self::Add(node) | Self::Recover(node) => vec![*node],
@@ -164,17 +164,17 @@ impl Kind {
     }
 }
 
-/// The JSON result.
+/// The JSON output of a command that changes a chain.
 #[derive(Clone, Debug, Serialize)]
 struct ChangeLine {
     shard: u64,
-    /// The last node on the command line.
+    /// The ID of the last node that the command line names.
     node: u64,
     change: &'static str,
     dry_run: bool,
     before: Option<Membership>,
     after: Option<Membership>,
-    /// A lower bound on the size of the shard that a new member copies. Only in a dry run.
+    /// A lower bound on the size of the shard that a new member copies. Present only in a dry run.
     #[serde(skip_serializing_if = "Option::is_none")]
     bytes: Option<u64>,
     effects: Vec<String>,

@@ -11,7 +11,7 @@ use crate::cli::output::{Output, confirm};
 use crate::commands::admin::cluster;
 use crate::commands::admin::progress::Spinner;
 
-/// A change of the masters.
+/// A change of the masters' Raft membership or leadership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// Adds the master with this ID and address.
@@ -62,7 +62,7 @@ impl Kind {
     }
 }
 
-/// The JSON result.
+/// The JSON output of `catena master add`, `remove` and `transfer`.
 #[derive(Clone, Debug, Serialize)]
 struct ChangeLine {
     change: &'static str,
@@ -77,7 +77,7 @@ struct ChangeLine {
     in_force: bool,
 }
 
-/// Runs one change.
+/// Runs `catena master add`, `remove` or `transfer`, depending on `kind`.
 pub(crate) async fn run(
     kind: Kind,
     flags: ChangeFlags,

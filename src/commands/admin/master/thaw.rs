@@ -26,7 +26,7 @@ pub(crate) struct Args {
     yes: bool,
 }
 
-/// The JSON result.
+/// The JSON output of `catena master thaw`.
 #[derive(Clone, Debug, Serialize)]
 struct ThawLine {
     dry_run: bool,
@@ -34,7 +34,7 @@ struct ThawLine {
     waits_for: Vec<String>,
 }
 
-/// Runs the command.
+/// Runs `catena master thaw`.
 pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let what = "master thaw";
     let masters = cluster::masters(global).await?;

@@ -22,7 +22,7 @@ pub(crate) struct Args {
     flags: ChangeFlags,
 }
 
-/// The JSON result.
+/// The JSON output of a command that changes a node.
 #[derive(Clone, Debug, Serialize)]
 struct ChangeLine {
     node: u64,
@@ -58,7 +58,7 @@ const fn command_name(change: NodeChange) -> &'static str {
     }
 }
 
-/// Runs one change.
+/// Runs `catena node drain`, `undrain`, `decommission` or `forget`, depending on `change`.
 pub(crate) async fn run(
     change: NodeChange,
     args: Args,

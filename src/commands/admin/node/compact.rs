@@ -14,10 +14,11 @@ use crate::cli::output::format_bytes;
 use crate::cli::output::{Output, note};
 use crate::commands::admin::cluster;
 
-/// Redraw interval of the progress bar, so that its clock runs during a long step.
+/// The redraw interval of the progress bar, which keeps its elapsed time current during a long
+/// compaction step.
 const REDRAW_EVERY: Duration = Duration::from_millis(250);
 
-/// The JSON result.
+/// The JSON output of `catena node compact`.
 #[derive(Debug, Serialize)]
 struct CompactLine {
     node: u64,
@@ -26,7 +27,7 @@ struct CompactLine {
     elapsed_ms: u128,
 }
 
-/// Runs the command.
+/// Runs `catena node compact`.
 pub(super) async fn run(node: u64, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let what = format!("node compact {node}");
     let view = cluster::poll(global).await?;

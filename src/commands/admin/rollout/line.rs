@@ -13,8 +13,8 @@ use crate::commands::admin::timestamp::rfc3339;
 /// The state of one rollout.
 #[derive(Debug, Serialize)]
 pub(crate) struct RolloutLine {
-    /// `planned`, `running`, `holding`, `paused`, `done`, `rolled-back` or `aborted`; `none` if
-    /// there has been no rollout.
+    /// The rollout's state: `planned`, `running`, `holding`, `paused`, `done`, `rolled-back` or
+    /// `aborted`; `none` if there has been no rollout.
     state: String,
     version: u64,
     changes: Vec<SettingChange>,
@@ -36,7 +36,8 @@ pub(crate) struct RolloutLine {
 }
 
 impl RolloutLine {
-    /// Converts the masters' response.
+    /// Builds the output from the masters' description of a rollout. `what` names the command in
+    /// errors.
     pub(crate) fn of(what: &str, rollout: wire::Rollout) -> Result<Self, Failure> {
         let progress = Progress::from(&rollout).message;
         let before = decode_settings(what, rollout.before)?;

@@ -25,7 +25,7 @@ pub(crate) struct StatusLine<'a> {
     paused_controllers: &'a [String],
 }
 
-/// One master, also printed by `catena master list`.
+/// The JSON status of one master, also printed by `catena master list`.
 #[derive(Debug, Serialize)]
 pub(crate) struct MasterLine<'a> {
     id: u64,
@@ -37,7 +37,7 @@ pub(crate) struct MasterLine<'a> {
     why: &'a str,
 }
 
-/// One node, also printed by `catena node list` and `show`.
+/// The JSON status of one node, also printed by `catena node list` and `show`.
 #[derive(Debug, Serialize)]
 pub(crate) struct NodeLine<'a> {
     id: u64,
@@ -47,7 +47,7 @@ pub(crate) struct NodeLine<'a> {
     zone: &'a str,
     /// The version of the node's binary.
     program: Option<&'a str>,
-    /// 0 if unknown.
+    /// The newest config version that the masters' leader has pushed to the node; 0 if unknown.
     sent_version: u64,
     acked_version: Option<u64>,
     effective_version: Option<u64>,
@@ -57,7 +57,7 @@ pub(crate) struct NodeLine<'a> {
     why: &'a str,
 }
 
-/// One chain, also printed by `catena chain list` and `show`.
+/// The JSON status of one chain, also printed by `catena chain list` and `show`.
 #[derive(Debug, Serialize)]
 pub(crate) struct ChainLine<'a> {
     shard: u64,
@@ -97,7 +97,7 @@ struct CatchingUpLine {
     /// Total bytes to copy; null if unknown.
     all_bytes: Option<u64>,
     bytes_per_s: u64,
-    /// Estimated remaining time; null if unknown.
+    /// The estimated remaining time in milliseconds; null if unknown.
     left_ms: Option<u64>,
 }
 

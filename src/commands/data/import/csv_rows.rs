@@ -1,4 +1,5 @@
-//! Rows from CSV (RFC 4180) with `key` and `value` columns, and optionally `ttl` or `ttl_ms`.
+//! Reads the rows of an import from CSV (RFC 4180) with `key` and `value` columns, and optionally
+//! `ttl` or `ttl_ms`.
 
 use std::io::{self, Read};
 use std::time::Duration;
@@ -13,13 +14,14 @@ use crate::commands::data::object;
 
 const DELIMITERS: [u8; 4] = *b",;\t|";
 const COLUMNS: [&str; 4] = ["key", "value", "ttl", "ttl_ms"];
-/// Lines in which the header is looked for: a spreadsheet may have a title above it.
+/// The number of lines that are searched for the header, since a spreadsheet may have a title above
+/// it.
 const HEADER_LINE_MAX: u64 = 20;
 
-/// The position and the content of the header.
+/// The CSV header: its position in the input, its delimiter and its column names.
 #[derive(Debug)]
 pub(super) struct Header {
-    /// Bytes before the header.
+    /// The byte offset of the header in the input.
     pub(super) offset: usize,
     line: u64,
     has_title: bool,
@@ -36,7 +38,8 @@ fn reader<R: Read>(input: R, delimiter: u8) -> csv::Reader<R> {
     builder.from_reader(input)
 }
 
-/// Compares a header field with a column's name, so that `TTL (ms)` is `ttl_ms`.
+/// Returns true if a header field names the column `name`. Case, spaces and punctuation are
+/// ignored, so that `TTL (ms)` matches `ttl_ms`.
 fn is_named(field: &[u8], name: &str) -> bool {
     let is_letter = |byte: &u8| !b" \t_-()".contains(byte);
     let letters = field.iter().map(u8::to_ascii_lowercase).filter(is_letter);
@@ -77,16 +80,17 @@ pub(super) struct CsvRows<R> {
     reader: csv::Reader<Strict<R>>,
     record: ByteRecord,
     header: ByteRecord,
-    /// The position of each of [`COLUMNS`].
+    /// The field index of each of [`COLUMNS`] in a record; `None` if the header lacks that column.
     columns: [Option<usize>; COLUMNS.len()],
-    /// The header is written as `key, value`, so spaces around fields are not data.
+    /// True if the header is written as `key, value`, so that spaces around fields are not data.
     is_padded: bool,
     header_repeats: bool,
     number: u64,
 }
 
 impl<R: Read> CsvRows<R> {
-    /// Reads input that starts with its header.
+    /// Creates a reader of `input`, which must start at the header line. Adds warnings about
+    /// ignored text and columns to `summary`.
     pub(super) fn new(input: R, header: Header, summary: &mut Summary) -> io::Result<Self> {
         let mut warn = |warning: String| summary.warnings.push(warning);
         if header.has_title {
@@ -226,8 +230,8 @@ enum Position {
     AfterQuote,
 }
 
-/// Refuses what the `csv` crate lets through: rows of any length, and unbalanced quotes, which
-/// would silently turn the following rows into one value.
+/// A reader adapter that rejects input which the `csv` crate would accept: overlong rows, and
+/// unbalanced quotes, which would silently turn the following rows into one value.
 #[derive(Debug)]
 struct Strict<R> {
     input: R,
@@ -237,7 +241,7 @@ struct Strict<R> {
     line: u64,
     /// The line on which the current row starts.
     row_line: u64,
-    /// Includes the blank lines before the row.
+    /// The bytes read for the current row, including the blank lines before it.
     row_bytes: u64,
 }
 

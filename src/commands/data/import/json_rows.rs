@@ -1,5 +1,5 @@
-//! Rows from JSON lines. If the first line is the header of an export, the last line must hold the
-//! matching row count and checksum.
+//! Reads the rows of an import from JSON lines. If the first line is the header of an export, the
+//! last line must hold the matching row count and checksum.
 
 use std::io::{self, Read};
 use std::time::Duration;
@@ -15,8 +15,9 @@ use crate::commands::data::object::{Object, describe};
 enum State {
     Start,
     Plain,
-    /// A tool such as `jq` may have reformatted the rows, so they are also summed as `export`
-    /// writes them.
+    /// The input is an export whose trailer has not been read yet. A tool such as `jq` may have
+    /// reformatted the rows, so they are checksummed both as written and in the form that `export`
+    /// writes.
     Export {
         as_written: RowChecksum,
         canonical: RowChecksum,
@@ -156,7 +157,8 @@ fn row(mut object: Object) -> Result<Row, String> {
     Row::new(key, value, ttl.map(at_least_1_ms))
 }
 
-/// `scan` and `export` print 0 for a key that is about to expire, which is not a valid TTL.
+/// Raises a TTL of 0, which is invalid, to 1 ms. `scan` and `export` print 0 for a key that is
+/// about to expire.
 fn at_least_1_ms(ttl: Duration) -> Duration {
     ttl.max(Duration::from_millis(1))
 }

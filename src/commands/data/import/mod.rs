@@ -25,9 +25,9 @@ use crate::cli::arguments;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, note};
 
-/// Rows that are written concurrently.
+/// The maximum number of rows in a chunk. The rows of a chunk are written concurrently.
 const CHUNK_ROWS_MAX: usize = 512;
-/// Bytes that are written concurrently, not counting the last row of a chunk.
+/// The maximum size of a chunk's keys and values in bytes, not counting its last row.
 const CHUNK_BYTES_MAX: usize = 8 << 20;
 const FORMATS_HELP: &str = "nothing was written; use a complete `catena export`, JSON lines with \
                             `key` and `value`, or CSV with `key` and `value` columns";
@@ -62,13 +62,15 @@ pub(crate) struct Args {
 #[derive(Serialize)]
 struct ResultLine {
     rows: u64,
-    /// Present only if the input is an export.
+    /// The ID of the cluster that the input was exported from. Present only if the input is an
+    /// export.
     #[serde(skip_serializing_if = "Option::is_none")]
     from_cluster_id: Option<String>,
     dry_run: bool,
 }
 
-/// Copies what is read to a temporary file.
+/// A reader that copies everything it reads to a temporary file, so that piped input can be read
+/// twice.
 struct Tee<'a> {
     input: &'a File,
     copy: &'a File,
@@ -88,7 +90,8 @@ fn temporary_file_failed(why: io::Error) -> io::Error {
     io::Error::other(format!("cannot copy the input to a file in $TMPDIR: {why}"))
 }
 
-/// Checks the whole input, and returns a file that is positioned at the start of the same content.
+/// Validates the entire input. Returns its summary and a file from which the input can be read
+/// again, except for a pipe in a dry run.
 fn check(path: &Path, is_dry_run: bool) -> io::Result<(File, Summary)> {
     let mut file = match path.as_os_str() == "-" {
         true => File::from(io::stdin().as_fd().try_clone_to_owned()?),
@@ -123,7 +126,7 @@ fn unreadable(what: &str, why: &io::Error) -> Failure {
     }
 }
 
-/// Runs the command.
+/// Runs `catena import`.
 pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let what = format!("import {}", args.file.display());
     let spinner = ProgressBar::new_spinner().with_message("checking the input");
@@ -153,7 +156,7 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     output.line(format!("{verb} {rows} keys{}", origin.unwrap_or_default()).as_bytes())
 }
 
-/// Writes input that has been checked.
+/// Connects to the cluster and writes all rows of `file`, which has already been validated.
 async fn write_all(file: File, rows: u64, what: &str, global: &Global) -> Result<(), Failure> {
     // With a session, a write whose response is lost is retried.
     let options = Options {
@@ -171,7 +174,7 @@ async fn write_all(file: File, rows: u64, what: &str, global: &Global) -> Result
     result.map_err(|failure| failure.after_changes(count, "written"))
 }
 
-/// Writes chunk after chunk, and counts each acknowledged write in `written`.
+/// Writes the rows of `file` one chunk at a time, and counts each acknowledged write in `written`.
 async fn write_chunks(
     client: &Client,
     file: File,
@@ -195,7 +198,8 @@ async fn write_chunks(
     }
 }
 
-/// Returns the next rows by key. Concurrent writes have no order, so only a key's last row is kept.
+/// Reads the next chunk of rows, indexed by key. Concurrent writes have no order, so only a key's
+/// last row is kept.
 fn next_chunk(rows: &mut Rows<impl Read>) -> io::Result<BTreeMap<Bytes, Row>> {
     let (mut chunk, mut bytes) = (BTreeMap::new(), 0);
     while chunk.len() < CHUNK_ROWS_MAX

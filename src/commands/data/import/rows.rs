@@ -1,4 +1,4 @@
-//! The rows of an import, in whichever format the input has.
+//! Detects the format of an import's input, and reads and validates its rows.
 
 use std::io::{self, Chain, Cursor, Read};
 use std::time::Duration;
@@ -11,10 +11,11 @@ use catena_proto::limits::{KEY_BYTES_MAX, TTL_MAX, VALUE_BYTES_MAX};
 use super::csv_rows::CsvRows;
 use super::json_rows::JsonRows;
 
-/// The length of the input's prefix that is searched for the format and the CSV header.
+/// The number of bytes at the start of the input that are examined to detect the format and find
+/// the CSV header.
 const START_BYTES_MAX: u64 = 64 << 10;
 
-/// A row that is within the cluster's limits.
+/// A row to import, whose key, value and TTL are within the cluster's limits.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Row {
     pub(super) key: Bytes,
@@ -23,7 +24,8 @@ pub(super) struct Row {
 }
 
 impl Row {
-    /// Refuses what a node would refuse, so that no import stops halfway because of its input.
+    /// Creates a row, or fails if a node would reject it, so that no import stops halfway because
+    /// of its input.
     pub(super) fn new(key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<Self, String> {
         if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
             let bytes = key.len();
@@ -44,7 +46,7 @@ impl Row {
     }
 }
 
-/// The result of checking an input.
+/// The result of validating an input: its row count, origin and warnings.
 #[derive(Debug, Default)]
 pub(super) struct Summary {
     pub(super) rows: u64,
@@ -61,14 +63,14 @@ enum Format<R> {
     Csv(Box<CsvRows<Decoded<R>>>),
 }
 
-/// A reader of rows.
+/// A reader of import rows in any supported format.
 pub(super) struct Rows<R> {
     format: Format<R>,
     summary: Summary,
 }
 
 impl<R: Read> Rows<R> {
-    /// Detects the format.
+    /// Creates a reader, and detects from the start of `input` whether it is JSON lines or CSV.
     pub(super) fn new(input: R, limits: Limits) -> io::Result<Self> {
         let mut decoder = Decoder::new(input, limits)?;
         let mut start = Vec::new();
@@ -97,7 +99,8 @@ impl<R: Read> Rows<R> {
         Ok(Self { format, summary })
     }
 
-    /// Returns the next row, or `None` once the input has proved complete.
+    /// Returns the next row, or `None` at the end of the input. Fails if the input is malformed or
+    /// is a truncated export.
     pub(super) fn next_row(&mut self) -> io::Result<Option<Row>> {
         let row = match &mut self.format {
             Format::Json(rows) => rows.next_row(&mut self.summary)?,
@@ -107,7 +110,7 @@ impl<R: Read> Rows<R> {
         Ok(row)
     }
 
-    /// Reads all rows.
+    /// Validates all remaining rows, and returns the summary of the input.
     pub(super) fn check(mut self) -> io::Result<Summary> {
         while self.next_row()?.is_some() {}
         Ok(self.summary)

@@ -18,13 +18,13 @@ use crate::serve::memory_budget;
 
 /// The default size of each node's disk: twice the default memory budget.
 const DISK_BYTES_DEFAULT: u64 = 1 << 30;
-/// The smallest disk that holds a node's log and the data of the phases that fill no disk.
+/// The minimum disk size, which holds a node's log and the data of the phases that fill no disk.
 const DISK_BYTES_MIN: u64 = 320 << 20;
-/// The largest disk. Disks are in memory, and so is the model of their contents.
+/// The maximum disk size. Disks are in memory, and so is the model of their contents.
 const DISK_BYTES_MAX: u64 = 64 << 30;
 const MEMORY_BUDGET_BYTES_DEFAULT: u64 = 512 << 20;
-/// The longest lease and a long link timeout: the load saturates a small machine, and failovers
-/// are not what this workload tests.
+/// Cluster settings with the longest lease and a long link timeout. The load saturates a small
+/// machine, and this workload is not meant to test failovers.
 const LONG_TIMEOUT_SETTINGS: &str = "lease_ms = 2000\nlink_silence_ms = 4000\n";
 
 /// The flags of the ageing workload.
@@ -147,7 +147,8 @@ pub(super) async fn run(
     }))
 }
 
-/// Mounts a disk for each node. Where that is not allowed, removes the phases that need one.
+/// Mounts a size-limited disk for each node. If mounting is not permitted, removes the phases that
+/// fill a disk from `plan`.
 fn mount_disks(cluster: &mut Cluster<'_>, plan: &mut Plan) -> Result<(), Failure> {
     let mounts = cluster.directories.iter().map(|(node, directory)| {
         std::fs::create_dir_all(directory)?;

@@ -27,8 +27,8 @@ use crate::serve::engine_parser;
 
 /// Replicas per shard, if there are enough nodes.
 const REPLICAS: u32 = 3;
-/// Two shards, so that chains share nodes. `append`, `bank` and `counter` use one, the other
-/// workloads the other.
+/// The boundary between the cluster's two shards, whose chains share nodes. The `append`, `bank`
+/// and `counter` workloads use the first shard, and all others the second.
 const SPLIT_KEYS: [&str; 1] = ["m"];
 /// The default of `--history`.
 const HISTORY: &str = "live-history.jsonl";
@@ -129,7 +129,7 @@ impl LiveArgs {
     }
 }
 
-/// One name in `--workload`.
+/// One entry of the `--workload` list: a workload that records a history, or `ageing`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WorkloadArg {
     Recorded(Workload),
@@ -422,7 +422,8 @@ pub(super) fn launches(
     Ok(launches.collect())
 }
 
-/// Returns the selected faults that this machine and cluster support, and prints the others.
+/// Returns the selected faults that this machine and cluster support, and prints which ones are
+/// skipped.
 fn available_faults(args: &LiveArgs, sandbox: &Sandbox) -> Result<Vec<Kind>, Failure> {
     let mut available_faults = Vec::new();
     let mut last = None;

@@ -29,9 +29,9 @@ const PHASE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between progress messages.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// Concurrent chain changes.
+/// The maximum number of concurrent chain changes.
 const CHANGES_IN_FLIGHT_MAX: usize = 32;
-/// Pause before a chain change is retried, as it is while the masters have no leader.
+/// The pause before a failed chain change is retried, for example while the masters have no leader.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Arguments of `catena jepsen scale`.
