@@ -47,9 +47,8 @@ pub(crate) mod root {
 
     #[cfg(any(test, feature = "sim"))]
     pub mod stage {
+        pub use crate::sim::ReadResponse as Answer;
         pub use crate::sim::*;
-        #[deprecated(note = "renamed to `ReadResponse`")]
-        pub type Answer = crate::sim::ReadResponse;
         #[deprecated(note = "renamed to `ScriptResult`")]
         pub type Played = crate::sim::ScriptResult;
         #[deprecated(note = "renamed to `StaleReadResponse`")]
@@ -63,8 +62,7 @@ pub(crate) mod engine {
     pub type DueKeys = crate::engine::ExpiredKeys;
     #[deprecated(note = "renamed to `RowRepair`")]
     pub type Mend = crate::engine::RowRepair;
-    #[deprecated(note = "renamed to `RepairOutcome`")]
-    pub type Mended = crate::engine::RepairOutcome;
+    pub use crate::engine::RepairOutcome as Mended;
     #[deprecated(note = "renamed to `RowDigests`")]
     pub type Prints = crate::engine::RowDigests;
     #[deprecated(note = "renamed to `TransferProgress`")]
@@ -100,8 +98,7 @@ pub(crate) mod replica {
     pub type Due = crate::replica::ExpiryResponse;
     #[deprecated(note = "renamed to `ExpiryRequest`")]
     pub type DueRead = crate::replica::ExpiryRequest;
-    #[deprecated(note = "renamed to `WatchStep`")]
-    pub type Look = crate::replica::WatchStep;
+    pub use crate::replica::WatchStep as Look;
     #[deprecated(note = "renamed to `ChunkRead`")]
     pub type PageRead = crate::replica::ChunkRead;
     #[deprecated(note = "renamed to `AppendDeltas`")]
@@ -423,8 +420,7 @@ pub(crate) mod runtime {
 
         #[deprecated(note = "renamed to `data_dir::DataDir`")]
         pub type Folder = crate::runtime::data_dir::DataDir;
-        #[deprecated(note = "renamed to `data_dir::DataDirError`")]
-        pub type FolderError = crate::runtime::data_dir::DataDirError;
+        pub use crate::runtime::data_dir::DataDirError as FolderError;
     }
 
     #[deprecated(note = "renamed to `MasterSelector`")]

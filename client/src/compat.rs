@@ -1,6 +1,9 @@
 //! Deprecated names that catena 0.2 exported. Each forwards to its replacement.
 //!
 //! `docs/guide/rust-client.md` lists them. New code must not use them.
+//!
+//! Enums and tuple structs are re-exports, which cannot be deprecated, because a type alias would
+//! break `use Enum::*` and constructors.
 
 use std::time::Duration;
 
@@ -20,16 +23,13 @@ pub(crate) mod root {
     pub type BatchAnswer = crate::BatchResponse;
 
     #[doc(hidden)]
-    #[deprecated(note = "renamed to `BatchOutcome`")]
-    pub type BatchDone = crate::BatchOutcome;
+    pub use crate::BatchOutcome as BatchDone;
 
     #[doc(hidden)]
-    #[deprecated(note = "renamed to `KeyChange`")]
-    pub type KeyNow = crate::KeyChange;
+    pub use crate::KeyChange as KeyNow;
 
     #[doc(hidden)]
-    #[deprecated(note = "renamed to `ProcessStatus`")]
-    pub type Told = crate::ProcessStatus;
+    pub use crate::ProcessStatus as Told;
 }
 
 pub(crate) mod retry {
@@ -42,20 +42,17 @@ pub(crate) mod retry {
     pub type Tries = crate::plan::retry::Attempts;
 
     #[doc(hidden)]
-    #[deprecated(note = "renamed to `AttemptError`")]
-    pub type Trouble = crate::plan::retry::AttemptError;
+    pub use crate::plan::retry::AttemptError as Trouble;
 }
 
 pub(crate) mod session {
     #[doc(hidden)]
-    #[deprecated(note = "renamed to `NoRequestId`")]
-    pub type NoName = crate::plan::session::NoRequestId;
+    pub use crate::plan::session::NoRequestId as NoName;
 }
 
 pub(crate) mod watch {
     #[doc(hidden)]
-    #[deprecated(note = "renamed to `ClusterTag`")]
-    pub type TokenOf = crate::plan::watch::ClusterTag;
+    pub use crate::plan::watch::ClusterTag as TokenOf;
 }
 
 impl Batch {

@@ -6,11 +6,10 @@
 pub(crate) mod check_history {
     use bytes::Bytes;
 
-    use crate::check::history::{BatchCompletion, History};
+    use crate::check::history::History;
     use crate::check::operation::Process;
 
-    #[deprecated(note = "renamed to `BatchCompletion`")]
-    pub type BatchEnd = BatchCompletion;
+    pub use crate::check::history::BatchCompletion as BatchEnd;
 
     #[doc(hidden)]
     impl History {
@@ -40,15 +39,12 @@ pub(crate) mod check_history {
 }
 
 pub(crate) mod check_operation {
-    // A type alias could not be used as the constructor of this tuple struct.
     pub use crate::check::operation::DisplayBytes as Shown;
-    use crate::check::operation::{EventIndex, Op, Response};
+    use crate::check::operation::{Op, Response};
 
-    #[deprecated(note = "renamed to `Response`")]
-    pub type Answer = Response;
+    pub use crate::check::operation::Response as Answer;
 
-    #[deprecated(note = "renamed to `EventIndex`")]
-    pub type Moment = EventIndex;
+    pub use crate::check::operation::EventIndex as Moment;
 
     #[doc(hidden)]
     impl Response {
@@ -61,8 +57,7 @@ pub(crate) mod check_operation {
 }
 
 pub(crate) mod check_parse {
-    #[deprecated(note = "renamed to `LineError`")]
-    pub type LineProblem = crate::check::parse::LineError;
+    pub use crate::check::parse::LineError as LineProblem;
 }
 
 pub(crate) mod check_scan {
@@ -71,13 +66,11 @@ pub(crate) mod check_scan {
 }
 
 pub(crate) mod check_specification {
-    #[deprecated(note = "renamed to `CheckResult`")]
-    pub type Judgement = crate::check::specification::CheckResult;
+    pub use crate::check::specification::CheckResult as Judgement;
 }
 
 pub(crate) mod check_watch {
-    #[deprecated(note = "renamed to `WatchViolation`")]
-    pub type Flaw = crate::check::watch::WatchViolation;
+    pub use crate::check::watch::WatchViolation as Flaw;
 
     #[deprecated(note = "renamed to `WatchRecord`")]
     pub type Watched = crate::check::watch::WatchRecord;
@@ -88,16 +81,13 @@ pub(crate) mod model {
 }
 
 pub(crate) mod sim {
-    use crate::sim::{AnyMutant, ConfigSource, ControlMutant, Outcome, Summary, Trace};
+    use crate::sim::{AnyMutant, Outcome, Summary, Trace};
 
-    #[deprecated(note = "renamed to `ControlMutant`")]
-    pub type Bug = ControlMutant;
+    pub use crate::sim::ControlMutant as Bug;
 
-    #[deprecated(note = "renamed to `ConfigSource`")]
-    pub type Company = ConfigSource;
+    pub use crate::sim::ConfigSource as Company;
 
-    #[deprecated(note = "renamed to `AnyMutant`")]
-    pub type Planted = AnyMutant;
+    pub use crate::sim::AnyMutant as Planted;
 
     #[doc(hidden)]
     impl Summary {
@@ -166,8 +156,7 @@ pub(crate) mod harness {
 
     #[doc(hidden)]
     pub mod absent {
-        #[deprecated(note = "renamed to `live::outage::Outage`")]
-        pub type Absent = crate::live::outage::Outage;
+        pub use crate::live::outage::Outage as Absent;
     }
 
     #[doc(hidden)]
@@ -184,14 +173,11 @@ pub(crate) mod harness {
         pub type Death = crate::live::testbed::UnexpectedExit;
         #[deprecated(note = "renamed to `live::testbed::Sandbox`")]
         pub type Ground = crate::live::testbed::Sandbox;
-        #[deprecated(note = "renamed to `live::testbed::NetFaultHandle`")]
-        pub type Hindrance = crate::live::testbed::NetFaultHandle;
+        pub use crate::live::testbed::NetFaultHandle as Hindrance;
         #[deprecated(note = "renamed to `live::testbed::Testbed`")]
         pub type Lab = crate::live::testbed::Testbed;
-        #[deprecated(note = "renamed to `live::testbed::TestbedError`")]
-        pub type LabError = crate::live::testbed::TestbedError;
-        #[deprecated(note = "renamed to `live::testbed::NetFault`")]
-        pub type Trouble = crate::live::testbed::NetFault;
+        pub use crate::live::testbed::NetFault as Trouble;
+        pub use crate::live::testbed::TestbedError as LabError;
     }
 
     #[doc(hidden)]
@@ -227,8 +213,7 @@ pub(crate) mod harness {
 
     pub(crate) mod run {
         #[doc(hidden)]
-        #[deprecated(note = "renamed to `live::run::Progress`")]
-        pub type News = crate::live::run::Progress;
+        pub use crate::live::run::Progress as News;
     }
 
     pub(crate) mod summary {
@@ -242,8 +227,7 @@ pub(crate) mod harness {
 
     pub(crate) mod timeline {
         #[doc(hidden)]
-        #[deprecated(note = "renamed to `live::timeline::OpOutcome`")]
-        pub type Done = crate::live::timeline::OpOutcome;
+        pub use crate::live::timeline::OpOutcome as Done;
         #[doc(hidden)]
         #[deprecated(note = "renamed to `live::timeline::TimeSeries`")]
         pub type Record = crate::live::timeline::TimeSeries;
@@ -254,8 +238,7 @@ pub(crate) mod harness {
         #[deprecated(note = "renamed to `live::timeline::OpStats`")]
         pub type Side = crate::live::timeline::OpStats;
         #[doc(hidden)]
-        #[deprecated(note = "renamed to `live::timeline::MemberState`")]
-        pub type Sight = crate::live::timeline::MemberState;
+        pub use crate::live::timeline::MemberState as Sight;
     }
 
     #[doc(hidden)]

@@ -28,11 +28,10 @@ pub mod bootstrap {
 }
 
 pub mod push {
+    pub use crate::leader::push_tracker::DuePush as Due;
     pub use crate::leader::push_tracker::{
         catch_up_delta as way, full_delta as everything, is_large_config as is_bulk,
     };
-    #[deprecated(note = "renamed to `DuePush`")]
-    pub type Due = crate::leader::push_tracker::DuePush;
     #[deprecated(note = "renamed to `PushTracker`")]
     pub type Pushes = crate::leader::push_tracker::PushTracker;
 }
@@ -44,29 +43,23 @@ pub mod weight {
 }
 
 pub(crate) mod control {
+    pub use crate::control::ParseTargetError as NoThing;
+    pub use crate::control::RebalanceStep as Better;
     pub use crate::control::{explain as why, nodes_to_query as to_ask};
-    #[deprecated(note = "renamed to `RebalanceStep`")]
-    pub type Better = crate::control::RebalanceStep;
-    #[deprecated(note = "renamed to `ParseTargetError`")]
-    pub type NoThing = crate::control::ParseTargetError;
     #[deprecated(note = "renamed to `ObservedNode`")]
     pub type NodeSeen = crate::control::ObservedNode;
-    #[deprecated(note = "renamed to `SlowComponent`")]
-    pub type Part = crate::control::SlowComponent;
+    pub use crate::control::SlowComponent as Part;
     #[deprecated(note = "renamed to `PushRefusal`")]
     pub type Refusal = crate::control::PushRefusal;
     #[deprecated(note = "renamed to `ReceivedReport`")]
     pub type Reported = crate::control::ReceivedReport;
-    #[deprecated(note = "renamed to `AbsenceReason`")]
-    pub type SignGone = crate::control::AbsenceReason;
+    pub use crate::control::AbsenceReason as SignGone;
     #[deprecated(note = "renamed to `DiscrepancyAges`")]
     pub type Since = crate::control::DiscrepancyAges;
-    #[deprecated(note = "renamed to `Target`")]
-    pub type Thing = crate::control::Target;
+    pub use crate::control::Target as Thing;
     #[deprecated(note = "renamed to `HeldConfigs`")]
     pub type Told = crate::control::HeldConfigs;
-    #[deprecated(note = "renamed to `DropReason`")]
-    pub type UselessWhy = crate::control::DropReason;
+    pub use crate::control::DropReason as UselessWhy;
     #[deprecated(note = "renamed to `Explanation`")]
     pub type Why = crate::control::Explanation;
 }
@@ -84,24 +77,17 @@ pub(crate) mod control_limits {
 }
 
 pub(crate) mod raft {
-    #[deprecated(note = "renamed to `FatalSignal`")]
-    pub type Alarm = crate::raft::FatalSignal;
-    #[deprecated(note = "renamed to `InitMode`")]
-    pub type Beginning = crate::raft::InitMode;
-    #[deprecated(note = "renamed to `CommandBatch`")]
-    pub type Commands = crate::raft::CommandBatch;
-    #[deprecated(note = "renamed to `LogStopper`")]
-    pub type LogStop = crate::raft::LogStopper;
-    #[deprecated(note = "renamed to `MembershipChange`")]
-    pub type MembersChange = crate::raft::MembershipChange;
-    #[deprecated(note = "renamed to `MembershipError`")]
-    pub type MembersError = crate::raft::MembershipError;
+    pub use crate::raft::CommandBatch as Commands;
+    pub use crate::raft::FatalSignal as Alarm;
+    pub use crate::raft::InitMode as Beginning;
+    pub use crate::raft::LogStopper as LogStop;
+    pub use crate::raft::MembershipChange as MembersChange;
+    pub use crate::raft::MembershipError as MembersError;
     #[deprecated(note = "renamed to `ChangePreview`")]
     pub type Outlook = crate::raft::ChangePreview;
     #[deprecated(note = "renamed to `RaftStatus`")]
     pub type RaftView = crate::raft::RaftStatus;
-    #[deprecated(note = "renamed to `SnapshotStopper`")]
-    pub type SnapshotStop = crate::raft::SnapshotStopper;
+    pub use crate::raft::SnapshotStopper as SnapshotStop;
 }
 
 pub(crate) mod rollout {
@@ -125,8 +111,7 @@ pub(crate) mod rollout_limits {
 }
 
 pub(crate) mod runtime {
-    #[deprecated(note = "renamed to `StartMode`")]
-    pub type Beginning = crate::runtime::StartMode;
+    pub use crate::runtime::StartMode as Beginning;
 }
 
 pub(crate) mod state {
@@ -143,14 +128,12 @@ pub(crate) mod state {
 }
 
 pub(crate) mod state_placement {
+    pub use crate::state::DesiredNodeState as NodeWish;
     pub use crate::state::next_to_rejoin as next_to_turn;
-    #[deprecated(note = "renamed to `DesiredNodeState`")]
-    pub type NodeWish = crate::state::DesiredNodeState;
 }
 
 pub(crate) mod state_rollout {
-    #[deprecated(note = "renamed to `WaveSize`")]
-    pub type Share = crate::state::rollout::WaveSize;
+    pub use crate::state::rollout::WaveSize as Share;
 }
 
 impl Observed {

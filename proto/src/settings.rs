@@ -43,8 +43,8 @@ pub struct Settings {
     pub repair_bytes_per_s: u64,
     /// Injected faults, for rollout tests.
     #[cfg(feature = "testing")]
-    #[serde(default, rename = "harm")]
-    pub faults: InjectedFaults,
+    #[serde(default)]
+    pub harm: InjectedFaults,
 }
 
 /// Returns the default for stored settings that predate this field.
@@ -63,7 +63,7 @@ impl Default for Settings {
             append_whole_bytes: append_whole_bytes_default(),
             repair_bytes_per_s: limits::REPAIR_BYTES_PER_S_DEFAULT,
             #[cfg(feature = "testing")]
-            faults: InjectedFaults::default(),
+            harm: InjectedFaults::default(),
         }
     }
 }

@@ -7,6 +7,7 @@
     reason = "runtime: these tests open real directories"
 )]
 
+mod aliases;
 mod api;
 mod decoders;
 mod describe;

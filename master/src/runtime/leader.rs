@@ -329,12 +329,12 @@ async fn propose(context: &MasterContext, command: Command) -> bool {
     let change = format!("{:?}", command.change);
     match context.raft.propose(command).await {
         Ok(Applied::Refused(error)) => {
-            tracing::debug!(%error, cause, change, "command refused");
+            tracing::debug!(why = %error, cause, change, "command refused");
         }
         Ok(Applied::Changed(_)) => tracing::info!(cause, change, "command applied"),
         Ok(Applied::Kept) => tracing::debug!(cause, change, "command applied; config unchanged"),
         Err(error) => {
-            tracing::warn!(%error, cause, change, "proposal failed");
+            tracing::warn!(why = %error, cause, change, "proposal failed");
             return false;
         }
     }

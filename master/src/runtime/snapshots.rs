@@ -42,7 +42,7 @@ pub(super) async fn write(context: Arc<MasterContext>, store: SnapshotStore) {
                 }
                 Err(error) if !is_failing => {
                     is_failing = true;
-                    tracing::warn!(%error, "cannot write to the snapshot store");
+                    tracing::warn!(why = %error, "cannot write to the snapshot store");
                 }
                 Err(_) => {}
             }

@@ -203,7 +203,7 @@ impl From<&Settings> for wire::Settings {
 
 #[cfg(feature = "testing")]
 const fn faults(settings: &Settings) -> [u64; 3] {
-    let faults = settings.faults;
+    let faults = settings.harm;
     [faults.slow_ms, faults.slow_after_ms, faults.crash_ms]
 }
 
@@ -232,7 +232,7 @@ impl TryFrom<wire::Settings> for Settings {
                 rate => rate,
             },
             #[cfg(feature = "testing")]
-            faults: crate::settings::InjectedFaults {
+            harm: crate::settings::InjectedFaults {
                 slow_ms: from.testing_slow_ms,
                 slow_after_ms: from.testing_slow_after_ms,
                 crash_ms: from.testing_crash_ms,

@@ -11,7 +11,7 @@ use crate::runtime::state::lifecycle::Lifecycle;
 /// Returns the delay to add to each request, if any.
 #[cfg(feature = "testing")]
 fn injected_delay(settings: &SettingsStore) -> Option<Duration> {
-    let faults = settings.current().get().faults;
+    let faults = settings.current().get().harm;
     let age = || settings.age(crate::runtime::base::clock::now());
     let begun = faults.slow_ms > 0 && age() >= Duration::from_millis(faults.slow_after_ms);
     begun.then(|| Duration::from_millis(faults.slow_ms))
@@ -25,7 +25,7 @@ const fn injected_delay(_: &SettingsStore) -> Option<Duration> {
 /// Kills the process once the settings have been in force for `crash_ms`.
 #[cfg(feature = "testing")]
 pub(crate) fn crash_if_due(settings: &SettingsStore) {
-    let crash_ms = settings.current().get().faults.crash_ms;
+    let crash_ms = settings.current().get().harm.crash_ms;
     if crash_ms > 0
         && settings.age(crate::runtime::base::clock::now()) >= Duration::from_millis(crash_ms)
     {

@@ -216,13 +216,13 @@ fn open_or_rebuild(
     if data_dir.is_state_marked_corrupt() {
         let quarantined = data_dir.quarantine(&data_dir.state_dir())?;
         data_dir.clear_state_corrupt_mark()?;
-        tracing::error!(quarantined = %quarantined.display(), "the state is marked as corrupt: quarantined it; rebuilding");
+        tracing::error!(aside = %quarantined.display(), "the state is marked as corrupt: quarantined it; rebuilding");
     }
     let open = || data_dir.reserve().lend_to_engine(0, open);
     match open() {
         Err(why @ (EngineError::Unusable { .. } | EngineError::Damaged { .. })) => {
             let quarantined = data_dir.quarantine(&data_dir.state_dir())?;
-            tracing::error!(%why, quarantined = %quarantined.display(), "cannot open the state: quarantined it; rebuilding");
+            tracing::error!(%why, aside = %quarantined.display(), "cannot open the state: quarantined it; rebuilding");
             Ok(open()?)
         }
         opened => Ok(opened?),

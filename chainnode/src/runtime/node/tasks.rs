@@ -62,7 +62,11 @@ pub(super) fn start_data_path(
     shards.extend(epoch_file::shards(&data_dir.epochs_dir()));
     for shard in shards {
         if let Some(corruption) = found.corruption(shard) {
-            tracing::error!(shard = shard.get(), corruption, "the log is corrupt");
+            tracing::error!(
+                shard = shard.get(),
+                damage = corruption,
+                "the log is corrupt"
+            );
         }
         let kept = epoch_file::read(&data_dir.epochs_dir(), shard);
         let known = kept.as_ref().map(|meta| meta.chain.epoch);

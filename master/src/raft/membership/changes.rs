@@ -205,7 +205,7 @@ pub(crate) async fn run(
         match raft.change_membership(step, false).await {
             Ok(done) => tracing::info!(what, at = done.log_id.index, "Raft membership changed"),
             Err(error) => {
-                tracing::debug!(what, %error, "Raft membership change failed; retrying");
+                tracing::debug!(what, why = %error, "Raft membership change failed; retrying");
                 tokio::time::sleep(MEMBERSHIP_CHANGE_RETRY).await;
             }
         }

@@ -115,7 +115,7 @@ impl wire::control_server::Control for ControlService {
                 () = stopped => Status::unavailable("the master is shutting down"),
                 _ = cut.wait_for(|cut| *cut) => Status::unavailable("a failpoint disconnects nodes from this master"),
             };
-            tracing::debug!(%node, %error, "subscription ended");
+            tracing::debug!(%node, why = %error, "subscription ended");
             // Wait for space in the inbox: this event must not be lost.
             let _ = inbox.send(LeaderEvent::Closed(id, node)).await;
             if let Some(out) = weak.upgrade() {
@@ -200,7 +200,7 @@ async fn listen(
             }
             Ok(frame) => LeaderEvent::Frame(id, node, frame),
             Err(error) => {
-                tracing::warn!(%node, %error, "invalid frame from node");
+                tracing::warn!(%node, why = %error, "invalid frame from node");
                 return error;
             }
         };
