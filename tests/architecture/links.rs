@@ -1,0 +1,122 @@
+//! Links and paths in the manual and in comments lead to files and headings that exist.
+
+use std::path::Path;
+
+use crate::{assert_none, repository};
+
+fn pages() -> Vec<String> {
+    let mut pages = repository::files("docs", "md");
+    pages.extend(["README.md", "CHANGELOG.md", "CONTRIBUTING.md"].map(str::to_owned));
+    pages
+}
+
+/// Returns the top-level directories that hold Rust code.
+fn source_directories() -> Vec<String> {
+    let manifest = repository::manifest("Cargo.toml");
+    let members = manifest["workspace"]["members"]
+        .as_array()
+        .expect("members");
+    let members = members.iter().filter_map(toml::Value::as_str);
+    members
+        .chain(["src", "tests", "examples"])
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Returns the lines of a page that are outside code blocks.
+fn prose(page: &str) -> impl Iterator<Item = &str> {
+    let mut fenced = false;
+    page.lines().filter(move |line| {
+        fenced ^= line.trim_start().starts_with("```");
+        !fenced
+    })
+}
+
+/// Returns the fragment that links to each heading, as GitHub derives it.
+fn anchors(page: &str) -> Vec<String> {
+    let headings = prose(page).filter(|line| line.starts_with('#'));
+    headings
+        .map(|line| {
+            let title = line.trim_start_matches('#').trim().to_lowercase();
+            let kept = |c: &char| c.is_alphanumeric() || "-_".contains(*c);
+            title.replace(' ', "-").chars().filter(kept).collect()
+        })
+        .collect()
+}
+
+fn broken_links(path: &str, page: &str) -> Vec<String> {
+    let targets = prose(page).flat_map(|line| line.split("](").skip(1));
+    let targets = targets.filter_map(|rest| Some(rest.split_once(')')?.0));
+    targets
+        .filter(|target| !target.contains("://"))
+        .filter(|target| {
+            let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
+            let linked = Path::new(path).with_file_name(file);
+            let text = match (file, anchor) {
+                (_, "") => return !repository::root().join(linked).exists(),
+                ("", _) => page.to_owned(),
+                _ => repository::text(&linked.to_string_lossy()).unwrap_or_default(),
+            };
+            !anchors(&text).iter().any(|it| it == anchor)
+        })
+        .map(|target| format!("{path}: {target}"))
+        .collect()
+}
+
+/// Returns the `.rs` and `.md` paths in `text` that start at one of `roots` and do not exist.
+fn missing_files<'a>(text: &'a str, roots: &[String]) -> Vec<&'a str> {
+    text.split(|c: char| !c.is_alphanumeric() && !"/._-*{}".contains(c))
+        .map(|word| word.trim_end_matches('.'))
+        .filter(|word| word.ends_with(".rs") || word.ends_with(".md"))
+        .filter(|word| !word.contains(['*', '{', '}']))
+        .filter(|word| {
+            word.split_once('/')
+                .is_some_and(|(top, _)| roots.iter().any(|it| it == top))
+        })
+        .filter(|word| !repository::root().join(word).exists())
+        .collect()
+}
+
+#[test]
+fn links_and_paths_in_the_manual_resolve() {
+    let mut roots = source_directories();
+    roots.push("docs".to_owned());
+    let mut broken = Vec::new();
+    for path in pages() {
+        let page = repository::text(&path).expect("the page exists");
+        broken.extend(broken_links(&path, &page));
+        broken.extend(
+            missing_files(&page, &roots)
+                .iter()
+                .map(|it| format!("{path}: {it}")),
+        );
+    }
+    assert_none("These links lead nowhere:", &broken);
+}
+
+#[test]
+fn pages_named_in_the_code_exist() {
+    let mut missing = Vec::new();
+    for dir in source_directories() {
+        for path in ["rs", "proto"]
+            .iter()
+            .flat_map(|it| repository::files(&dir, it))
+        {
+            let text = repository::text(&path).expect("the file exists");
+            let pages = missing_files(&text, &["docs".to_owned()]);
+            missing.extend(pages.iter().map(|page| format!("{path}: {page}")));
+        }
+    }
+    assert_none("These pages do not exist:", &missing);
+}
+
+#[test]
+fn a_missing_file_or_heading_is_found() {
+    let page = "# A `title`\n[a](#a-title) [b](#other) [c](../README.md) [d](gone.md)";
+    assert_eq!(
+        broken_links("docs/page", page),
+        ["docs/page: #other", "docs/page: gone.md"]
+    );
+    let text = "See `src/main.rs` and src/gone.rs.";
+    assert_eq!(missing_files(text, &["src".to_owned()]), ["src/gone.rs"]);
+}
