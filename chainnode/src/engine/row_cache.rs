@@ -27,7 +27,7 @@ use super::{RowChange, StoredRow};
 /// store.
 const VALUE_BYTES_MAX: usize = 4 << 10;
 /// Divisor of the cache size that gives the size of the index: one slot per 64-byte row.
-const INDEX_PART: usize = 8;
+const INDEX_DIVISOR: usize = 8;
 /// The unit of ring offsets and entry sizes.
 const UNIT_BYTES: usize = 16;
 /// Maximum length of the ring, in units of `UNIT_BYTES`. It is far below the range of a slot's
@@ -52,8 +52,8 @@ impl RowCache {
     /// Creates an empty cache that uses at most `bytes` of memory.
     pub(super) fn new(bytes: u64) -> Self {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-        let buckets = (bytes / INDEX_PART / size_of::<Bucket>()).max(1);
-        let units = ((bytes - bytes / INDEX_PART) / UNIT_BYTES).clamp(1, RING_UNITS_MAX);
+        let buckets = (bytes / INDEX_DIVISOR / size_of::<Bucket>()).max(1);
+        let units = ((bytes - bytes / INDEX_DIVISOR) / UNIT_BYTES).clamp(1, RING_UNITS_MAX);
         let ring = Ring {
             buckets: vec![Bucket::default(); buckets],
             bytes: vec![0; units * UNIT_BYTES],

@@ -110,7 +110,7 @@ impl Remaining<'_> {
 
 /// The result of applying the pruning rules to a state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outlook {
+pub(super) enum Viability {
     /// Some response can no longer be explained.
     DeadEnd,
     /// No rule prunes the state or restricts the next step.
@@ -358,16 +358,16 @@ impl Pruner {
 
     /// Checks that the content which the next response needs can still be reached from `state` (the
     /// *next need* and *prefix* rules). `first` is the first unplaced operation in return order.
-    pub(super) fn outlook(
+    pub(super) fn viability(
         &mut self,
         state: KeyState,
         first: u32,
         remaining: &Remaining<'_>,
         contents: &mut Contents,
-    ) -> Outlook {
+    ) -> Viability {
         let next = self.next_needing(first, remaining);
         let Some(Some(need)) = self.need_of.get(next as usize).copied() else {
-            return Outlook::Open;
+            return Viability::Open;
         };
         let content = self.contents[need as usize];
         let before = remaining.timeline.certain[next as usize].ret;
@@ -376,18 +376,18 @@ impl Pruner {
             && !self.wildcard_classes.iter().any(comes)
             && !self.producer_classes[need as usize].iter().any(comes)
         {
-            return Outlook::DeadEnd;
+            return Viability::DeadEnd;
         }
         if content == ContentId::ABSENT || self.resets.is_none() {
-            return Outlook::Open;
+            return Viability::Open;
         }
         if self.bases(need, contents).iter().any(comes) {
-            return Outlook::Open;
+            return Viability::Open;
         }
         if contents.is_prefix(state.content, content) {
-            Outlook::PrefixOf(content)
+            Viability::PrefixOf(content)
         } else {
-            Outlook::DeadEnd
+            Viability::DeadEnd
         }
     }
 

@@ -23,7 +23,7 @@ use super::dancing_links::DancingLinks;
 use super::key_state::{Action, KeyState, Version};
 use super::lineage::Lineage;
 use super::model::KeyOp;
-use super::pruning::{Outlook, Pruner, Purpose, Remaining, can_be_contradicted};
+use super::pruning::{Pruner, Purpose, Remaining, Viability, can_be_contradicted};
 use super::timeline::Timeline;
 use super::visited::{Used, Visited};
 
@@ -123,7 +123,7 @@ enum Choice {
 struct Frame {
     state: KeyState,
     first: u32,
-    outlook: Outlook,
+    viability: Viability,
     /// The number of operations that were placed when the search entered this position.
     trail_len: usize,
     /// The start of this position's untried choices in `choices`.
@@ -298,8 +298,8 @@ impl<'a> Search<'a> {
         if first as usize == self.placed.len() {
             return EnterResult::Done;
         }
-        let outlook = self.outlook(state, first);
-        if outlook == Outlook::DeadEnd || self.was_tried(state, first) {
+        let viability = self.viability(state, first);
+        if viability == Viability::DeadEnd || self.was_tried(state, first) {
             return EnterResult::DeadEnd;
         }
         if self.is_last(first) {
@@ -308,12 +308,12 @@ impl<'a> Search<'a> {
         self.frames.push(Frame {
             state,
             first,
-            outlook,
+            viability,
             trail_len: self.trail.len(),
             choices_start: self.choices.len(),
             optional_listed: false,
         });
-        self.list_certain(state, first, outlook);
+        self.list_certain(state, first, viability);
         EnterResult::Branch
     }
 
@@ -355,7 +355,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn outlook(&mut self, state: KeyState, first: u32) -> Outlook {
+    fn viability(&mut self, state: KeyState, first: u32) -> Viability {
         if state.version != Version::Untracked
             && let Some(lowest) = self.versions.first(0)
             && !self.is_last(lowest)
@@ -364,7 +364,7 @@ impl<'a> Search<'a> {
             let reported = action.reported_version().unwrap_or(u64::MAX);
             let floor = state.version.floor();
             if reported < floor || (reported == floor && !action.is_observation()) {
-                return Outlook::DeadEnd;
+                return Viability::DeadEnd;
             }
         }
         let remaining = Remaining {
@@ -374,7 +374,8 @@ impl<'a> Search<'a> {
             used: &self.used,
             placed: &self.placed,
         };
-        self.pruner.outlook(state, first, &remaining, self.contents)
+        self.pruner
+            .viability(state, first, &remaining, self.contents)
     }
 
     fn was_tried(&mut self, state: KeyState, first: u32) -> bool {
@@ -402,7 +403,7 @@ impl<'a> Search<'a> {
             .was_tried(&self.position, &self.used_set, &mut self.steps)
     }
 
-    fn list_certain(&mut self, state: KeyState, first: u32, outlook: Outlook) {
+    fn list_certain(&mut self, state: KeyState, first: u32, viability: Viability) {
         let start = self.choices.len();
         let bound = self.timeline.certain[first as usize].ret;
         let mut at = self.unplaced.first(0);
@@ -412,7 +413,7 @@ impl<'a> Search<'a> {
                 break;
             }
             at = self.unplaced.after(id);
-            if self.is_last(id) || !self.may_follow(&op.action, state, outlook) {
+            if self.is_last(id) || !self.may_follow(&op.action, state, viability) {
                 continue;
             }
             self.steps += 1;
@@ -450,7 +451,7 @@ impl<'a> Search<'a> {
             return;
         };
         frame.optional_listed = true;
-        let (state, first, outlook) = (frame.state, frame.first, frame.outlook);
+        let (state, first, viability) = (frame.state, frame.first, frame.viability);
         let bound = self.timeline.certain[first as usize].ret;
         let purpose = match self.goal {
             // A survey needs every possible content, whether or not a response depends on it.
@@ -475,7 +476,7 @@ impl<'a> Search<'a> {
             });
             if certain_first
                 || next.is_none_or(|call| *call > bound)
-                || !self.may_follow(&info.action, state, outlook)
+                || !self.may_follow(&info.action, state, viability)
             {
                 continue;
             }
@@ -489,19 +490,22 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn may_follow(&mut self, action: &Action, state: KeyState, outlook: Outlook) -> bool {
+    fn may_follow(&mut self, action: &Action, state: KeyState, viability: Viability) -> bool {
         let Action::Append { chunk, .. } = *action else {
             return true;
         };
-        match (self.lineage.and_then(|lineage| lineage.pin(chunk)), outlook) {
+        match (
+            self.lineage.and_then(|lineage| lineage.pin(chunk)),
+            viability,
+        ) {
             (Some(before), _) => {
                 let lens = [before, state.content].map(|content| self.contents.len(content));
                 before == state.content || lens == [0, 0]
             }
-            (None, Outlook::PrefixOf(whole)) => {
+            (None, Viability::PrefixOf(whole)) => {
                 self.contents.continues_with(whole, state.content, chunk)
             }
-            (None, Outlook::Open | Outlook::DeadEnd) => true,
+            (None, Viability::Open | Viability::DeadEnd) => true,
         }
     }
 

@@ -39,7 +39,7 @@ const ZONES: u64 = 3;
 
 /// State shared by all fake nodes.
 #[derive(Debug)]
-struct Shared {
+struct FleetContext {
     masters: Vec<String>,
     store: Store,
     meter: Meter,
@@ -59,7 +59,7 @@ struct NodeProgress {
 /// A fleet of fake nodes, which run until it is dropped.
 #[derive(Debug)]
 pub struct FakeFleet {
-    shared: Arc<Shared>,
+    shared: Arc<FleetContext>,
     /// The nodes' tasks, which are aborted when this set is dropped.
     _nodes: JoinSet<()>,
 }
@@ -69,7 +69,7 @@ impl FakeFleet {
     /// and read full configs from the snapshot store in the directory `store`.
     #[must_use]
     pub fn start(cluster: ClusterId, nodes: u64, masters: Vec<String>, store: PathBuf) -> Self {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(FleetContext {
             masters,
             store: Store::new(cluster, store),
             meter: Meter::default(),

@@ -17,7 +17,7 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use super::fake_node::FakeNode;
-use super::{NodeProgress, Shared};
+use super::{FleetContext, NodeProgress};
 
 /// The report interval of a real storage node.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ enum Ended {
 }
 
 /// Runs the node, resubscribing whenever its subscription ends.
-pub(super) async fn run(mut node: FakeNode, shared: Arc<Shared>) {
+pub(super) async fn run(mut node: FakeNode, shared: Arc<FleetContext>) {
     let mut masters = MasterSelector::new(shared.masters.clone());
     read_store(&mut node, &shared).await;
     let began = Instant::now();
@@ -55,14 +55,19 @@ pub(super) async fn run(mut node: FakeNode, shared: Arc<Shared>) {
     }
 }
 
-async fn read_store(node: &mut FakeNode, shared: &Shared) {
+async fn read_store(node: &mut FakeNode, shared: &FleetContext) {
     if let Some(read) = shared.store.after(node.position()).await {
         node.apply_snapshot(&read.config);
         shared.meter.store(read.bytes);
     }
 }
 
-async fn subscribe(node: &mut FakeNode, addr: &str, shared: &Shared, began: Instant) -> Ended {
+async fn subscribe(
+    node: &mut FakeNode,
+    addr: &str,
+    shared: &FleetContext,
+    began: Instant,
+) -> Ended {
     let Ok(endpoint) = Endpoint::from_shared(format!("http://{addr}")) else {
         return Ended::Lost;
     };

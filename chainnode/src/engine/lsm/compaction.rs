@@ -41,7 +41,7 @@ const FULL_PAUSE_FACTOR: u32 = 50;
 const FULL_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Divisor of the memtable size that gives the amount of garbage not worth a compaction: 8 MiB by
 /// default.
-const SLACK_BUFFER_PART: u64 = 8;
+const SLACK_BUFFER_DIVISOR: u64 = 8;
 /// Maximum size of the tombstones that one compaction step drops, as a multiple of the table size.
 const STEP_INPUT_TABLES: u64 = 4;
 /// Lower limit of a compaction step's output size, in bytes, however little disk space is free.
@@ -174,7 +174,7 @@ impl Compactor {
             state_bytes,
             live_bytes,
             dead_bytes: schedule.last_full.map(|(_, then)| dead_bytes - then),
-            slack_bytes: self.storage.buffer_bytes / SLACK_BUFFER_PART,
+            slack_bytes: self.storage.buffer_bytes / SLACK_BUFFER_DIVISOR,
             is_short: policy::is_short(self.storage.disk_size(), headroom_bytes),
         };
         let is_paused = |(until, _)| !garbage.is_short && Instant::now() < until;

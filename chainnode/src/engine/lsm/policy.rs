@@ -13,13 +13,13 @@ pub(super) const RUNS_MAX: usize = 32;
 const SPACE_PERCENT_MAX: u64 = 160;
 /// Divisor of the live data's size that gives the amount of garbage at which all runs are merged
 /// while disk space is short.
-const SHORT_GARBAGE_PART: u64 = 64;
+const SHORT_GARBAGE_DIVISOR: u64 = 64;
 /// Upper limit of a table's target size, in bytes. `lsm-tree` splits larger tables, and a
 /// compaction step should take about a second.
 const TABLE_BYTES_MAX: u64 = 64 << 20;
 /// Divisor of the file system's size that caps the size of a table. The cap also keeps the free
 /// space that compaction needs small.
-const TABLE_DISK_PART: u64 = 128;
+const TABLE_DISK_DIVISOR: u64 = 128;
 /// Free space that compaction needs, in tables. An input table is freed only once the compaction
 /// has passed its last key, so on average half a table of each run is stored twice, in addition to
 /// the output of the current step.
@@ -27,7 +27,7 @@ const HEADROOM_TABLES: u64 = RUNS_TARGET as u64 / 2 + 2;
 /// Divisor of the file system's size that gives a margin of at most [`SHORT_BYTES_MAX`]. Disk space
 /// counts as short below that margin plus twice the compaction headroom, which is well before the
 /// node refuses writes.
-const SHORT_DISK_PART: u64 = 4;
+const SHORT_DISK_DIVISOR: u64 = 4;
 const SHORT_BYTES_MAX: u64 = 1 << 30;
 
 /// The size of a file system.
@@ -39,7 +39,7 @@ pub(super) struct DiskSize {
 
 /// Returns the target size of a table.
 pub(super) fn table_bytes(buffer_bytes: u64, disk: DiskSize) -> u64 {
-    let of_disk = (disk.total_bytes / TABLE_DISK_PART).clamp(1 << 20, TABLE_BYTES_MAX);
+    let of_disk = (disk.total_bytes / TABLE_DISK_DIVISOR).clamp(1 << 20, TABLE_BYTES_MAX);
     buffer_bytes.clamp(1, of_disk)
 }
 
@@ -50,7 +50,7 @@ pub(super) fn headroom_bytes(state_bytes: u64, table_bytes: u64) -> u64 {
 
 /// Returns true if space is so short that even a little garbage is worth a full compaction.
 pub(super) fn is_short(disk: DiskSize, headroom_bytes: u64) -> bool {
-    let margin = (disk.total_bytes / SHORT_DISK_PART).min(SHORT_BYTES_MAX);
+    let margin = (disk.total_bytes / SHORT_DISK_DIVISOR).min(SHORT_BYTES_MAX);
     disk.free_bytes < margin + 2 * headroom_bytes
 }
 
@@ -94,7 +94,7 @@ impl Garbage {
     pub(super) fn needs_full_compaction(self) -> bool {
         let has_died = |bytes| self.dead_bytes.is_none_or(|dead| dead > bytes);
         if self.is_short {
-            return self.state_bytes > 0 && has_died(self.live_bytes / SHORT_GARBAGE_PART);
+            return self.state_bytes > 0 && has_died(self.live_bytes / SHORT_GARBAGE_DIVISOR);
         }
         self.state_bytes > self.live_bytes / 100 * SPACE_PERCENT_MAX + self.slack_bytes
             && has_died(self.live_bytes / 4)

@@ -37,11 +37,11 @@ const BLOCK_BYTES_MIN: u64 = 4 << 10;
 const BLOCK_KEYS_MIN: u64 = 16;
 /// Divisor of a table's target size. A table below that size also takes the byte sample's entries;
 /// a larger one ends before them.
-const BEFORE_SAMPLE_PART: u64 = 8;
+const BEFORE_SAMPLE_DIVISOR: u64 = 8;
 /// Divisor of the cache size that gives the memory for pinned (unpartitioned) filters and indexes,
 /// which save a point read two cache lookups for each run. Further tables get partitioned ones,
 /// which live in the block cache.
-const PINNED_PART: u64 = 8;
+const PINNED_DIVISOR: u64 = 8;
 /// Largest value, in bytes, that a read copies out of its block. Up to this size a copy costs no
 /// more than a reference to the block.
 const COPIED_BYTES_MAX: usize = 1024;
@@ -84,7 +84,7 @@ pub(super) struct TableDir {
 
 impl TableDir {
     pub(super) fn new(path: &Path, cache_bytes: u64) -> Self {
-        let pinned_bytes_max = cache_bytes / PINNED_PART;
+        let pinned_bytes_max = cache_bytes / PINNED_DIVISOR;
         Self {
             path: path.to_owned(),
             cache: Arc::new(Cache::with_capacity_bytes(cache_bytes - pinned_bytes_max)),
@@ -317,7 +317,11 @@ impl TableWriter<'_> {
     /// keep the whole table on disk until the end of a compaction.
     pub(super) fn has_room_for(&self, prefix: u8) -> bool {
         let starts_sample = prefix == SAMPLE && self.last.first() != Some(&SAMPLE);
-        let part = if starts_sample { BEFORE_SAMPLE_PART } else { 1 };
+        let part = if starts_sample {
+            BEFORE_SAMPLE_DIVISOR
+        } else {
+            1
+        };
         self.entries == 0 || self.bytes < self.options.bytes_max / part
     }
 }

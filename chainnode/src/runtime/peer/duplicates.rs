@@ -142,12 +142,12 @@ async fn connect(addr: &str) -> Option<wire::admin_client::AdminClient<Channel>>
     Some(client.max_decoding_message_size(2 * limits::CONFIG_BYTES_MAX))
 }
 
-/// Returns the duplicate that runs at `addr`, if any. If `senior` is set, also asks that duplicate
-/// to exit in favor of the process at the address `senior`.
-async fn query(me: NodeIdentity, addr: &str, senior: Option<&str>) -> Option<Duplicate> {
+/// Returns the duplicate that runs at `addr`, if any. If `original` is set, also asks that duplicate
+/// to exit in favor of the process at the address `original`.
+async fn query(me: NodeIdentity, addr: &str, original: Option<&str>) -> Option<Duplicate> {
     let mut request = tonic::Request::new(wire::NodeStatusRequest::default());
-    if let Some(Ok(senior)) = senior.map(str::parse) {
-        request.metadata_mut().insert(DUPLICATE_AT, senior);
+    if let Some(Ok(original)) = original.map(str::parse) {
+        request.metadata_mut().insert(DUPLICATE_AT, original);
     }
     let response = connect(addr).await?.node_status(request).await.ok()?;
     let status = response.get_ref();
@@ -164,9 +164,11 @@ async fn query(me: NodeIdentity, addr: &str, senior: Option<&str>) -> Option<Dup
 async fn query_with_timeout(
     me: NodeIdentity,
     addr: &str,
-    senior: Option<&str>,
+    original: Option<&str>,
 ) -> Option<Duplicate> {
-    timeout(QUERY_TIMEOUT, query(me, addr, senior)).await.ok()?
+    timeout(QUERY_TIMEOUT, query(me, addr, original))
+        .await
+        .ok()?
 }
 
 /// Returns the address of a running duplicate, before this process listens on `advertised`.

@@ -26,7 +26,7 @@ pub(super) enum Mode {
     #[default]
     Normal,
     /// The node accepts and persists configs, but does not put them into effect.
-    Deaf,
+    Unresponsive,
     /// The node refuses every push.
     Nack,
     /// The node cannot persist a config.
@@ -55,7 +55,7 @@ pub(super) struct Agent {
     /// The accepted config; survives a restart on the same disk.
     pub(super) config: ClusterConfig,
     /// The settings in effect and the crash loop state; survives a restart on the same disk.
-    probation: CrashLoopGuard,
+    crash_guard: CrashLoopGuard,
     pub(super) load: Load,
     source: &'static str,
     pub(super) mode: Mode,
@@ -89,7 +89,7 @@ impl Agent {
             running: false,
             started: Mono::ZERO,
             config: ClusterConfig::empty(CLUSTER),
-            probation: CrashLoopGuard::default(),
+            crash_guard: CrashLoopGuard::default(),
             load: Load::default(),
             source: "disk",
             mode: Mode::Normal,
@@ -114,7 +114,7 @@ impl Agent {
     /// Starts the process from the state on its disk.
     pub(super) fn start(&mut self, n: u64, world: &mut World, disk: DiskId, inc: Incarnation) {
         let (config, mode, idle) = (self.config.clone(), self.mode, self.load.idle);
-        let probation = std::mem::take(&mut self.probation);
+        let crash_guard = std::mem::take(&mut self.crash_guard);
         // This is ground truth rather than process state, so it survives the restart.
         let found_broken = std::mem::take(&mut self.found_broken);
         let same = self.disk == disk;
@@ -122,10 +122,10 @@ impl Agent {
         (self.mode, self.found_broken) = (mode, found_broken);
         self.load.idle = idle;
         if same {
-            (self.config, self.probation) = (config, probation);
+            (self.config, self.crash_guard) = (config, crash_guard);
         }
         let settings = self.config.settings_of(NodeId::new(n));
-        self.probation.start(world.now, "sim", settings);
+        self.crash_guard.start(world.now, "sim", settings);
         self.incarnation = inc;
         self.running = true;
         let clock = world.clock(n);
@@ -139,11 +139,11 @@ impl Agent {
 
     /// Passes the config to the replicas, which validate it themselves (C1).
     pub(super) fn apply_config(&mut self, n: u64, world: &mut World) {
-        if self.mode == Mode::Deaf {
+        if self.mode == Mode::Unresponsive {
             return;
         }
         let settings = self.config.settings_of(NodeId::new(n));
-        self.probation.adopt(world.now, settings);
+        self.crash_guard.adopt(world.now, settings);
         for (shard, chain) in &self.config.chains {
             let learns = self.is_learner(n, *shard);
             world.within(*shard, |world| {
@@ -193,7 +193,7 @@ impl Agent {
 
     /// Offers a full config to the node's acceptor. Returns true if it was accepted.
     pub(super) fn accept(&mut self, n: u64, world: &mut World, offered: &ClusterConfig) -> bool {
-        if matches!(self.mode, Mode::Deaf | Mode::Nack) {
+        if matches!(self.mode, Mode::Unresponsive | Mode::Nack) {
             return false;
         }
         let decision = self.acceptor(n, world).full(offered);
@@ -260,7 +260,7 @@ impl Agent {
             (self.asleep, self.awake) = (self.last_ran, now);
         }
         self.last_ran = now;
-        self.load.advance(now, self.probation.in_force());
+        self.load.advance(now, self.crash_guard.in_force());
         for peer in reachable {
             self.last_received.insert(*peer, now);
             self.broken.remove(peer);
@@ -353,7 +353,7 @@ impl Agent {
             uptime: now.since(self.started),
             alarms: Vec::new(),
             figures: self.load.figures,
-            settings: self.probation.report(now),
+            settings: self.crash_guard.report(now),
             leaving: false,
         };
         let due = now.since(self.reported) >= Duration::from_secs(1);

@@ -86,7 +86,7 @@ impl Masters {
                 let n: u64 = n.parse().ok()?;
                 let mode = match *mode {
                     "normal" => Mode::Normal,
-                    "deaf" => Mode::Deaf,
+                    "deaf" => Mode::Unresponsive,
                     "nack" => Mode::Nack,
                     "unwritable" => Mode::Unwritable,
                     "flapping" => Mode::Flapping,
@@ -94,7 +94,7 @@ impl Masters {
                 };
                 let agent = self.agents.get_mut(&n)?;
                 agent.mode = mode;
-                world.set_ignores_configs(n, mode == Mode::Deaf);
+                world.set_ignores_configs(n, mode == Mode::Unresponsive);
                 if world.is_up(n) {
                     agent.apply_config(n, world);
                 }

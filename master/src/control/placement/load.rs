@@ -245,8 +245,8 @@ impl<'a> LoadModel<'a> {
             let from = chains.flat_map(|chain| {
                 let members = chain.members.iter().map(|m| m.node);
                 let enough = members.filter(|from| self.load(*from).chains >= carried + 2);
-                let wall_distance = enough.filter(|from| self.keeps_zones(chain, *from, to));
-                wall_distance.map(|from| (self.load(from).chains, chain.shard, from))
+                let sources = enough.filter(|from| self.keeps_zones(chain, *from, to));
+                sources.map(|from| (self.load(from).chains, chain.shard, from))
             });
             let (_, shard, from) =
                 from.max_by_key(|(load, shard, from)| (*load, std::cmp::Reverse((*shard, *from))))?;
