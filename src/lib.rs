@@ -8,7 +8,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `commands` | the command tree, and the data, admin and `jepsen` commands |
-//! | `dev`, [`bench`](mod@bench) | a local cluster of real processes; the load generator |
+//! | `dev`, `bench` | a local cluster of real processes; the benchmark command |
 //! | `serve` | configuration, startup and shutdown of a node or master process |
 //! | `config` | the TOML file formats |
 //! | `cli` | global flags, argument parsers, output formats and exit statuses |
@@ -18,7 +18,7 @@
     reason = "runtime: commands use the clock, files and the network"
 )]
 
-pub mod bench;
+mod bench;
 mod cli;
 mod commands;
 mod config;

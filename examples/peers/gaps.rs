@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena::bench::{self, Connection, Load, Window};
+use catena_bench::{self as bench, Connection, Load, Window};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::BoxError;

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena::bench::{self, Connection, Distribution, Keys, Load, Window, Workload, random_value};
+use catena_bench::{
+    self as bench, Connection, Distribution, Keys, Load, Window, Workload, random_value,
+};
 use catena_client::{Client, Options};
 use redis::aio::MultiplexedConnection;
 

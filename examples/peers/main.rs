@@ -26,7 +26,7 @@ mod servers;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use catena::bench::Workload;
+use catena_bench::Workload;
 use clap::Parser;
 use gaps::Victim;
 use load::{Sample, Scenario, measure, preload};

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use catena::bench::Workload;
+use catena_bench::Workload;
 
 use crate::load::Sample;
 use crate::results::Point;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::process::Command;
 
-use catena::bench::Workload;
+use catena_bench::Workload;
 use serde_json::{Value, json};
 
 use crate::BoxError;

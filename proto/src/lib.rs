@@ -37,9 +37,9 @@ pub use crate::compat::figures;
 #[allow(missing_docs, unreachable_pub, clippy::all, clippy::allow_attributes_without_reason, reason = "generated")]
 #[rustfmt::skip]
 pub mod wire {
-    //! Wire types that `build.rs` generates from `proto/catena/v1`. Only I/O boundaries use them.
-    tonic::include_proto!("catena.v1");
+    //! Wire types generated from `proto/catena/v1`. Only I/O boundaries use them.
+    include!("../generated/catena.v1.rs");
 
     /// The encoded file descriptors, for gRPC reflection.
-    pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+    pub const DESCRIPTORS: &[u8] = include_bytes!("../generated/descriptors.bin");
 }

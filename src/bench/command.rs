@@ -3,15 +3,16 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use catena_bench::sdk::{measure, preload};
+use catena_bench::{
+    Distribution, Keys, Load, PRELOAD_WORKERS, Window, Workload, process_stats, random_value,
+};
 use catena_client::{Client, Options, ReadFrom};
 use catena_proto::limits;
 use tokio::task::JoinError;
 
-use super::generator::{Load, PRELOAD_WORKERS, Workload, measure, preload};
-use super::keys::{Distribution, Keys, random_value};
-use super::meter::Window;
 use super::report::Report;
-use super::{idle, process_stats};
+use super::{idle, servers};
 use crate::cli::Global;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
@@ -126,7 +127,7 @@ impl Args {
     /// Returns the PIDs of the servers whose CPU time and memory are measured.
     fn server_pids(&self, client: &Client) -> Result<Vec<u32>, Failure> {
         let (pids, ready_file) = (self.server_pids.as_deref(), self.ready_file.as_deref());
-        process_stats::server_pids(pids, ready_file, client.cluster())
+        servers::server_pids(pids, ready_file, client.cluster())
     }
 
     fn in_flight(&self) -> usize {

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use catena_bench::process_stats::{CpuSample, largest_peak_memory_mib};
+use catena_bench::show_progress;
 use serde::Serialize;
 
-use super::generator::show_progress;
-use super::process_stats::{CpuSample, largest_peak_memory_mib};
 use super::report::{hundredths, memory_row};
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use catena_bench::Measurement;
 use serde::Serialize;
 
 use super::Args;
-use super::generator::Measurement;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 

@@ -45,10 +45,10 @@ const COMMON_METHODS: &str = "close flush get insert push read remove take write
 /// Async functions that may block, each with its reason.
 const MAY_BLOCK: &[(&str, &str)] = &[
     // Startup runs on the main thread, before anything is served.
-    ("chainnode/src/runtime/node/mod.rs", "start_with"),
+    ("chainnode/src/runtime/node/mod.rs", "boot"),
     ("chainnode/src/runtime/node/startup.rs", "first_config"),
     ("chainnode/src/runtime/node/startup.rs", "lock_data_dir"),
-    ("master/src/runtime/mod.rs", "start_with_timing"),
+    ("master/src/runtime/mod.rs", "boot"),
     // This block runs on a thread of `isolation`.
     ("snapshots/src/address.rs", "run"),
     // Fault injection in testing builds.

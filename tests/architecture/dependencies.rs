@@ -50,6 +50,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
             "catena-client",
         ],
     ),
+    ("catena-bench", "bench", &["catena-proto", "catena-client"]),
     (
         "catena",
         ".",
@@ -61,6 +62,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
             "catena-master",
             "catena-chainnode",
             "catena-client",
+            "catena-bench",
             "catena-jepsen",
             "catena-daemon",
         ],

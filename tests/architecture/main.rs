@@ -12,8 +12,11 @@
 
 mod blocking;
 mod call_graph;
+mod cycles;
 mod dependencies;
 mod documents;
+mod links;
+mod profiles;
 mod pure_modules;
 mod purity;
 mod repository;

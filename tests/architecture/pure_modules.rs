@@ -51,11 +51,6 @@ pub(crate) const EXEMPTIONS: &[Exemption] = &[
         reason: "modules re-export the released names of their own items",
     },
     Exemption {
-        prefix: "proto/src/lib.rs",
-        may_use: &["tonic::include_proto"],
-        reason: "it declares the module of generated wire types",
-    },
-    Exemption {
         prefix: "proto/src/conversion",
         may_use: &["crate::wire", "crate::conversion", "tonic", "prost"],
         reason: "it converts between wire types and domain types",

@@ -45,6 +45,7 @@ use catena_proto::ids::{ClusterId, DiskId, MasterId};
 use catena_proto::level::{Level, ProtocolRange};
 use catena_proto::wire;
 use catena_proto::wire::raft_server::RaftServer;
+use futures::future::BoxFuture;
 use openraft::{Raft, ServerState};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
@@ -152,6 +153,20 @@ impl RaftHandle {
     /// # Errors
     /// As [`RaftHandle::start`].
     pub async fn start_with_timing(config: RaftConfig, timing: Timing) -> Result<Self, StartError> {
+        Self::boot_boxed(config, timing).await
+    }
+
+    /// An `async fn` is compiled in each crate that awaits it. The box makes this crate compile
+    /// openraft's generic code, once.
+    #[inline(never)]
+    fn boot_boxed(
+        config: RaftConfig,
+        timing: Timing,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::boot(config, timing))
+    }
+
+    async fn boot(config: RaftConfig, timing: Timing) -> Result<Self, StartError> {
         let RaftConfig {
             cluster,
             me,
@@ -456,7 +471,7 @@ impl RaftHandle {
     /// again.
     pub async fn shutdown(&self) {
         if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(%error, "Raft did not shut down cleanly");
+            tracing::warn!(why = %error, "Raft did not shut down cleanly");
         }
         self.log.stop().await;
         let snapshots = Arc::clone(&self.snapshots);

@@ -40,6 +40,7 @@ use catena_proto::wire;
 use catena_snapshots::{SnapshotStore, StoreError};
 use catena_transport::{Admission, Callers, GrpcListener, HttpListener, Pool};
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 
@@ -186,6 +187,20 @@ impl Master {
         config: MasterConfig,
         timing: Timing,
     ) -> Result<RunningMaster, StartError> {
+        Self::boot_boxed(config, timing).await
+    }
+
+    /// An `async fn` is compiled in each crate that awaits it, together with every task that it
+    /// spawns. The box makes this crate compile the server, once.
+    #[inline(never)]
+    fn boot_boxed(
+        config: MasterConfig,
+        timing: Timing,
+    ) -> BoxFuture<'static, Result<RunningMaster, StartError>> {
+        Box::pin(Self::boot(config, timing))
+    }
+
+    async fn boot(config: MasterConfig, timing: Timing) -> Result<RunningMaster, StartError> {
         let (beginning, bootstrap) = resolve_start_mode(&config)?;
         let store = config
             .snapshot_store
@@ -346,7 +361,7 @@ async fn serve(
     {
         Ok(reflection) => server.add_service(reflection),
         Err(error) => {
-            tracing::warn!(%error, "gRPC reflection is unavailable; continuing without it");
+            tracing::warn!(why = %error, "gRPC reflection is unavailable; continuing without it");
             server
         }
     };

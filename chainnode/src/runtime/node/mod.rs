@@ -18,6 +18,7 @@ use catena_proto::ids::{ClusterId, NodeId};
 use catena_proto::level::{Level, ProtocolRange};
 use catena_snapshots::{SnapshotStore, StoreError};
 use catena_wal::LogError;
+use futures::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
 use self::components::Components;
@@ -105,7 +106,7 @@ pub enum StartError {
     /// The cluster's protocol level is newer than this program supports.
     #[error(
         "the data directory belongs to a cluster at level {level}, but catena {program} \
-         supports only up to {newest}: start the release that ran here before, or a newer one"
+         supports up to level {newest}: start the release that ran here before, or a newer one"
     )]
     TooOld {
         /// The cluster's level.
@@ -175,6 +176,20 @@ impl Node {
         config: NodeConfig,
         limits: NodeOptions,
     ) -> Result<RunningNode, StartError> {
+        Self::boot_boxed(config, limits).await
+    }
+
+    /// An `async fn` is compiled in the crate that awaits it, together with every task that it
+    /// spawns. The box keeps the server in this crate, which release builds optimize.
+    #[inline(never)]
+    fn boot_boxed(
+        config: NodeConfig,
+        limits: NodeOptions,
+    ) -> BoxFuture<'static, Result<RunningNode, StartError>> {
+        Box::pin(Self::boot(config, limits))
+    }
+
+    async fn boot(config: NodeConfig, limits: NodeOptions) -> Result<RunningNode, StartError> {
         let mut data_dir = lock_data_dir(&config).await?;
         // R4: the previous process has exited, so its leases expire while this one replays the log.
         let started = clock::now();

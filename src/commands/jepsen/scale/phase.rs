@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use catena_bench::process_stats::{CpuSample, open_sockets, peak_memory_bytes};
 use catena_jepsen::live::testbed::Testbed;
 use catena_jepsen::scale::{FakeFleet, Traffic};
 use catena_master::size::StateSize;
 use serde::Serialize;
 
-use crate::bench::process_stats::{CpuSample, open_sockets, peak_memory_bytes};
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 

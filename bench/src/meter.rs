@@ -35,15 +35,15 @@ pub enum Window {
 
 /// A failed operation.
 #[derive(Debug)]
-pub(super) struct OperationError {
-    pub(super) message: String,
+pub(crate) struct OperationError {
+    pub(crate) message: String,
     /// True if the write may have been applied.
-    pub(super) is_unknown: bool,
+    pub(crate) is_unknown: bool,
 }
 
 /// The counters of one measurement, shared by all workers.
 #[derive(Debug)]
-pub(super) struct Meter {
+pub(crate) struct Meter {
     /// The zero point of the `_ns` times, which lets each fit into one atomic.
     origin: Instant,
     window: Window,
@@ -89,7 +89,7 @@ impl Totals {
 
 impl Meter {
     /// Creates a meter whose window has not begun.
-    pub(super) fn new(now: Instant, window: Window) -> Self {
+    pub(crate) fn new(now: Instant, window: Window) -> Self {
         Self {
             origin: now,
             window,
@@ -103,31 +103,31 @@ impl Meter {
     }
 
     /// Begins the measurement window.
-    pub(super) fn begin(&self, now: Instant) {
+    pub(crate) fn begin(&self, now: Instant) {
         self.last_success_ns
             .store(self.nanos(now), Ordering::Relaxed);
         self.begin_ns.store(self.nanos(now), Ordering::Release);
     }
 
     /// Ends the window, which also stops the workers.
-    pub(super) fn end(&self, now: Instant) {
+    pub(crate) fn end(&self, now: Instant) {
         self.end_ns.store(self.nanos(now), Ordering::Release);
         self.record_gap(self.nanos(now));
     }
 
     /// Returns true once the window has ended.
-    pub(super) fn has_ended(&self) -> bool {
+    pub(crate) fn has_ended(&self) -> bool {
         self.end_ns.load(Ordering::Acquire) != NOT_YET
     }
 
     /// Returns the current number of successful operations.
-    pub(super) fn succeeded(&self) -> u64 {
+    pub(crate) fn succeeded(&self) -> u64 {
         let stripes = self.stripes.iter().filter_map(|stripe| stripe.lock().ok());
         stripes.map(|stripe| stripe.latencies.len()).sum()
     }
 
     /// Records an operation that ran from `started` to `now`.
-    pub(super) fn record(
+    pub(crate) fn record(
         &self,
         started: Instant,
         now: Instant,
@@ -179,7 +179,7 @@ impl Meter {
     }
 
     /// Returns the counts and latencies, merged over all threads' histograms.
-    pub(super) fn totals(&self) -> Totals {
+    pub(crate) fn totals(&self) -> Totals {
         let mut totals = Totals {
             succeeded: 0,
             errors: 0,

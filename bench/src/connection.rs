@@ -3,7 +3,6 @@
 use std::fmt::Display;
 
 use bytes::Bytes;
-use catena_client::{Client, Error, ScanRange};
 
 /// A handle to a key-value store. Clones share the underlying connections.
 pub trait Connection: Clone + Send + 'static {
@@ -30,27 +29,5 @@ pub trait Connection: Clone + Send + 'static {
     /// Returns true if the failed write may have been applied.
     fn is_unknown(_error: &Self::Error) -> bool {
         false
-    }
-}
-
-impl Connection for Client {
-    type Error = Error;
-
-    async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Error> {
-        Client::put(self, key, value).await.map(drop)
-    }
-
-    async fn get(&mut self, key: Bytes) -> Result<(), Error> {
-        Client::get(self, key).await.map(drop)
-    }
-
-    async fn scan(&mut self, from: Bytes, rows: u64) -> Result<(), Error> {
-        let mut scan = Client::scan(self, ScanRange::between(from, None).limited(rows));
-        while scan.next_page().await?.is_some() {}
-        Ok(())
-    }
-
-    fn is_unknown(error: &Error) -> bool {
-        error.is_unknown()
     }
 }

@@ -45,12 +45,12 @@ impl Keys {
     }
 
     /// Returns the number of keys.
-    pub(super) const fn count(&self) -> u64 {
+    pub(crate) const fn count(&self) -> u64 {
         self.count
     }
 
     /// Returns the key with this index.
-    pub(super) fn key(&self, index: u64) -> Bytes {
+    pub(crate) fn key(&self, index: u64) -> Bytes {
         let number = self.first + index;
         if self.spread {
             let mut key = [0u8; 16];
@@ -64,7 +64,7 @@ impl Keys {
     }
 
     /// Returns the index of a random key.
-    pub(super) fn sample(&self, rng: &mut Rng) -> u64 {
+    pub(crate) fn sample(&self, rng: &mut Rng) -> u64 {
         match &self.zipf {
             None => rng.below(self.count),
             // Scatter the popular keys, which would otherwise all be in the first shard.

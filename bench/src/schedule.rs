@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
 
-use super::meter::Meter;
+use crate::meter::Meter;
 
 /// Sleep time of the scheduling thread. Operations that become due during one sleep start together.
 const TICK: Duration = Duration::from_micros(100);
 
 /// A fixed-rate schedule of operations, shared by all workers.
 #[derive(Debug)]
-pub(super) struct Schedule {
+pub(crate) struct Schedule {
     started: Instant,
     per_second: u64,
     /// One permit per operation that is due and not yet taken by a worker.
@@ -26,7 +26,7 @@ pub(super) struct Schedule {
 
 impl Schedule {
     /// Schedules `per_second` operations per second until the meter ends.
-    pub(super) fn start(per_second: u64, meter: Arc<Meter>) -> Arc<Self> {
+    pub(crate) fn start(per_second: u64, meter: Arc<Meter>) -> Arc<Self> {
         let schedule = Arc::new(Self {
             started: Instant::now(),
             per_second,
@@ -53,7 +53,7 @@ impl Schedule {
 
     /// Waits for the next operation and returns its intended start, or `None` once the meter has
     /// ended.
-    pub(super) async fn next(&self) -> Option<Instant> {
+    pub(crate) async fn next(&self) -> Option<Instant> {
         self.due.acquire().await.ok()?.forget();
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         Some(self.started + intended(number, self.per_second))

@@ -13,11 +13,11 @@ use catena_proto::rng::{Rng, mix};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use tokio::task::{JoinError, JoinSet};
 
-use super::connection::Connection;
-use super::keys::Keys;
-use super::meter::{Meter, OperationError, Totals, Window};
-use super::process_stats::{CpuSample, CpuUsage};
-use super::schedule::Schedule;
+use crate::connection::Connection;
+use crate::keys::Keys;
+use crate::meter::{Meter, OperationError, Totals, Window};
+use crate::process_stats::{CpuSample, CpuUsage};
+use crate::schedule::Schedule;
 
 /// The number of concurrent writes during [`preload`].
 pub const PRELOAD_WORKERS: usize = 256;
@@ -231,7 +231,7 @@ pub async fn preload<C: Connection>(
 }
 
 /// Shows the elapsed time and the throughput until `duration` has passed since `started`.
-pub(super) async fn show_progress(started: Instant, duration: Duration, count: impl Fn() -> u64) {
+pub async fn show_progress(started: Instant, duration: Duration, count: impl Fn() -> u64) {
     let bar = progress_bar(duration.as_secs(), "{bar:30} {pos}/{len} s  {msg}");
     loop {
         let elapsed = started.elapsed();

@@ -1,84 +1,10 @@
 //! CPU time, memory and sockets of local processes, read from `/proc`.
 
-use std::path::Path;
 use std::time::Duration;
-
-use catena_proto::ids::ClusterId;
-use serde::Deserialize;
-
-use crate::cli::exit::Failure;
-
-/// The part of the ready file of `catena dev` that lists the processes.
-#[derive(Deserialize)]
-struct ReadyFile {
-    masters: Vec<Process>,
-    nodes: Vec<Process>,
-}
-
-#[derive(Deserialize)]
-struct Process {
-    pid: u32,
-}
-
-/// Returns the PIDs of the servers: the given ones, else those in the ready file, else all local
-/// processes that serve the cluster.
-pub(crate) fn server_pids(
-    given: Option<&[u32]>,
-    ready_file: Option<&Path>,
-    cluster: ClusterId,
-) -> Result<Vec<u32>, Failure> {
-    if let Some(pids) = given {
-        return Ok(pids.to_vec());
-    }
-    let Some(path) = ready_file else {
-        return Ok(find_servers(cluster));
-    };
-    let unreadable = |why: String| {
-        Failure::usage(
-            format!("--ready-file {}", path.display()),
-            why,
-            "pass the file that `catena dev --ready-file` wrote",
-        )
-    };
-    let text = catena_input::text::read_file(path, catena_input::limits::CONFIG);
-    let text = text.map_err(|why| unreadable(why.to_string()))?;
-    let ready: ReadyFile =
-        serde_json::from_str(&text).map_err(|why| unreadable(why.to_string()))?;
-    Ok(ready
-        .masters
-        .into_iter()
-        .chain(ready.nodes)
-        .map(|process| process.pid)
-        .collect())
-}
-
-/// Finds the cluster's local servers by their command lines.
-fn find_servers(cluster: ClusterId) -> Vec<u32> {
-    let Ok(entries) = std::fs::read_dir("/proc") else {
-        return Vec::new();
-    };
-    let pids = entries
-        .flatten()
-        .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    let serves = |pid: &u32| {
-        let Ok(line) = std::fs::read(format!("/proc/{pid}/cmdline")) else {
-            return false;
-        };
-        is_server_of(&line, cluster)
-    };
-    pids.filter(serves).collect()
-}
-
-/// Returns true if a NUL-separated command line is that of a server of `cluster`.
-fn is_server_of(line: &[u8], cluster: ClusterId) -> bool {
-    let words: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
-    let cluster = cluster.to_string();
-    words.contains(&&b"serve"[..]) && words.iter().any(|word| word.ends_with(cluster.as_bytes()))
-}
 
 /// The cumulative CPU time of this process and of the servers at one instant.
 #[derive(Clone, Debug)]
-pub(crate) struct CpuSample {
+pub struct CpuSample {
     client: Option<Duration>,
     servers: Vec<Option<Duration>>,
 }
@@ -95,7 +21,7 @@ pub struct CpuUsage {
 
 impl CpuSample {
     /// Samples this process and `pids`.
-    pub(crate) fn now(pids: &[u32]) -> Self {
+    pub fn now(pids: &[u32]) -> Self {
         let of = |process: &str| {
             let line = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
             let per_second = rustix::param::clock_ticks_per_second();
@@ -110,7 +36,7 @@ impl CpuSample {
     }
 
     /// Returns the CPU time used since `earlier`.
-    pub(crate) fn since(&self, earlier: &Self) -> CpuUsage {
+    pub fn since(&self, earlier: &Self) -> CpuUsage {
         let servers = self.servers.iter().zip(&earlier.servers);
         let servers: Option<Vec<Duration>> = servers
             .map(|(now, then)| now.as_ref()?.checked_sub((*then)?))
@@ -125,7 +51,7 @@ impl CpuSample {
 }
 
 /// Returns a process's peak resident memory in bytes.
-pub(crate) fn peak_memory_bytes(pid: u32) -> Option<u64> {
+pub fn peak_memory_bytes(pid: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status
         .lines()
@@ -135,14 +61,13 @@ pub(crate) fn peak_memory_bytes(pid: u32) -> Option<u64> {
 }
 
 /// Returns the largest peak resident memory among `pids`, in MiB.
-pub(crate) fn largest_peak_memory_mib(pids: &[u32]) -> Option<u64> {
+pub fn largest_peak_memory_mib(pids: &[u32]) -> Option<u64> {
     let largest = pids.iter().copied().filter_map(peak_memory_bytes).max();
     largest.map(|bytes| bytes.div_ceil(1 << 20))
 }
 
 /// Returns the number of sockets that a process has open, including listeners.
-#[cfg(feature = "harness")]
-pub(crate) fn open_sockets(pid: u32) -> Option<usize> {
+pub fn open_sockets(pid: u32) -> Option<usize> {
     let files = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?;
     let targets = files
         .flatten()
@@ -187,17 +112,5 @@ mod tests {
         assert_eq!(used(&[Some(5), Some(9)], &[Some(2), Some(8)]), Some(4));
         assert_eq!(used(&[Some(5), None], &[Some(2), Some(8)]), None);
         assert_eq!(used(&[], &[]), None);
-    }
-
-    #[test]
-    fn servers_are_recognized_by_their_cluster_id() {
-        let ours = ClusterId::new(1);
-        let line = |id: ClusterId| format!("catena\0serve\0node\0--cluster-id={id}\0").into_bytes();
-        assert!(is_server_of(&line(ours), ours));
-        assert!(!is_server_of(&line(ClusterId::new(2)), ours));
-        assert!(!is_server_of(
-            format!("catena\0bench\0{ours}\0").as_bytes(),
-            ours
-        ));
     }
 }

@@ -1,0 +1,23 @@
+//! The load generator of `catena bench` and of the `peers` example. It has no stable API.
+//!
+//! It is a separate crate so that release builds can optimize it without the rest of the CLI.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: the generator uses the clock, tasks and /proc"
+)]
+
+mod connection;
+mod generator;
+mod keys;
+mod meter;
+pub mod process_stats;
+mod schedule;
+pub mod sdk;
+
+pub use connection::Connection;
+pub use generator::{
+    Load, Measurement, PRELOAD_WORKERS, Workload, measure, preload, show_progress,
+};
+pub use keys::{Distribution, Keys, random_value};
+pub use meter::{Totals, Window};

@@ -1,0 +1,53 @@
+//! Load through Catena's Rust SDK.
+//!
+//! Generic and async code is compiled in the crate that calls it. These entry points are neither,
+//! so the workers and the SDK's request path are compiled, and optimized, here.
+
+use bytes::Bytes;
+use catena_client::{Client, Error, ScanRange};
+use futures::future::LocalBoxFuture;
+use tokio::task::JoinError;
+
+use crate::{Connection, Keys, Load, Measurement};
+
+/// Runs [`crate::measure`] against Catena.
+#[inline(never)]
+pub fn measure<'a>(
+    clients: &'a [Client],
+    load: &'a Load,
+    server_pids: &'a [u32],
+) -> LocalBoxFuture<'a, Result<Measurement, JoinError>> {
+    Box::pin(crate::measure(clients, load, server_pids))
+}
+
+/// Runs [`crate::preload`] against Catena.
+#[inline(never)]
+pub fn preload<'a>(
+    clients: &'a [Client],
+    keys: &'a Keys,
+    value: &'a Bytes,
+) -> LocalBoxFuture<'a, Result<Result<(), Error>, JoinError>> {
+    Box::pin(crate::preload(clients, keys, value))
+}
+
+impl Connection for Client {
+    type Error = Error;
+
+    async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Error> {
+        Client::put(self, key, value).await.map(drop)
+    }
+
+    async fn get(&mut self, key: Bytes) -> Result<(), Error> {
+        Client::get(self, key).await.map(drop)
+    }
+
+    async fn scan(&mut self, from: Bytes, rows: u64) -> Result<(), Error> {
+        let mut scan = Client::scan(self, ScanRange::between(from, None).limited(rows));
+        while scan.next_page().await?.is_some() {}
+        Ok(())
+    }
+
+    fn is_unknown(error: &Error) -> bool {
+        error.is_unknown()
+    }
+}
