@@ -30,10 +30,11 @@ const ERROR_BACKOFF: Duration = Duration::from_millis(1);
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 The benchmark overwrites keys in the cluster: bench/NNNNNNNNNN, or 16 hex digits with --spread. It
-starts with one second of warm-up that is not counted. Progress goes to stderr, the result to stdout.
+starts with one second of warm-up that is not counted. Progress goes to stderr, the result to
+stdout.
 
-Server CPU and memory are measured for the cluster's processes on this machine, or for those given by
---server-pids or --ready-file. They are null if there are none.
+Server CPU and memory are measured for the cluster's processes on this machine, or for those given
+by --server-pids or --ready-file. They are null if there are none.
 
 Examples:
   catena bench --workload put --clients 64

@@ -64,6 +64,13 @@ pub(crate) fn start(filter: Option<&str>, format: LogFormat) -> Result<(), Failu
         let quiet = "lsm_tree=error".parse().map_err(|why| invalid(&why))?;
         filter = filter.add_directive(quiet);
     }
+    if log == "info" {
+        // openraft logs each heartbeat that the leader triggers, several times per second.
+        let quiet = "openraft::core::raft_core=warn"
+            .parse()
+            .map_err(|why| invalid(&why))?;
+        filter = filter.add_directive(quiet);
+    }
     let lines = tracing_subscriber::fmt()
         .with_env_filter(filter)
         // The subscriber would report its own errors with `eprintln!`, which can block or panic.

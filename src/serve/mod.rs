@@ -29,8 +29,8 @@ pub(crate) enum Command {
     /// Run a storage node
     #[command(after_help = "\
 Each option can also be set as a CATENA_* variable or as a key in the --config file (--node-id is
-node_id). A flag overrides a variable, and a variable overrides the file. --cluster-id, --node-id and
---dir are required.
+node_id). A flag overrides a variable, and a variable overrides the file. --cluster-id, --node-id
+and --dir are required.
 
 Exit status:
   0  stopped by SIGTERM or SIGINT

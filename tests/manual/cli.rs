@@ -139,6 +139,20 @@ fn every_command_has_examples() {
     assert!(without.is_empty(), "no examples in --help: {without:?}");
 }
 
+#[test]
+fn examples_fit_the_default_help_width() {
+    let root = root();
+    let text: String = descendants(&root).into_iter().map(examples).collect();
+    let long: Vec<&str> = text
+        .lines()
+        .filter(|line| line.chars().count() > 100)
+        .collect();
+    assert!(
+        long.is_empty(),
+        "clap would wrap these lines again: {long:#?}"
+    );
+}
+
 /// Returns the keys that `catena serve DAEMON` accepts in its file. The daemon lists them when it
 /// meets an unknown key.
 fn file_keys(daemon: &str) -> Vec<String> {

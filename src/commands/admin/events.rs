@@ -18,8 +18,8 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(300);
 /// Arguments of `catena events`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Each event is one decision of the masters, with its cause. With --follow, no event is lost or repeated
-when the leader changes.
+Each event is one decision of the masters, with its cause. With --follow, no event is lost or
+repeated when the leader changes.
 
 Examples:
   catena events --limit 20

@@ -20,10 +20,10 @@ use crate::cli::output::{JsonBytes, Output, note};
 /// Arguments of `catena export`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Each shard is exported from a point-in-time snapshot while writes continue; different shards are read
-at different times. The format is JSON lines, as in `catena scan --output json`, with a header and a
-checksum. `catena import` loads it into any cluster. When writing to stdout, each shard is buffered in
-$TMPDIR until it is complete.
+Each shard is exported from a point-in-time snapshot while writes continue; different shards are
+read at different times. The format is JSON lines, as in `catena scan --output json`, with a header
+and a checksum. `catena import` loads it into any cluster. When writing to stdout, each shard is
+buffered in $TMPDIR until it is complete.
 
 Examples:
   catena export /srv/backup/users.jsonl --prefix user/

@@ -11,8 +11,8 @@ use crate::commands::admin::cluster;
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
 After a restore from a backup, the masters make no changes until every member of every chain has
-reported its state. Start all nodes first, and thaw only if some will never return. Writes that only a
-missing node had are lost.
+reported its state. Start all nodes first, and thaw only if some will never return. Writes that only
+a missing node had are lost.
 
 Examples:
   catena master thaw --dry-run              # list the missing nodes

@@ -53,7 +53,8 @@ Examples:
     /// Compact a node's storage now, to reclaim the space of deleted and overwritten keys
     #[command(after_help = "\
 Nodes also compact automatically. Reads and writes continue during a compaction, and it needs no
-master. --timeout limits only the wait for it to start. Ctrl-C stops it and keeps the finished steps.
+master. --timeout limits only the wait for it to start. Ctrl-C stops it and keeps the finished
+steps.
 
 Examples:
   catena node compact 3

@@ -21,10 +21,10 @@ use crate::cli::output::Output;
 pub(crate) enum Command {
     /// Roll out new settings in waves, and wait until the rollout ends
     #[command(after_help = "\
-The settings reach one node first, then more, then all; each wave must stay healthy for the soak time.
-Updated nodes are compared with the others on error rate, p99 latency, crashes and refused configs. On
-a regression, the settings are rolled back automatically and the command exits with status 1. The
-rollout does not advance until there are enough measurements.
+The settings reach one node first, then more, then all; each wave must stay healthy for the soak
+time. Updated nodes are compared with the others on error rate, p99 latency, crashes and refused
+configs. On a regression, the settings are rolled back automatically and the command exits with
+status 1. The rollout does not advance until there are enough measurements.
 
 Examples:
   catena rollout start lease_ms=800 --because 'the new switches drop frames'

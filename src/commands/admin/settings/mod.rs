@@ -32,8 +32,9 @@ Examples:
     },
     /// Change settings through a staged rollout
     #[command(after_help = "\
-The values are validated together: if one is out of bounds, the command fails with status 1 and nothing
-changes. The command returns once the rollout has started; `catena rollout start` also waits for it.
+The values are validated together: if one is out of bounds, the command fails with status 1 and
+nothing changes. The command returns once the rollout has started; `catena rollout start` also waits
+for it.
 
 Examples:
   catena settings set lease_ms 800

@@ -38,9 +38,9 @@ const BRING_UP_TIMEOUT: Duration = Duration::from_secs(90);
 /// Arguments of `catena jepsen live`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Each process gets its own network namespace if the machine allows it (root, and the tools ip, nft and
-tc). Otherwise all run on loopback, and the faults that need namespaces are listed and skipped. Long
-runs check their history incrementally and delete the checked parts.
+Each process gets its own network namespace if the machine allows it (root, and the tools ip, nft
+and tc). Otherwise all run on loopback, and the faults that need namespaces are listed and skipped.
+Long runs check their history incrementally and delete the checked parts.
 
 Exit status:
   0  every history is linearizable and every other check passed
@@ -54,7 +54,7 @@ Examples:
   catena jepsen check --model catena h.jsonl             # check that history again
   catena jepsen live --hours 10 --report night.html
   catena jepsen live --seed 7 --dir run7                 # repeat seed 7; keep data and logs
-  catena jepsen live --without masters,store --faults kill,power-cut,rolling-restart   # static stability
+  catena jepsen live --without masters,store --faults kill,power-cut,rolling-restart
   catena jepsen live --workload ageing --seconds 1200    # deletes, expiry and full disks")]
 pub(crate) struct LiveArgs {
     /// Length of the fault phase in seconds; healing, final reads and checking follow it [default:

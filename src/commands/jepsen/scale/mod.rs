@@ -43,9 +43,9 @@ The masters are real processes; the nodes are simulated and store no data. The p
   reconnect  all nodes lose their connections at once
   change     every chain changes, and the leader is killed halfway through
 
-For each phase, reports the time until every node has the newest config, the messages and bytes sent,
-and the masters' CPU time, memory and connections. Then reports the size of the masters' state and the
-cost of one change. `catena jepsen crowd` is an alias.
+For each phase, reports the time until every node has the newest config, the messages and bytes
+sent, and the masters' CPU time, memory and connections. Then reports the size of the masters' state
+and the cost of one change. `catena jepsen crowd` is an alias.
 
 Exit status:
   0  every node received every change
