@@ -5,10 +5,8 @@ use std::time::{Duration, Instant};
 /// The timeout for anything that must eventually happen. It is generous, so that a busy two-core
 /// machine does not fail a test.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The shortest pause between checks of a condition.
-const POLL_PAUSE_MIN: Duration = Duration::from_millis(20);
-/// The longest pause between checks of a condition.
-const POLL_PAUSE_MAX: Duration = Duration::from_millis(100);
+/// The interval between checks of a condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Polls until `condition` holds. Fails the test with `what` after [`WAIT_TIMEOUT`].
 #[track_caller]
@@ -22,16 +20,11 @@ pub(crate) fn wait_until(what: &str, condition: impl FnMut() -> bool) {
 /// Returns true if `condition` holds within [`WAIT_TIMEOUT`].
 pub(super) fn poll_until(mut condition: impl FnMut() -> bool) -> bool {
     let started = Instant::now();
-    loop {
-        let check_started = Instant::now();
-        if condition() {
-            return true;
-        }
+    while !condition() {
         if started.elapsed() > WAIT_TIMEOUT {
             return false;
         }
-        // Many checks start a process. Pausing for longer than they take leaves the CPU to the
-        // cluster and to other tests.
-        std::thread::sleep((check_started.elapsed() * 3).clamp(POLL_PAUSE_MIN, POLL_PAUSE_MAX));
+        std::thread::sleep(POLL_INTERVAL);
     }
+    true
 }
