@@ -40,8 +40,8 @@ The format is detected from the content:
   JSON lines   {\"key\":\"a\",\"value\":\"1\"}, as printed by `catena scan --output json`
   CSV          a header with `key` and `value`, separated by commas, semicolons or tabs
 
-A row may have a `ttl` (such as 30s) or `ttl_ms`, counted from the time of the import. If a key occurs
-twice, the last row wins. Existing keys are overwritten, and other keys are kept.
+A row may have a `ttl` (such as 30s) or `ttl_ms`, counted from the time of the import.
+If a key occurs twice, the last row wins. Existing keys are overwritten, and other keys are kept.
 
 The whole input is validated before anything is written; piped input is buffered in $TMPDIR. Exit
 status 6 means that some rows may have been written: run the import again.
