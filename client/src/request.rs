@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use catena_proto::config::key_after;
 use catena_proto::ids::Seq;
+use catena_proto::range::KeyRange;
 
 /// The consistency level of a read. All levels return only committed data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -89,8 +90,7 @@ impl ScanRange {
     /// Selects the keys that begin with `prefix`.
     #[must_use]
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
-        let start: Bytes = prefix.into();
-        let end = prefix_end(&start);
+        let KeyRange { start, end } = KeyRange::prefix(prefix.into());
         Self::between(start, end)
     }
 
@@ -145,26 +145,5 @@ impl ScanRange {
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = consistency;
         self
-    }
-}
-
-/// Returns the smallest key above all keys with this prefix, or `None` if there is none.
-fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
-    let kept = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
-    let mut end = prefix[..=kept].to_vec();
-    end[kept] += 1;
-    Some(end.into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn prefix_end_increments_the_last_byte_below_0xff() {
-        assert_eq!(prefix_end(b"ab"), Some(Bytes::from_static(b"ac")));
-        assert_eq!(prefix_end(b"a\xff\xff"), Some(Bytes::from_static(b"b")));
-        assert_eq!(prefix_end(b"\xff"), None);
-        assert_eq!(prefix_end(b""), None);
     }
 }

@@ -4,7 +4,6 @@
 //! reason. That thread takes none of the daemon's locks: handlers run on the daemon's runtime.
 
 use std::io;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use axum::Router;
@@ -13,7 +12,8 @@ use axum::http::StatusCode;
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use axum::serve::Listener;
+use catena_security::{Port, Security};
+use catena_transport::{Listener, Pool};
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
@@ -24,13 +24,14 @@ use crate::health::Health;
 /// Longest wait for one of the daemon's own routes: the usual timeout of a Prometheus scrape.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Starts serving, until shutdown. `limit` wraps the socket in the daemon's connection limits.
+/// Starts serving, until shutdown. `pool` limits the connections.
 ///
 /// # Errors
 /// The thread or its runtime cannot be started.
-pub async fn start<L: Listener<Addr = SocketAddr>>(
+pub async fn start(
     socket: TcpListener,
-    limit: impl FnOnce(TcpListener) -> L + Send + 'static,
+    pool: Pool,
+    security: Security,
     routes: Router,
     health: Health,
 ) -> io::Result<()> {
@@ -47,9 +48,10 @@ pub async fn start<L: Listener<Addr = SocketAddr>>(
         Err(why) => drop(started.send(Err(why))),
         Ok((runtime, socket)) => runtime.block_on(async {
             let _ = started.send(Ok(()));
+            let incoming = Listener::new(socket, Port::Http, pool, &security).incoming();
             tokio::select! {
                 // It never returns: the listener handles failures of `accept`.
-                _ = axum::serve(limit(socket), router).into_future() => {}
+                _ = catena_transport::serve_http(router, security, incoming) => {}
                 _ = ended => {}
             }
         }),

@@ -2959,6 +2959,12 @@ pub enum Reason {
     OutOfRange = 17,
     /// The client did not read a watch or scan for 10 seconds. Resume after the last data received.
     TooSlow = 18,
+    /// The credentials are missing, invalid or revoked. Do not retry with the same ones.
+    Unauthenticated = 19,
+    /// The caller lacks a grant or role that the request needs.
+    PermissionDenied = 20,
+    /// The request arrived in plaintext, but the process requires TLS.
+    TlsRequired = 21,
 }
 impl Reason {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2986,6 +2992,9 @@ impl Reason {
             Self::Compacted => "REASON_COMPACTED",
             Self::OutOfRange => "REASON_OUT_OF_RANGE",
             Self::TooSlow => "REASON_TOO_SLOW",
+            Self::Unauthenticated => "REASON_UNAUTHENTICATED",
+            Self::PermissionDenied => "REASON_PERMISSION_DENIED",
+            Self::TlsRequired => "REASON_TLS_REQUIRED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3010,6 +3019,9 @@ impl Reason {
             "REASON_COMPACTED" => Some(Self::Compacted),
             "REASON_OUT_OF_RANGE" => Some(Self::OutOfRange),
             "REASON_TOO_SLOW" => Some(Self::TooSlow),
+            "REASON_UNAUTHENTICATED" => Some(Self::Unauthenticated),
+            "REASON_PERMISSION_DENIED" => Some(Self::PermissionDenied),
+            "REASON_TLS_REQUIRED" => Some(Self::TlsRequired),
             _ => None,
         }
     }
@@ -5407,6 +5419,10 @@ pub struct ControlEvent {
     /// The version of the cluster configuration at the event.
     #[prost(uint64, tag = "7")]
     pub config_version: u64,
+    /// The authenticated identity that requested the action, such as "admin/root". Empty if a
+    /// controller acted, or if the operator was anonymous.
+    #[prost(string, tag = "8")]
+    pub actor: ::prost::alloc::string::String,
 }
 impl ::prost::Name for ControlEvent {
     const NAME: &'static str = "ControlEvent";
@@ -9074,6 +9090,1859 @@ pub mod raft_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "catena.v1.Raft";
     impl<T> tonic::server::NamedService for RaftServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// The version of an access table. Versions are ordered by generation, then by number.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessVersion {
+    /// The generation of the masters that made the last change. A restore increases it.
+    #[prost(uint64, tag = "1")]
+    pub generation: u64,
+    /// The number of changes.
+    #[prost(uint64, tag = "2")]
+    pub number: u64,
+}
+impl ::prost::Name for AccessVersion {
+    const NAME: &'static str = "AccessVersion";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.AccessVersion".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.AccessVersion".into()
+    }
+}
+/// All users, roles and revoked certificates of a cluster.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AccessTable {
+    #[prost(message, optional, tag = "1")]
+    pub version: ::core::option::Option<AccessVersion>,
+    #[prost(message, repeated, tag = "2")]
+    pub users: ::prost::alloc::vec::Vec<AccessUser>,
+    /// The roles other than the built-in `admin` and `monitor`.
+    #[prost(message, repeated, tag = "3")]
+    pub roles: ::prost::alloc::vec::Vec<AccessRole>,
+    /// The SHA-256 digests of the public keys of revoked certificates.
+    #[prost(bytes = "bytes", repeated, tag = "4")]
+    pub revoked_keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+impl ::prost::Name for AccessTable {
+    const NAME: &'static str = "AccessTable";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.AccessTable".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.AccessTable".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessUser {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "2")]
+    pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The SHA-256 digests of the user's tokens, oldest first.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub tokens: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+impl ::prost::Name for AccessUser {
+    const NAME: &'static str = "AccessUser";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.AccessUser".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.AccessUser".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AccessRole {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "2")]
+    pub grants: ::prost::alloc::vec::Vec<AccessGrant>,
+}
+impl ::prost::Name for AccessRole {
+    const NAME: &'static str = "AccessRole";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.AccessRole".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.AccessRole".into()
+    }
+}
+/// Rights on all keys that start with a prefix.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessGrant {
+    /// Empty means all keys.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "2")]
+    pub read: bool,
+    #[prost(bool, tag = "3")]
+    pub write: bool,
+}
+impl ::prost::Name for AccessGrant {
+    const NAME: &'static str = "AccessGrant";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.AccessGrant".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.AccessGrant".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AccessFrame {
+    /// The version that the sender has stored. Absent if it has no table.
+    #[prost(message, optional, tag = "1")]
+    pub held: ::core::option::Option<AccessVersion>,
+    /// The sender's table, if the receiver's is older.
+    #[prost(message, optional, tag = "2")]
+    pub table: ::core::option::Option<AccessTable>,
+}
+impl ::prost::Name for AccessFrame {
+    const NAME: &'static str = "AccessFrame";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.AccessFrame".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.AccessFrame".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WhoAmIRequest {}
+impl ::prost::Name for WhoAmIRequest {
+    const NAME: &'static str = "WhoAmIRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.WhoAmIRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.WhoAmIRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WhoAmIResponse {
+    /// Such as "user/alice" or "admin/root". Empty if the caller is anonymous.
+    #[prost(string, tag = "1")]
+    pub identity: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "2")]
+    pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The grants of all of the caller's roles.
+    #[prost(message, repeated, tag = "3")]
+    pub grants: ::prost::alloc::vec::Vec<AccessGrant>,
+    /// The process's authorization mode: "off", "audit" or "enforce".
+    #[prost(string, tag = "4")]
+    pub auth: ::prost::alloc::string::String,
+    /// True if this connection uses TLS.
+    #[prost(bool, tag = "5")]
+    pub tls: bool,
+}
+impl ::prost::Name for WhoAmIResponse {
+    const NAME: &'static str = "WhoAmIResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.WhoAmIResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.WhoAmIResponse".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SecurityStatusRequest {}
+impl ::prost::Name for SecurityStatusRequest {
+    const NAME: &'static str = "SecurityStatusRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SecurityStatusRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SecurityStatusRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SecurityStatusResponse {
+    /// "off", "accept", "dial" or "require".
+    #[prost(string, tag = "1")]
+    pub tls: ::prost::alloc::string::String,
+    /// "off", "audit" or "enforce".
+    #[prost(string, tag = "2")]
+    pub auth: ::prost::alloc::string::String,
+    /// The version of the access table in effect. Absent if the process has none.
+    #[prost(message, optional, tag = "3")]
+    pub access_version: ::core::option::Option<AccessVersion>,
+    #[prost(message, repeated, tag = "4")]
+    pub certificates: ::prost::alloc::vec::Vec<LoadedCertificate>,
+    #[prost(message, repeated, tag = "5")]
+    pub alarms: ::prost::alloc::vec::Vec<SecurityAlarm>,
+    /// Open connections to the gRPC port that do not use TLS.
+    #[prost(uint64, tag = "6")]
+    pub plaintext_connections: u64,
+    /// Calls refused since the process started, including those that audit mode let pass.
+    #[prost(uint64, tag = "7")]
+    pub denied: u64,
+}
+impl ::prost::Name for SecurityStatusResponse {
+    const NAME: &'static str = "SecurityStatusResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SecurityStatusResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SecurityStatusResponse".into()
+    }
+}
+/// A certificate that a process uses or trusts.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoadedCertificate {
+    /// The config key of its file: "tls_cert", "tls_ca", "tls_user_ca" or "tls_server_cert".
+    #[prost(string, tag = "1")]
+    pub source: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub subject: ::prost::alloc::string::String,
+    /// The SHA-256 digest of its public key.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub key: ::prost::bytes::Bytes,
+    /// The end of its validity, as Unix time in seconds.
+    #[prost(uint64, tag = "4")]
+    pub expires_at_s: u64,
+}
+impl ::prost::Name for LoadedCertificate {
+    const NAME: &'static str = "LoadedCertificate";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.LoadedCertificate".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.LoadedCertificate".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SecurityAlarm {
+    /// A stable name, such as "CERT_EXPIRING".
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub detail: ::prost::alloc::string::String,
+}
+impl ::prost::Name for SecurityAlarm {
+    const NAME: &'static str = "SecurityAlarm";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SecurityAlarm".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SecurityAlarm".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetAccessRequest {
+    /// The expected cluster, 16 bytes. Optional.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for GetAccessRequest {
+    const NAME: &'static str = "GetAccessRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.GetAccessRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.GetAccessRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetAccessResponse {
+    #[prost(message, optional, tag = "1")]
+    pub table: ::core::option::Option<AccessTable>,
+}
+impl ::prost::Name for GetAccessResponse {
+    const NAME: &'static str = "GetAccessResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.GetAccessResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.GetAccessResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChangeAccessRequest {
+    /// The expected cluster, 16 bytes. Optional.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    #[prost(
+        oneof = "change_access_request::Change",
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11"
+    )]
+    pub change: ::core::option::Option<change_access_request::Change>,
+}
+/// Nested message and enum types in `ChangeAccessRequest`.
+pub mod change_access_request {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Change {
+        /// Creates a user with the given roles and tokens.
+        #[prost(message, tag = "2")]
+        AddUser(super::AccessUser),
+        #[prost(string, tag = "3")]
+        RemoveUser(::prost::alloc::string::String),
+        /// Gives the listed roles and tokens to an existing user.
+        #[prost(message, tag = "4")]
+        AddToUser(super::AccessUser),
+        /// Takes the listed roles and tokens from a user.
+        #[prost(message, tag = "5")]
+        RemoveFromUser(super::AccessUser),
+        /// Creates a role with the given grants.
+        #[prost(message, tag = "6")]
+        AddRole(super::AccessRole),
+        /// Deletes a role, and takes it from its users.
+        #[prost(string, tag = "7")]
+        RemoveRole(::prost::alloc::string::String),
+        /// Adds the listed grants to an existing role.
+        #[prost(message, tag = "8")]
+        Grant(super::AccessRole),
+        /// Removes the listed grants from a role.
+        #[prost(message, tag = "9")]
+        Revoke(super::AccessRole),
+        /// Revokes all certificates of the public key with this SHA-256 digest.
+        #[prost(bytes, tag = "10")]
+        RevokeKey(::prost::bytes::Bytes),
+        /// Undoes `revoke_key`.
+        #[prost(bytes, tag = "11")]
+        UnrevokeKey(::prost::bytes::Bytes),
+    }
+}
+impl ::prost::Name for ChangeAccessRequest {
+    const NAME: &'static str = "ChangeAccessRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ChangeAccessRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ChangeAccessRequest".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeAccessResponse {
+    /// A version of the table that contains the change.
+    #[prost(message, optional, tag = "1")]
+    pub version: ::core::option::Option<AccessVersion>,
+}
+impl ::prost::Name for ChangeAccessResponse {
+    const NAME: &'static str = "ChangeAccessResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ChangeAccessResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ChangeAccessResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessVersionsRequest {
+    /// The expected cluster, 16 bytes. Optional.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for AccessVersionsRequest {
+    const NAME: &'static str = "AccessVersionsRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.AccessVersionsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.AccessVersionsRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AccessVersionsResponse {
+    /// The masters' version.
+    #[prost(message, optional, tag = "1")]
+    pub newest: ::core::option::Option<AccessVersion>,
+    /// One entry per registered node.
+    #[prost(message, repeated, tag = "2")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeAccessVersion>,
+}
+impl ::prost::Name for AccessVersionsResponse {
+    const NAME: &'static str = "AccessVersionsResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.AccessVersionsResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.AccessVersionsResponse".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeAccessVersion {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// The version that the node last reported to this leader. Absent if it reported none.
+    #[prost(message, optional, tag = "2")]
+    pub version: ::core::option::Option<AccessVersion>,
+    /// True if the node is exchanging tables with this leader.
+    #[prost(bool, tag = "3")]
+    pub connected: bool,
+}
+impl ::prost::Name for NodeAccessVersion {
+    const NAME: &'static str = "NodeAccessVersion";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.NodeAccessVersion".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.NodeAccessVersion".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListNodesRequest {}
+impl ::prost::Name for ListNodesRequest {
+    const NAME: &'static str = "ListNodesRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ListNodesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ListNodesRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListNodesResponse {
+    /// gRPC addresses, as `host:port`.
+    #[prost(string, repeated, tag = "1")]
+    pub addrs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ListNodesResponse {
+    const NAME: &'static str = "ListNodesResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ListNodesResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ListNodesResponse".into()
+    }
+}
+/// A master's signature on a config snapshot.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotSignature {
+    /// The signer's certificate chain in DER, leaf first.
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub certificates: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The TLS signature scheme.
+    #[prost(uint32, tag = "2")]
+    pub scheme: u32,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub signature: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for SnapshotSignature {
+    const NAME: &'static str = "SnapshotSignature";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SnapshotSignature".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SnapshotSignature".into()
+    }
+}
+/// Generated client implementations.
+pub mod auth_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Authentication diagnostics, served by every node and master.
+    #[derive(Debug, Clone)]
+    pub struct AuthClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> AuthClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> AuthClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            AuthClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the caller's identity and rights, as this process sees them.
+        pub async fn who_am_i(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WhoAmIRequest>,
+        ) -> std::result::Result<tonic::Response<super::WhoAmIResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/catena.v1.Auth/WhoAmI");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("catena.v1.Auth", "WhoAmI"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the security modes, certificates and alarms of this process.
+        pub async fn security_status(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SecurityStatusRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SecurityStatusResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Auth/SecurityStatus",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Auth", "SecurityStatus"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod auth_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with AuthServer.
+    #[async_trait]
+    pub trait Auth: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the caller's identity and rights, as this process sees them.
+        async fn who_am_i(
+            &self,
+            request: tonic::Request<super::WhoAmIRequest>,
+        ) -> std::result::Result<tonic::Response<super::WhoAmIResponse>, tonic::Status>;
+        /// Returns the security modes, certificates and alarms of this process.
+        async fn security_status(
+            &self,
+            request: tonic::Request<super::SecurityStatusRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SecurityStatusResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Authentication diagnostics, served by every node and master.
+    #[derive(Debug)]
+    pub struct AuthServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> AuthServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for AuthServer<T>
+    where
+        T: Auth,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Auth/WhoAmI" => {
+                    #[allow(non_camel_case_types)]
+                    struct WhoAmISvc<T: Auth>(pub Arc<T>);
+                    impl<T: Auth> tonic::server::UnaryService<super::WhoAmIRequest>
+                    for WhoAmISvc<T> {
+                        type Response = super::WhoAmIResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WhoAmIRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Auth>::who_am_i(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WhoAmISvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Auth/SecurityStatus" => {
+                    #[allow(non_camel_case_types)]
+                    struct SecurityStatusSvc<T: Auth>(pub Arc<T>);
+                    impl<
+                        T: Auth,
+                    > tonic::server::UnaryService<super::SecurityStatusRequest>
+                    for SecurityStatusSvc<T> {
+                        type Response = super::SecurityStatusResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SecurityStatusRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Auth>::security_status(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SecurityStatusSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for AuthServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Auth";
+    impl<T> tonic::server::NamedService for AuthServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod access_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Management of users and roles, served by the leader of the masters.
+    #[derive(Debug, Clone)]
+    pub struct AccessClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> AccessClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> AccessClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            AccessClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the access table.
+        pub async fn get_access(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetAccessResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Access/GetAccess",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Access", "GetAccess"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Changes the access table. Nodes receive the new version asynchronously.
+        pub async fn change_access(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangeAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeAccessResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Access/ChangeAccess",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Access", "ChangeAccess"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the version of the access table that each node has stored.
+        pub async fn access_versions(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AccessVersionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AccessVersionsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Access/AccessVersions",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Access", "AccessVersions"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod access_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with AccessServer.
+    #[async_trait]
+    pub trait Access: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the access table.
+        async fn get_access(
+            &self,
+            request: tonic::Request<super::GetAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetAccessResponse>,
+            tonic::Status,
+        >;
+        /// Changes the access table. Nodes receive the new version asynchronously.
+        async fn change_access(
+            &self,
+            request: tonic::Request<super::ChangeAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeAccessResponse>,
+            tonic::Status,
+        >;
+        /// Returns the version of the access table that each node has stored.
+        async fn access_versions(
+            &self,
+            request: tonic::Request<super::AccessVersionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AccessVersionsResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Management of users and roles, served by the leader of the masters.
+    #[derive(Debug)]
+    pub struct AccessServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> AccessServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for AccessServer<T>
+    where
+        T: Access,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Access/GetAccess" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetAccessSvc<T: Access>(pub Arc<T>);
+                    impl<T: Access> tonic::server::UnaryService<super::GetAccessRequest>
+                    for GetAccessSvc<T> {
+                        type Response = super::GetAccessResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetAccessRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Access>::get_access(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetAccessSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Access/ChangeAccess" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangeAccessSvc<T: Access>(pub Arc<T>);
+                    impl<
+                        T: Access,
+                    > tonic::server::UnaryService<super::ChangeAccessRequest>
+                    for ChangeAccessSvc<T> {
+                        type Response = super::ChangeAccessResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeAccessRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Access>::change_access(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangeAccessSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Access/AccessVersions" => {
+                    #[allow(non_camel_case_types)]
+                    struct AccessVersionsSvc<T: Access>(pub Arc<T>);
+                    impl<
+                        T: Access,
+                    > tonic::server::UnaryService<super::AccessVersionsRequest>
+                    for AccessVersionsSvc<T> {
+                        type Response = super::AccessVersionsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AccessVersionsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Access>::access_versions(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AccessVersionsSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for AccessServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Access";
+    impl<T> tonic::server::NamedService for AccessServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod discovery_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Node discovery for clients that know only a master, served by every master.
+    #[derive(Debug, Clone)]
+    pub struct DiscoveryClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> DiscoveryClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> DiscoveryClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            DiscoveryClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the addresses of the registered nodes.
+        pub async fn list_nodes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListNodesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListNodesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Discovery/ListNodes",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Discovery", "ListNodes"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod discovery_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with DiscoveryServer.
+    #[async_trait]
+    pub trait Discovery: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the addresses of the registered nodes.
+        async fn list_nodes(
+            &self,
+            request: tonic::Request<super::ListNodesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListNodesResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Node discovery for clients that know only a master, served by every master.
+    #[derive(Debug)]
+    pub struct DiscoveryServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> DiscoveryServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for DiscoveryServer<T>
+    where
+        T: Discovery,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Discovery/ListNodes" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListNodesSvc<T: Discovery>(pub Arc<T>);
+                    impl<
+                        T: Discovery,
+                    > tonic::server::UnaryService<super::ListNodesRequest>
+                    for ListNodesSvc<T> {
+                        type Response = super::ListNodesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListNodesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Discovery>::list_nodes(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListNodesSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for DiscoveryServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Discovery";
+    impl<T> tonic::server::NamedService for DiscoveryServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod access_sync_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Replication of the access table, served by nodes and by the leader. Internal: clients do not call
+    /// it.
+    #[derive(Debug, Clone)]
+    pub struct AccessSyncClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> AccessSyncClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> AccessSyncClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            AccessSyncClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Keeps two copies of the table equal. Each side announces its version at the start and after
+        /// every change, and the side with the newer version sends its table.
+        pub async fn exchange(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::AccessFrame>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::AccessFrame>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.AccessSync/Exchange",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.AccessSync", "Exchange"));
+            self.inner.streaming(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod access_sync_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with AccessSyncServer.
+    #[async_trait]
+    pub trait AccessSync: std::marker::Send + std::marker::Sync + 'static {
+        /// Server streaming response type for the Exchange method.
+        type ExchangeStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::AccessFrame, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Keeps two copies of the table equal. Each side announces its version at the start and after
+        /// every change, and the side with the newer version sends its table.
+        async fn exchange(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::AccessFrame>>,
+        ) -> std::result::Result<tonic::Response<Self::ExchangeStream>, tonic::Status>;
+    }
+    /// Replication of the access table, served by nodes and by the leader. Internal: clients do not call
+    /// it.
+    #[derive(Debug)]
+    pub struct AccessSyncServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> AccessSyncServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for AccessSyncServer<T>
+    where
+        T: AccessSync,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.AccessSync/Exchange" => {
+                    #[allow(non_camel_case_types)]
+                    struct ExchangeSvc<T: AccessSync>(pub Arc<T>);
+                    impl<
+                        T: AccessSync,
+                    > tonic::server::StreamingService<super::AccessFrame>
+                    for ExchangeSvc<T> {
+                        type Response = super::AccessFrame;
+                        type ResponseStream = T::ExchangeStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<tonic::Streaming<super::AccessFrame>>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AccessSync>::exchange(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ExchangeSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for AccessSyncServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.AccessSync";
+    impl<T> tonic::server::NamedService for AccessSyncServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -114,6 +114,12 @@ reasons! {
     OutOfRange, "OUT_OF_RANGE", OutOfRange;
     /// The client did not read a watch or scan for too long. Resume after the last data received.
     TooSlow, "TOO_SLOW", Aborted;
+    /// The credentials are missing, invalid or revoked. Do not retry with the same ones.
+    Unauthenticated, "UNAUTHENTICATED", Unauthenticated;
+    /// The caller lacks a grant or role that the request needs.
+    PermissionDenied, "PERMISSION_DENIED", PermissionDenied;
+    /// The request arrived in plaintext, but the process requires TLS.
+    TlsRequired, "TLS_REQUIRED", Unauthenticated;
 }
 
 /// The error response to a data plane request.

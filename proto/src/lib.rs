@@ -3,6 +3,7 @@
 //! Pure code uses only the domain types. [`conversion`] validates wire messages and converts
 //! between the two.
 
+pub mod access;
 pub mod batch;
 pub mod call;
 pub mod candidate;

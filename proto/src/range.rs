@@ -28,6 +28,20 @@ impl KeyRange {
         }
     }
 
+    /// Returns the keys that start with `prefix`.
+    #[must_use]
+    pub fn prefix(prefix: Bytes) -> Self {
+        let end = prefix
+            .iter()
+            .rposition(|byte| *byte != u8::MAX)
+            .map(|last| {
+                let mut end = prefix[..=last].to_vec();
+                end[last] += 1;
+                end.into()
+            });
+        Self { start: prefix, end }
+    }
+
     /// Returns true if `key` is in the range.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
@@ -49,5 +63,19 @@ impl KeyRange {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.end.as_ref().is_some_and(|end| end <= &self.start)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefix_ends_at_the_successor_of_its_last_byte_below_0xff() {
+        let end = |prefix: &'static [u8]| KeyRange::prefix(prefix.into()).end;
+        assert_eq!(end(b"ab"), Some("ac".into()));
+        assert_eq!(end(b"a\xff\xff"), Some("b".into()));
+        assert_eq!(end(b"\xff"), None);
+        assert_eq!(end(b""), None);
     }
 }

@@ -14,6 +14,11 @@ use crate::{limits, wire};
 
 /// The magic bytes and the format version.
 const MAGIC: &[u8; 8] = b"CATSNAP\x01";
+/// The length of the magic bytes and the checksum.
+const HEADER_BYTES: usize = 12;
+/// The key of the signature: field 1000, length-delimited. It precedes the fields of the config,
+/// and a release that does not know it skips it.
+const SIGNATURE_KEY: [u8; 2] = [0xc2, 0x3e];
 const PREFIX: &str = "snapshot-";
 
 /// The reason why a snapshot object is unusable.
@@ -59,15 +64,37 @@ pub fn position(name: &str) -> Option<ConfigPosition> {
 /// Encodes a snapshot.
 #[must_use]
 pub fn encode(config: &ClusterConfig) -> Bytes {
-    let body = wire::ClusterConfig::from(config);
-    let mut out = BytesMut::with_capacity(12 + body.encoded_len());
+    with_header(&[&wire::ClusterConfig::from(config).encode_to_vec()])
+}
+
+fn with_header(parts: &[&[u8]]) -> Bytes {
+    let mut out = BytesMut::new();
     out.put_slice(MAGIC);
     out.put_u32_le(0);
-    // prost fails only on insufficient capacity, and a `BytesMut` grows as needed.
-    body.encode(&mut out).expect("the buffer grows as needed");
-    let crc = crc32fast::hash(&out[12..]);
-    out[8..12].copy_from_slice(&crc.to_le_bytes());
+    parts.iter().for_each(|part| out.put_slice(part));
+    let crc = crc32fast::hash(&out[HEADER_BYTES..]);
+    out[MAGIC.len()..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
     out.freeze()
+}
+
+/// Splits an encoded snapshot into its signature, if it has one, and the contents that are signed.
+#[must_use]
+pub fn split_signature(bytes: &Bytes) -> (Option<wire::SnapshotSignature>, Bytes) {
+    let body = bytes.slice(HEADER_BYTES.min(bytes.len())..);
+    if body.starts_with(&SIGNATURE_KEY) {
+        let mut rest = body.slice(SIGNATURE_KEY.len()..);
+        if let Ok(signature) = wire::SnapshotSignature::decode_length_delimited(&mut rest) {
+            return (Some(signature), rest);
+        }
+    }
+    (None, body)
+}
+
+/// Encodes a signed snapshot from the parts that [`split_signature`] returns.
+#[must_use]
+pub fn with_signature(signature: &wire::SnapshotSignature, contents: &[u8]) -> Bytes {
+    let signature = signature.encode_length_delimited_to_vec();
+    with_header(&[&SIGNATURE_KEY, &signature, contents])
 }
 
 /// Decodes a snapshot. If `cluster` is given, the snapshot must belong to it.

@@ -14,7 +14,9 @@ use std::path::Path;
 
 use prost::Message;
 
-const FILES: [&str; 6] = ["config", "chain", "kv", "admin", "control", "raft"];
+const FILES: [&str; 7] = [
+    "config", "chain", "kv", "admin", "control", "raft", "access",
+];
 
 /// Rare and large variants. Unboxed, they would enlarge every request and response of a pipe.
 const BOXED: [&str; 3] = [

@@ -1,7 +1,7 @@
 //! The master process: startup, shutdown, and the exit status of each fatal error.
 
 use catena_master::raft::Fatal;
-use catena_master::runtime::{Master, MasterConfig};
+use catena_master::runtime::{Master, MasterConfig, MasterOptions};
 
 use super::config::master::MasterStartup;
 use super::signals::StopSignals;
@@ -26,7 +26,9 @@ pub(crate) async fn run(start: MasterStartup) -> Result<(), Failure> {
         beginning: start.beginning,
         speaks: super::supported_levels(),
     };
-    let starting = Master::start_with_timing(config, start.timing);
+    let mut options = MasterOptions::default();
+    options.timing = start.timing;
+    let starting = Master::start_with(config, options);
     let master = tokio::select! {
         started = starting => started.map_err(|why| start_failure(&what, why.exit_status(), &why))?,
         () = stop.next() => return Ok(()),

@@ -22,7 +22,8 @@ use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
 
-use crate::connection::{Activity, ConnectionInfo, OVERFLOW_IDLE_MAX};
+use crate::connection::ConnectionInfo;
+use crate::socket::{Activity, OVERFLOW_IDLE_MAX};
 
 /// Retry delay when a limit on calls or bytes is reached: most calls end within it.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
@@ -325,6 +326,7 @@ mod tests {
         let overflow = ConnectionInfo {
             activity: Arc::new(Activity::new()),
             is_overflow: true,
+            presented: catena_security::Presented::Plaintext,
         };
         let admit = |callers| admission.admit(Some(&overflow), callers);
         assert!(admit(Callers::Clients).is_err() && admit(Callers::Pipes).is_err());

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tonic::codegen::Service;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 /// Maximum name lookups in flight, each on its own thread. Beyond this, a connection attempt fails
 /// and is retried.
@@ -27,31 +27,15 @@ type Outcome = Option<Result<Vec<SocketAddr>, String>>;
 static LOOKUPS: Mutex<BTreeMap<String, watch::Receiver<Outcome>>> = Mutex::new(BTreeMap::new());
 
 /// Opens a TCP connection to `addr` (`host:port`).
-///
-/// # Errors
-/// The name cannot be resolved, or none of its addresses accepts.
-pub async fn connect_tcp(addr: &str) -> io::Result<TcpStream> {
+pub(crate) async fn connect_tcp(addr: &str) -> io::Result<TcpStream> {
     match addr.parse::<SocketAddr>() {
         Ok(literal) => TcpStream::connect(literal).await,
         Err(_) => TcpStream::connect(&*resolve(addr.to_owned(), system_lookup).await?).await,
     }
 }
 
-/// Opens a gRPC connection.
-///
-/// # Errors
-/// The name cannot be resolved, or the connection fails.
-pub async fn connect(endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error> {
-    endpoint.connect_with_connector(connector(endpoint)).await
-}
-
-/// Returns a gRPC channel that connects when it is used.
-#[must_use]
-pub fn lazy_channel(endpoint: &Endpoint) -> Channel {
-    endpoint.connect_with_connector_lazy(connector(endpoint))
-}
-
-fn connector(endpoint: &Endpoint) -> HttpConnector<Resolver> {
+/// Returns a TCP connector with the options of `endpoint`.
+pub(crate) fn connector(endpoint: &Endpoint) -> HttpConnector<Resolver> {
     let mut connector = HttpConnector::new_with_resolver(Resolver);
     connector.set_nodelay(endpoint.get_tcp_nodelay());
     connector.set_keepalive(endpoint.get_tcp_keepalive());
@@ -61,7 +45,7 @@ fn connector(endpoint: &Endpoint) -> HttpConnector<Resolver> {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Resolver;
+pub(crate) struct Resolver;
 
 impl Service<Name> for Resolver {
     type Response = std::vec::IntoIter<SocketAddr>;

@@ -1,7 +1,9 @@
-//! Connection handling that nodes and masters share: limits, admission control and keepalive.
+//! Connection handling that nodes and masters share: limits, TLS, access checks, admission control
+//! and keepalive.
 //!
 //! ```text
-//! listener ─▶ pool (a permit per socket) ─▶ connection ─▶ admission (per call) ─▶ service
+//! listener ─▶ pool (a permit per socket) ─▶ handshake ─▶ connection
+//!          ─▶ grpc or http (access check per call) ─▶ admission (limits per call) ─▶ service
 //! ```
 //!
 //! This crate knows nothing about what the services do.
@@ -13,14 +15,24 @@
 
 mod admission;
 mod connection;
+mod dial;
 mod dns;
+mod grpc;
+mod handshake;
+mod http;
 mod keepalive;
 mod listener;
 mod pool;
+mod socket;
+mod stream;
 
 pub use self::admission::{Admission, Callers, Guarded};
 pub use self::connection::Connection;
-pub use self::dns::{connect, connect_tcp, lazy_channel};
+pub use self::dial::{connect, connect_link, lazy_channel, root_cause};
+pub use self::grpc::serve;
+pub use self::handshake::LINK_FIRST_BYTE;
+pub use self::http::serve_http;
 pub use self::keepalive::{Keepalive, endpoint, server};
-pub use self::listener::{GrpcListener, HttpListener, bind};
+pub use self::listener::{Listener, bind};
 pub use self::pool::{Pool, open_files_max};
+pub use self::stream::Stream;

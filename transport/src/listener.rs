@@ -1,18 +1,26 @@
-//! Listeners that give each accepted socket a permit of a [`Pool`].
+//! The listener, which gives each accepted socket a permit of a [`Pool`].
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::Stream;
+use catena_security::{Port, Security, TlsMode};
+use futures::StreamExt;
+use futures::stream::BoxStream;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use crate::connection::{Connection, Lifetime};
-use crate::pool::Pool;
+use crate::connection::Connection;
+use crate::handshake::Handshakes;
+use crate::pool::{Pool, open_files_max};
+use crate::socket::{Activity, Lifetime, Probation, Socket};
 
 /// Connections that the kernel queues for `accept`. Beyond it a handshake is dropped and repeated
 /// a second later, which is as long as a peer's connect timeout. `somaxconn` caps it.
 const BACKLOG: u32 = 4096;
+/// Maximum unauthenticated connections per port. The pool evicts one after a quarter of a second, so
+/// even a full backlog of them delays a new peer by only two seconds.
+const UNAUTHENTICATED_MAX: usize = 512;
 /// Pause after a failed `accept`. The usual cause is a lack of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
@@ -30,22 +38,31 @@ pub fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// The listener of a gRPC port.
+/// A listening socket with its connection limits.
 #[derive(Debug)]
-pub struct GrpcListener {
+pub struct Listener {
     listener: TcpListener,
+    port: Port,
+    security: Security,
     pool: Pool,
     overflow: Option<Pool>,
+    /// With TLS on, a connection also holds a permit of this small pool until it authenticates, so
+    /// unauthenticated connections displace only each other.
+    unauthenticated: Option<Pool>,
 }
 
-impl GrpcListener {
+impl Listener {
     /// Admits every connection to `pool`, evicting others when it is full.
     #[must_use]
-    pub const fn new(listener: TcpListener, pool: Pool) -> Self {
+    pub fn new(listener: TcpListener, port: Port, pool: Pool, security: &Security) -> Self {
+        let permits = (open_files_max() / 8).min(UNAUTHENTICATED_MAX);
         Self {
             listener,
+            port,
+            security: security.clone(),
             pool,
             overflow: None,
+            unauthenticated: (security.tls() != TlsMode::Off).then(|| Pool::new(permits)),
         }
     }
 
@@ -58,50 +75,40 @@ impl GrpcListener {
         self
     }
 
-    /// Returns the admitted connections. The stream never ends.
-    pub fn incoming(self) -> impl Stream<Item = Connection> {
-        futures::stream::unfold(self, |this| async move {
-            let (stream, _) = accept(&this.listener).await;
-            let opening = Lifetime::Opening { bytes_read: 0 };
-            let (slot, lifetime) = match &this.overflow {
-                None => (this.pool.admit().await, opening),
-                Some(overflow) => match this.pool.try_admit() {
-                    Some(slot) => (slot, opening),
-                    None => (overflow.admit().await, Lifetime::Overflow),
-                },
-            };
-            Some((Connection::new(stream, slot, lifetime), this))
-        })
-    }
-}
-
-/// The listener of an HTTP port. Its connections are short-lived.
-#[derive(Debug)]
-pub struct HttpListener {
-    listener: TcpListener,
-    pool: Pool,
-}
-
-impl HttpListener {
-    /// Admits every connection to `pool`, evicting others when it is full.
+    /// Returns the connections that have sent their first byte, or completed a TLS handshake. The
+    /// stream never ends.
     #[must_use]
-    pub const fn new(listener: TcpListener, pool: Pool) -> Self {
-        Self { listener, pool }
+    pub fn incoming(self) -> BoxStream<'static, Connection> {
+        let handshakes = Arc::new(Handshakes::new(self.security.clone(), self.port));
+        let sockets =
+            futures::stream::unfold(self, |this| async move { Some((this.admit().await, this)) });
+        sockets
+            .map(move |(socket, from)| Arc::clone(&handshakes).open(socket, from))
+            // Bounded by the pools: each connection holds a permit.
+            .buffer_unordered(usize::MAX)
+            .filter_map(std::future::ready)
+            .boxed()
     }
-}
 
-impl axum::serve::Listener for HttpListener {
-    type Io = Connection;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (Connection, SocketAddr) {
+    async fn admit(&self) -> (Socket, SocketAddr) {
         let (stream, from) = accept(&self.listener).await;
-        let slot = self.pool.admit().await;
-        (Connection::new(stream, slot, Lifetime::Http), from)
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
+        let activity = Arc::new(Activity::new());
+        let probation = match &self.unauthenticated {
+            Some(pool) => Some(Probation::new(&self.security, pool.admit(&activity).await)),
+            None => None,
+        };
+        let lifetime = match self.port {
+            Port::Grpc => Lifetime::Opening { bytes_read: 0 },
+            Port::Http => Lifetime::Http,
+        };
+        let (slot, lifetime) = match &self.overflow {
+            None => (self.pool.admit(&activity).await, lifetime),
+            Some(overflow) => match self.pool.try_admit(&activity) {
+                Some(slot) => (slot, lifetime),
+                None => (overflow.admit(&activity).await, Lifetime::Overflow),
+            },
+        };
+        (Socket::new(stream, slot, lifetime, probation), from)
     }
 }
 

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::connection::Activity;
+use crate::socket::Activity;
 
 /// A connection is not evicted before it has been idle for this long. Its first request follows
 /// the handshake at once, and its next one a round trip after the response.
@@ -64,14 +64,14 @@ impl Pool {
     }
 
     /// Takes a free permit, if there is one.
-    pub(crate) fn try_admit(&self) -> Option<Slot> {
+    pub(crate) fn try_admit(&self, activity: &Arc<Activity>) -> Option<Slot> {
         let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
-        Some(self.slot(permit))
+        Some(self.slot(permit, activity))
     }
 
     /// Takes a permit, and evicts a connection if none is free.
-    pub(crate) async fn admit(&self) -> Slot {
-        if let Some(slot) = self.try_admit() {
+    pub(crate) async fn admit(&self, activity: &Arc<Activity>) -> Slot {
+        if let Some(slot) = self.try_admit(activity) {
             return slot;
         }
         loop {
@@ -79,13 +79,14 @@ impl Pool {
             let freed = Arc::clone(&self.permits).acquire_owned();
             // The semaphore is never closed.
             if let Ok(Ok(permit)) = tokio::time::timeout(EVICT_RETRY, freed).await {
-                return self.slot(permit);
+                return self.slot(permit, activity);
             }
         }
     }
 
-    fn slot(&self, permit: OwnedSemaphorePermit) -> Slot {
-        let activity = Arc::new(Activity::new());
+    fn slot(&self, permit: OwnedSemaphorePermit, activity: &Arc<Activity>) -> Slot {
+        activity.restart_clock();
+        let activity = Arc::clone(activity);
         let mut members = self.members.lock();
         members.admitted += 1;
         let key = members.admitted;
@@ -128,7 +129,8 @@ mod tests {
 
     /// Polls `admit` until it has evicted `expected`, checks that it spared `others`, and admits.
     async fn replace(pool: &Pool, expected: Slot, others: &[&Slot]) -> Slot {
-        let mut admitting = Box::pin(pool.admit());
+        let activity = Arc::new(Activity::new());
+        let mut admitting = Box::pin(pool.admit(&activity));
         while !expected.activity.is_evicted() {
             assert!((&mut admitting).now_or_never().is_none(), "over capacity");
             assert!(others.iter().all(|slot| !slot.activity.is_evicted()));
@@ -141,8 +143,9 @@ mod tests {
     #[tokio::test]
     async fn a_full_pool_evicts_idle_connections_then_busy_ones_and_never_peers() {
         let pool = Pool::new(3);
-        let [peer, busy, idle] = [(); 3].map(|()| pool.try_admit().expect("a permit"));
-        assert!(pool.try_admit().is_none());
+        let try_admit = || pool.try_admit(&Arc::new(Activity::new()));
+        let [peer, busy, idle] = [(); 3].map(|()| try_admit().expect("a permit"));
+        assert!(try_admit().is_none());
         peer.activity.begin_call(true);
         busy.activity.begin_call(false);
 

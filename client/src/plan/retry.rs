@@ -248,6 +248,9 @@ impl Attempts {
             | Reason::ReadOnly
             | Reason::Compacted
             | Reason::OutOfRange
+            | Reason::Unauthenticated
+            | Reason::PermissionDenied
+            | Reason::TlsRequired
             | Reason::Internal => Next::GiveUp(self.verdict()),
         }
     }
@@ -312,6 +315,9 @@ fn cause(failure: &AttemptError, verdict: Verdict, late: Option<Duration>) -> Ca
         Reason::ForeignCluster => Cause::ForeignCluster(message),
         Reason::ReadOnly => Cause::ReadOnly(message),
         Reason::TooStale => Cause::TooStale(message),
+        Reason::Unauthenticated | Reason::PermissionDenied | Reason::TlsRequired => {
+            Cause::Refused(message)
+        }
         Reason::Internal | Reason::UseUnary => Cause::Internal(message),
     }
 }

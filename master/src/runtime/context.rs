@@ -5,6 +5,7 @@ use std::sync::Arc;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{ClusterId, MasterId};
 use catena_proto::redirect;
+use catena_security::Security;
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -16,6 +17,7 @@ pub(crate) struct MasterContext {
     pub(crate) cluster: ClusterId,
     pub(crate) me: MasterId,
     pub(crate) raft: RaftHandle,
+    pub(crate) security: Security,
     /// A failpoint that disconnects all nodes from this master. Only builds with the `testing`
     /// feature set it.
     pub(crate) cut_nodes: watch::Sender<bool>,

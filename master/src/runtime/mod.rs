@@ -37,12 +37,13 @@ use catena_proto::config::Settings;
 use catena_proto::ids::{ClusterId, MasterId};
 use catena_proto::level::ProtocolRange;
 use catena_proto::wire;
+use catena_security::{Port, Security};
 use catena_snapshots::{SnapshotStore, StoreError};
-use catena_transport::{Admission, Callers, GrpcListener, HttpListener, Pool};
-use futures::StreamExt;
+use catena_transport::{Admission, Callers, Listener, Pool};
 use futures::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
+use tonic::service::Routes;
 
 use self::admin::AdminService;
 use self::context::MasterContext;
@@ -90,6 +91,16 @@ pub struct MasterConfig {
     pub beginning: Option<StartMode>,
     /// The protocol levels that this master supports.
     pub speaks: ProtocolRange,
+}
+
+/// Optional settings of a master, for [`Master::start_with`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct MasterOptions {
+    /// The heartbeat interval and election timeout.
+    pub timing: Timing,
+    /// The certificates and access checks; the default is plaintext without authorization.
+    pub security: Security,
 }
 
 /// The way in which a master with an empty data directory starts.
@@ -176,18 +187,18 @@ impl Master {
     /// # Errors
     /// [`StartError`]. A failed start loses nothing that a later one needs.
     pub async fn start(config: MasterConfig) -> Result<RunningMaster, StartError> {
-        Self::start_with_timing(config, Timing::default()).await
+        Self::start_with(config, MasterOptions::default()).await
     }
 
-    /// Like [`Master::start`], with another heartbeat interval and election timeout.
+    /// Like [`Master::start`], with options other than the defaults.
     ///
     /// # Errors
     /// As [`Master::start`].
-    pub async fn start_with_timing(
+    pub async fn start_with(
         config: MasterConfig,
-        timing: Timing,
+        options: MasterOptions,
     ) -> Result<RunningMaster, StartError> {
-        Self::boot_boxed(config, timing).await
+        Self::boot_boxed(config, options).await
     }
 
     /// An `async fn` is compiled in each crate that awaits it, together with every task that it
@@ -195,12 +206,16 @@ impl Master {
     #[inline(never)]
     fn boot_boxed(
         config: MasterConfig,
-        timing: Timing,
+        options: MasterOptions,
     ) -> BoxFuture<'static, Result<RunningMaster, StartError>> {
-        Box::pin(Self::boot(config, timing))
+        Box::pin(Self::boot(config, options))
     }
 
-    async fn boot(config: MasterConfig, timing: Timing) -> Result<RunningMaster, StartError> {
+    async fn boot(
+        config: MasterConfig,
+        options: MasterOptions,
+    ) -> Result<RunningMaster, StartError> {
+        let MasterOptions { timing, security } = options;
         let (beginning, bootstrap) = resolve_start_mode(&config)?;
         let store = config
             .snapshot_store
@@ -229,6 +244,7 @@ impl Master {
             cluster: config.cluster,
             me: config.master,
             raft,
+            security: security.clone(),
             cut_nodes: watch::Sender::new(false),
             stop: watch::Sender::new(false),
         });
@@ -238,14 +254,12 @@ impl Master {
         let limits = ConnectionLimits::for_files(files);
         tracing::info!(files, limits.connections, limits.nodes, "connection limits");
         let pool = Pool::new(limits.connections);
-        let http_pool = pool.clone();
-        let limit = |socket| HttpListener::new(socket, http_pool);
-        let grpc = GrpcListener::new(grpc, pool);
+        let grpc = Listener::new(grpc, Port::Grpc, pool.clone(), &security);
         let leader = essential::spawn("leader", leader.run());
         let probed = Arc::clone(&context);
         let health = Health::new(move || http::readiness(&probed), context.stop.subscribe());
         let routes = http::routes(&context, inbox.clone());
-        catena_daemon::http::start(http_socket, limit, routes, health.clone())
+        catena_daemon::http::start(http_socket, pool, security, routes, health.clone())
             .await
             .map_err(|why| StartError::Listen { addr: http, why })?;
         let server = serve(
@@ -329,7 +343,7 @@ fn local(listener: &TcpListener, addr: SocketAddr) -> Result<SocketAddr, StartEr
 
 async fn serve(
     context: Arc<MasterContext>,
-    listener: GrpcListener,
+    listener: Listener,
     limits: ConnectionLimits,
     health: Health,
     inbox: mpsc::Sender<LeaderEvent>,
@@ -350,25 +364,13 @@ async fn serve(
     let nodes = Callers::Subscribers {
         calls_max: limits.nodes,
     };
-    let server = catena_transport::server()
-        .add_service(health.grpc_service())
+    let routes = Routes::new(health.grpc_service())
         .add_service(admission.guard(control, nodes))
         .add_service(admission.guard(admin, Callers::Clients))
         .add_service(admission.guard(raft, Callers::Peers));
-    let server = match tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(wire::DESCRIPTORS)
-        .build_v1()
-    {
-        Ok(reflection) => server.add_service(reflection),
-        Err(error) => {
-            tracing::warn!(why = %error, "gRPC reflection is unavailable; continuing without it");
-            server
-        }
-    };
-    let incoming = listener.incoming().map(Ok::<_, std::io::Error>);
-    server
-        .serve_with_incoming_shutdown(incoming, context.stopped())
-        .await
+    let (server, security) = (catena_transport::server(), context.security.clone());
+    let stop = Box::pin(context.stopped());
+    catena_transport::serve(server, routes, security, listener.incoming(), stop).await
 }
 
 impl RunningMaster {

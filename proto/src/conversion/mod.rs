@@ -3,6 +3,7 @@
 //! This is the only module that parses external messages. It must not panic, and every value that
 //! it returns is well formed and within `limits`.
 
+mod access;
 pub mod batch;
 pub mod chain;
 pub mod config;

@@ -21,7 +21,12 @@ pub(crate) const WINDOW_BYTES: u32 = 16 << 20;
 
 /// Opens a gRPC connection to another process.
 pub(crate) async fn connect(addr: &str) -> Result<Channel, tonic::transport::Error> {
-    catena_transport::connect(&endpoint(addr)?).await
+    catena_transport::connect(
+        &endpoint(addr)?,
+        &Default::default(),
+        catena_security::Peer::AnyNode,
+    )
+    .await
 }
 
 /// Returns the gRPC endpoint for `addr`, with keepalive and window sizes.

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use catena_proto::time::Mono;
+use catena_security::Security;
 use parking_lot::Mutex;
 
 use super::shutdown::ShutdownContext;
@@ -44,6 +45,7 @@ use crate::runtime::storage::throttle::RepairThrottle;
 pub(super) struct Components {
     pub(super) identity: NodeIdentity,
     pub(super) advertised: AdvertisedInfo,
+    pub(super) security: Security,
     pub(super) lifecycle: Arc<Lifecycle>,
     pub(super) topology: Arc<Topology>,
     pub(super) inbox: Arc<DriverInbox>,
@@ -68,7 +70,7 @@ pub(super) struct Components {
 impl Components {
     pub(super) fn new(
         identity: NodeIdentity,
-        advertised: AdvertisedInfo,
+        (advertised, security): (AdvertisedInfo, Security),
         started: Mono,
         topology: Topology,
         settings_store: SettingsStore,
@@ -86,6 +88,7 @@ impl Components {
         Self {
             identity,
             advertised,
+            security,
             lifecycle,
             topology: Arc::new(topology),
             inbox: Arc::new(DriverInbox::new(INBOX_BYTES_MAX)),

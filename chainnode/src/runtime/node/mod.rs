@@ -69,7 +69,7 @@ pub struct NodeConfig {
     pub speaks: ProtocolRange,
 }
 
-/// Optional limits of a node, for [`Node::start_with`].
+/// Optional settings of a node, for [`Node::start_with`].
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct NodeOptions {
@@ -78,6 +78,8 @@ pub struct NodeOptions {
     pub memory_budget_bytes: Option<u64>,
     /// Free disk space below which the node warns; `None` is a fifth of the disk, at most 2 GiB.
     pub disk_warn_bytes: Option<u64>,
+    /// The certificates and access checks; the default is plaintext without authorization.
+    pub security: catena_security::Security,
 }
 
 /// The reason why a node did not start.
@@ -225,7 +227,15 @@ impl Node {
         let advertised = advertised_info(&config, addr, http);
         let topology = Topology::new(first.0, first.1);
         let storage = Storage::new(engine, data_dir, alive.clone());
-        let parts = Components::new(me, advertised, started, topology, settings, storage, alive);
+        let parts = Components::new(
+            me,
+            (advertised, limits.security),
+            started,
+            topology,
+            settings,
+            storage,
+            alive,
+        );
         let mut threads = tasks::start_data_path(
             &parts,
             log,

@@ -8,6 +8,7 @@ use catena_proto::{limits, wire};
 use catena_transport::{Admission, Callers};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
+use tonic::service::Routes;
 
 use super::StartError;
 use super::components::Components;
@@ -64,9 +65,15 @@ pub(super) async fn start_http(
         Arc::clone(&parts.storage),
         Arc::clone(&parts.topology),
     ));
-    catena_daemon::http::start(socket, listener::http, routes, health.clone())
-        .await
-        .map_err(StartError::Thread)?;
+    catena_daemon::http::start(
+        socket,
+        listener::http_pool(),
+        parts.security.clone(),
+        routes,
+        health.clone(),
+    )
+    .await
+    .map_err(StartError::Thread)?;
     Ok(health)
 }
 
@@ -115,36 +122,22 @@ pub(super) fn serve_grpc(
         duplicates: Arc::clone(&parts.duplicates),
     });
     let admin = wire::admin_server::AdminServer::new(AdminService { ctx, masters });
-    async move {
-        let mut server = catena_transport::server()
-            .initial_stream_window_size(WINDOW_BYTES)
-            .initial_connection_window_size(WINDOW_BYTES)
-            .max_frame_size(HTTP2_FRAME_BYTES)
-            .max_concurrent_streams(STREAMS_MAX);
-        let server = server
-            .add_service(health.grpc_service())
-            .add_service(admission.guard(kv, Callers::Clients))
-            .add_service(admission.guard(pipe, Callers::Pipes))
-            .add_service(admission.guard(chain, Callers::Peers))
-            .add_service(admission.guard(maintenance, Callers::Operators))
-            .add_service(admission.guard(admin, Callers::Operators));
-        let server = match tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(wire::DESCRIPTORS)
-            .build_v1()
-        {
-            Ok(reflection) => server.add_service(reflection),
-            Err(why) => {
-                tracing::warn!(%why, "cannot start gRPC reflection; continuing without it");
-                server
-            }
-        };
-        let incoming = listener::grpc(socket, move |connection| {
-            tokio::spawn(links.clone().link_on_tcp(connection));
-        });
-        server
-            .serve_with_incoming_shutdown(incoming, stopped(stop))
-            .await
-    }
+    let server = catena_transport::server()
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES)
+        .max_frame_size(HTTP2_FRAME_BYTES)
+        .max_concurrent_streams(STREAMS_MAX);
+    let routes = Routes::new(health.grpc_service())
+        .add_service(admission.guard(kv, Callers::Clients))
+        .add_service(admission.guard(pipe, Callers::Pipes))
+        .add_service(admission.guard(chain, Callers::Peers))
+        .add_service(admission.guard(maintenance, Callers::Operators))
+        .add_service(admission.guard(admin, Callers::Operators));
+    let incoming = listener::grpc(socket, &parts.security, move |connection| {
+        tokio::spawn(links.clone().link_on_tcp(connection));
+    });
+    let stop = Box::pin(stopped(stop));
+    catena_transport::serve(server, routes, parts.security.clone(), incoming, stop)
 }
 
 /// Resolves when `stop` is set.

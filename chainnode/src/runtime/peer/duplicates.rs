@@ -134,10 +134,17 @@ struct Duplicate {
 async fn connect(addr: &str) -> Option<wire::admin_client::AdminClient<Channel>> {
     // Without keepalive, which would cut the wait for a paused process short.
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).ok()?;
-    let channel = timeout(QUERY_TIMEOUT, catena_transport::connect(&endpoint))
-        .await
-        .ok()?
-        .ok()?;
+    let channel = timeout(
+        QUERY_TIMEOUT,
+        catena_transport::connect(
+            &endpoint,
+            &Default::default(),
+            catena_security::Peer::AnyNode,
+        ),
+    )
+    .await
+    .ok()?
+    .ok()?;
     let client = wire::admin_client::AdminClient::new(channel);
     Some(client.max_decoding_message_size(2 * limits::CONFIG_BYTES_MAX))
 }

@@ -206,7 +206,7 @@ impl Outgoing {
 
 /// The transport of a stream.
 enum Connection {
-    Tcp(TcpStream),
+    Tcp(catena_transport::Stream<TcpStream>),
     /// For a node of an older release, or through a gRPC proxy.
     Grpc(Channel),
 }
@@ -216,11 +216,17 @@ impl Connection {
     /// support it.
     async fn to(addr: &str) -> Result<Self, String> {
         let silent = |_| LinkError::Silent.to_string();
-        let socket = timeout(CONNECT_TIMEOUT, catena_transport::connect_tcp(addr))
-            .await
-            .map_err(silent)?;
+        let socket = timeout(
+            CONNECT_TIMEOUT,
+            catena_transport::connect_link(
+                addr,
+                &Default::default(),
+                catena_security::Peer::AnyNode,
+            ),
+        )
+        .await
+        .map_err(silent)?;
         let mut socket = socket.map_err(|why| why.to_string())?;
-        socket.set_nodelay(true).map_err(|why| why.to_string())?;
         if timeout(GREETING_TIMEOUT, tcp::greet(&mut socket))
             .await
             .map_err(silent)?
@@ -238,7 +244,7 @@ impl Connection {
     async fn send_frames(self, frames: Frames) -> String {
         match self {
             Self::Tcp(socket) => {
-                let (receipts, socket) = socket.into_split();
+                let (receipts, socket) = tokio::io::split(socket);
                 // A separate task that is aborted with this call, so that a frame wakes nothing
                 // else.
                 let mut sending = JoinSet::new();

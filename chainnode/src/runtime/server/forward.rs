@@ -85,7 +85,11 @@ impl Forwarder {
                         .initial_stream_window_size(limits::WATCH_WINDOW_BYTES)
                         .initial_connection_window_size(limits::WATCH_CONNECTION_WINDOW_BYTES),
                 };
-                let lazy = catena_transport::lazy_channel(&endpoint);
+                let lazy = catena_transport::lazy_channel(
+                    &endpoint,
+                    &Default::default(),
+                    catena_security::Peer::AnyNode,
+                );
                 channels.insert(key, lazy.clone());
                 lazy
             }

@@ -63,9 +63,12 @@ async fn status(
     limit: Duration,
 ) -> Option<wire::MasterStatusResponse> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).ok()?;
-    let mut client =
-        wire::admin_client::AdminClient::new(catena_transport::lazy_channel(&endpoint))
-            .max_decoding_message_size(2 * limits::CONFIG_BYTES_MAX);
+    let mut client = wire::admin_client::AdminClient::new(catena_transport::lazy_channel(
+        &endpoint,
+        &Default::default(),
+        catena_security::Peer::AnyMaster,
+    ))
+    .max_decoding_message_size(2 * limits::CONFIG_BYTES_MAX);
     let request = client.master_status(wire::MasterStatusRequest::default());
     let status = timeout(limit, request).await.ok()?.ok()?.into_inner();
     (status.cluster_id[..] == cluster.to_bytes()).then_some(status)

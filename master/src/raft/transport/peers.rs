@@ -61,7 +61,11 @@ impl Peers {
                     // use.
                     channels.clear();
                 }
-                let channel = catena_transport::lazy_channel(&endpoint);
+                let channel = catena_transport::lazy_channel(
+                    &endpoint,
+                    &Default::default(),
+                    catena_security::Peer::AnyMaster,
+                );
                 channels.insert(addr.to_owned(), channel.clone());
                 channel
             }

@@ -345,6 +345,7 @@ impl AdminService {
 
 fn event_to_wire(event: Event) -> wire::ControlEvent {
     wire::ControlEvent {
+        actor: String::new(),
         no: event.no,
         at_ms: event.at.0,
         controller: event.by.as_str().to_owned(),

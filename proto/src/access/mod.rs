@@ -1,0 +1,27 @@
+//! Authorization: identities, the access table, and the rules for routes and keys.
+//!
+//! Every decision is a function of a local copy of the [`AccessTable`], so none needs a master.
+//! Authentication, which maps a certificate or token to an [`Identity`], is in `catena-security`.
+
+mod change;
+mod identity;
+mod rights;
+mod routes;
+mod table;
+mod token;
+
+pub use self::change::{AccessChange, AccessError};
+pub use self::identity::{Identity, Name, NameError, SessionOwner};
+pub use self::rights::{Action, Denied, Rights};
+pub use self::routes::{GRPC_ROUTES, Route, Rule, grpc_route, http_rule};
+pub use self::table::{
+    ADMIN_ROLE, AccessTable, AccessVersion, Grant, MONITOR_ROLE, Role, TABLE_BYTES_MAX, TOKENS_MAX,
+    User,
+};
+pub use self::token::{Digest, DigestError, Token, TokenError};
+
+/// The metadata key or HTTP header that carries a token, as `Bearer TOKEN`.
+pub const AUTHORIZATION_HEADER: &str = "authorization";
+/// The metadata key in which a forwarding node names the caller. Only a node's certificate makes it
+/// valid.
+pub const FORWARDED_FOR_HEADER: &str = "catena-forwarded-for";

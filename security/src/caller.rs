@@ -1,0 +1,294 @@
+//! The caller of one request, and the checks of its route and keys in each mode.
+//!
+//! A caller keeps its proof and not its rights, so every check uses the current access table.
+
+use std::sync::{Arc, OnceLock};
+
+use catena_proto::access::{
+    AUTHORIZATION_HEADER, Action, FORWARDED_FOR_HEADER, Identity, Rule, SessionOwner, Token,
+};
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::range::KeyRange;
+use tonic::codegen::http::HeaderMap;
+use tonic::metadata::MetadataMap;
+
+use crate::policy::{Principal, Proof};
+use crate::{AuthMode, Presented, Security, TlsMode};
+
+/// The caller of a request that was admitted to its route. Clones are cheap.
+#[derive(Clone, Debug)]
+pub struct Caller(Arc<Call>);
+
+#[derive(Debug)]
+struct Call {
+    security: Security,
+    rule: Rule,
+    is_tls: bool,
+    proof: Proof,
+    /// The identity at admission. It is also set in modes that do not require one.
+    identity: Option<Identity>,
+    /// The range that the call's scan or watch reads, for [`Caller::recheck`].
+    streamed: OnceLock<KeyRange>,
+}
+
+/// A caller's rights at one moment, for checking many actions with one lookup.
+#[derive(Debug)]
+pub struct Permissions<'a> {
+    security: &'a Security,
+    /// `None` if authorization is off.
+    principal: Option<Result<Principal, Refusal>>,
+}
+
+impl Security {
+    /// Authenticates a request, and checks it against the rule of its route.
+    ///
+    /// # Errors
+    /// The refusal to send. It has been counted and logged.
+    pub fn admit(
+        &self,
+        presented: &Presented,
+        rule: Rule,
+        headers: &HeaderMap,
+    ) -> Result<Caller, Refusal> {
+        let is_tls = *presented != Presented::Plaintext;
+        let proof = proof(presented, rule, headers);
+        let identity = match proof {
+            Proof::Missing => None,
+            _ => self.authenticate(&proof).ok().map(|known| known.identity),
+        };
+        let caller = Caller(Arc::new(Call {
+            security: self.clone(),
+            rule,
+            is_tls,
+            proof,
+            identity,
+            streamed: OnceLock::new(),
+        }));
+        if !is_tls && rule != Rule::Open {
+            self.metrics().plaintext_requests.inc();
+        }
+        caller.check_route()?;
+        Ok(caller)
+    }
+
+    /// Returns true if a connection may use the server's resources before any of its calls is
+    /// admitted.
+    #[must_use]
+    pub fn is_trusted(&self, presented: &Presented) -> bool {
+        match presented {
+            Presented::Plaintext => self.tls() != TlsMode::Require,
+            _ if self.auth() != AuthMode::Enforce => true,
+            Presented::Certificate(holder) => {
+                let proof = Proof::Certificate(holder.clone());
+                self.authenticate(&proof).is_ok()
+            }
+            Presented::NoCertificate | Presented::Rejected(_) => false,
+        }
+    }
+}
+
+/// Selects the proof of a request. A token takes precedence over a certificate.
+fn proof(presented: &Presented, rule: Rule, headers: &HeaderMap) -> Proof {
+    let text = |name: &str| Some(headers.get(name)?.to_str().unwrap_or_default());
+    let invalid = |why: &str| Proof::Invalid(why.into());
+    match (presented, text(AUTHORIZATION_HEADER)) {
+        (Presented::Plaintext, Some(_)) => invalid("a token is accepted only over TLS"),
+        (_, Some(value)) => {
+            let bearer = value.split_once(' ');
+            let bearer = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
+            match bearer.map(|(_, token)| token.parse::<Token>()) {
+                Some(Ok(token)) => Proof::Token(token.digest()),
+                Some(Err(why)) => invalid(&format!("the token is malformed: {why}")),
+                None => invalid("the authorization header must be `Bearer TOKEN`"),
+            }
+        }
+        (Presented::Plaintext | Presented::NoCertificate, None) => Proof::Missing,
+        (Presented::Rejected(why), None) => Proof::Invalid(Arc::clone(why)),
+        (Presented::Certificate(holder), None) => {
+            let may_forward = rule == Rule::Data && matches!(holder.identity, Identity::Node(_));
+            match text(FORWARDED_FOR_HEADER)
+                .filter(|_| may_forward)
+                .map(str::parse)
+            {
+                None => Proof::Certificate(holder.clone()),
+                Some(Err(_)) => invalid("the forwarded identity is malformed"),
+                Some(Ok(caller)) => Proof::Forwarded {
+                    by: holder.clone(),
+                    caller,
+                },
+            }
+        }
+    }
+}
+
+/// The anonymous caller of a plaintext process.
+impl Default for Caller {
+    fn default() -> Self {
+        Self(Arc::new(Call {
+            security: Security::default(),
+            rule: Rule::Open,
+            is_tls: false,
+            proof: Proof::Missing,
+            identity: None,
+            streamed: OnceLock::new(),
+        }))
+    }
+}
+
+impl Caller {
+    /// Returns the caller of a request. `catena_transport::serve` attaches one to every request; a
+    /// service that a test serves without it gets the default.
+    #[must_use]
+    pub fn of<T>(request: &tonic::Request<T>) -> Self {
+        request.extensions().get().cloned().unwrap_or_default()
+    }
+
+    /// Returns the caller's identity, or `None` if it is anonymous. For a forwarded request, this
+    /// is the original caller.
+    #[must_use]
+    pub fn identity(&self) -> Option<&Identity> {
+        self.0.identity.as_ref()
+    }
+
+    /// Returns true if the request arrived over TLS.
+    #[must_use]
+    pub fn is_tls(&self) -> bool {
+        self.0.is_tls
+    }
+
+    /// Returns the owner of the sessions that this caller opens and uses.
+    #[must_use]
+    pub fn session_owner(&self) -> Option<SessionOwner> {
+        self.identity().map(SessionOwner::of)
+    }
+
+    /// Names this caller in the metadata of a request that a node forwards. The token stays here.
+    pub fn forward(&self, metadata: &mut MetadataMap) {
+        if let Some(Ok(value)) = self.identity().map(|caller| caller.to_string().parse()) {
+            metadata.insert(FORWARDED_FOR_HEADER, value);
+        }
+    }
+
+    /// Checks that a peer is the process which its message names as the sender. A peer that was
+    /// admitted in plaintext proves nothing, and passes.
+    ///
+    /// # Errors
+    /// The peer's certificate names another process.
+    pub fn check_is(&self, claimed: &Identity) -> Result<(), Refusal> {
+        if !self.0.is_tls || self.identity() == Some(claimed) {
+            return Ok(());
+        }
+        let actual = self.identity().map_or("nobody".into(), Identity::to_string);
+        let why =
+            format!("the request claims to be from {claimed}, but its certificate names {actual}");
+        let refusal = Refusal::new(Reason::PermissionDenied, why);
+        self.0.security.deny(AuthMode::Enforce, refusal)
+    }
+
+    /// Checks a data request against the caller's current grants. The range of a scan or watch is
+    /// checked again whenever the grants change, until its stream ends.
+    ///
+    /// # Errors
+    /// The refusal to send. It has been counted and logged.
+    pub fn authorize(&self, action: Action<'_>) -> Result<(), Refusal> {
+        if let Action::Scan(range) | Action::Watch(range) = action {
+            self.0.streamed.get_or_init(|| range.clone());
+        }
+        self.permissions().check(action)
+    }
+
+    /// Returns the caller's current rights. A pipe takes them once per frame.
+    #[must_use]
+    pub fn permissions(&self) -> Permissions<'_> {
+        let security = &self.0.security;
+        let is_checked = security.auth() != AuthMode::Off;
+        Permissions {
+            security,
+            principal: is_checked.then(|| security.authenticate(&self.0.proof)),
+        }
+    }
+
+    /// Repeats the checks of an open stream.
+    ///
+    /// # Errors
+    /// The caller or its grant has been revoked, so the stream must end.
+    pub fn recheck(&self) -> Result<(), Refusal> {
+        self.check_route()?;
+        let range = self.0.streamed.get();
+        range.map_or(Ok(()), |range| {
+            self.permissions().check(Action::Scan(range))
+        })
+    }
+
+    /// Returns the caller's identity and rights, or the reason why it has none.
+    pub(crate) fn principal(&self) -> Result<Option<Principal>, Refusal> {
+        match &self.0.proof {
+            Proof::Missing => Ok(None),
+            proof => self.0.security.authenticate(proof).map(Some),
+        }
+    }
+
+    fn check_route(&self) -> Result<(), Refusal> {
+        let (security, rule) = (&self.0.security, self.0.rule);
+        let always_needs_tls = matches!(rule, Rule::AccessAdmin | Rule::NodeOverTls);
+        let mode = match rule {
+            Rule::Open => return Ok(()),
+            _ if !self.0.is_tls && (always_needs_tls || security.tls() == TlsMode::Require) => {
+                return security.deny(AuthMode::Enforce, tls_required(security.tls()));
+            }
+            Rule::Node | Rule::Master if !self.0.is_tls => AuthMode::Off,
+            Rule::Node | Rule::NodeOverTls | Rule::Master | Rule::AccessAdmin => AuthMode::Enforce,
+            Rule::Authenticated | Rule::Data | Rule::Status | Rule::Monitor | Rule::Admin => {
+                security.auth()
+            }
+        };
+        if mode == AuthMode::Off {
+            return Ok(());
+        }
+        match security.authenticate(&self.0.proof) {
+            Ok(Principal { identity, rights }) if rule.admits(&identity, &rights) => Ok(()),
+            Ok(Principal { identity, .. }) => {
+                let why = format!(
+                    "{identity} may not make this call: it needs {}",
+                    rule.callers()
+                );
+                security.deny(mode, Refusal::new(Reason::PermissionDenied, why))
+            }
+            Err(refusal) => security.deny(mode, refusal),
+        }
+    }
+}
+
+fn tls_required(mode: TlsMode) -> Refusal {
+    let why = match mode {
+        TlsMode::Off => {
+            "this call requires TLS, which is off on this process: configure `tls` and its \
+             certificates first"
+        }
+        _ => {
+            "this call requires TLS, but the connection is plaintext: connect with TLS and the cluster's CA certificate"
+        }
+    };
+    Refusal::new(Reason::TlsRequired, why)
+}
+
+impl Permissions<'_> {
+    /// Checks one action.
+    ///
+    /// # Errors
+    /// The refusal to send. It has been counted and logged.
+    pub fn check(&self, action: Action<'_>) -> Result<(), Refusal> {
+        let refusal = match &self.principal {
+            None => return Ok(()),
+            Some(Err(refusal)) => refusal.clone(),
+            Some(Ok(Principal { identity, rights })) => match rights.check(action) {
+                Ok(()) => return Ok(()),
+                Err(denied) => Refusal::new(
+                    Reason::PermissionDenied,
+                    format!("{identity} has no grant to {denied}: see `catena role grant`"),
+                ),
+            },
+        };
+        self.security.deny(self.security.auth(), refusal)
+    }
+}

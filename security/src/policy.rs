@@ -1,0 +1,147 @@
+//! Authentication: maps the proof of a call to an identity and its rights, using one version of the
+//! access table and the deny file.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock, OnceLock};
+
+use catena_proto::access::{AccessTable, Digest, Identity, Name, Rights};
+use catena_proto::errors::{Reason, Refusal};
+
+use crate::Holder;
+use crate::deny::DenyList;
+
+static ADMIN: LazyLock<Arc<Rights>> = LazyLock::new(|| Arc::new(Rights::admin()));
+static NONE: LazyLock<Arc<Rights>> = LazyLock::new(Arc::default);
+
+/// The evidence of who made a call.
+#[derive(Clone, Debug)]
+pub(crate) enum Proof {
+    /// No credentials.
+    Missing,
+    /// Unusable credentials, with the reason.
+    Invalid(Arc<str>),
+    /// The digest of a token.
+    Token(Digest),
+    /// A verified certificate.
+    Certificate(Holder),
+    /// The caller whom a forwarding node has authenticated.
+    Forwarded { by: Holder, caller: Identity },
+}
+
+/// An authenticated caller.
+#[derive(Clone, Debug)]
+pub(crate) struct Principal {
+    pub(crate) identity: Identity,
+    pub(crate) rights: Arc<Rights>,
+}
+
+/// An access table with its indexes.
+#[derive(Debug)]
+pub(crate) struct IndexedTable {
+    pub(crate) table: Arc<AccessTable>,
+    /// Users by the digest of their token. The timing of a lookup can reveal only a part of a
+    /// digest, which is of no use for finding a token.
+    tokens: BTreeMap<Digest, Name>,
+    /// Each user's rights, computed on first use.
+    rights: BTreeMap<Name, OnceLock<Arc<Rights>>>,
+}
+
+impl IndexedTable {
+    pub(crate) fn new(table: Arc<AccessTable>) -> Self {
+        let (mut tokens, mut rights) = (BTreeMap::new(), BTreeMap::new());
+        for (name, user) in &table.users {
+            tokens.extend(user.tokens.iter().map(|token| (*token, name.clone())));
+            rights.insert(name.clone(), OnceLock::new());
+        }
+        Self {
+            table,
+            tokens,
+            rights,
+        }
+    }
+
+    fn rights(&self, name: &Name) -> Option<Arc<Rights>> {
+        let user = self.table.users.get(name)?;
+        let compute = || Arc::new(Rights::of(user, &self.table));
+        Some(Arc::clone(self.rights.get(name)?.get_or_init(compute)))
+    }
+}
+
+/// Everything that decides who a caller is.
+#[derive(Debug, Default)]
+pub(crate) struct Policy {
+    /// `None` until the process has loaded or received a table.
+    pub(crate) indexed: Option<IndexedTable>,
+    /// True while the table may be outdated, so that it must not admit users.
+    pub(crate) are_users_suspended: bool,
+    pub(crate) deny: DenyList,
+}
+
+fn unauthenticated(why: impl Into<String>) -> Refusal {
+    Refusal::new(Reason::Unauthenticated, why)
+}
+
+impl Policy {
+    pub(crate) fn authenticate(&self, proof: &Proof) -> Result<Principal, Refusal> {
+        let identity = match proof {
+            Proof::Missing => {
+                return Err(unauthenticated(
+                    "the request has no credentials: send a token or a client certificate",
+                ));
+            }
+            Proof::Invalid(why) => return Err(unauthenticated(&**why)),
+            Proof::Token(digest) => {
+                let name = self.users()?.tokens.get(digest).ok_or_else(|| {
+                    unauthenticated("the token is unknown or revoked: ask an admin for a new one")
+                })?;
+                Identity::User(name.clone())
+            }
+            Proof::Certificate(holder) => {
+                self.check_not_revoked(holder)?;
+                holder.identity.clone()
+            }
+            Proof::Forwarded { by, caller } => {
+                self.check_not_revoked(by)?;
+                caller.clone()
+            }
+        };
+        self.check_not_denied(&identity)?;
+        let rights = match &identity {
+            Identity::Node(_) | Identity::Master(_) => Arc::clone(&NONE),
+            Identity::Admin(_) => Arc::clone(&ADMIN),
+            Identity::User(name) => self.users()?.rights(name).ok_or_else(|| {
+                unauthenticated(format!(
+                    "the user {name} does not exist or was removed: see `catena user list`"
+                ))
+            })?,
+        };
+        Ok(Principal { identity, rights })
+    }
+
+    pub(crate) fn check_not_revoked(&self, holder: &Holder) -> Result<(), Refusal> {
+        let Holder { identity, key } = holder;
+        let revoked = self.indexed.as_ref().map(|all| &all.table.revoked_keys);
+        if self.deny.keys.contains(key) || revoked.is_some_and(|keys| keys.contains(key)) {
+            let why = format!("the certificate of {identity} is revoked: issue a new one");
+            return Err(unauthenticated(why));
+        }
+        self.check_not_denied(identity)
+    }
+
+    fn check_not_denied(&self, identity: &Identity) -> Result<(), Refusal> {
+        if self.deny.identities.contains(identity) {
+            let why = format!("{identity} is revoked by the server's deny file");
+            return Err(unauthenticated(why));
+        }
+        Ok(())
+    }
+
+    fn users(&self) -> Result<&IndexedTable, Refusal> {
+        let indexed = self.indexed.as_ref();
+        indexed.filter(|_| !self.are_users_suspended).ok_or_else(|| {
+            let why = "this process does not have the current users yet: retry, or use an admin \
+                       certificate";
+            Refusal::new(Reason::NotReady, why)
+        })
+    }
+}

@@ -1,0 +1,106 @@
+//! Signatures on config snapshots, so that write access to the snapshot store is not enough to hand
+//! nodes a config. The leader signs with the key of its certificate.
+
+use bytes::Bytes;
+use catena_proto::access::{Digest, Identity};
+use catena_proto::{snapshot, wire};
+use rustls::SignatureScheme;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use std::time::Duration;
+use webpki::{EndEntityCert, KeyUsage};
+
+use crate::certificate::{CertificateInfo, unix_seconds};
+use crate::{Security, TlsMode};
+
+/// Starts every signed message. It is longer than the 32 bytes that a TLS 1.2 client chooses in
+/// what a server signs, so no handshake can produce a snapshot's signature.
+const CONTEXT: &[u8] = b"catena config snapshot signature, version 1\0";
+
+fn message(contents: &[u8]) -> Vec<u8> {
+    [CONTEXT, &Digest::of(contents).to_bytes()].concat()
+}
+
+impl Security {
+    /// Adds this master's signature to an encoded snapshot, or returns it as it is if TLS is off.
+    ///
+    /// # Errors
+    /// The key fails to sign.
+    pub fn sign_snapshot(&self, encoded: Bytes) -> Result<Bytes, String> {
+        let Some(keyring) = self.keyring() else {
+            return Ok(encoded);
+        };
+        let schemes = keyring.trust.algorithms.supported_schemes();
+        let signer = keyring.own.key.choose_scheme(&schemes);
+        let signer = signer.ok_or("the key supports no known signature scheme")?;
+        let (_, contents) = snapshot::split_signature(&encoded);
+        let signed = signer.sign(&message(&contents));
+        let chain = keyring.own.cert.iter();
+        let signature = wire::SnapshotSignature {
+            certificates: chain.map(|der| Bytes::copy_from_slice(der)).collect(),
+            scheme: u16::from(signer.scheme()).into(),
+            signature: signed.map_err(|why| why.to_string())?.into(),
+        };
+        Ok(snapshot::with_signature(&signature, &contents))
+    }
+
+    /// Returns true if a stored snapshot needs no new signature from this master: TLS is off, or it
+    /// has a valid one by the certificate that is now in use.
+    #[must_use]
+    pub fn is_snapshot_signature_current(&self, encoded: &Bytes) -> bool {
+        self.keyring().is_none_or(|keyring| {
+            let signer = self.snapshot_signer(encoded);
+            signer.is_ok_and(|leaf| keyring.own.cert.first().is_some_and(|own| **own == *leaf))
+        })
+    }
+
+    /// Checks that a master of this cluster signed an encoded snapshot. Until TLS is required,
+    /// every snapshot passes, because an invalid signature could simply be removed.
+    ///
+    /// # Errors
+    /// The reason why the snapshot must not be used.
+    pub fn verify_snapshot(&self, encoded: &Bytes) -> Result<(), String> {
+        match self.tls() {
+            TlsMode::Require => self.snapshot_signer(encoded).map(drop),
+            TlsMode::Off | TlsMode::Accept | TlsMode::Dial => Ok(()),
+        }
+    }
+
+    /// Verifies a snapshot's signature, and returns the signer's certificate.
+    fn snapshot_signer(&self, encoded: &Bytes) -> Result<Bytes, String> {
+        let trust = &self.keyring().ok_or("TLS is off")?.trust;
+        let (signature, contents) = snapshot::split_signature(encoded);
+        let signature = signature.ok_or("the snapshot is not signed")?;
+        let chain = signature.certificates.iter();
+        let chain: Vec<_> = chain.map(|der| CertificateDer::from(&der[..])).collect();
+        let leaf = chain.first().ok_or("the signature has no certificate")?;
+        // A snapshot must outlive its signer's certificate while no master runs to sign it again.
+        let ends = chain
+            .iter()
+            .filter_map(|der| CertificateInfo::parse(der).ok());
+        let ends = ends.map(|info| unix_seconds(info.not_after));
+        let at = ends.fold(UnixTime::now().as_secs(), u64::min);
+        let at = UnixTime::since_unix_epoch(Duration::from_secs(at));
+        let holder = trust.verify_member(&chain, KeyUsage::server_auth(), at);
+        let holder = holder.map_err(|why| format!("the signer's certificate {why}"))?;
+        if !matches!(holder.identity, Identity::Master(_)) {
+            return Err(format!(
+                "it is signed by {}, not by a master",
+                holder.identity
+            ));
+        }
+        self.check_not_revoked(&holder).map_err(|why| why.message)?;
+
+        let scheme = u16::try_from(signature.scheme)
+            .ok()
+            .map(SignatureScheme::from);
+        let known = trust.algorithms.mapping.iter();
+        let known = known.filter(|(known, _)| Some(*known) == scheme);
+        let mut algorithms = known.flat_map(|(_, algorithms)| algorithms.iter());
+        let signer = EndEntityCert::try_from(leaf).map_err(|why| why.to_string())?;
+        let (message, signed) = (message(&contents), &signature.signature);
+        if !algorithms.any(|one| signer.verify_signature(*one, &message, signed).is_ok()) {
+            return Err("the signature does not match the snapshot's contents".to_owned());
+        }
+        Ok(Bytes::copy_from_slice(leaf))
+    }
+}

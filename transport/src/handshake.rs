@@ -1,0 +1,107 @@
+//! Protocol detection and the TLS handshake of an accepted socket. TLS and plaintext share a port,
+//! and the first byte tells them apart.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use catena_security::{ALPN_LINK, Port, Presented, Security, TlsMode};
+use tokio::runtime::{Builder, Runtime};
+use tokio_rustls::TlsAcceptor;
+
+use crate::connection::Connection;
+use crate::socket::Socket;
+use crate::stream::{Stream, buffered};
+
+/// The first byte of a TLS handshake record.
+const TLS_FIRST_BYTE: u8 = 0x16;
+/// The first byte of a plaintext link between nodes. HTTP/2 starts with `P`.
+pub const LINK_FIRST_BYTE: u8 = b'c';
+
+/// Opens the connections of one port.
+#[derive(Debug)]
+pub(crate) struct Handshakes {
+    security: Security,
+    port: Port,
+    /// One thread for all handshakes of the gRPC port, so that a flood of them cannot occupy the
+    /// workers that renew leases. The HTTP port already has a thread of its own.
+    thread: Option<Runtime>,
+}
+
+impl Handshakes {
+    pub(crate) fn new(security: Security, port: Port) -> Self {
+        let is_needed = port == Port::Grpc && security.tls() != TlsMode::Off;
+        let thread = is_needed.then(|| {
+            // It needs no drivers: a socket and its timers belong to the runtime that accepted it.
+            let mut builder = Builder::new_multi_thread();
+            builder.worker_threads(1).thread_name("catena-tls").build()
+        });
+        let thread = thread.transpose().unwrap_or_else(|why| {
+            tracing::warn!(%why, "cannot start a thread for TLS handshakes; using the workers");
+            None
+        });
+        Self {
+            security,
+            port,
+            thread,
+        }
+    }
+
+    /// Returns the connection, or `None` if it closes or fails its handshake.
+    pub(crate) async fn open(
+        self: Arc<Self>,
+        socket: Socket,
+        from: SocketAddr,
+    ) -> Option<Connection> {
+        let (first, socket) = socket.peek().await?;
+        let (security, port) = (self.security.clone(), self.port);
+        let Some(config) = security.acceptor(port).filter(|_| first == TLS_FIRST_BYTE) else {
+            let (stream, is_link) = (Stream::plain(socket), first == LINK_FIRST_BYTE);
+            return Some(Connection::new(
+                stream,
+                security,
+                port,
+                Presented::Plaintext,
+                is_link,
+            ));
+        };
+        let handshake = accept_tls(config.into(), socket, from, security, port);
+        match &self.thread {
+            Some(thread) => thread.spawn(handshake).await.ok()?,
+            None => Box::pin(handshake).await,
+        }
+    }
+}
+
+impl Drop for Handshakes {
+    fn drop(&mut self) {
+        if let Some(thread) = self.thread.take() {
+            thread.shutdown_background();
+        }
+    }
+}
+
+async fn accept_tls(
+    acceptor: TlsAcceptor,
+    socket: Socket,
+    from: SocketAddr,
+    security: Security,
+    port: Port,
+) -> Option<Connection> {
+    let accepted = acceptor.accept(buffered(socket)).await;
+    let stream = accepted
+        .map_err(|why| security.record_handshake_failure(from, why))
+        .ok()?;
+    let session = stream.get_ref().1;
+    let is_link = session.alpn_protocol() == Some(ALPN_LINK);
+    let presented = security.identify(session.peer_certificates());
+    let peer = match &presented {
+        Presented::Certificate(holder) if holder.identity.is_process() => {
+            // One that is already revoked stays connected, so that its calls get the reason.
+            let mut peer = security.watch_peer(holder.clone());
+            peer.check().is_ok().then_some(peer)
+        }
+        _ => None,
+    };
+    let stream = Stream::tls(stream.into(), peer);
+    Some(Connection::new(stream, security, port, presented, is_link))
+}
