@@ -29,7 +29,16 @@ pub(crate) enum Backend {
 impl Backend {
     /// Parses an address. The error is a message that explains why it is invalid.
     pub(crate) fn parse(address: &str, variables: &[(String, String)]) -> Result<Self, String> {
-        let url = Url::parse(address).map_err(|why| why.to_string())?;
+        let mut url = Url::parse(address).map_err(|why| why.to_string())?;
+        // No store uses these parts, but the builders quote the address in their errors. The user
+        // of an Azure address is its container.
+        let _ = url.set_password(None);
+        if url.scheme() != "az" {
+            let _ = url.set_username("");
+        }
+        url.set_query(None);
+        url.set_fragment(None);
+        let address = url.as_str();
         // Buckets need TLS, and a process has one crypto provider. An error means that one is
         // already installed, which is fine.
         let _ = rustls::crypto::ring::default_provider().install_default();
@@ -81,6 +90,22 @@ impl Backend {
                 done.await.map_err(directory_error)?
             }
         }
+    }
+}
+
+/// Hides the parts of an address that may hold a secret: the user, password and query. It works on
+/// the text, because the address may be invalid.
+pub(crate) fn without_credentials(address: &str) -> String {
+    let (scheme, rest) = address.split_at(address.find("://").map_or(0, |at| at + 3));
+    let (rest, query) = match rest.split_once(['?', '#']) {
+        // The separator may be a part of the password.
+        Some((_, query)) if query.contains('@') => return format!("{scheme}***"),
+        Some((rest, _)) => (rest, "?***"),
+        None => (rest, ""),
+    };
+    match rest.rsplit_once('@') {
+        Some((_, host)) if !rest.starts_with('/') => format!("{scheme}***@{host}{query}"),
+        _ => format!("{scheme}{rest}{query}"),
     }
 }
 
@@ -159,6 +184,25 @@ mod tests {
         ] {
             let refused = Backend::parse(address, &[]).err().expect("refused");
             assert!(refused.contains(hint), "{address}: {refused}");
+        }
+    }
+
+    #[test]
+    fn credentials_in_an_address_are_never_shown() {
+        for address in [
+            "s3://key:SECRET@bucket/prefix",
+            "s3://key:SECRET/SECRET@bucket",
+            "s3://key:SECRET?SECRET@bucket",
+            "s3://bucket/prefix?token=SECRET",
+            "gs://SECRET@/prefix",
+            "az://container:SECRET@nowhere/prefix?sig=SECRET",
+            "ftp://user:SECRET@host",
+        ] {
+            let shown = format!("{:?}", crate::SnapshotStore::open_with(address, &[]));
+            assert!(!shown.contains("SECRET"), "{shown}");
+        }
+        for address in ["file:///srv/a@b", "s3://bucket/prefix"] {
+            assert_eq!(without_credentials(address), address);
         }
     }
 

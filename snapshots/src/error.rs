@@ -9,7 +9,7 @@ pub enum StoreError {
     /// The address or its environment variables are invalid. Fix them and restart.
     #[error("invalid snapshot_store {url:?}: {why}")]
     Url {
-        /// The configured address of the store.
+        /// The configured address of the store, without credentials.
         url: String,
         /// The problem and the expected form.
         why: String,

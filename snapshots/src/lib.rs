@@ -18,6 +18,7 @@
 mod address;
 mod error;
 mod isolation;
+mod refused;
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -26,11 +27,13 @@ use std::time::Duration;
 use catena_proto::config::{ClusterConfig, ConfigPosition};
 use catena_proto::ids::ClusterId;
 use catena_proto::{limits, snapshot};
+use catena_security::{Security, TlsMode};
 use futures::StreamExt;
 use object_store::path::Path;
-use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, PutOptions};
+use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutOptions};
 
-use self::address::Backend;
+use self::address::{Backend, without_credentials};
+use self::refused::RefusedObjects;
 
 pub use self::error::StoreError;
 
@@ -38,8 +41,8 @@ pub use self::error::StoreError;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a write. The next write is due soon afterwards.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(8);
-/// Maximum number of snapshots that one read tries, newest first.
-const READ_CANDIDATES_MAX: usize = 8;
+/// Maximum number of corrupt or unreadable snapshots that one read tries, newest first.
+const READ_FAILURES_MAX: usize = 8;
 /// Number of snapshots to retain: the newest, and fallbacks in case it is corrupt.
 const RETAINED: usize = 20;
 /// Maximum number of old snapshots that one write deletes.
@@ -52,13 +55,18 @@ const BUCKET_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// node.
 const HEAD_START_DIRECTORY: Duration = Duration::from_secs(1);
 const HEAD_START_BUCKET: Duration = Duration::from_secs(3);
+/// The reason for rewriting an intact snapshot.
+const NOT_CURRENT: &str = "it is not signed with this master's current certificate";
 
 /// A directory or bucket with the snapshots of one cluster. Other objects and subdirectories in it
 /// are ignored.
 #[derive(Clone)]
 pub struct SnapshotStore {
     backend: Backend,
+    /// The address without credentials.
     address: Arc<str>,
+    security: Security,
+    refused: Arc<RefusedObjects>,
 }
 
 /// Shows only the address, because the backend holds credentials.
@@ -92,13 +100,27 @@ impl SnapshotStore {
     /// [`StoreError::Url`].
     pub fn open_with(address: &str, variables: &[(String, String)]) -> Result<Self, StoreError> {
         let backend = Backend::parse(address, variables).map_err(|why| StoreError::Url {
-            url: address.to_owned(),
+            url: without_credentials(address),
             why,
         })?;
+        let security = Security::default();
         Ok(Self {
             backend,
-            address: address.into(),
+            address: without_credentials(address).into(),
+            refused: Arc::new(RefusedObjects::new(&security)),
+            security,
         })
+    }
+
+    /// Makes writes sign their snapshot unless TLS is off, and reads skip the snapshots that no
+    /// master has signed once TLS is required.
+    #[must_use]
+    pub fn with_security(self, security: Security) -> Self {
+        Self {
+            refused: Arc::new(RefusedObjects::new(&security)),
+            security,
+            ..self
+        }
     }
 
     /// Returns the minimum interval between polls: zero for a directory, which is free to read.
@@ -130,8 +152,10 @@ impl SnapshotStore {
         cluster: ClusterId,
         known: ConfigPosition,
     ) -> Result<Option<ClusterConfig>, StoreError> {
-        let read =
-            move |store: Arc<dyn ObjectStore>| async move { read(&*store, cluster, known).await };
+        let (security, refused) = (self.security.clone(), Arc::clone(&self.refused));
+        let read = move |store: Arc<dyn ObjectStore>| async move {
+            read(&*store, &security, &refused, cluster, known).await
+        };
         match tokio::time::timeout(READ_TIMEOUT, self.backend.run(read)).await {
             Ok(found) => Ok(found?),
             Err(_) => Err(StoreError::Slow(READ_TIMEOUT)),
@@ -139,15 +163,16 @@ impl SnapshotStore {
     }
 
     /// Writes a snapshot unless an intact one exists for its position, then prunes old ones. If two
-    /// writers race on one position, the first one's object stays and both succeed.
+    /// writers race on one position, the first one's object stays and both succeed. With TLS, an
+    /// object that was not signed with this process's current certificate is replaced.
     ///
     /// # Errors
     /// [`StoreError::Unreachable`], or [`StoreError::Slow`] after eight seconds. The snapshot may
     /// have been written nevertheless; retrying is safe.
     pub async fn write(&self, config: &ClusterConfig) -> Result<(), StoreError> {
-        let config = config.clone();
+        let (config, security) = (config.clone(), self.security.clone());
         let written = self.backend.run(move |store| async move {
-            put(&*store, &config).await?;
+            put(&*store, &security, &config).await?;
             prune(&*store, config.position).await
         });
         match tokio::time::timeout(WRITE_TIMEOUT, written).await {
@@ -159,50 +184,79 @@ impl SnapshotStore {
 
 async fn read(
     store: &dyn ObjectStore,
+    security: &Security,
+    refused: &RefusedObjects,
     cluster: ClusterId,
     known: ConfigPosition,
 ) -> Result<Option<ClusterConfig>, Error> {
+    let needs_signature = security.tls() == TlsMode::Require;
+    refused.expire();
     let mut last_error = None;
+    let mut failures = 0;
     let newer = snapshots(store).await?.into_iter();
     let newer = newer.take_while(|(position, _)| *position > known);
-    for (position, path) in newer.take(READ_CANDIDATES_MAX) {
-        match fetch(store, cluster, position, &path).await {
+    for (position, object) in newer.filter(|(_, object)| !refused.contains(object)) {
+        let signature = Signature::Trusted(security);
+        match fetch(store, cluster, position, &object.location, signature).await {
             Ok(Ok(config)) => return Ok(Some(config)),
+            // Forged objects do not count as failures, or they could hide the signed snapshots.
+            Ok(Err(why)) if needs_signature => {
+                refused.insert(object, &why);
+                continue;
+            }
             Ok(Err(why)) => {
-                tracing::warn!(object = %path, why, "skipping an invalid snapshot");
+                tracing::warn!(object = %object.location, why, "skipping an invalid snapshot");
             }
             // This snapshot was pruned meanwhile or is unreadable; older ones may still work.
             Err(why) => last_error = Some(why),
+        }
+        failures += 1;
+        if failures == READ_FAILURES_MAX {
+            break;
         }
     }
     last_error.map_or(Ok(None), Err)
 }
 
-async fn put(store: &dyn ObjectStore, config: &ClusterConfig) -> Result<(), Error> {
+async fn put(
+    store: &dyn ObjectStore,
+    security: &Security,
+    config: &ClusterConfig,
+) -> Result<(), Error> {
     let path = Path::from(snapshot::name(config.position));
-    let bytes = snapshot::encode(config);
+    let bytes = security.sign_snapshot(snapshot::encode(config));
+    let bytes = bytes.map_err(|why| Error::Generic {
+        store: "snapshot signature",
+        source: why.into(),
+    })?;
     let create = PutOptions::from(PutMode::Create);
     let created = store.put_opts(&path, bytes.clone().into(), create);
     match created.await {
         Err(Error::AlreadyExists { .. }) => {}
         written => return written.map(drop),
     }
-    // The object exists: this or an earlier leader wrote it, or it is corrupt.
-    let existing = fetch(store, config.cluster, config.position, &path).await?;
-    if let Err(why) = existing {
-        tracing::warn!(object = %path, why, "a snapshot in the store is corrupt; rewriting it");
-        store.put(&path, bytes.into()).await?;
+    // The object exists: this or an earlier leader wrote it, or it is corrupt or forged. Its
+    // contents are never signed, only replaced.
+    let signature = Signature::Current(security);
+    match fetch(store, config.cluster, config.position, &path, signature).await? {
+        Ok(_) => return Ok(()),
+        Err(why) if why == NOT_CURRENT => {
+            tracing::info!(object = %path, why, "rewriting a snapshot")
+        }
+        Err(why) => {
+            tracing::warn!(object = %path, why, "a snapshot in the store is corrupt; rewriting it");
+        }
     }
-    Ok(())
+    store.put(&path, bytes.into()).await.map(drop)
 }
 
 /// Deletes old snapshots at or below `newest`, keeping [`RETAINED`]. Newer ones belong to another
-/// writer and are left alone.
+/// writer or are forged: they are left alone, and do not count as retained.
 async fn prune(store: &dyn ObjectStore, newest: ConfigPosition) -> Result<(), Error> {
     let ours = snapshots(store).await?.into_iter();
     let ours = ours.filter(|(position, _)| *position <= newest);
     let old = ours.skip(RETAINED).take(PRUNE_BATCH_MAX);
-    let old: Vec<_> = old.map(|(_, path)| Ok(path)).collect();
+    let old: Vec<_> = old.map(|(_, object)| Ok(object.location)).collect();
     let mut removed = store.delete_stream(futures::stream::iter(old).boxed());
     while let Some(one) = removed.next().await {
         match one {
@@ -215,15 +269,23 @@ async fn prune(store: &dyn ObjectStore, newest: ConfigPosition) -> Result<(), Er
 }
 
 /// Lists the objects with snapshot names, newest first. Subdirectories are not searched.
-async fn snapshots(store: &dyn ObjectStore) -> Result<Vec<(ConfigPosition, Path)>, Error> {
+async fn snapshots(store: &dyn ObjectStore) -> Result<Vec<(ConfigPosition, ObjectMeta)>, Error> {
     let objects = store.list_with_delimiter(None).await?.objects;
     let named = objects.into_iter().filter_map(|object| {
         let position = snapshot::position(object.location.filename()?)?;
-        Some((position, object.location))
+        Some((position, object))
     });
     let mut snapshots: Vec<_> = named.collect();
     snapshots.sort_by_key(|(position, _)| Reverse(*position));
     Ok(snapshots)
+}
+
+/// The signature that [`fetch`] requires.
+enum Signature<'a> {
+    /// One that a reader accepts.
+    Trusted(&'a Security),
+    /// One that the writer need not renew.
+    Current(&'a Security),
 }
 
 /// Reads and validates a snapshot. The inner error explains why it must not be used. Objects above
@@ -233,6 +295,7 @@ async fn fetch(
     cluster: ClusterId,
     position: ConfigPosition,
     path: &Path,
+    signature: Signature<'_>,
 ) -> Result<Result<ClusterConfig, String>, Error> {
     let object = store.get(path).await?;
     let size = object.meta.size;
@@ -243,7 +306,13 @@ async fn fetch(
     }
     let bytes = object.bytes().await?;
     Ok(match snapshot::decode(&bytes, Some(cluster)) {
-        Ok(config) if config.position == position => Ok(config),
+        Ok(config) if config.position == position => match signature {
+            Signature::Trusted(security) => security.verify_snapshot(&bytes).map(|()| config),
+            Signature::Current(security) if security.is_snapshot_signature_current(&bytes) => {
+                Ok(config)
+            }
+            Signature::Current(_) => Err(NOT_CURRENT.to_owned()),
+        },
         Ok(_) => Err("its name does not match its contents".to_owned()),
         Err(why) => Err(why.to_string()),
     })

@@ -221,7 +221,8 @@ impl Master {
             .snapshot_store
             .as_deref()
             .map(SnapshotStore::open)
-            .transpose()?;
+            .transpose()?
+            .map(|store| store.with_security(security.clone()));
         let grpc = listen(config.listen).await?;
         let http_socket = listen(config.http).await?;
         let (addr, http) = (

@@ -19,12 +19,17 @@ const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(10);
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
 
 /// Writes the config periodically, and sooner after a change, so that the store is never far
-/// behind.
+/// behind. A write also renews the signature, so a new leader and a certificate reload cause one.
 pub(super) async fn write(context: Arc<MasterContext>, store: SnapshotStore) {
     let mut stored = ConfigPosition::default();
     let mut written: Option<Mono> = None;
     let mut is_failing = false;
+    let mut reloads = context.security.changes();
     loop {
+        if reloads.has_changed().unwrap_or(false) {
+            reloads.mark_unchanged();
+            written = None;
+        }
         let state = context.state();
         let due = written.is_none_or(|at| clock::now().since(at) >= SNAPSHOT_INTERVAL);
         if let Some(config) = state.config().filter(|_| state.frozen().is_none())
