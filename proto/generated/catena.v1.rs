@@ -1086,6 +1086,9 @@ pub struct SessionRow {
     pub used_log_ms: u64,
     #[prost(message, repeated, tag = "3")]
     pub slots: ::prost::alloc::vec::Vec<SlotRow>,
+    /// The owner of the session, 16 bytes; empty if it has none. Set only at level 3.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub owner: ::prost::bytes::Bytes,
 }
 impl ::prost::Name for SessionRow {
     const NAME: &'static str = "SessionRow";

@@ -255,7 +255,7 @@ fn rate_error(span: Duration) -> Duration {
 }
 
 const _: () = assert!(
-    SLOTS_PER_SHARD_MAX * 64 + SESSIONS_PER_SHARD_MAX * 32 + SCAN_PAGE_BYTES_MAX + VALUE_BYTES_MAX
+    SLOTS_PER_SHARD_MAX * 64 + SESSIONS_PER_SHARD_MAX * 64 + SCAN_PAGE_BYTES_MAX + VALUE_BYTES_MAX
         < LINK_FRAME_BYTES_MAX,
     "the first chunk of a state transfer fits in one link frame"
 );

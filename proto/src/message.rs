@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 
+use crate::access::SessionOwner;
 use crate::config::ChainConfig;
 use crate::ids::{
     DiskId, Epoch, Incarnation, LinkId, LogTime, NodeId, Origin, RequestNo, RoundNo, Seq,
@@ -225,6 +226,8 @@ pub struct SessionState {
     pub used: LogTime,
     /// The slots that hold a result, in order.
     pub slots: Vec<SlotState>,
+    /// The session's owner (rule E2); `None` if every caller may use the session.
+    pub owner: Option<SessionOwner>,
 }
 
 /// The latest result in a session slot.

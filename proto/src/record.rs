@@ -10,6 +10,7 @@ mod read;
 use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 
+use crate::access::SessionOwner;
 use crate::ids::{Incarnation, LogTime, Origin, Seq, SessionId, ShardId};
 use crate::op::{Outcome, RequestId};
 
@@ -154,6 +155,20 @@ pub enum SessionChange {
     Open,
     /// Closes a session and discards its results.
     Close(SessionId),
+    /// Opens a session like [`Self::Open`], for the use of one owner (rule E2). Written only at
+    /// level 3.
+    OpenOwned(SessionOwner),
+}
+
+impl SessionChange {
+    /// Returns the owner of the session that the record opens, if it has one.
+    #[must_use]
+    pub const fn owner(self) -> Option<SessionOwner> {
+        match self {
+            Self::OpenOwned(owner) => Some(owner),
+            Self::None | Self::Open | Self::Close(_) => None,
+        }
+    }
 }
 
 /// The reason why bytes are not a valid group.
@@ -343,6 +358,8 @@ impl GroupBuilder {
 const HAS_REQUEST: u8 = 1;
 const OPENS_SESSION: u8 = 2;
 const CLOSES_SESSION: u8 = 4;
+// Replaces `OPENS_SESSION` if the session has an owner, whose 16 bytes precede the outcome.
+const OPENS_OWNED_SESSION: u8 = 8;
 const EFFECT_VALUE: u8 = 1;
 const EFFECT_EXPIRES: u8 = 2;
 const EFFECT_APPEND: u8 = 4;
@@ -357,6 +374,7 @@ impl Record {
             SessionChange::None => {}
             SessionChange::Open => flags |= OPENS_SESSION,
             SessionChange::Close(_) => flags |= CLOSES_SESSION,
+            SessionChange::OpenOwned(_) => flags |= OPENS_OWNED_SESSION,
         }
         out.put_u8(flags);
         put_varint(out, self.at.get());
@@ -365,8 +383,10 @@ impl Record {
             put_varint(out, u64::from(request.slot.get()));
             put_varint(out, request.no.get());
         }
-        if let SessionChange::Close(id) = self.session {
-            put_varint(out, id.get());
+        match self.session {
+            SessionChange::None | SessionChange::Open => {}
+            SessionChange::Close(id) => put_varint(out, id.get()),
+            SessionChange::OpenOwned(owner) => out.put_slice(&owner.to_bytes()),
         }
         encode_outcome(&self.outcome, out);
         put_varint(out, self.effects.len() as u64);

@@ -2,6 +2,7 @@
 #![allow(missing_docs, reason = "a test")]
 
 use bytes::Bytes;
+use catena_proto::access::SessionOwner;
 use catena_proto::ids::{
     Epoch, Incarnation, LogTime, Origin, RequestNo, Seq, SessionId, ShardId, SlotNo,
 };
@@ -70,6 +71,7 @@ fn record() -> impl Strategy<Value = Record> {
     let session = prop_oneof![
         Just(SessionChange::None),
         Just(SessionChange::Open),
+        any::<[u8; 16]>().prop_map(|id| SessionChange::OpenOwned(SessionOwner::from_bytes(id))),
         any::<u64>().prop_map(|id| SessionChange::Close(SessionId::new(id))),
     ];
     let effects = prop::collection::vec(effect, 0..4);
@@ -152,6 +154,35 @@ proptest! {
         let flipped = Group { records: bytes.into(), ..whole };
         prop_assert_ne!(sum, flipped.checksum(ShardId::new(1)));
     }
+}
+
+#[test]
+fn an_opening_record_keeps_its_encoding_with_and_without_an_owner() {
+    let opening = |session| {
+        group(&[Record {
+            at: LogTime::new(5),
+            request: None,
+            outcome: Outcome::SessionOpened {
+                session: SessionId::new(10),
+            },
+            effects: Effects::new(),
+            session,
+        }])
+    };
+    assert_eq!(
+        opening(SessionChange::Open).records[..],
+        [5, 2, 5, 9, 10, 0]
+    );
+    let owned = opening(SessionChange::OpenOwned(SessionOwner::from_bytes([7; 16])));
+    assert_eq!(
+        owned.records,
+        [&[21, 8, 5][..], &[7; 16], &[9, 10, 0]].concat()
+    );
+    let truncated = Group {
+        records: vec![4, 8, 5, 7, 7].into(),
+        ..owned
+    };
+    assert!(truncated.check().is_err());
 }
 
 #[test]

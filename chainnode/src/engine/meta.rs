@@ -2,9 +2,11 @@
 //! expiry index and unfinished wipe.
 //!
 //! A key is a tag followed by big-endian numbers, so that a shard's sessions are adjacent and
-//! ordered, each before its slots. An entry is `crc32 | payload`; the checksum also covers the key.
+//! ordered, each before its owner and its slots. An entry is `crc32 | payload`; the checksum also
+//! covers the key.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use catena_proto::access::SessionOwner;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{
     Epoch, Incarnation, LogTime, Origin, RequestNo, Seq, SessionId, ShardId, SlotNo,
@@ -24,6 +26,9 @@ const TAG_SESSION: u8 = 2;
 const TAG_WIPE: u8 = 3;
 const TAG_EXPIRY: u8 = 4;
 
+/// The byte that follows a session's key in the key of its owner. A slot's number has two bytes.
+const OWNER_SUFFIX: u8 = 0;
+
 /// The key under which catena 0.2 counted table ingestions. Only the migration reads it.
 pub(super) const INGESTION_COUNTER: &[u8] = &[5];
 
@@ -36,6 +41,8 @@ pub(super) enum MetaKey {
     Progress(ShardId),
     /// A session's last use.
     Session(ShardId, SessionId),
+    /// A session's owner, if it has one.
+    Owner(ShardId, SessionId),
     /// A slot of a session.
     Slot(ShardId, SessionId, SlotNo),
     /// A wipe that has begun and not finished.
@@ -56,6 +63,10 @@ impl MetaKey {
                 key.put_u8(TAG_SESSION);
                 key.put_u64(shard.get());
                 key.put_u64(session.get());
+            }
+            Self::Owner(shard, session) => {
+                key = Self::Session(shard, session).encode();
+                key.put_u8(OWNER_SUFFIX);
             }
             Self::Slot(shard, session, slot) => {
                 key = Self::Session(shard, session).encode();
@@ -83,6 +94,8 @@ impl MetaKey {
                 let session = SessionId::new(key.try_get_u64().ok()?);
                 if key.is_empty() {
                     Self::Session(shard, session)
+                } else if key == [OWNER_SUFFIX] {
+                    return Some(Self::Owner(shard, session));
                 } else {
                     Self::Slot(shard, session, SlotNo::new(key.try_get_u16().ok()?))
                 }
@@ -156,6 +169,9 @@ pub(super) fn corrupt(key: &[u8]) -> EngineError {
         Some(MetaKey::Format) => "the engine's format".to_owned(),
         Some(MetaKey::Progress(shard)) => format!("the progress of shard {shard}"),
         Some(MetaKey::Session(shard, session)) => format!("session {session} of shard {shard}"),
+        Some(MetaKey::Owner(shard, session)) => {
+            format!("the owner of session {session} of shard {shard}")
+        }
         Some(MetaKey::Slot(shard, session, slot)) => {
             format!("slot {} of session {session} of shard {shard}", slot.get())
         }
@@ -237,6 +253,11 @@ pub(super) fn encode_used(used: LogTime) -> [u8; 8] {
 /// Decodes a session's last use; `None` if it is malformed.
 pub(super) fn decode_used(from: &[u8]) -> Option<LogTime> {
     Some(LogTime::new(u64::from_le_bytes(from.try_into().ok()?)))
+}
+
+/// Decodes a session's owner; `None` if it is malformed.
+pub(super) fn decode_owner(from: &[u8]) -> Option<SessionOwner> {
+    Some(SessionOwner::from_bytes(from.try_into().ok()?))
 }
 
 /// The tag of an outcome that is stored in the log's encoding.

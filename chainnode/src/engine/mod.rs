@@ -24,10 +24,12 @@ mod store;
 mod store_engine;
 mod versions;
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use catena_proto::access::SessionOwner;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, RequestNo, Seq, SessionId, ShardId, SlotNo};
 use catena_proto::message::StateRow;
@@ -134,8 +136,10 @@ pub enum SessionRowChange {
     Used(SessionId, LogTime),
     /// A slot has a new result.
     Slot(SlotRow),
-    /// Removes a session and all its slots.
+    /// Removes a session, its owner and all its slots.
     Closed(SessionId),
+    /// A session has this owner.
+    Owner(SessionId, SessionOwner),
 }
 
 /// An atomic write to one shard.
@@ -403,6 +407,18 @@ pub trait View: Send {
     /// # Errors
     /// [`EngineError`].
     fn sessions(&self, shard: ShardId) -> Result<Vec<StoredSession>, EngineError>;
+
+    /// Returns the owners of the shard's sessions that have one. The default suits an engine that
+    /// stores no owners.
+    ///
+    /// # Errors
+    /// [`EngineError`].
+    fn session_owners(
+        &self,
+        _shard: ShardId,
+    ) -> Result<BTreeMap<SessionId, SessionOwner>, EngineError> {
+        Ok(BTreeMap::new())
+    }
 }
 
 /// A storage engine. Writes are serialized, and reads run concurrently with them.

@@ -1,11 +1,15 @@
 //! Session eviction (rule E1): the head closes idle sessions, and the least recently used one when
 //! the table is full.
 //!
+//! The owner that holds the most sessions, or slots, loses one first. A user who opens sessions
+//! without end therefore evicts its own, and cannot evict those of a user who holds fewer.
+//!
 //! An eviction is an ordinary `Close` record. Every replica therefore drops the session at the same
 //! position, a new head continues from the log, and earlier releases read the record. A request of
 //! a closed session is never executed. The head cannot know whether it is a retry, so the client
 //! decides: it moves a write to a new session only if no earlier attempt can have been executed.
 
+use catena_proto::access::SessionOwner;
 use catena_proto::ids::SessionId;
 use catena_proto::limits;
 use catena_proto::op::{Outcome, RequestId};
@@ -13,7 +17,7 @@ use catena_proto::record::SessionChange;
 use catena_proto::time::Mono;
 
 use super::head::{Batch, session_record};
-use super::sessions::Candidate;
+use super::sessions::{Candidate, Resource, Shares};
 use super::{Outputs, Refusal, Replica};
 
 /// Idle sessions closed in one round; the rest follow in the next.
@@ -50,20 +54,31 @@ impl Replica {
         self.session_limits = limits;
     }
 
-    /// Evicts the longest idle sessions until one more can be opened.
-    pub(super) fn evict_for_session(&mut self, batch: &mut Batch) -> Result<(), Refusal> {
+    /// Evicts sessions until one more can be opened for `owner`.
+    pub(super) fn evict_for_session(
+        &mut self,
+        batch: &mut Batch,
+        owner: Option<SessionOwner>,
+    ) -> Result<(), Refusal> {
         let (shard, max, now) = (self.id.shard, self.session_limits.sessions_max, batch.at);
         while self.sessions.len() >= max {
             let is_past_grace =
                 |s: &Candidate| s.has_slots || s.used.plus_ms(FIRST_WRITE_GRACE_MS) <= now;
-            if !self.evict(batch, is_past_grace) {
+            let shares = self.sessions.shares(Resource::Sessions);
+            let own = shares.get(&owner).copied().unwrap_or(0);
+            // The grace does not protect an owner that still has as many sessions as this one
+            // afterward. Otherwise it could keep the table full of new sessions.
+            let is_eligible = |s: &Candidate| {
+                s.share > own + 1 || (is_past_grace(s) && (s.owner == owner || s.share > own))
+            };
+            if !self.evict(batch, &shares, is_eligible) {
                 return Err(Refusal::SessionsExhausted { shard, max });
             }
         }
         Ok(())
     }
 
-    /// Evicts the longest idle other sessions until the result of `request` has a slot.
+    /// Evicts other sessions until the result of `request` has a slot.
     pub(super) fn evict_for_result(
         &mut self,
         batch: &mut Batch,
@@ -71,17 +86,23 @@ impl Replica {
     ) -> Result<(), Refusal> {
         let (shard, max) = (self.id.shard, self.session_limits.slots_max);
         while self.sessions.lacks_slot_for(request, max) {
-            if !self.evict(batch, |s| s.has_slots && s.id != request.session) {
+            let shares = self.sessions.shares(Resource::Slots);
+            if !self.evict(batch, &shares, |s| s.has_slots && s.id != request.session) {
                 return Err(Refusal::SlotsExhausted { shard, max });
             }
         }
         Ok(())
     }
 
-    /// Closes the longest idle eligible session. Returns false if there is none, or if it has a
-    /// stalled write: the chain is not committing then, so an eviction would help no client.
-    fn evict(&mut self, batch: &mut Batch, is_eligible: impl Fn(&Candidate) -> bool) -> bool {
-        let Some(victim) = self.sessions.longest_idle(is_eligible) else {
+    /// Closes the next eligible victim. Returns false if there is none, or if it has a stalled
+    /// write: the chain is not committing then, so an eviction would help no client.
+    fn evict(
+        &mut self,
+        batch: &mut Batch,
+        shares: &Shares,
+        is_eligible: impl Fn(&Candidate) -> bool,
+    ) -> bool {
+        let Some(victim) = self.sessions.victim(shares, is_eligible) else {
             return false;
         };
         let is_stalled = self.sessions.last_write(victim.id) > self.commit

@@ -16,7 +16,7 @@ use super::decide::{CurrentRow, ValueRef, decide, expires_after};
 use super::io::Activity;
 use super::sessions::RequestStatus;
 use super::{
-    Mutant, Outputs, Persist, PrereadRows, Refusal, Replica, Reply, ReplyTo, Request, Timer,
+    Mutant, Outputs, Persist, PrereadRows, Refusal, Replica, Reply, ReplyTo, Submission, Timer,
 };
 
 /// A chain is idle after this long without reads or writes.
@@ -82,10 +82,10 @@ impl LogClock {
 impl Replica {
     /// Evaluates requests in order and appends them as one group, which `advance` forwards in the
     /// same step.
-    pub(super) fn on_requests(&mut self, now: Mono, requests: Vec<Request>, out: &mut Outputs) {
+    pub(super) fn on_requests(&mut self, now: Mono, requests: Vec<Submission>, out: &mut Outputs) {
         self.record_activity(now, out);
         if let Some(refusal) = self.write_refusal() {
-            let refused = |r: &Request| Reply::refused(r.reply_to, refusal.clone());
+            let refused = |s: &Submission| Reply::refused(s.request.reply_to, refusal.clone());
             out.replies.extend(requests.iter().map(refused));
             return;
         }
@@ -95,9 +95,9 @@ impl Replica {
         let bytes: usize = requests.iter().map(estimated_record_bytes).sum();
         batch.builder.reserve(bytes.min(limits::GROUP_BYTES_TARGET));
         self.overlay.reserve(requests.len());
-        for request in requests {
-            let to = request.reply_to;
-            match self.execute(now, &mut batch, request, out) {
+        for submission in requests {
+            let to = submission.request.reply_to;
+            match self.execute(now, &mut batch, submission, out) {
                 Ok(Some(decision)) => self.wait_for(to, decision),
                 Ok(None) => {}
                 Err(refusal) => out.replies.push(Reply::refused(to, refusal)),
@@ -158,11 +158,18 @@ impl Replica {
         &mut self,
         now: Mono,
         batch: &mut Batch,
-        request: Request,
+        Submission { request, caller }: Submission,
         out: &mut Outputs,
     ) -> Result<Option<Decision>, Refusal> {
         if now >= request.deadline {
             return Err(Refusal::DeadlinePassed);
+        }
+        // E2: the refusal reveals nothing about the slots, and makes the client open a new session.
+        if request
+            .id
+            .is_some_and(|id| self.is_foreign(id.session, caller))
+        {
+            return Err(Refusal::UnknownSession);
         }
         if let Some(id) = request.id
             && self.reply_to_retry(id, request.reply_to, out)?
@@ -174,7 +181,7 @@ impl Replica {
             self.evict_for_result(batch, id)?;
         }
         if matches!(request.command, Command::OpenSession) {
-            self.evict_for_session(batch)?;
+            self.evict_for_session(batch, self.opening_for(caller).owner())?;
         }
         let seq = batch.next;
         let mut found = None;
@@ -228,12 +235,10 @@ impl Replica {
             Command::OpenSession => {
                 let session = catena_proto::ids::SessionId::new(seq.get());
                 let outcome = Outcome::SessionOpened { session };
-                session_record(batch.at, outcome, SessionChange::Open)
+                session_record(batch.at, outcome, self.opening_for(caller))
             }
             Command::CloseSession(session) => {
-                if !self.sessions.contains(session) {
-                    return Err(Refusal::UnknownSession);
-                }
+                self.check_close(session, caller)?;
                 session_record(
                     batch.at,
                     Outcome::SessionClosed,
@@ -496,9 +501,9 @@ pub(super) struct Batch {
 }
 
 /// Estimates the size of a request's record before it is evaluated.
-fn estimated_record_bytes(request: &Request) -> usize {
+fn estimated_record_bytes(submission: &Submission) -> usize {
     const HEADER_BYTES: usize = 32;
-    match &request.command {
+    match &submission.request.command {
         Command::Write {
             key,
             op: WriteOp::Put { value },

@@ -22,6 +22,7 @@ use catena_proto::time::Mono;
 
 use super::expiry::{ExpiryRequest, ExpiryResponse};
 use super::meta::Meta;
+use super::ownership::Submission;
 use super::preread::PrereadRows;
 use super::refusal::Refusal;
 
@@ -176,8 +177,10 @@ pub enum Input {
         /// The peer.
         to: NodeId,
     },
-    /// Client requests, in arrival order.
+    /// Requests of anonymous clients, in arrival order.
     Requests(Vec<Request>),
+    /// Client requests with their callers, in arrival order.
+    Submissions(Vec<Submission>),
     /// The log has made all [`Persist`] requests durable, up to and including the given positions.
     Persisted {
         /// The log generation of `durable`. An older generation is ignored (rule L3).

@@ -11,7 +11,7 @@
 //! | `epochs`, `meta` | configs, epoch changes, fencing and durable metadata (C, R3, R4) |
 //! | `lease`, `lease_wait` | read leases, and waiting for old ones to expire (R) |
 //! | `head`, `decide`, `batch`, `preread` | the write path at the head |
-//! | `sessions`, `eviction` | deduplication of retries; session eviction (E1) |
+//! | `sessions`, `eviction`, `ownership` | deduplication of retries; session eviction and owners (E) |
 //! | `expiry` | TTL expiry |
 //! | `shortage` | admission of writes while a disk is full (D1) |
 //! | `uplink`, `downlink` | the receiving and sending ends of a link (L) |
@@ -45,6 +45,7 @@ mod log_pins;
 mod meta;
 mod mutant;
 mod overlay;
+mod ownership;
 mod preread;
 mod read;
 mod recover;
@@ -96,6 +97,7 @@ pub use self::io::{
 };
 pub use self::meta::{Meta, MetaError};
 pub use self::mutant::{MUTANTS, Mutant};
+pub use self::ownership::Submission;
 pub use self::preread::PrereadRows;
 pub use self::read::{KeyState, ReadRefusal, ReadView};
 pub use self::refusal::Refusal;
@@ -194,7 +196,10 @@ impl Replica {
             Input::Delete { epoch } => self.on_delete(epoch, out),
             Input::Message { from, message } => self.on_message(now, from, message, out),
             Input::LinkLost { to } => self.on_link_lost(to),
-            Input::Requests(requests) => self.on_requests(now, requests, out),
+            Input::Requests(requests) => {
+                self.on_requests(now, requests.into_iter().map(Into::into).collect(), out);
+            }
+            Input::Submissions(requests) => self.on_requests(now, requests, out),
             Input::Persisted {
                 generation,
                 durable,

@@ -75,5 +75,7 @@ catena_proto::named! {
         FullDiskRefusesDeletes = "full-disk-refuses-deletes",
         /// E1: a request of an evicted session is executed as a new one.
         EvictedSessionWrites = "evicted-session-writes",
+        /// E2: a caller can use and close the session of another owner.
+        OwnerIgnored = "owner-ignored",
     }
 }

@@ -51,7 +51,8 @@ pub enum Refusal {
         /// The shard that refused the request.
         shard: ShardId,
     },
-    /// The session does not exist. This attempt was not executed.
+    /// The session does not exist, or belongs to another owner (rule E2). This attempt was not
+    /// executed.
     #[error(
         "session unknown: it expired, was evicted or closed, or never existed; this attempt was not executed, an earlier one may have been"
     )]
@@ -106,6 +107,9 @@ pub enum Refusal {
     /// again and resubmit it.
     #[error("the preread row is outdated: read it again")]
     ReadAgain,
+    /// The session to close belongs to another owner (rule E2). It stays open.
+    #[error("the session belongs to another user: close it with the credentials that opened it")]
+    ForeignSession,
 }
 
 impl From<Refusal> for errors::Refusal {
@@ -123,6 +127,7 @@ impl Refusal {
             Self::NotReady { .. } | Self::ReadAgain => Reason::NotReady,
             Self::Overloaded { .. } | Self::LogFull { .. } => Reason::Overloaded,
             Self::UnknownSession => Reason::UnknownSession,
+            Self::ForeignSession => Reason::PermissionDenied,
             Self::Superseded => Reason::Superseded,
             Self::SessionsExhausted { .. } | Self::SlotsExhausted { .. } => {
                 Reason::SessionsExhausted

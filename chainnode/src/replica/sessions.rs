@@ -3,8 +3,10 @@
 //! Only a logged record creates a session. Each slot keeps the result of its newest request, so a
 //! retry gets that result and is never executed again.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
+use catena_proto::access::SessionOwner;
 use catena_proto::ids::{LogTime, Seq, SessionId, SlotNo};
 use catena_proto::limits;
 use catena_proto::message::{SessionState, SlotState};
@@ -13,6 +15,7 @@ use catena_proto::record::{Header, SessionChange};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Session {
+    owner: Option<SessionOwner>,
     used: LogTime,
     slots: Slots,
 }
@@ -89,7 +92,20 @@ pub(super) struct Candidate {
     pub(super) used: LogTime,
     /// True if the session holds the result of a write.
     pub(super) has_slots: bool,
+    pub(super) owner: Option<SessionOwner>,
+    /// Amount of the scarce resource that all sessions of the owner hold.
+    pub(super) share: usize,
 }
+
+/// A limited resource of the session table.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Resource {
+    Sessions,
+    Slots,
+}
+
+/// The amount of a [`Resource`] that each owner holds. Sessions without an owner count as one's.
+pub(super) type Shares = BTreeMap<Option<SessionOwner>, usize>;
 
 /// The sessions of a shard.
 #[derive(Clone, Debug, Default)]
@@ -112,6 +128,7 @@ impl Sessions {
                 (
                     s.session,
                     Session {
+                        owner: s.owner,
                         used: s.used,
                         slots,
                     },
@@ -154,6 +171,11 @@ impl Sessions {
         self.open.contains_key(&session)
     }
 
+    /// Returns the owner of a session; `None` if it has none or does not exist.
+    pub(super) fn owner(&self, session: SessionId) -> Option<SessionOwner> {
+        self.open.get(&session)?.owner
+    }
+
     /// Applies the record at the end of the log.
     pub(super) fn add(&mut self, seq: Seq, record: impl Into<Header>) {
         let record: Header = record.into();
@@ -179,11 +201,12 @@ impl Sessions {
         }
         match record.session {
             SessionChange::None => {}
-            SessionChange::Open => {
+            SessionChange::Open | SessionChange::OpenOwned(_) => {
                 let id = SessionId::new(seq.get());
                 self.open.insert(
                     id,
                     Session {
+                        owner: record.session.owner(),
                         used: record.at,
                         slots: Slots::default(),
                     },
@@ -238,17 +261,35 @@ impl Sessions {
         }
     }
 
-    /// Returns the eligible session that was used least recently; the oldest one among equals.
-    pub(super) fn longest_idle(
+    /// Counts the amount of `resource` that each owner holds.
+    pub(super) fn shares(&self, resource: Resource) -> Shares {
+        let mut shares = Shares::new();
+        for session in self.open.values() {
+            *shares.entry(session.owner).or_default() += match resource {
+                Resource::Sessions => 1,
+                Resource::Slots => session.slots.len(),
+            };
+        }
+        shares
+    }
+
+    /// Returns the eligible session to evict: among those whose owner has the largest share, the one
+    /// that was used least recently, and the oldest one among equals.
+    pub(super) fn victim(
         &self,
+        shares: &Shares,
         is_eligible: impl Fn(&Candidate) -> bool,
     ) -> Option<Candidate> {
         let candidates = self.open.iter().map(|(id, session)| Candidate {
             id: *id,
             used: session.used,
             has_slots: session.slots.len() > 0,
+            owner: session.owner,
+            share: shares.get(&session.owner).copied().unwrap_or(0),
         });
-        candidates.filter(is_eligible).min_by_key(|s| s.used)
+        candidates
+            .filter(is_eligible)
+            .min_by_key(|s| (Reverse(s.share), s.used))
     }
 
     /// Returns the position of a session's newest write; zero if it has none.

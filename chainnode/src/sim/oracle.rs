@@ -23,6 +23,7 @@ pub struct Violation {
 
 /// The durable content of a log at one position.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "a short-lived result")]
 pub enum Durable {
     /// The record was applied, flushed and trimmed.
     Trimmed,

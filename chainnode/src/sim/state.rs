@@ -62,12 +62,13 @@ impl State {
         }
         match record.session {
             SessionChange::None => {}
-            SessionChange::Open => {
+            SessionChange::Open | SessionChange::OpenOwned(_) => {
                 let session = SessionId::new(seq.get());
                 let state = SessionState {
                     session,
                     used: record.at,
                     slots: Vec::new(),
+                    owner: record.session.owner(),
                 };
                 self.sessions.insert(session, state);
             }

@@ -88,6 +88,8 @@ pub(crate) fn entire_view(view: &dyn View, state: &State) -> Checked {
         let (progress, sessions) = (view.progress(shard.id()), view.sessions(shard.id()));
         equal("the progress", &ok(progress)?, state.progress(shard))?;
         equal("the session list", &ok(sessions)?, &state.sessions(shard))?;
+        let owners = ok(view.session_owners(shard.id()))?;
+        equal("the owner list", &owners, state.session_owners(shard))?;
     }
     for reverse in [false, true] {
         page(view, state, &KeyRange::all(), UNLIMITED, reverse)?;

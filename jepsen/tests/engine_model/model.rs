@@ -7,6 +7,7 @@ use bytes::Bytes;
 use catena_chainnode::engine::{
     Batch, Page, PageLimit, Progress, SessionRowChange, StoredRow, StoredSession,
 };
+use catena_proto::access::SessionOwner;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq, SessionId, ShardId};
 
@@ -58,6 +59,7 @@ pub(crate) struct State {
 struct ShardState {
     progress: Progress,
     sessions: BTreeMap<SessionId, StoredSession>,
+    owners: BTreeMap<SessionId, SessionOwner>,
 }
 
 impl ShardState {
@@ -78,7 +80,13 @@ impl ShardState {
                 slots.push(*row);
                 slots.sort_by_key(|row| row.slot);
             }
-            SessionRowChange::Closed(session) => drop(self.sessions.remove(session)),
+            SessionRowChange::Owner(session, owner) => {
+                self.owners.insert(*session, *owner);
+            }
+            SessionRowChange::Closed(session) => {
+                self.sessions.remove(session);
+                self.owners.remove(session);
+            }
         }
     }
 }
@@ -92,7 +100,7 @@ impl State {
                 self.rows.retain(|key, _| !range.contains(key));
                 self.shards[usize::from(shard.0)] = ShardState {
                     progress: progress.clone(),
-                    sessions: BTreeMap::new(),
+                    ..ShardState::default()
                 };
             }
         }
@@ -123,6 +131,10 @@ impl State {
     pub(crate) fn sessions(&self, shard: Shard) -> Vec<StoredSession> {
         let sessions = &self.shards[usize::from(shard.0)].sessions;
         sessions.values().cloned().collect()
+    }
+
+    pub(crate) fn session_owners(&self, shard: Shard) -> &BTreeMap<SessionId, SessionOwner> {
+        &self.shards[usize::from(shard.0)].owners
     }
 
     /// Returns the rows of a range in key order. Bounds in the wrong order give no rows.

@@ -11,6 +11,7 @@ use catena_chainnode::engine::{
     Batch, EngineOptions, Progress, RowChange, SessionRowChange, SlotRow, StoredRow,
     TransferProgress,
 };
+use catena_proto::access::SessionOwner;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, RequestNo, Seq, SessionId, SlotNo};
 use catena_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
@@ -375,6 +376,9 @@ fn session_change(seq: u64, rng: &mut Rng) -> SessionRowChange {
     let session = SessionId::new(rng.choose(&[1, 2, 255, 256, u64::MAX]));
     match rng.within(0..5) {
         0 => SessionRowChange::Closed(session),
+        1 if seq.is_multiple_of(2) => {
+            SessionRowChange::Owner(session, SessionOwner::from_bytes([seq as u8; 16]))
+        }
         1 | 2 => SessionRowChange::Used(session, LogTime::new(seq)),
         _ => SessionRowChange::Slot(SlotRow {
             session,

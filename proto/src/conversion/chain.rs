@@ -4,6 +4,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::config::{address, protocol_range};
 use super::{ParseError, bounded, counted, id_bytes};
+use crate::access::SessionOwner;
 use crate::ids::{
     ClusterId, DiskId, Epoch, Incarnation, LinkId, LogTime, NodeId, Origin, RequestNo, RoundNo,
     Seq, SessionId, ShardId, SlotNo,
@@ -426,6 +427,7 @@ pub fn page_checksum(page: &wire::StatePage) -> u32 {
     }
     for session in &page.sessions {
         crc.update(&session.session_id.to_le_bytes());
+        crc.update(&session.owner);
         for slot in &session.slots {
             crc.update(&slot.slot.to_le_bytes());
             crc.update(&slot.request_no.to_le_bytes());
@@ -470,6 +472,9 @@ fn session_out(session: SessionState) -> wire::SessionRow {
         session_id: session.session.get(),
         used_log_ms: session.used.get(),
         slots: session.slots.into_iter().map(slot).collect(),
+        owner: session.owner.map_or_else(Bytes::new, |owner| {
+            Bytes::copy_from_slice(&owner.to_bytes())
+        }),
     }
 }
 
@@ -490,7 +495,18 @@ fn session_in(from: wire::SessionRow) -> Result<SessionState, ParseError> {
         })
     };
     let slots = counted("slots", from.slots, limits::SESSION_SLOTS_MAX.into())?;
+    let owner = match from.owner[..].try_into() {
+        Ok(bytes) => Some(SessionOwner::from_bytes(bytes)),
+        Err(_) if from.owner.is_empty() => None,
+        Err(_) => {
+            return Err(ParseError::Invalid {
+                field: "owner",
+                why: format!("expected 16 bytes, found {}", from.owner.len()),
+            });
+        }
+    };
     Ok(SessionState {
+        owner,
         session: SessionId::new(from.session_id),
         used: LogTime::new(from.used_log_ms),
         slots: slots.into_iter().map(slot).collect::<Result<_, _>>()?,
@@ -562,6 +578,7 @@ mod tests {
             sessions: vec![SessionState {
                 session: SessionId::new(1),
                 used: LogTime::new(3),
+                owner: Some(SessionOwner::from_bytes([7; 16])),
                 slots: vec![SlotState {
                     slot: SlotNo::new(4),
                     no: RequestNo::new(5),
@@ -574,6 +591,16 @@ mod tests {
         };
         let wire = page_out(page.clone());
         assert_eq!(page_in(wire.clone()), Ok(page));
+        let mut disowned = wire.clone();
+        disowned.sessions[0].owner = Bytes::new();
+        assert!(page_in(disowned.clone()).is_err(), "the checksum covers it");
+        disowned.checksum = page_checksum(&disowned);
+        assert_eq!(
+            page_in(disowned.clone()).map(|p| p.sessions[0].owner),
+            Ok(None)
+        );
+        disowned.sessions[0].owner = "short".into();
+        assert!(session_in(disowned.sessions.remove(0)).is_err());
         let mut flipped = wire;
         flipped.rows[0].value = "w".into();
         assert!(page_in(flipped).is_err());

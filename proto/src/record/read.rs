@@ -9,8 +9,10 @@ use super::{
     AppendDelta, Effect, Group, NewValue, Record, RecordError, SessionChange, decode_outcome,
 };
 use super::{
-    CLOSES_SESSION, EFFECT_APPEND, EFFECT_EXPIRES, EFFECT_VALUE, HAS_REQUEST, OPENS_SESSION,
+    CLOSES_SESSION, EFFECT_APPEND, EFFECT_EXPIRES, EFFECT_VALUE, HAS_REQUEST, OPENS_OWNED_SESSION,
+    OPENS_SESSION,
 };
+use crate::access::SessionOwner;
 use crate::ids::{LogTime, RequestNo, Seq, SessionId, SlotNo};
 use crate::limits;
 use crate::op::{Outcome, RequestId};
@@ -192,8 +194,9 @@ pub(super) fn get_record<'a>(from: &mut &'a [u8]) -> Result<&'a [u8], RecordErro
 
 #[inline(always)]
 fn get_header(from: &mut &[u8]) -> Result<Header, RecordError> {
+    const SESSION_FLAGS: u8 = OPENS_SESSION | CLOSES_SESSION | OPENS_OWNED_SESSION;
     let flags = get_u8(from)?;
-    if flags & !(HAS_REQUEST | OPENS_SESSION | CLOSES_SESSION) != 0 {
+    if flags & !(HAS_REQUEST | SESSION_FLAGS) != 0 {
         return Err(RecordError::Malformed("unknown record flags"));
     }
     let at = LogTime::new(get_varint(from)?);
@@ -209,12 +212,13 @@ fn get_header(from: &mut &[u8]) -> Result<Header, RecordError> {
     } else {
         None
     };
-    let session = match flags & (OPENS_SESSION | CLOSES_SESSION) {
+    let session = match flags & SESSION_FLAGS {
         0 => SessionChange::None,
         OPENS_SESSION => SessionChange::Open,
         CLOSES_SESSION => SessionChange::Close(SessionId::new(get_varint(from)?)),
+        OPENS_OWNED_SESSION => SessionChange::OpenOwned(get_owner(from)?),
         _ => {
-            return Err(RecordError::Malformed("both opens and closes a session"));
+            return Err(RecordError::Malformed("several changes of a session"));
         }
     };
     Ok(Header {
@@ -223,6 +227,14 @@ fn get_header(from: &mut &[u8]) -> Result<Header, RecordError> {
         outcome: decode_outcome(from)?,
         session,
     })
+}
+
+fn get_owner(from: &mut &[u8]) -> Result<SessionOwner, RecordError> {
+    let (owner, rest) = from
+        .split_first_chunk()
+        .ok_or(RecordError::Malformed("truncated"))?;
+    *from = rest;
+    Ok(SessionOwner::from_bytes(*owner))
 }
 
 #[inline(always)]

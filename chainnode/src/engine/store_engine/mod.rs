@@ -7,6 +7,7 @@ use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use catena_proto::access::SessionOwner;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, SessionId, ShardId};
 use parking_lot::Mutex;
@@ -164,6 +165,10 @@ impl<S: Store> StoreEngine<S> {
                 SessionRowChange::Used(session, used) => {
                     let payload = meta::encode_used(*used).to_vec();
                     entries.insert(MetaKey::Session(shard, *session).encode(), Some(payload));
+                }
+                SessionRowChange::Owner(session, owner) => {
+                    let payload = owner.to_bytes().to_vec();
+                    entries.insert(MetaKey::Owner(shard, *session).encode(), Some(payload));
                 }
                 SessionRowChange::Slot(row) => {
                     let key = MetaKey::Slot(shard, row.session, row.slot).encode();
@@ -466,7 +471,23 @@ impl<R: Reads + Send> View for StoreView<R> {
                         .ok_or_else(|| meta::corrupt(&key))?;
                     session_of(&mut found, session).slots.push(row);
                 }
+                Some(MetaKey::Owner(..)) if meta::decode_owner(&payload).is_some() => {}
                 _ => return Err(meta::corrupt(&key)),
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(found)
+    }
+
+    fn session_owners(
+        &self,
+        shard: ShardId,
+    ) -> Result<BTreeMap<SessionId, SessionOwner>, EngineError> {
+        let mut found = BTreeMap::new();
+        walk_prefix(&self.0, &meta::sessions_prefix(shard), &mut |key, raw| {
+            if let Some(MetaKey::Owner(_, session)) = MetaKey::decode(&key) {
+                let owner = meta::decode_owner(&meta::payload(&key, &raw)?);
+                found.insert(session, owner.ok_or_else(|| meta::corrupt(&key))?);
             }
             Ok(ControlFlow::Continue(()))
         })?;

@@ -15,7 +15,7 @@ use catena_proto::ids::ShardId;
 use catena_proto::time::Mono;
 use foldhash::fast::RandomState;
 
-use crate::replica::Request;
+use crate::replica::Submission;
 use crate::runtime::state::work::request_bytes;
 
 /// The longest delay of a request, so that a chain that does not commit still receives or refuses
@@ -37,7 +37,7 @@ const BYTES_MAX: usize = 1 << 20;
 #[derive(Debug, Default)]
 pub(crate) struct WriteBatcher {
     /// Requests in arrival order.
-    queued: Vec<Vec<(ShardId, Request)>>,
+    queued: Vec<Vec<(ShardId, Submission)>>,
     count: usize,
     bytes: usize,
     /// The arrival time of the oldest queued request.
@@ -60,7 +60,7 @@ struct InFlight {
 
 impl WriteBatcher {
     /// Queues requests, in order.
-    pub(crate) fn add(&mut self, requests: Vec<(ShardId, Request)>, now: Mono) {
+    pub(crate) fn add(&mut self, requests: Vec<(ShardId, Submission)>, now: Mono) {
         if self.queued.is_empty() {
             self.since = now;
         }
@@ -79,7 +79,7 @@ impl WriteBatcher {
         &mut self,
         now: Mono,
         uncommitted: impl Fn(ShardId) -> u64,
-    ) -> BTreeMap<ShardId, Vec<Request>> {
+    ) -> BTreeMap<ShardId, Vec<Submission>> {
         // Update even with an empty queue: the return window starts at the commit.
         let expected = self.expected(now, uncommitted);
         if self.queued.is_empty() {
@@ -147,9 +147,11 @@ impl WriteBatcher {
 
 /// Groups requests by shard, keeping their order. Counts them first, because requests are large and
 /// a growing vector would move them.
-pub(crate) fn by_shard(lists: Vec<Vec<(ShardId, Request)>>) -> BTreeMap<ShardId, Vec<Request>> {
+pub(crate) fn by_shard(
+    lists: Vec<Vec<(ShardId, Submission)>>,
+) -> BTreeMap<ShardId, Vec<Submission>> {
     // Clients choose the shard ids, so the hasher is randomized.
-    let mut shards: HashMap<ShardId, (usize, Vec<Request>), RandomState> = HashMap::default();
+    let mut shards: HashMap<ShardId, (usize, Vec<Submission>), RandomState> = HashMap::default();
     for (shard, _) in lists.iter().flatten() {
         shards.entry(*shard).or_default().0 += 1;
     }
@@ -169,7 +171,7 @@ pub(crate) fn by_shard(lists: Vec<Vec<(ShardId, Request)>>) -> BTreeMap<ShardId,
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::ReplyTo;
+    use crate::replica::{ReplyTo, Request};
     use bytes::Bytes;
     use catena_proto::op::{Command, WriteOp};
 
@@ -177,7 +179,7 @@ mod tests {
     const TWO: ShardId = ShardId::new(2);
     const NOW: Mono = Mono::from_millis(1);
 
-    fn requests(shard: ShardId, count: usize, bytes: usize) -> Vec<(ShardId, Request)> {
+    fn requests(shard: ShardId, count: usize, bytes: usize) -> Vec<(ShardId, Submission)> {
         let request = Request {
             reply_to: ReplyTo {
                 connection: 1,
@@ -193,7 +195,7 @@ mod tests {
             prior: None,
             deadline: NOW,
         };
-        vec![(shard, request); count]
+        vec![(shard, request.into()); count]
     }
 
     /// Returns the number of requests released per shard, given `uncommitted` records in each.

@@ -4,7 +4,7 @@ use catena_proto::config::ChainConfig;
 use catena_proto::ids::{NodeId, ShardId};
 use tokio::sync::oneshot;
 
-use crate::replica::{Refusal, Reply, Request};
+use crate::replica::{Refusal, Reply, Submission};
 use crate::runtime::base::limits::INBOX_BYTES_MAX;
 use crate::runtime::state::work::{WriteMode, request_bytes};
 
@@ -13,7 +13,7 @@ use crate::runtime::state::work::{WriteMode, request_bytes};
 #[derive(Debug, Default)]
 pub(crate) struct WriteDrain {
     pub(crate) mode: WriteMode,
-    held: Vec<(ShardId, Vec<Request>)>,
+    held: Vec<(ShardId, Vec<Submission>)>,
     bytes: usize,
     waiting: Vec<oneshot::Sender<()>>,
 }
@@ -29,7 +29,7 @@ impl WriteDrain {
     pub(crate) fn hold(
         &mut self,
         shard: ShardId,
-        requests: Vec<Request>,
+        requests: Vec<Submission>,
         replies: &mut Vec<Reply>,
     ) {
         let bytes: usize = requests.iter().map(request_bytes).sum();
@@ -46,7 +46,7 @@ impl WriteDrain {
         &mut self,
         heads: impl Fn(ShardId) -> bool,
         replies: &mut Vec<Reply>,
-    ) -> Vec<(ShardId, Vec<Request>)> {
+    ) -> Vec<(ShardId, Vec<Submission>)> {
         let (stay, mut ready): (Vec<_>, Vec<_>) = std::mem::take(&mut self.held)
             .into_iter()
             .partition(|(shard, _)| heads(*shard));
@@ -74,8 +74,8 @@ impl WriteDrain {
     }
 }
 
-fn refuse(requests: &[Request], refusal: &Refusal, replies: &mut Vec<Reply>) {
-    let refused = |request: &Request| Reply::refused(request.reply_to, refusal.clone());
+fn refuse(requests: &[Submission], refusal: &Refusal, replies: &mut Vec<Reply>) {
+    let refused = |s: &Submission| Reply::refused(s.request.reply_to, refusal.clone());
     replies.extend(requests.iter().map(refused));
 }
 
@@ -88,15 +88,15 @@ pub(crate) fn heads(chain: Option<&ChainConfig>, node: NodeId) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::ReplyTo;
+    use crate::replica::{ReplyTo, Request};
     use catena_proto::op::Command;
     use catena_proto::time::Mono;
 
     const ONE: ShardId = ShardId::new(1);
     const TWO: ShardId = ShardId::new(2);
 
-    fn request(no: u64) -> Vec<Request> {
-        vec![Request {
+    fn request(no: u64) -> Vec<Submission> {
+        vec![Submission::from(Request {
             reply_to: ReplyTo {
                 connection: 1,
                 request: no,
@@ -105,7 +105,7 @@ mod tests {
             command: Command::OpenSession,
             prior: None,
             deadline: Mono::from_millis(1),
-        }]
+        })]
     }
 
     #[test]

@@ -207,7 +207,7 @@ impl Driver {
             })
         };
         for (shard, requests) in self.batcher.take_ready(now, uncommitted) {
-            self.step(shard, Input::Requests(requests));
+            self.step(shard, Input::Submissions(requests));
         }
     }
 
@@ -224,7 +224,7 @@ impl Driver {
         };
         let ready = self.drain.take_ready(heads, &mut self.round.replies);
         for (shard, requests) in ready {
-            self.step(shard, Input::Requests(requests));
+            self.step(shard, Input::Submissions(requests));
         }
     }
 
@@ -286,11 +286,11 @@ impl Driver {
         let Some(shard) = self.shards.get(&id) else {
             // A peer may know of a shard before this node does. Dropping its messages loses
             // nothing.
-            if let Input::Requests(requests) = input {
+            if let Input::Submissions(requests) = input {
                 let refusal = crate::replica::Refusal::NotInCharge { shard: id };
                 let refused = requests
                     .iter()
-                    .map(|r| Reply::refused(r.reply_to, refusal.clone()));
+                    .map(|s| Reply::refused(s.request.reply_to, refusal.clone()));
                 self.round.replies.extend(refused);
             }
             return;

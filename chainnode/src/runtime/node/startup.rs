@@ -19,7 +19,7 @@ use crate::runtime::base::clock;
 use crate::runtime::base::identity::{AdvertisedInfo, NodeIdentity};
 use crate::runtime::config::store::load_newest_config;
 use crate::runtime::peer::duplicates;
-use crate::runtime::peer::state_transfer::session_state;
+use crate::runtime::peer::state_transfer::read_sessions;
 use crate::runtime::storage::data_dir::{DataDir, DataDirError};
 use crate::runtime::storage::spare_segment::SPARE_NAME;
 
@@ -239,7 +239,7 @@ pub(crate) fn recover_shard(
 ) -> Result<Recovered, StartError> {
     let view = engine.view()?;
     let progress = view.progress(shard)?;
-    let sessions = view.sessions(shard)?;
+    let sessions = read_sessions(&*view, shard)?;
     let state = StateProgress {
         applied: progress.applied,
         applied_origin: progress.applied_origin,
@@ -250,7 +250,6 @@ pub(crate) fn recover_shard(
             page_no: scan.page_no,
         }),
     };
-    let sessions = sessions.into_iter().map(session_state).collect();
     Ok(log.recovered(found, shard, kept, state, sessions))
 }
 

@@ -223,7 +223,7 @@ pub(crate) fn weight(message: &Message) -> usize {
             Body::Forward(forward) => forward.groups.iter().map(Group::weight).sum(),
             Body::StatePage(page) => {
                 let rows = page.rows.iter().map(|r| r.key.len() + r.value.len() + 32);
-                let slots = page.sessions.iter().map(|s| 32 + 64 * s.slots.len());
+                let slots = page.sessions.iter().map(|s| 64 + 64 * s.slots.len());
                 rows.chain(slots).sum()
             }
             Body::Hello(hello) => 32 * hello.origins.len(),

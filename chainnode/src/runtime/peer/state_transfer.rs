@@ -11,7 +11,7 @@ use catena_proto::message::{SessionState, SlotState, StatePage};
 use catena_proto::record::ORIGIN_NONE;
 use parking_lot::Mutex;
 
-use crate::engine::{EngineError, PageLimit, StoredSession};
+use crate::engine::{EngineError, PageLimit, StoredSession, View};
 use crate::repair::Volume;
 use crate::replica::{ChunkRead, Input};
 use crate::runtime::state::work::DriverInbox;
@@ -194,7 +194,7 @@ fn read_chunk(
     };
     let page = view.page(&rest, limit, false)?;
     let sessions = if read.page_no == 0 {
-        view.sessions(shard)?
+        read_sessions(&*view, shard)?
     } else {
         Vec::new()
     };
@@ -210,14 +210,19 @@ fn read_chunk(
             .map(|(key, row)| row.with_key(key))
             .collect(),
         last: !page.more,
-        sessions: sessions.into_iter().map(session_state).collect(),
+        sessions,
         state_bytes,
     })
 }
 
-/// Converts a stored session to the form that replicas exchange.
-pub(crate) fn session_state(stored: StoredSession) -> SessionState {
-    SessionState {
+/// Reads a shard's sessions and their owners, in the form that replicas exchange.
+pub(crate) fn read_sessions(
+    view: &dyn View,
+    shard: ShardId,
+) -> Result<Vec<SessionState>, EngineError> {
+    let owners = view.session_owners(shard)?;
+    let state = |stored: StoredSession| SessionState {
+        owner: owners.get(&stored.session).copied(),
         session: stored.session,
         used: stored.used,
         slots: stored
@@ -230,5 +235,6 @@ pub(crate) fn session_state(stored: StoredSession) -> SessionState {
                 outcome: s.outcome,
             })
             .collect(),
-    }
+    };
+    Ok(view.sessions(shard)?.into_iter().map(state).collect())
 }

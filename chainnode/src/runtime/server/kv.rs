@@ -27,7 +27,7 @@ use tonic::{Request, Response, Status};
 use super::ServerContext;
 use super::forward::Forwarder;
 use super::watch::WatchStream;
-use crate::replica::{Refusal as ReplicaRefusal, Request as ReplicaRequest};
+use crate::replica::{Refusal as ReplicaRefusal, Request as ReplicaRequest, Submission};
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
 use crate::runtime::read::preread::preread;
@@ -114,8 +114,12 @@ impl KvService {
                 prior,
                 deadline,
             };
-            let weight = request_bytes(&request);
-            let work = Work::Requests(vec![(shard, request)]);
+            let write = Submission {
+                request,
+                caller: None,
+            };
+            let weight = request_bytes(&write);
+            let work = Work::Requests(vec![(shard, write)]);
             if self.ctx.inbox.offer(work, weight).is_err() {
                 return Err(self
                     .ctx

@@ -9,7 +9,7 @@ use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::op::{Command, WriteOp};
 use tokio::sync::oneshot;
 
-use crate::replica::{Input, PrereadRows, Request};
+use crate::replica::{Input, PrereadRows, Submission};
 use crate::runtime::base::inbox::Inbox;
 
 /// The queue of the driver task.
@@ -24,7 +24,7 @@ pub(crate) enum Work {
         messages: Vec<catena_proto::message::Message>,
     },
     /// Client writes, each with its shard.
-    Requests(Vec<(ShardId, Request)>),
+    Requests(Vec<(ShardId, Submission)>),
     /// Other replica inputs, which are processed in one round.
     Inputs(Vec<(ShardId, Input)>),
     /// The stream to a peer broke.
@@ -61,9 +61,9 @@ impl DriverInbox {
 }
 
 /// Returns the bytes that a request occupies in queues.
-pub(crate) fn request_bytes(request: &Request) -> usize {
+pub(crate) fn request_bytes(Submission { request, .. }: &Submission) -> usize {
     let preread = request.prior.as_ref().map_or(0, PrereadRows::bytes);
-    let fixed = size_of::<Request>() + preread;
+    let fixed = size_of::<Submission>() + preread;
     match &request.command {
         Command::Write { key, op } => {
             let value = match op {

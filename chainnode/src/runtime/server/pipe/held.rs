@@ -13,7 +13,7 @@ use catena_proto::op::Command;
 
 use super::misses::Preread;
 use super::{Connection, RETRY_AFTER};
-use crate::replica::{PrereadRows, Request};
+use crate::replica::{PrereadRows, Submission};
 use crate::runtime::read::preread::preread_from_memory;
 use crate::runtime::state::work::request_bytes;
 
@@ -23,7 +23,7 @@ const HELD_BYTES_MAX: usize = 2 * limits::BATCH_BYTES_MAX;
 
 struct HeldWrite {
     shard: ShardId,
-    request: Request,
+    write: Submission,
     is_reading: bool,
 }
 
@@ -44,21 +44,22 @@ impl HeldWrites {
     }
 
     fn insert(&mut self, number: u64, held: HeldWrite) {
-        self.keys.extend(keys_of(&held.request.command).cloned());
-        self.bytes += request_bytes(&held.request);
+        self.keys
+            .extend(keys_of(&held.write.request.command).cloned());
+        self.bytes += request_bytes(&held.write);
         self.writes.insert(number, held);
     }
 
     /// Removes and returns the writes that are no longer blocked, in order.
-    fn take_ready(&mut self) -> Vec<(ShardId, Request)> {
+    fn take_ready(&mut self) -> Vec<(ShardId, Submission)> {
         self.keys.clear();
         self.bytes = 0;
         let mut ready = Vec::new();
         for (number, held) in std::mem::take(&mut self.writes) {
-            if held.is_reading || self.blocks(&held.request.command) {
+            if held.is_reading || self.blocks(&held.write.request.command) {
                 self.insert(number, held);
             } else {
-                ready.push((held.shard, held.request));
+                ready.push((held.shard, held.write));
             }
         }
         ready
@@ -78,9 +79,9 @@ fn keys_of(command: &Command) -> impl Iterator<Item = &Bytes> {
 impl Connection {
     /// Holds a write until the earlier writes of its keys are submitted and, if `is_reading`, until
     /// its rows have been read from disk.
-    pub(super) fn hold(&mut self, shard: ShardId, request: Request, is_reading: bool) {
+    pub(super) fn hold(&mut self, shard: ShardId, write: Submission, is_reading: bool) {
         if self.held.bytes >= HELD_BYTES_MAX {
-            return self.refuse_write(&request, self.held_limit_exceeded());
+            return self.refuse_write(&write, self.held_limit_exceeded());
         }
         self.held.arrivals += 1;
         let number = self.held.arrivals;
@@ -88,15 +89,15 @@ impl Connection {
             self.misses.prereads.push_back(Preread {
                 number,
                 shard,
-                command: request.command.clone(),
-                deadline: request.deadline,
+                command: write.request.command.clone(),
+                deadline: write.request.deadline,
             });
         }
         self.held.insert(
             number,
             HeldWrite {
                 shard,
-                request,
+                write,
                 is_reading,
             },
         );
@@ -115,24 +116,25 @@ impl Connection {
         let fits = bytes == 0 || self.held.bytes < HELD_BYTES_MAX;
         match prior {
             Ok(prior) if fits => {
-                (held.request.prior, held.is_reading) = (prior, false);
+                (held.write.request.prior, held.is_reading) = (prior, false);
                 self.held.bytes += bytes;
                 self.held.writes.insert(number, held);
             }
-            Ok(_) => self.refuse_write(&held.request, self.held_limit_exceeded()),
-            Err(refusal) => self.refuse_write(&held.request, refusal),
+            Ok(_) => self.refuse_write(&held.write, self.held_limit_exceeded()),
+            Err(refusal) => self.refuse_write(&held.write, refusal),
         }
     }
 
     /// Submits the held writes that are no longer blocked to the driver.
     pub(super) fn release_writes(&mut self) {
         let mut ready = self.held.take_ready();
-        for (shard, request) in &mut ready {
+        for (shard, write) in &mut ready {
             // Refresh the rows. The head would send back a write with outdated ones, and later
             // writes of the key would overtake it.
-            if let Ok(prior) = preread_from_memory(&self.ctx.reads, *shard, &request.command, true)
+            if let Ok(prior) =
+                preread_from_memory(&self.ctx.reads, *shard, &write.request.command, true)
             {
-                request.prior = prior;
+                write.request.prior = prior;
             }
         }
         self.submit(ready);

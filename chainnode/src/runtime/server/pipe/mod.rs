@@ -41,7 +41,7 @@ use self::misses::Misses;
 use self::pending::{PendingWrite, PendingWrites};
 use self::queue_delay::QueueDelay;
 use super::ServerContext;
-use crate::replica::{PrereadRows, Refusal as ReplicaRefusal, Reply, ReplyTo, Request};
+use crate::replica::{PrereadRows, Refusal as ReplicaRefusal, Reply, ReplyTo, Request, Submission};
 use crate::runtime::base::clock;
 use crate::runtime::base::inbox::Full;
 use crate::runtime::base::limits::{PIPE_IN_FLIGHT_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX};
@@ -230,7 +230,7 @@ impl Connection {
         let sent = frame.sent_ms.map(Duration::from_millis);
         let delay = sent.map_or(Duration::ZERO, |sent| self.queue_delay.observe(now, sent));
         let mut gets: Vec<Get> = Vec::new();
-        let mut writes: Vec<(ShardId, Request)> = Vec::new();
+        let mut writes: Vec<(ShardId, Submission)> = Vec::new();
         let mut preread_bytes = 0;
         let count = calls.len();
         let mut read = Ok(());
@@ -289,7 +289,7 @@ impl Connection {
                         deadline,
                     };
                     if let Some(write) = self.prepare(write, false) {
-                        preread_bytes += write.prior.as_ref().map_or(0, PrereadRows::bytes);
+                        preread_bytes += write.request.prior.as_ref().map_or(0, PrereadRows::bytes);
                         writes.reserve(count - writes.len());
                         writes.push((shard, write));
                     }
@@ -313,8 +313,8 @@ impl Connection {
     }
 
     /// Refuses a write that has not reached the driver.
-    fn refuse_write(&mut self, write: &Request, refusal: Refusal) {
-        if let Some(waiting) = self.pending.remove(write.reply_to.request) {
+    fn refuse_write(&mut self, write: &Submission, refusal: Refusal) {
+        if let Some(waiting) = self.pending.remove(write.request.reply_to.request) {
             self.refuse(waiting.call, refusal);
         }
     }
@@ -337,7 +337,7 @@ impl Connection {
 
     /// Builds the driver's request for a write. Returns `None` if the write was refused or is held.
     /// `force` reads its row even if the key is in the overlay.
-    fn prepare(&mut self, write: Write, force: bool) -> Option<Request> {
+    fn prepare(&mut self, write: Write, force: bool) -> Option<Submission> {
         let Write {
             call,
             shard,
@@ -371,11 +371,15 @@ impl Connection {
             prior,
             deadline,
         };
-        if is_miss || self.held.blocks(&request.command) {
-            self.hold(shard, request, is_miss);
+        let write = Submission {
+            request,
+            caller: None,
+        };
+        if is_miss || self.held.blocks(&write.request.command) {
+            self.hold(shard, write, is_miss);
             return None;
         }
-        Some(request)
+        Some(write)
     }
 
     const fn reply_to(&self, request: u64) -> ReplyTo {
@@ -391,7 +395,7 @@ impl Connection {
         Refusal::new(Reason::Overloaded, why).retry_after(RETRY_AFTER)
     }
 
-    fn submit(&mut self, mut writes: Vec<(ShardId, Request)>) {
+    fn submit(&mut self, mut writes: Vec<(ShardId, Submission)>) {
         if writes.is_empty() {
             return;
         }

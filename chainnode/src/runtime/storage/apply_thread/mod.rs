@@ -292,8 +292,11 @@ impl ApplyThread {
             }
             match record.session {
                 SessionChange::None => {}
-                SessionChange::Open => {
-                    into.used.insert(SessionId::new(seq.get()), record.at);
+                SessionChange::Open | SessionChange::OpenOwned(_) => {
+                    let (id, owner) = (SessionId::new(seq.get()), record.session.owner());
+                    into.used.insert(id, record.at);
+                    into.sessions
+                        .extend(owner.map(|owner| SessionRowChange::Owner(id, owner)));
                 }
                 SessionChange::Close(id) => {
                     into.used.remove(&id);
@@ -435,7 +438,12 @@ impl ApplyThread {
                     })
                 })
                 .collect();
-            std::iter::once(SessionRowChange::Used(s.session, s.used)).chain(slots)
+            let owner = s
+                .owner
+                .map(|owner| SessionRowChange::Owner(s.session, owner));
+            std::iter::once(SessionRowChange::Used(s.session, s.used))
+                .chain(owner)
+                .chain(slots)
         });
         let progress = Progress {
             applied: progress.applied,
