@@ -11,35 +11,47 @@ use catena_proto::settings::{Setting, Settings, Unit};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-/// Defines [`CommonKeys`], and a struct per file with the common keys and its own.
+/// Defines [`CommonKeys`], [`SecurityKeys`], and a struct per file with those keys and its own.
 ///
 /// `#[serde(flatten)]` would not work with `deny_unknown_fields`.
 macro_rules! server_files {
-    (common $common:tt $($(#[$doc:meta])* $name:ident $own:tt)*) => {
-        server_files!(@common $common);
-        $(server_files!(@file $(#[$doc])* $name $common $own);)*
+    (common $common:tt security $security:tt $($(#[$doc:meta])* $name:ident $own:tt)*) => {
+        server_files!(@common $common $security);
+        $(server_files!(@file $(#[$doc])* $name $common $security $own);)*
     };
-    (@common { $($key:ident: $kind:ty,)* }) => {
+    (@common { $($key:ident: $kind:ty,)* } { $($security_key:ident: $security_kind:ty,)* }) => {
         /// The keys that the files of nodes and masters share.
         #[derive(Debug)]
         pub(crate) struct CommonKeys {
             $(pub(crate) $key: Option<$kind>,)*
+            pub(crate) security: SecurityKeys,
+        }
+
+        /// The shared keys that configure TLS and authorization.
+        #[derive(Debug)]
+        pub(crate) struct SecurityKeys {
+            $(pub(crate) $security_key: Option<$security_kind>,)*
         }
     };
     (@file $(#[$doc:meta])* $name:ident
-        { $($key:ident: $kind:ty,)* } { $($own_key:ident: $own_kind:ty,)* }) => {
+        { $($key:ident: $kind:ty,)* } { $($security_key:ident: $security_kind:ty,)* }
+        { $($own_key:ident: $own_kind:ty,)* }) => {
         $(#[$doc])*
         #[derive(Debug, Default, Deserialize)]
         #[serde(deny_unknown_fields)]
         pub(crate) struct $name {
             $($key: Option<$kind>,)*
+            $($security_key: Option<$security_kind>,)*
             $(pub(crate) $own_key: Option<$own_kind>,)*
         }
 
         impl $name {
             /// Moves the common keys out of the file.
             pub(crate) fn take_common(&mut self) -> CommonKeys {
-                CommonKeys { $($key: self.$key.take(),)* }
+                CommonKeys {
+                    $($key: self.$key.take(),)*
+                    security: SecurityKeys { $($security_key: self.$security_key.take(),)* },
+                }
             }
         }
     };
@@ -57,6 +69,18 @@ server_files! {
         snapshot_store: String,
         log: String,
         log_format: Scalar,
+    }
+    security {
+        tls: Scalar,
+        auth: Scalar,
+        tls_cert: PathBuf,
+        tls_key: PathBuf,
+        tls_ca: PathBuf,
+        tls_user_ca: PathBuf,
+        tls_server_cert: PathBuf,
+        tls_server_key: PathBuf,
+        tls_expiry_warning: Scalar,
+        deny_file: PathBuf,
     }
     /// The file of `catena serve node --config`.
     NodeFile {

@@ -2,6 +2,7 @@
 
 use catena_master::raft::Fatal;
 use catena_master::runtime::{Master, MasterConfig, MasterOptions};
+use catena_security::Security;
 
 use super::config::master::MasterStartup;
 use super::signals::StopSignals;
@@ -9,9 +10,9 @@ use super::start_failure::start_failure;
 use crate::cli::exit::{DaemonExit, Failure};
 
 /// Runs the master until a signal stops it or it fails.
-pub(crate) async fn run(start: MasterStartup) -> Result<(), Failure> {
+pub(crate) async fn run(start: MasterStartup, security: Security) -> Result<(), Failure> {
     // Install the handlers first, so that a signal can also interrupt startup.
-    let mut stop = StopSignals::of_daemon()?;
+    let mut stop = StopSignals::of_daemon(security.clone())?;
     let what = format!("master {}", start.master);
     tracing::info!(advertise = start.advertise, dir = %start.common.dir.display(), "starting {what}");
     let config = MasterConfig {
@@ -28,6 +29,7 @@ pub(crate) async fn run(start: MasterStartup) -> Result<(), Failure> {
     };
     let mut options = MasterOptions::default();
     options.timing = start.timing;
+    options.security = security;
     let starting = Master::start_with(config, options);
     let master = tokio::select! {
         started = starting => started.map_err(|why| start_failure(&what, why.exit_status(), &why))?,

@@ -5,11 +5,13 @@ mod logging;
 mod master;
 mod node;
 mod parent;
+mod security;
 mod signals;
 mod start_failure;
 
 use std::os::unix::process::CommandExt;
 
+use catena_proto::access::Identity;
 use catena_proto::level::{Level, ProtocolRange};
 use clap::Subcommand;
 use rustix::process::{Resource, getrlimit, setrlimit};
@@ -30,12 +32,12 @@ pub(crate) enum Command {
     #[command(after_help = "\
 Each option can also be set as a CATENA_* variable or as a key in the --config file (--node-id is
 node_id). A flag overrides a variable, and a variable overrides the file. --cluster-id, --node-id
-and --dir are required.
+and --dir are required. SIGHUP reloads the certificates and the deny file.
 
 Exit status:
   0  stopped by SIGTERM or SIGINT
   1  other failure
-  2  invalid configuration
+  2  invalid configuration or certificate
   3  the data directory belongs to another cluster or node
   4  disk failure
   5  another process is running as this node
@@ -48,12 +50,12 @@ Examples:
 Each option can also be set as a key in the --config file (--master-id is master_id), and some as a
 CATENA_* variable. A flag overrides a variable, and a variable overrides the file. --cluster-id,
 --master-id, --dir and --masters are required. With an empty data directory, a master also needs
---bootstrap, --join or --restore.
+--bootstrap, --join or --restore. SIGHUP reloads the certificates and the deny file.
 
 Exit status:
   0  stopped by SIGTERM or SIGINT
   1  other failure
-  2  invalid configuration
+  2  invalid configuration or certificate
   3  the data directory belongs to another cluster or master, or the other masters reject this one
   4  disk failure
   5  another process is running as this master
@@ -86,13 +88,17 @@ pub(crate) fn run(command: Command) -> Result<(), Failure> {
             prepare_process(flags.common.parent_pid)?;
             let startup = config::node::resolve(*flags)?;
             apply(&startup.common)?;
-            run_multi_threaded(node::run(startup))
+            let me = Identity::Node(startup.node);
+            let security = security::load(&startup.common, me, &startup.advertise)?;
+            run_multi_threaded(node::run(startup, security))
         }
         Command::Master(flags) => {
             prepare_process(flags.common.parent_pid)?;
             let startup = config::master::resolve(*flags)?;
             apply(&startup.common)?;
-            run_multi_threaded(master::run(startup))
+            let me = Identity::Master(startup.master);
+            let security = security::load(&startup.common, me, &startup.advertise)?;
+            run_multi_threaded(master::run(startup, security))
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The node process: startup, graceful shutdown, and the exit status of each fatal error.
 
 use catena_chainnode::runtime::{Fatal, Node, NodeConfig, NodeOptions, RunningNode};
+use catena_security::Security;
 
 use super::config::node::NodeStartup;
 use super::signals::StopSignals;
@@ -8,14 +9,15 @@ use super::start_failure::{DUPLICATE_HELP, start_failure};
 use crate::cli::exit::{DaemonExit, Failure};
 
 /// Runs the node until a signal stops it or it fails.
-pub(crate) async fn run(start: NodeStartup) -> Result<(), Failure> {
+pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Failure> {
     // Install the handlers first, so that a signal can also interrupt startup.
-    let mut stop = StopSignals::of_daemon()?;
+    let mut stop = StopSignals::of_daemon(security.clone())?;
     let what = format!("node {}", start.node);
     tracing::info!(advertise = start.advertise, zone = start.zone, dir = %start.common.dir.display(), "starting {what}");
     let mut options = NodeOptions::default();
     options.memory_budget_bytes = start.memory_budget;
     options.disk_warn_bytes = start.disk_warn;
+    options.security = security;
     let config = NodeConfig {
         cluster: start.common.cluster,
         node: start.node,

@@ -2,6 +2,7 @@
 
 use std::task::Poll;
 
+use catena_security::Security;
 use rustix::process::Signal as Number;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -12,13 +13,17 @@ use crate::cli::exit::Failure;
 pub(crate) struct StopSignals(Vec<Signal>);
 
 impl StopSignals {
-    /// Installs the signal handlers of a node or master: SIGTERM and SIGINT stop it, and SIGHUP is
-    /// only logged.
-    pub(crate) fn of_daemon() -> Result<Self, Failure> {
+    /// Installs the signal handlers of a node or master: SIGTERM and SIGINT stop it, and SIGHUP
+    /// reloads the files of `security`.
+    pub(crate) fn of_daemon(security: Security) -> Result<Self, Failure> {
         let mut hangup = listen(Number::HUP)?;
         catena_daemon::essential::spawn("signals", async move {
             while hangup.recv().await.is_some() {
-                tracing::info!("SIGHUP is ignored: restart the process to apply a changed config");
+                let effect = match security.request_reload() {
+                    true => "reloads only the certificates and the deny file",
+                    false => "is ignored",
+                };
+                tracing::info!("SIGHUP {effect}: restart the process to apply a changed config");
             }
         });
         Self::new(&[Number::TERM, Number::INT])

@@ -5,9 +5,11 @@ use std::path::{Path, PathBuf};
 
 use catena_input::{address, limits, path, quantity, text};
 use catena_proto::ids::ClusterId;
+use catena_security::SecurityConfig;
 use clap::ValueEnum;
 use serde::de::DeserializeOwned;
 
+use super::security::{self, SecurityFlags};
 use crate::cli::arguments;
 use crate::cli::exit::{DaemonExit, Failure};
 use crate::config::schema::{self, CommonKeys, List, Scalar};
@@ -64,6 +66,8 @@ pub(crate) struct CommonFlags {
         value_name = "FORMAT"
     )]
     pub(crate) log_format: Option<LogFormat>,
+    #[command(flatten)]
+    pub(crate) security: SecurityFlags,
     /// Exit when this parent process exits
     #[arg(long, hide = true, value_name = "PID")]
     pub(crate) parent_pid: Option<u32>,
@@ -110,6 +114,7 @@ pub(crate) struct CommonConfig {
     pub(crate) snapshot_store: Option<String>,
     pub(crate) log_filter: Option<String>,
     pub(crate) log_format: LogFormat,
+    pub(crate) security: SecurityConfig,
     /// Warnings about the configuration, to be logged once logging has started.
     pub(crate) warnings: Vec<String>,
 }
@@ -138,19 +143,20 @@ impl CommonConfig {
         )?;
         let file_advertise = file.advertise.filter(|_| flags.advertise.is_none());
         let mut warnings = Vec::new();
+        let cluster = required(cluster, "cluster_id")?;
+        let dir = expand_path("dir", flags.dir.or(file.dir), &mut warnings)?;
+        let dir = required(dir, "dir")?;
         Ok(Self {
             listen: listen("listen", flags.listen, file.listen, port)?,
             masters: masters(flags.masters.or(file.masters.map(List::into_items)))?,
             explicit_advertise: key("advertise", flags.advertise, file_advertise, address::parse)?,
-            cluster: required(cluster, "cluster_id")?,
-            dir: required(
-                expand_path("dir", flags.dir.or(file.dir), &mut warnings)?,
-                "dir",
-            )?,
             http: listen("http", flags.http, file.http, port + 1)?,
             snapshot_store: snapshot_store(flags.snapshot_store.or(file.snapshot_store))?,
             log_filter: flags.log.or(file.log),
             log_format: log_format.unwrap_or_default(),
+            security: security::resolve(flags.security, file.security, &dir, &mut warnings)?,
+            cluster,
+            dir,
             warnings,
         })
     }
@@ -227,7 +233,7 @@ pub(super) fn expand_path(
 }
 
 /// Returns the failure for an invalid configuration (status 2).
-pub(super) fn bad_config(what: impl Into<String>, why: impl Into<String>, help: &str) -> Failure {
+pub(crate) fn bad_config(what: impl Into<String>, why: impl Into<String>, help: &str) -> Failure {
     Failure::daemon(DaemonExit::BadConfig, "bad_config", what, why, help)
 }
 

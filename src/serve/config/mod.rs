@@ -6,3 +6,4 @@
 pub(super) mod common;
 pub(super) mod master;
 pub(super) mod node;
+mod security;
