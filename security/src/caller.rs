@@ -156,10 +156,12 @@ impl Caller {
         self.0.is_tls
     }
 
-    /// Returns the owner of the sessions that this caller opens and uses.
+    /// Returns the owner of the sessions that this caller opens and uses. A node that forwards for
+    /// an anonymous caller is not one: that caller's next request may take another route.
     #[must_use]
     pub fn session_owner(&self) -> Option<SessionOwner> {
-        self.identity().map(SessionOwner::of)
+        let caller = self.identity().filter(|caller| !caller.is_process());
+        caller.map(SessionOwner::of)
     }
 
     /// Names this caller in the metadata of a request that a node forwards. The token stays here.
