@@ -27,7 +27,7 @@ pub enum Action<'a> {
     Scan(&'a KeyRange),
     /// Follows the changes of a range, with or without previous values.
     Watch(&'a KeyRange),
-    /// Deletes a range.
+    /// Deletes a range. This scans it, and the response names a key.
     DeleteRange(&'a KeyRange),
 }
 
@@ -120,7 +120,10 @@ impl Rights {
         match action {
             Action::Get(key) => self.read.check_key(key),
             Action::Scan(range) | Action::Watch(range) => self.read.check_range(range),
-            Action::DeleteRange(range) => self.write.check_range(range),
+            Action::DeleteRange(range) => {
+                self.write.check_range(range)?;
+                self.read.check_range(range)
+            }
             Action::Command(Command::Write { key, op }) => {
                 let reads = match op {
                     WriteOp::Cas { .. } | WriteOp::Incr { .. } => true,
