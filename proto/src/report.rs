@@ -21,6 +21,12 @@ pub use crate::compat::report::*;
 pub const DISK_FULL: &str = "DISK_FULL";
 /// Name of the alarm of a node whose free disk space is below the warning threshold.
 pub const DISK_LOW: &str = "DISK_LOW";
+/// Name of the alarm of a process with a certificate that expires soon or has expired.
+pub const CERT_EXPIRING: &str = "CERT_EXPIRING";
+/// Name of the alarm of a process whose certificate files have become unusable.
+pub const CERT_RELOAD_FAILED: &str = "CERT_RELOAD_FAILED";
+/// Name of the alarm of a process whose deny file is unreadable or has an invalid line.
+pub const DENY_FILE_INVALID: &str = "DENY_FILE_INVALID";
 /// Name of the alarm that the leader raises for a master that does not respond to it.
 pub const MASTER_UNREACHABLE: &str = "MASTER_UNREACHABLE";
 /// The [`ReplicaReport::why`] of a replica that has no usable data, whatever its log positions,
@@ -39,6 +45,12 @@ pub fn master_unreachable_detail(master: MasterId) -> String {
 #[must_use]
 pub fn is_disk_alarm(name: &str) -> bool {
     name == DISK_FULL || name == DISK_LOW
+}
+
+/// Returns true if an alarm is about certificates or the deny file, and so not about a node's data.
+#[must_use]
+pub fn is_security_alarm(name: &str) -> bool {
+    matches!(name, CERT_EXPIRING | CERT_RELOAD_FAILED | DENY_FILE_INVALID)
 }
 
 /// The first frame of a subscription: the node's identity and config version.

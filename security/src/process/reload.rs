@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use catena_proto::access::Identity;
 use catena_proto::ids::ClusterId;
+use catena_proto::report::{CERT_EXPIRING, CERT_RELOAD_FAILED, DENY_FILE_INVALID};
 
 use super::{Security, State};
 use crate::certificate::{date, unix_seconds};
@@ -23,6 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub struct Alarm {
     /// `CERT_EXPIRING`, `CERT_RELOAD_FAILED` or `DENY_FILE_INVALID`.
     pub name: &'static str,
+    /// The time at which an alarm of this name was raised, as Unix time in milliseconds.
+    pub since_ms: u64,
     /// The cause and the fix. It does not change while the cause stays the same.
     pub detail: String,
 }
@@ -83,22 +86,26 @@ impl Reloader {
         let reload_failure = self.reload_certificates(security).err();
         let details = [
             (
-                "CERT_RELOAD_FAILED",
+                CERT_RELOAD_FAILED,
                 reload_failure.map(|why| format!("{why}; the loaded certificates stay in use")),
             ),
-            ("CERT_EXPIRING", expiry_warning(security)),
-            ("DENY_FILE_INVALID", reload_deny_file(security).err()),
+            (CERT_EXPIRING, expiry_warning(security)),
+            (DENY_FILE_INVALID, reload_deny_file(security).err()),
         ];
+        let before = security.alarms();
+        let now_ms = unix_seconds(SystemTime::now()) * 1_000;
         let alarm = |(name, detail): (_, Option<_>)| {
+            let open = before.iter().find(|alarm| alarm.name == name);
             Some(Alarm {
                 name,
+                since_ms: open.map_or(now_ms, |alarm| alarm.since_ms),
                 detail: detail?,
             })
         };
         let alarms: Vec<Alarm> = details.into_iter().filter_map(alarm).collect();
         security.0.metrics.alarms.set(alarms.len() as i64);
-        let before = std::mem::replace(&mut *security.0.alarms.lock(), alarms.clone());
-        for Alarm { name, detail } in alarms.iter().filter(|alarm| !before.contains(alarm)) {
+        security.0.alarms.lock().clone_from(&alarms);
+        for Alarm { name, detail, .. } in alarms.iter().filter(|alarm| !before.contains(alarm)) {
             tracing::warn!(alarm = name, "{detail}");
         }
     }

@@ -10,7 +10,9 @@ use std::collections::BTreeMap;
 use catena_proto::config::{ChainConfig, ChainPhase, Member};
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::level::Level;
-use catena_proto::report::{Deletion, ReplicaReport, ReplicaRole, is_disk_alarm};
+use catena_proto::report::{
+    Deletion, ReplicaReport, ReplicaRole, is_disk_alarm, is_security_alarm,
+};
 use catena_proto::time::Mono;
 
 use super::MEMBERSHIP;
@@ -101,7 +103,7 @@ fn check_member(
     let replica = replica.filter(|replica| replica.epoch == chain.epoch && replica.in_sync);
     let replica = replica.ok_or(KeepReason::NotInSync(node))?;
     let mut alarms = seen.last.iter().flat_map(|last| &last.report.alarms);
-    if alarms.any(|(name, _)| !is_disk_alarm(name)) {
+    if alarms.any(|(name, _)| !is_disk_alarm(name) && !is_security_alarm(name)) {
         return Err(KeepReason::Corrupt(node));
     }
     // After `chain recover` or a forced thaw, the chain may lack writes that only this replica has.
