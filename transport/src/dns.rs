@@ -26,8 +26,11 @@ type Outcome = Option<Result<Vec<SocketAddr>, String>>;
 
 static LOOKUPS: Mutex<BTreeMap<String, watch::Receiver<Outcome>>> = Mutex::new(BTreeMap::new());
 
-/// Opens a TCP connection to `addr` (`host:port`).
-pub(crate) async fn connect_tcp(addr: &str) -> io::Result<TcpStream> {
+/// Opens a TCP connection to `addr` (`host:port`), without TLS.
+///
+/// # Errors
+/// The name cannot be resolved, or the connection fails.
+pub async fn connect_tcp(addr: &str) -> io::Result<TcpStream> {
     match addr.parse::<SocketAddr>() {
         Ok(literal) => TcpStream::connect(literal).await,
         Err(_) => TcpStream::connect(&*resolve(addr.to_owned(), system_lookup).await?).await,

@@ -50,6 +50,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
         }
     }
 
+    /// Returns the socket of a plaintext stream, whose two directions can be used without a lock.
+    ///
+    /// # Errors
+    /// The stream itself, if it uses TLS.
+    pub fn into_plain(self) -> Result<S, Self> {
+        match self.layer {
+            Layer::Plain(socket) => Ok(socket),
+            Layer::Tls(_) => Err(self),
+        }
+    }
+
     pub(crate) fn socket(&self) -> &S {
         match &self.layer {
             Layer::Plain(socket) => socket,
