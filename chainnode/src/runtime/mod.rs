@@ -21,6 +21,7 @@
 //! | 5 | `server` | client services and admission control |
 //! | 4 | `peer` | links between nodes; failure detection; state transfer |
 //! | 4 | `read` | the read path |
+//! | 3 | `access` | storing and exchanging the table of users and roles |
 //! | 3 | `config` | accepting and persisting configs and settings |
 //! | 3 | `repair` | scrub and row repair |
 //! | 2 | `storage` | data directory, log thread, apply thread, read pool, disk monitors |
@@ -31,6 +32,7 @@
 //! the handles that it needs in its own struct, which `node` fills at startup. A lower layer
 //! reaches a higher one only through a queue or a signal.
 
+mod access;
 mod admin;
 mod base;
 mod config;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_proto::wire;
+use catena_security::Security;
 use tonic::{Request, Response, Status};
 
 use crate::runtime::base::clock;
@@ -23,6 +24,7 @@ use crate::runtime::storage::{Storage, measure};
 pub(crate) struct AdminContext {
     pub(crate) identity: NodeIdentity,
     pub(crate) advertised: AdvertisedInfo,
+    pub(crate) security: Security,
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) topology: Arc<Topology>,
     pub(crate) settings: Arc<CurrentSettings>,
@@ -60,7 +62,7 @@ impl wire::admin_server::Admin for AdminService {
                 detail: format!("fenced: {evidence}"),
             })
         });
-        let others = alarms::node_alarms(&ctx.space, &ctx.corruption).into_iter();
+        let others = alarms::node_alarms(&ctx.space, &ctx.security, &ctx.corruption).into_iter();
         let others = others.map(|alarm| wire::Alarm {
             name: alarm.name.to_owned(),
             since_ms: alarm.since_ms,
@@ -83,7 +85,7 @@ impl wire::admin_server::Admin for AdminService {
             settings_version: ctx.settings.get().version.get(),
         });
         *response.metadata_mut() =
-            duplicates::on_status(&ctx.duplicates, &ctx.lifecycle, request.metadata());
+            duplicates::on_status(ctx.identity.node, &ctx.duplicates, &ctx.lifecycle, &request);
         Ok(response)
     }
 

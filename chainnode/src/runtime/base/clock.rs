@@ -1,4 +1,4 @@
-//! The node's only clock (rule R2), and a reusable timer.
+//! The node's only clock (rule R2), jitter, and a reusable timer.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -17,6 +17,11 @@ pub(crate) fn until(at: Mono) -> Duration {
 pub(crate) fn until_next(span: Duration) -> Duration {
     let now = now();
     now.next(span).since(now)
+}
+
+/// Returns a random number for jitter and sampling. The clock is a sufficient fallback for that.
+pub(crate) fn random() -> u64 {
+    getrandom::u64().unwrap_or_else(|_| now().as_nanos())
 }
 
 /// A timer for a task that waits thousands of times a second. Registering a new timer for each wait

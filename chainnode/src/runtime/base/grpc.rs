@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use catena_proto::ids::NodeId;
+use catena_security::{Peer, Security};
+use catena_transport::root_cause;
 use tonic::transport::{Channel, Endpoint};
 
 /// Connect timeout. It can be short, because the peer's kernel accepts a connection however busy
@@ -19,14 +22,20 @@ const KEEPALIVE: catena_transport::Keepalive = catena_transport::Keepalive {
 /// The HTTP/2 window size. A link sends frames of a mebibyte and more.
 pub(crate) const WINDOW_BYTES: u32 = 16 << 20;
 
-/// Opens a gRPC connection to another process.
-pub(crate) async fn connect(addr: &str) -> Result<Channel, tonic::transport::Error> {
-    catena_transport::connect(
-        &endpoint(addr)?,
-        &Default::default(),
-        catena_security::Peer::AnyNode,
-    )
-    .await
+/// Opens a gRPC connection to `peer`. The error is the root cause of the failure.
+pub(crate) async fn connect(
+    addr: &str,
+    security: &Security,
+    peer: Peer,
+) -> Result<Channel, String> {
+    let endpoint = endpoint(addr).map_err(|why| root_cause(&why))?;
+    let connected = catena_transport::connect(&endpoint, security, peer).await;
+    connected.map_err(|why| root_cause(&why))
+}
+
+/// Returns a gRPC channel to `node` that connects when it is used.
+pub(crate) fn lazy_channel(endpoint: &Endpoint, security: &Security, node: NodeId) -> Channel {
+    catena_transport::lazy_channel(endpoint, security, Peer::Node(node))
 }
 
 /// Returns the gRPC endpoint for `addr`, with keepalive and window sizes.

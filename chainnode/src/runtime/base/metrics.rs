@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use catena_security::Security;
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
@@ -262,6 +263,11 @@ impl Metrics {
         // Writing to a string cannot fail.
         let _ = encode(&mut text, &self.registry.lock());
         text
+    }
+
+    /// Adds the metrics about TLS and access checks.
+    pub(crate) fn register_security(&self, security: &Security) {
+        security.metrics().register(&mut self.registry.lock());
     }
 
     pub(crate) fn record_logged(&self, bytes: u64) {

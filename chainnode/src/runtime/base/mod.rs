@@ -8,4 +8,5 @@ pub(crate) mod inbox;
 pub(crate) mod limits;
 pub(crate) mod memory;
 pub(crate) mod metrics;
+pub(crate) mod reasons;
 pub(crate) mod stats;

@@ -3,16 +3,27 @@
 use std::sync::atomic::Ordering;
 
 use catena_proto::report::{DISK_FULL, DISK_LOW};
+use catena_security::Security;
 
 use crate::runtime::storage::corruption::{Alarm, CorruptRows};
 use crate::runtime::storage::disk_space::{SpaceLevel, SpaceState};
 
 /// Returns the alarms that are not about a single replica's protocol state.
 ///
-/// The disk alarm comes first, so that the limit on alarms in a report never drops it.
-pub(crate) fn node_alarms(space: &SpaceState, corruption: &CorruptRows) -> Vec<Alarm> {
+/// The disk and security alarms come first, so that the limit on alarms in a report never drops
+/// them.
+pub(crate) fn node_alarms(
+    space: &SpaceState,
+    security: &Security,
+    corruption: &CorruptRows,
+) -> Vec<Alarm> {
     let disk = disk(space).into_iter();
-    disk.chain(corruption.alarms()).collect()
+    let security = security.alarms().into_iter().map(|alarm| Alarm {
+        name: alarm.name,
+        since_ms: alarm.since_ms,
+        detail: alarm.detail,
+    });
+    disk.chain(security).chain(corruption.alarms()).collect()
 }
 
 fn disk(state: &SpaceState) -> Option<Alarm> {

@@ -6,6 +6,8 @@ use std::time::Duration;
 use catena_proto::config::MasterInfo;
 use catena_proto::limits;
 
+use crate::runtime::base::clock::random;
+
 /// Bounds of the reconnect backoff: the shortest delay, followed by the initial and the final value
 /// of the longest delay.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -125,14 +127,9 @@ impl MasterSelector {
 }
 
 /// Returns a random duration between `from` and `to`.
-fn jitter(from: Duration, to: Duration) -> Duration {
+pub(super) fn jitter(from: Duration, to: Duration) -> Duration {
     let nanos = u64::try_from(to.saturating_sub(from).as_nanos()).unwrap_or(u64::MAX);
     from + Duration::from_nanos(random() % nanos.max(1))
-}
-
-/// Returns a random number for jitter. The clock is a sufficient fallback for that.
-fn random() -> u64 {
-    getrandom::u64().unwrap_or_else(|_| crate::runtime::base::clock::now().as_nanos())
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! Serving never depends on these modules.
 
 pub(crate) mod alarms;
+mod leader_access;
 pub(crate) mod masters;
 pub(crate) mod report;
 pub(crate) mod subscription;

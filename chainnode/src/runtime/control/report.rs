@@ -9,6 +9,7 @@ use catena_proto::limits;
 use catena_proto::report::{LinkReport, PeerLatency, ReplicaReport, Report, is_disk_alarm};
 use catena_proto::stats::RequestStats;
 use catena_proto::time::Mono;
+use catena_security::Security;
 
 use super::alarms;
 use crate::control::acceptor::truncate;
@@ -30,6 +31,7 @@ const FEW_REPLICAS: usize = 16;
 /// The sources of a report.
 pub(crate) struct ReportContext {
     pub(crate) identity: NodeIdentity,
+    pub(crate) security: Security,
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) topology: Arc<Topology>,
     pub(crate) settings: Arc<SettingsStore>,
@@ -104,7 +106,7 @@ impl Reporter {
             let why = truncate(format!("shard {}: {}", r.shard, r.why));
             (FENCED.to_owned(), why)
         });
-        let alarms = alarms::node_alarms(&ctx.space, &ctx.corruption)
+        let alarms = alarms::node_alarms(&ctx.space, &ctx.security, &ctx.corruption)
             .into_iter()
             .map(|alarm| (alarm.name.to_owned(), truncate(alarm.detail)))
             .chain(fenced)

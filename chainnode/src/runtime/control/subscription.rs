@@ -16,6 +16,7 @@ use catena_proto::ids::Generation;
 use catena_proto::report::{Deletion, ItemRefused, NodeFrame, NodeOpen};
 use catena_proto::time::Mono;
 use catena_proto::{limits, redirect, wire};
+use catena_security::Peer;
 use catena_snapshots::SnapshotStore;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -24,13 +25,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
+use super::leader_access;
 use super::masters::MasterSelector;
 use super::report::Reporter;
 use crate::control::acceptor::{AcceptError, Response, respond};
 use crate::control::restore_fence::RestoreFence;
 use crate::replica::Input;
+use crate::runtime::access::AccessStore;
 use crate::runtime::base::identity::{AdvertisedInfo, NodeIdentity};
 use crate::runtime::base::limits::MASTER_FRAMES_MAX;
+use crate::runtime::base::reasons::LoggedReasons;
 use crate::runtime::base::{clock, grpc};
 use crate::runtime::config::fault_switch::Mode;
 use crate::runtime::config::store::ConfigStore;
@@ -62,6 +66,7 @@ const FRAME_BYTES_MAX: usize = limits::CONFIG_BYTES_MAX + (1 << 20);
 pub(crate) struct ControlContext {
     pub(crate) identity: NodeIdentity,
     pub(crate) advertised: AdvertisedInfo,
+    pub(crate) access: Arc<AccessStore>,
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) topology: Arc<Topology>,
     pub(crate) inbox: Arc<DriverInbox>,
@@ -110,7 +115,7 @@ impl Control {
     /// Subscribes, and resubscribes after each failure, until the node stops.
     pub(crate) async fn run(mut self) {
         // Log each reason once, and again after a successful subscription.
-        let mut last_logged = String::new();
+        let mut logged = LoggedReasons::default();
         let ctx = Arc::clone(&self.ctx);
         self.load_first_config().await;
         while !ctx.lifecycle.is_stopping() {
@@ -124,7 +129,7 @@ impl Control {
                 () = ctx.lifecycle.closed() => return,
             };
             if ctx.signals.master_connected.swap(false, Ordering::Relaxed) {
-                last_logged.clear();
+                logged.clear();
                 self.masters.reset_backoff();
             }
             let (delay, why) = match ended {
@@ -146,13 +151,12 @@ impl Control {
                     return duplicates::exit_as_duplicate(&ctx.duplicates, &ctx.lifecycle, why);
                 }
             };
-            if !why.is_empty() && last_logged != why {
+            if !why.is_empty() && logged.is_new(&why) {
                 tracing::warn!(
                     master = addr,
                     why,
                     "no master is connected; serving continues"
                 );
-                last_logged = why;
             }
             ctx.lifecycle.sleep(delay).await;
             tokio::select! {
@@ -180,20 +184,20 @@ impl Control {
     /// Connects to one master and subscribes. Catches up from a full config if the master requires
     /// it.
     async fn connect(&mut self, addr: &str) -> Ended {
-        let channel = match grpc::connect(addr).await {
+        let channel = match grpc::connect(addr, &self.ctx.access.security, Peer::AnyMaster).await {
             Ok(channel) => channel,
             Err(why) => return Ended::Lost(format!("cannot connect: {why}")),
         };
-        let mut client = Client::new(channel)
+        let mut client = Client::new(channel.clone())
             .max_decoding_message_size(FRAME_BYTES_MAX)
             .max_encoding_message_size(FRAME_BYTES_MAX);
-        match self.subscribe(&mut client, addr).await {
+        match self.subscribe(&mut client, channel, addr).await {
             Ended::ReadSnapshot => self.catch_up(&mut client).await,
             ended => ended,
         }
     }
 
-    async fn subscribe(&mut self, client: &mut Client, addr: &str) -> Ended {
+    async fn subscribe(&mut self, client: &mut Client, channel: Channel, addr: &str) -> Ended {
         let (frames, waiting) = mpsc::channel(MASTER_FRAMES_MAX);
         let now = clock::now();
         let first = self.reporter.next(now);
@@ -209,6 +213,7 @@ impl Control {
             Err(_) => Ended::Lost("the subscription request timed out".to_owned()),
             Ok(Err(status)) => ended_by(&status),
             Ok(Ok(inbound)) => {
+                let access = Arc::clone(&self.ctx.access);
                 let session = Session {
                     control: self,
                     addr,
@@ -222,7 +227,10 @@ impl Control {
                     last_check: now,
                     settle_until: now.plus(SETTLE_TIME),
                 };
-                session.run().await
+                tokio::select! {
+                    ended = session.run() => ended,
+                    never = leader_access::run(&access, channel) => match never {},
+                }
             }
         }
     }

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use super::shutdown::ShutdownContext;
 use crate::control::restore_fence::RestoreFence;
+use crate::runtime::access::AccessStore;
 use crate::runtime::base::identity::{AdvertisedInfo, NodeIdentity};
 use crate::runtime::base::limits::INBOX_BYTES_MAX;
 use crate::runtime::base::metrics::Metrics;
@@ -41,11 +42,19 @@ use crate::runtime::storage::log_thread::LogQueue;
 use crate::runtime::storage::prev_values::PrevValues;
 use crate::runtime::storage::throttle::RepairThrottle;
 
+/// The control state that startup has read from the data directory.
+pub(super) struct Loaded {
+    pub(super) topology: Topology,
+    pub(super) settings_store: SettingsStore,
+    pub(super) access: AccessStore,
+}
+
 /// One handle to each shared component of a node.
 pub(super) struct Components {
     pub(super) identity: NodeIdentity,
     pub(super) advertised: AdvertisedInfo,
     pub(super) security: Security,
+    pub(super) access: Arc<AccessStore>,
     pub(super) lifecycle: Arc<Lifecycle>,
     pub(super) topology: Arc<Topology>,
     pub(super) inbox: Arc<DriverInbox>,
@@ -70,13 +79,19 @@ pub(super) struct Components {
 impl Components {
     pub(super) fn new(
         identity: NodeIdentity,
-        (advertised, security): (AdvertisedInfo, Security),
+        advertised: AdvertisedInfo,
         started: Mono,
-        topology: Topology,
-        settings_store: SettingsStore,
+        loaded: Loaded,
         storage: Storage,
         alive: AliveGuard,
     ) -> Self {
+        let Loaded {
+            topology,
+            settings_store,
+            access,
+        } = loaded;
+        let metrics = Metrics::default();
+        metrics.register_security(&access.security);
         let replies = Arc::new(ReplyRouter::default());
         let lifecycle = Arc::new(Lifecycle::new(started, Arc::clone(&replies), alive));
         let settings = Arc::clone(settings_store.current());
@@ -88,14 +103,15 @@ impl Components {
         Self {
             identity,
             advertised,
-            security,
+            security: access.security.clone(),
+            access: Arc::new(access),
             lifecycle,
             topology: Arc::new(topology),
             inbox: Arc::new(DriverInbox::new(INBOX_BYTES_MAX)),
             replies,
             signals: Arc::default(),
             settings,
-            metrics: Arc::default(),
+            metrics: Arc::new(metrics),
             storage: Arc::new(storage),
             log,
             disk: Arc::default(),
@@ -129,6 +145,7 @@ impl Components {
         Arc::new(PeerContext {
             identity: self.identity,
             advertised: self.advertised.clone(),
+            security: self.security.clone(),
             lifecycle: Arc::clone(&self.lifecycle),
             topology: Arc::clone(&self.topology),
             inbox: Arc::clone(&self.inbox),
@@ -143,6 +160,7 @@ impl Components {
     pub(super) fn repair_context(&self) -> Arc<RepairContext> {
         Arc::new(RepairContext {
             identity: self.identity,
+            security: self.security.clone(),
             lifecycle: Arc::clone(&self.lifecycle),
             topology: Arc::clone(&self.topology),
             signals: Arc::clone(&self.signals),
@@ -177,6 +195,7 @@ impl Components {
         Arc::new(ServerContext {
             identity: self.identity,
             speaks: self.advertised.speaks.clone(),
+            security: self.security.clone(),
             lifecycle: Arc::clone(&self.lifecycle),
             topology: Arc::clone(&self.topology),
             inbox: Arc::clone(&self.inbox),

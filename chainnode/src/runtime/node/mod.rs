@@ -21,13 +21,14 @@ use catena_wal::LogError;
 use futures::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
-use self::components::Components;
+use self::components::{Components, Loaded};
 use self::shutdown::ShutdownContext;
 use self::startup::{
     advertised_info, check_level, check_no_duplicate, first_config, identity, listen, local,
     lock_data_dir, open_engine, open_log,
 };
 use crate::engine::{EngineError, EngineKind};
+use crate::runtime::access::AccessStore;
 use crate::runtime::base::clock;
 use crate::runtime::config::settings::SettingsStore;
 use crate::runtime::state::lifecycle::Fatal;
@@ -195,13 +196,16 @@ impl Node {
         let mut data_dir = lock_data_dir(&config).await?;
         // R4: the previous process has exited, so its leases expire while this one replays the log.
         let started = clock::now();
+        // Before any connection or snapshot, whose certificate may be revoked.
+        let access = AccessStore::load(limits.security, &data_dir, config.cluster);
         let store = config
             .snapshot_store
             .as_deref()
             .map(SnapshotStore::open)
-            .transpose()?;
+            .transpose()?
+            .map(|store| store.with_security(access.security.clone()));
         let first = first_config(&data_dir, &config, store.as_ref()).await;
-        check_no_duplicate(&data_dir, &config, &first.0).await?;
+        check_no_duplicate(&data_dir, &config, &access.security, &first.0).await?;
         let grpc = listen(config.listen).await?;
         let http_socket = listen(config.http).await?;
         let (addr, http) = (
@@ -209,7 +213,7 @@ impl Node {
             local(&http_socket, config.http)?,
         );
         check_level(first.0.level, &config.speaks)?;
-        let settings = SettingsStore::start(
+        let settings_store = SettingsStore::start(
             &config.dir,
             Arc::clone(data_dir.reserve()),
             first.0.settings_of(config.node),
@@ -225,17 +229,13 @@ impl Node {
         )?;
         let (alive, gone) = mpsc::channel(1);
         let advertised = advertised_info(&config, addr, http);
-        let topology = Topology::new(first.0, first.1);
+        let loaded = Loaded {
+            topology: Topology::new(first.0, first.1),
+            settings_store,
+            access,
+        };
         let storage = Storage::new(engine, data_dir, alive.clone());
-        let parts = Components::new(
-            me,
-            (advertised, limits.security),
-            started,
-            topology,
-            settings,
-            storage,
-            alive,
-        );
+        let parts = Components::new(me, advertised, started, loaded, storage, alive);
         let mut threads = tasks::start_data_path(
             &parts,
             log,

@@ -12,6 +12,7 @@ use tonic::service::Routes;
 
 use super::StartError;
 use super::components::Components;
+use crate::runtime::access::sync::AccessSyncService;
 use crate::runtime::admin::compaction::MaintenanceService;
 use crate::runtime::admin::metrics_page::{self, MetricsContext};
 use crate::runtime::admin::readiness::{self, ReadinessContext};
@@ -92,7 +93,11 @@ pub(super) fn serve_grpc(
     });
     let ctx = parts.server_context();
     let pipe = PipeService(Arc::clone(&ctx));
-    let forwarder = Forwarder::new(Arc::clone(&parts.topology));
+    let forwarder = Forwarder::new(
+        parts.identity.node,
+        parts.security.clone(),
+        Arc::clone(&parts.topology),
+    );
     let kv = wire::kv_server::KvServer::new(KvService { ctx, forwarder })
         .max_decoding_message_size(limits::UNARY_BYTES_MAX)
         .max_encoding_message_size(limits::UNARY_BYTES_MAX);
@@ -104,6 +109,7 @@ pub(super) fn serve_grpc(
     );
     let chain = wire::chain_server::ChainServer::new(links.clone())
         .max_decoding_message_size(limits::LINK_FRAME_BYTES_MAX);
+    let access = AccessSyncService::server(Arc::clone(&parts.access), Arc::clone(&parts.lifecycle));
     let maintenance = MaintenanceService::new(
         parts.identity,
         Arc::clone(&parts.lifecycle),
@@ -113,6 +119,7 @@ pub(super) fn serve_grpc(
     let ctx = Arc::new(AdminContext {
         identity: parts.identity,
         advertised: parts.advertised.clone(),
+        security: parts.security.clone(),
         lifecycle: Arc::clone(&parts.lifecycle),
         topology: Arc::clone(&parts.topology),
         settings: Arc::clone(&parts.settings),
@@ -131,6 +138,7 @@ pub(super) fn serve_grpc(
         .add_service(admission.guard(kv, Callers::Clients))
         .add_service(admission.guard(pipe, Callers::Pipes))
         .add_service(admission.guard(chain, Callers::Peers))
+        .add_service(admission.guard(access, Callers::Peers))
         .add_service(admission.guard(maintenance, Callers::Operators))
         .add_service(admission.guard(admin, Callers::Operators));
     let incoming = listener::grpc(socket, &parts.security, move |connection| {

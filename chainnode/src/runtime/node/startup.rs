@@ -7,6 +7,7 @@ use std::time::Duration;
 use catena_proto::config::ClusterConfig;
 use catena_proto::ids::ShardId;
 use catena_proto::level::{Level, ProtocolRange};
+use catena_security::Security;
 use catena_snapshots::SnapshotStore;
 use catena_wal::{DiskError, LogError, LogOptions, RealDisk, Tail};
 use tokio::net::TcpListener;
@@ -59,12 +60,14 @@ pub(crate) const fn identity(data_dir: &DataDir, config: &NodeConfig) -> NodeIde
 pub(crate) async fn check_no_duplicate(
     data_dir: &DataDir,
     config: &NodeConfig,
+    security: &Security,
     stored: &ClusterConfig,
 ) -> Result<(), DataDirError> {
     let me = identity(data_dir, config);
     let advertised = config.advertise.clone();
     let advertised = advertised.unwrap_or_else(|| config.listen.to_string());
-    let Some(addr) = duplicates::find_at_start(me, &advertised, stored, &config.masters).await
+    let Some(addr) =
+        duplicates::find_at_start(me, security, &advertised, stored, &config.masters).await
     else {
         return Ok(());
     };

@@ -6,6 +6,7 @@ use std::thread::JoinHandle;
 
 use catena_daemon::essential;
 use catena_proto::ids::{Seq, ShardId};
+use catena_security::TlsMode;
 use catena_snapshots::SnapshotStore;
 use catena_wal::{LogOptions, RealDisk};
 
@@ -22,7 +23,7 @@ use crate::runtime::control::subscription::{Control, ControlContext};
 use crate::runtime::driver::{Driver, DriverContext, expiry};
 use crate::runtime::peer::outbound::Links;
 use crate::runtime::peer::state_transfer::{TransferSender, Transfers};
-use crate::runtime::peer::{duplicates, liveness};
+use crate::runtime::peer::{access_gossip, duplicates, liveness};
 use crate::runtime::read::probe;
 use crate::runtime::repair::scrub;
 use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyThread, PendingInputs};
@@ -171,6 +172,7 @@ pub(super) fn start_background(
 ) {
     duplicates::spawn(&parts.peer_context());
     update_own_address(parts, configs);
+    start_access_tasks(parts);
     if let Some(store) = store.clone() {
         essential::spawn("snapshot store", Arc::clone(configs).follow_store(store));
     }
@@ -206,6 +208,20 @@ pub(super) fn start_background(
     });
 }
 
+/// Starts the tasks that store the access table and exchange it with peers. It travels only over
+/// TLS.
+fn start_access_tasks(parts: &Components) {
+    if parts.security.tls() != TlsMode::Off {
+        let (storage, lifecycle) = (Arc::clone(&parts.storage), Arc::clone(&parts.lifecycle));
+        let persisting = Arc::clone(&parts.access).persist(storage, lifecycle);
+        essential::spawn("access table", persisting);
+    }
+    if parts.security.dials_tls() {
+        let gossip = access_gossip::run(parts.peer_context(), Arc::clone(&parts.access));
+        essential::spawn("access gossip", gossip);
+    }
+}
+
 fn new_control(
     parts: &Components,
     configs: &Arc<ConfigStore>,
@@ -215,6 +231,7 @@ fn new_control(
     let ctx = ControlContext {
         identity: parts.identity,
         advertised: parts.advertised.clone(),
+        access: Arc::clone(&parts.access),
         lifecycle: Arc::clone(&parts.lifecycle),
         topology: Arc::clone(&parts.topology),
         inbox: Arc::clone(&parts.inbox),
@@ -226,6 +243,7 @@ fn new_control(
     };
     let reporter = Reporter::new(ReportContext {
         identity: parts.identity,
+        security: parts.security.clone(),
         lifecycle: Arc::clone(&parts.lifecycle),
         topology: Arc::clone(&parts.topology),
         settings: Arc::clone(&parts.settings_store),

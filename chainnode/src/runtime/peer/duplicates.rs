@@ -1,7 +1,8 @@
 //! Detection of another process with this node's identity; one of the two then exits (rule C6).
 //!
 //! A process exits only on a response from a live duplicate or from the masters. Silence proves
-//! nothing, and neither does a peer's refusal: the holder that it names may be dead.
+//! nothing, and neither does a peer's refusal: the holder that it names may be dead. If this node
+//! dials TLS, a duplicate must also show a certificate of this node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,14 +10,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use catena_daemon::essential;
+use catena_proto::access::Identity;
 use catena_proto::config::ClusterConfig;
+use catena_proto::ids::NodeId;
 use catena_proto::{limits, wire};
+use catena_security::{Caller, Peer, Security};
+use catena_transport::root_cause;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Request};
 
 use super::PeerContext;
 use crate::runtime::base::clock;
@@ -101,13 +107,20 @@ pub(crate) fn refusal(addr: &str) -> String {
     format!("{HELD_AT}{addr}")
 }
 
-/// Reads the metadata of a `NodeStatus` request, and returns that of its response.
+/// Reads the metadata of a `NodeStatus` request to the node `me`, and returns that of its response.
 pub(crate) fn on_status(
+    me: NodeId,
     duplicates: &Duplicates,
     lifecycle: &Lifecycle,
-    request: &MetadataMap,
+    request: &Request<wire::NodeStatusRequest>,
 ) -> MetadataMap {
-    if let Some(Ok(addr)) = request.get(DUPLICATE_AT).map(MetadataValue::to_str) {
+    // The right to read the status is not the right to decide which process exits.
+    if let Some(Ok(addr)) = request
+        .metadata()
+        .get(DUPLICATE_AT)
+        .map(MetadataValue::to_str)
+        && Caller::of(request).check_is(&Identity::Node(me)).is_ok()
+    {
         duplicates.suspect(addr);
     }
     let flags = [&duplicates.is_yielding, &lifecycle.leaving];
@@ -131,56 +144,79 @@ struct Duplicate {
     is_yielding: bool,
 }
 
-async fn connect(addr: &str) -> Option<wire::admin_client::AdminClient<Channel>> {
+type Client = wire::admin_client::AdminClient<Channel>;
+
+/// Connects to `peer`. Returns `None` if nothing listens at `addr`, and an error if a process does
+/// but fails the TLS handshake. The caller limits the time.
+async fn connect(security: &Security, addr: &str, peer: Peer) -> Result<Option<Client>, String> {
     // Without keepalive, which would cut the wait for a paused process short.
-    let endpoint = Endpoint::from_shared(format!("http://{addr}")).ok()?;
-    let channel = timeout(
-        QUERY_TIMEOUT,
-        catena_transport::connect(
-            &endpoint,
-            &Default::default(),
-            catena_security::Peer::AnyNode,
-        ),
-    )
-    .await
-    .ok()?
-    .ok()?;
-    let client = wire::admin_client::AdminClient::new(channel);
-    Some(client.max_decoding_message_size(2 * limits::CONFIG_BYTES_MAX))
+    let Ok(endpoint) = Endpoint::from_shared(format!("http://{addr}")) else {
+        return Ok(None);
+    };
+    let connecting = catena_transport::connect(&endpoint, security, peer);
+    let channel = if security.dials_tls() {
+        // A paused process accepts connections but completes no handshake, so the short timeout
+        // must cover only the former.
+        let Ok(Ok(_)) = timeout(QUERY_TIMEOUT, catena_transport::connect_tcp(addr)).await else {
+            return Ok(None);
+        };
+        Some(connecting.await.map_err(|why| root_cause(&why))?)
+    } else {
+        let connected = timeout(QUERY_TIMEOUT, connecting).await;
+        connected.ok().and_then(Result::ok)
+    };
+    let client = channel.map(Client::new);
+    Ok(client.map(|client| client.max_decoding_message_size(2 * limits::CONFIG_BYTES_MAX)))
 }
 
 /// Returns the duplicate that runs at `addr`, if any. If `original` is set, also asks that duplicate
 /// to exit in favor of the process at the address `original`.
-async fn query(me: NodeIdentity, addr: &str, original: Option<&str>) -> Option<Duplicate> {
-    let mut request = tonic::Request::new(wire::NodeStatusRequest::default());
+///
+/// # Errors
+/// A process runs at `addr`, but one end does not accept the other's certificate or TLS mode. That
+/// is no evidence for a duplicate or against one.
+async fn query(
+    me: NodeIdentity,
+    security: &Security,
+    addr: &str,
+    original: Option<&str>,
+) -> Result<Option<Duplicate>, String> {
+    let mut request = Request::new(wire::NodeStatusRequest::default());
     if let Some(Ok(original)) = original.map(str::parse) {
         request.metadata_mut().insert(DUPLICATE_AT, original);
     }
-    let response = connect(addr).await?.node_status(request).await.ok()?;
+    let Some(mut client) = connect(security, addr, Peer::Node(me.node)).await? else {
+        return Ok(None);
+    };
+    let response = match client.node_status(request).await {
+        Ok(response) => response,
+        Err(why) if why.code() == Code::Unauthenticated => return Err(why.message().to_owned()),
+        Err(_) => return Ok(None),
+    };
     let status = response.get_ref();
     let is_duplicate = status.cluster_id[..] == me.cluster.to_bytes()
         && status.node_id == me.node.get()
         && status.disk_id[..] == me.disk.to_bytes()
         && status.incarnation != me.incarnation.get();
-    is_duplicate.then(|| Duplicate {
+    Ok(is_duplicate.then(|| Duplicate {
         uptime: Duration::from_millis(status.uptime_ms),
         is_yielding: response.metadata().contains_key(YIELDING),
-    })
+    }))
 }
 
 async fn query_with_timeout(
-    me: NodeIdentity,
+    ctx: &PeerContext,
     addr: &str,
     original: Option<&str>,
 ) -> Option<Duplicate> {
-    timeout(QUERY_TIMEOUT, query(me, addr, original))
-        .await
-        .ok()?
+    let querying = query(ctx.identity, &ctx.security, addr, original);
+    timeout(QUERY_TIMEOUT, querying).await.ok()?.ok()?
 }
 
 /// Returns the address of a running duplicate, before this process listens on `advertised`.
 pub(crate) async fn find_at_start(
     me: NodeIdentity,
+    security: &Security,
     advertised: &str,
     config: &ClusterConfig,
     masters: &[String],
@@ -197,27 +233,42 @@ pub(crate) async fn find_at_start(
         // In a longer chain the peers refuse a duplicate. A solo member has to query.
         let mut chains = config.chains.values();
         if has_moved || chains.any(|c| c.members.len() == 1 && c.position(me.node).is_some()) {
-            addrs.extend(addresses_known_to_others(me, config, masters, within).await);
+            addrs.extend(addresses_known_to_others(me, security, config, masters, within).await);
         }
         addrs.remove(advertised);
         let queries = addrs
             .iter()
-            .map(|addr| runs_at(me, addr, UNRESPONSIVE_TIMEOUT));
+            .map(|addr| runs_at(me, security, addr, UNRESPONSIVE_TIMEOUT));
         join_all(queries).await.into_iter().flatten().next()
     };
     // A cloned machine keeps its name, which may still lead to the original.
-    let (elsewhere, here) = tokio::join!(elsewhere, runs_at(me, advertised, within));
+    let (elsewhere, here) = tokio::join!(elsewhere, runs_at(me, security, advertised, within));
     elsewhere.or(here)
 }
 
 /// Returns `addr` if a duplicate runs there. If that process is about to exit, waits for it to do
 /// so, for at most `within`.
-async fn runs_at(me: NodeIdentity, addr: &str, within: Duration) -> Option<String> {
+async fn runs_at(
+    me: NodeIdentity,
+    security: &Security,
+    addr: &str,
+    within: Duration,
+) -> Option<String> {
     let querying = async {
-        while query(me, addr, None).await?.is_yielding {
+        loop {
+            let found = query(me, security, addr, None).await.unwrap_or_else(|why| {
+                tracing::warn!(
+                    addr,
+                    why,
+                    "cannot identify the process at an address of this node; if it is this node, kill it"
+                );
+                None
+            });
+            if !found?.is_yielding {
+                return Some(addr.to_owned());
+            }
             tokio::time::sleep(QUERY_EVERY).await;
         }
-        Some(addr.to_owned())
     };
     timeout(within, querying).await.unwrap_or_else(|_| {
         if within == UNRESPONSIVE_TIMEOUT {
@@ -233,6 +284,7 @@ async fn runs_at(me: NodeIdentity, addr: &str, within: Duration) -> Option<Strin
 /// Returns the addresses that the masters and a few nodes, chain peers first, have for this node.
 async fn addresses_known_to_others(
     me: NodeIdentity,
+    security: &Security,
     config: &ClusterConfig,
     masters: &[String],
     within: Duration,
@@ -245,23 +297,27 @@ async fn addresses_known_to_others(
     let mut nodes: Vec<_> = config.nodes.values().collect();
     nodes.retain(|info| info.node != me.node);
     nodes.sort_by_key(|info| !peers.contains(&info.node));
-    let nodes = nodes
-        .iter()
-        .take(NODES_QUERIED_MAX)
-        .map(|n| (&n.addr, false));
+    let nodes = nodes.iter().take(NODES_QUERIED_MAX);
+    let nodes = nodes.map(|n| (&n.addr, Some(n.node)));
     let masters = config.masters.iter().map(|m| &m.addr).chain(masters);
-    let others: BTreeSet<_> = nodes.chain(masters.map(|addr| (addr, true))).collect();
+    let others: BTreeSet<_> = nodes.chain(masters.map(|addr| (addr, None))).collect();
     let mut queries = Vec::new();
-    for (addr, is_master) in others {
-        queries.push(timeout(within, address_known_at(me, addr, is_master)));
+    for (addr, node) in others {
+        let peer = node.map_or(Peer::AnyMaster, Peer::Node);
+        queries.push(timeout(within, address_known_at(me, security, addr, peer)));
     }
     let responses = join_all(queries).await;
     responses.into_iter().flatten().flatten().collect()
 }
 
-async fn address_known_at(me: NodeIdentity, addr: &str, is_master: bool) -> Option<String> {
-    let mut client = connect(addr).await?;
-    let config = if is_master {
+async fn address_known_at(
+    me: NodeIdentity,
+    security: &Security,
+    addr: &str,
+    peer: Peer,
+) -> Option<String> {
+    let mut client = connect(security, addr, peer).await.ok()??;
+    let config = if peer == Peer::AnyMaster {
         let status = client.master_status(wire::MasterStatusRequest::default());
         status.await.ok()?.into_inner().config
     } else {
@@ -290,13 +346,11 @@ async fn check_suspects(ctx: Arc<PeerContext>) {
     let checking = async {
         loop {
             let addr = duplicates.next_suspect().await;
-            if query_with_timeout(ctx.identity, &addr, None)
-                .await
-                .is_some()
+            if query_with_timeout(&ctx, &addr, None).await.is_some()
                 && duplicates.is_suspected_again(&addr).await
             {
                 duplicates.is_yielding.store(true, Ordering::SeqCst);
-                let other = query_with_timeout(ctx.identity, &addr, None).await;
+                let other = query_with_timeout(&ctx, &addr, None).await;
                 if other.is_some_and(|other| !other.is_yielding) {
                     return addr;
                 }
@@ -322,9 +376,9 @@ async fn watch_former_address(ctx: Arc<PeerContext>, addr: String) {
             if !ctx.peers.is_empty() || ctx.signals.master_connected.load(Ordering::Relaxed) {
                 continue;
             }
-            match query_with_timeout(ctx.identity, &addr, None).await {
+            match query_with_timeout(&ctx, &addr, None).await {
                 Some(other) if other.uptime < clock::now().since(ctx.lifecycle.started) => {
-                    query_with_timeout(ctx.identity, &addr, Some(&ctx.advertised.addr)).await;
+                    query_with_timeout(&ctx, &addr, Some(&ctx.advertised.addr)).await;
                 }
                 Some(_) => ctx.duplicates.suspect(&addr),
                 None => {}

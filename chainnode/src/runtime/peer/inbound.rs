@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use catena_proto::access::Identity;
 use catena_proto::conversion::chain::LinkOpen;
 use catena_proto::conversion::frames::LinkFrame;
 use catena_proto::errors::{Reason, Refusal};
@@ -13,6 +14,7 @@ use catena_proto::message::Body;
 use catena_proto::repair::{CompareCall, FetchRowCall};
 use catena_proto::time::Mono;
 use catena_proto::wire;
+use catena_security::Caller;
 use catena_transport::Connection;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -53,8 +55,9 @@ impl wire::chain_server::Chain for ChainService {
         &self,
         request: Request<Streaming<wire::LinkFrame>>,
     ) -> Result<Response<wire::LinkClosed>, Status> {
+        let caller = Caller::of(&request);
         let (service, mut frames) = (self.clone(), request.into_inner());
-        self.while_serving(async move { service.receive(&mut frames).await })
+        self.while_serving(async move { service.receive(&caller, &mut frames).await })
             .await?;
         Ok(Response::new(wire::LinkClosed {}))
     }
@@ -131,9 +134,14 @@ impl ChainService {
         if !is_greeted {
             return;
         }
+        let admitted = connection.admit_link();
         let (service, mut frames) = (self.clone(), Receiver::new(connection));
         let receiving = async move {
-            if let Err(why) = service.receive(&mut frames).await {
+            let ended = match admitted {
+                Ok(caller) => service.receive(&caller, &mut frames).await,
+                Err(refusal) => Err(refusal.to_status()),
+            };
+            if let Err(why) = ended {
                 frames.refuse(why.message()).await;
             }
             Ok(())
@@ -162,11 +170,13 @@ impl ChainService {
     }
 
     /// Passes frames to the driver until the stream ends or a newer one replaces it.
-    async fn receive(&self, frames: &mut impl Incoming) -> Result<(), Status> {
+    async fn receive(&self, caller: &Caller, frames: &mut impl Incoming) -> Result<(), Status> {
         let first = tokio::time::timeout(OPEN_TIMEOUT, frames.frame()).await;
         let first = first.map_err(|_| invalid("timed out waiting for the first frame"))?;
         let first = first?.and_then(|f| f.open);
         let open = *first.ok_or_else(|| invalid("the first frame must name its sender"))?;
+        // First, so that an impostor can neither replace the node's stream nor move its address.
+        caller.check_is(&Identity::Node(open.node))?;
         if let Err(refusal) = self.check(&open) {
             tracing::warn!(from = %open.node, why = refusal.message, "peer stream refused");
             return Err(refusal.to_status());

@@ -1,6 +1,7 @@
 //! Links between nodes: transports, send queues, heartbeats and failure detection, RTT probes,
-//! state transfer, and the detection of duplicate processes.
+//! state transfer, the spread of the access table, and the detection of duplicate processes.
 
+pub(crate) mod access_gossip;
 pub(crate) mod duplicates;
 pub(crate) mod inbound;
 pub(crate) mod liveness;
@@ -11,6 +12,8 @@ pub(crate) mod state_transfer;
 pub(crate) mod tcp;
 
 use std::sync::Arc;
+
+use catena_security::Security;
 
 use self::duplicates::Duplicates;
 use self::liveness::Peers;
@@ -26,6 +29,7 @@ use crate::runtime::storage::disk_watch::DiskWatch;
 pub(crate) struct PeerContext {
     pub(crate) identity: NodeIdentity,
     pub(crate) advertised: AdvertisedInfo,
+    pub(crate) security: Security,
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) topology: Arc<Topology>,
     pub(crate) inbox: Arc<DriverInbox>,

@@ -10,7 +10,9 @@ use catena_proto::conversion::chain::LinkOpen;
 use catena_proto::ids::NodeId;
 use catena_proto::message::Message;
 use catena_proto::{limits, wire};
+use catena_security::{Peer, Security};
 use futures::StreamExt;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -21,6 +23,7 @@ use super::tcp::{self, LinkError};
 use super::{PeerContext, liveness};
 use crate::runtime::base::clock;
 use crate::runtime::base::grpc::{self, CONNECT_TIMEOUT};
+use crate::runtime::base::reasons::LoggedReasons;
 use crate::runtime::state::work::Work;
 
 /// The initial and the longest reconnect backoff. A returning peer is reached within the latter.
@@ -108,7 +111,7 @@ impl Outgoing {
     async fn run(self) {
         let mut backoff = RETRY_MIN;
         // Log each reason once, and again after a stable stream.
-        let (mut last_logged, mut was_grpc) = (String::new(), false);
+        let (mut logged, mut was_grpc) = (LoggedReasons::default(), false);
         while !self.ctx.lifecycle.is_stopping() && !self.queue.has_ended() {
             // In a large cluster most nodes share no chain with this one and need no connection.
             tokio::select! {
@@ -118,7 +121,7 @@ impl Outgoing {
             }
             let connecting = async {
                 self.ctx.disk.wait_responsive().await;
-                Connection::to(&self.addr).await
+                Connection::to(self.to, &self.addr, &self.ctx.security).await
             };
             let connected = tokio::select! {
                 connected = connecting => connected,
@@ -140,15 +143,15 @@ impl Outgoing {
                     // Only a stable stream resets the backoff, so that a peer that connects and
                     // then refuses is treated like one that is down.
                     if clock::now().since(began) >= STREAM_STABLE_AFTER {
-                        (backoff, last_logged) = (RETRY_MIN, String::new());
+                        backoff = RETRY_MIN;
+                        logged.clear();
                     }
                     why
                 }
                 Err(why) => why,
             };
-            if last_logged != why {
+            if logged.is_new(&why) {
                 tracing::info!(to = %self.to, addr = self.addr, why, "no stream to a peer; retrying");
-                last_logged = why;
             }
             // Jitter keeps nodes that lost each other together from retrying together.
             let jitter = clock::now().as_nanos() % 50;
@@ -213,19 +216,12 @@ enum Connection {
 
 impl Connection {
     /// Connects with plain TCP, which is cheaper, and falls back to gRPC if the peer does not
-    /// support it.
-    async fn to(addr: &str) -> Result<Self, String> {
+    /// support it. If this node dials TLS, both use it.
+    async fn to(node: NodeId, addr: &str, security: &Security) -> Result<Self, String> {
         let silent = |_| LinkError::Silent.to_string();
-        let socket = timeout(
-            CONNECT_TIMEOUT,
-            catena_transport::connect_link(
-                addr,
-                &Default::default(),
-                catena_security::Peer::AnyNode,
-            ),
-        )
-        .await
-        .map_err(silent)?;
+        let peer = Peer::Node(node);
+        let connecting = catena_transport::connect_link(addr, security, peer);
+        let socket = timeout(CONNECT_TIMEOUT, connecting).await.map_err(silent)?;
         let mut socket = socket.map_err(|why| why.to_string())?;
         if timeout(GREETING_TIMEOUT, tcp::greet(&mut socket))
             .await
@@ -234,30 +230,17 @@ impl Connection {
             return Ok(Self::Tcp(socket));
         }
         drop(socket);
-        grpc::connect(addr)
-            .await
-            .map(Self::Grpc)
-            .map_err(|why| why.to_string())
+        grpc::connect(addr, security, peer).await.map(Self::Grpc)
     }
 
     /// Sends frames until the stream ends, and returns the reason.
     async fn send_frames(self, frames: Frames) -> String {
         match self {
-            Self::Tcp(socket) => {
-                let (receipts, socket) = tokio::io::split(socket);
-                // A separate task that is aborted with this call, so that a frame wakes nothing
-                // else.
-                let mut sending = JoinSet::new();
-                sending.spawn(tcp::send(socket, frames));
-                tokio::select! {
-                    biased;
-                    Err(why) = tcp::read_receipts(receipts) => why.to_string(),
-                    Some(ended) = sending.join_next() => match ended {
-                        Ok(Err(why)) => why.to_string(),
-                        Err(why) => why.to_string(),
-                    },
-                }
-            }
+            Self::Tcp(stream) => match stream.into_plain() {
+                Ok(socket) => send_on_tcp(socket.into_split(), frames).await,
+                // The two directions of TLS share their state, and therefore a lock.
+                Err(tls) => send_on_tcp(tokio::io::split(tls), frames).await,
+            },
             Self::Grpc(channel) => {
                 let mut client = wire::chain_client::ChainClient::new(channel)
                     .max_encoding_message_size(limits::LINK_FRAME_BYTES_MAX);
@@ -268,6 +251,27 @@ impl Connection {
                 }
             }
         }
+    }
+}
+
+/// Sends frames on a TCP link until it ends, and returns the reason.
+async fn send_on_tcp(
+    (receipts, socket): (
+        impl AsyncRead + Unpin,
+        impl AsyncWrite + Unpin + Send + 'static,
+    ),
+    frames: Frames,
+) -> String {
+    // A separate task that is aborted with this call, so that a frame wakes nothing else.
+    let mut sending = JoinSet::new();
+    sending.spawn(tcp::send(socket, frames));
+    tokio::select! {
+        biased;
+        Err(why) = tcp::read_receipts(receipts) => why.to_string(),
+        Some(ended) = sending.join_next() => match ended {
+            Ok(Err(why)) => why.to_string(),
+            Err(why) => why.to_string(),
+        },
     }
 }
 
@@ -282,7 +286,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let addr = listener.local_addr().expect("an address").to_string();
         let greets = async { tcp::greet(&mut listener.accept().await.expect("a caller").0).await };
-        let met = tokio::join!(Connection::to(&addr), greets);
+        let plaintext = Security::default();
+        let met = tokio::join!(Connection::to(NodeId::new(2), &addr, &plaintext), greets);
         assert!(matches!(met, (Ok(Connection::Tcp(_)), true)));
     }
 }

@@ -6,7 +6,8 @@
 //! ```
 //!
 //! It shares the gRPC port. A peer that does not return the greeting gets the same frames through
-//! `Chain.Link`.
+//! `Chain.Link`. The connection may use TLS, which keeps what the socket cannot take at once, so
+//! every write is followed by a flush.
 
 use std::convert::Infallible;
 use std::io::{self, IoSlice};
@@ -76,7 +77,7 @@ pub(crate) enum LinkError {
 
 /// Sends the greeting. Returns true if the other end sends it too.
 pub(crate) async fn greet(socket: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> bool {
-    if socket.write_all(GREETING).await.is_err() {
+    if write_flushed(socket, GREETING).await.is_err() {
         return false;
     }
     let (mut expected, mut received) = (&GREETING[..], [0; GREETING.len()]);
@@ -106,7 +107,7 @@ pub(crate) async fn send(
                 write(&mut socket, &encoded).await?;
                 encoded.clear(BUFFER_BYTES);
             }
-            () = &mut quiet => socket.write_u32(PING).await?,
+            () = &mut quiet => write_flushed(&mut socket, &PING.to_be_bytes()).await?,
         }
         quiet.as_mut().reset(Instant::now() + PING_AFTER);
     }
@@ -126,7 +127,12 @@ async fn write(socket: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> io::Res
             bytes => IoSlice::advance_slices(&mut left, bytes),
         }
     }
-    Ok(())
+    socket.flush().await
+}
+
+async fn write_flushed(socket: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
+    socket.write_all(bytes).await?;
+    socket.flush().await
 }
 
 /// Reads receipts until they time out, the connection closes or a refusal arrives.
@@ -226,7 +232,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiver<S> {
         if now >= self.receipt_at + every {
             self.receipt_at = now;
             self.silence.as_mut().reset(now + IDLE_TIMEOUT);
-            let given = timeout(IDLE_TIMEOUT, self.socket.write_u8(RECEIPT)).await;
+            let given = timeout(IDLE_TIMEOUT, write_flushed(&mut self.socket, &[RECEIPT])).await;
             given.map_err(|_| LinkError::Silent)??;
         }
         Ok(())
@@ -240,7 +246,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiver<S> {
     /// Sends the reason for a refusal, best effort, and closes the connection.
     pub(crate) async fn refuse(mut self, why: &str) {
         let sending = async {
-            self.socket.write_all(why.as_bytes()).await?;
+            write_flushed(&mut self.socket, why.as_bytes()).await?;
             self.socket.shutdown().await?;
             // Closing with unread bytes resets the connection, which may discard the reason.
             tokio::io::copy_buf(&mut self.socket, &mut tokio::io::sink()).await
@@ -255,13 +261,20 @@ mod tests {
     use catena_proto::message::{Body, Forward, Message};
     use catena_proto::record::Group;
     use futures::stream;
-    use tokio::io::{DuplexStream, duplex, split};
+    use tokio::io::{BufWriter, DuplexStream, duplex, split};
 
     use super::*;
 
-    /// Returns a connection with a tiny buffer, so that most writes are partial.
-    fn pair() -> (DuplexStream, DuplexStream) {
-        duplex(61)
+    /// One end of a connection. Like TLS, it may keep what is written until it is flushed.
+    type End = BufWriter<DuplexStream>;
+
+    /// Returns a connection with tiny buffers, so that most writes are partial.
+    fn pair() -> (End, End) {
+        let (near, far) = duplex(61);
+        (
+            BufWriter::with_capacity(29, near),
+            BufWriter::with_capacity(29, far),
+        )
     }
 
     fn frame(bytes: usize) -> LinkFrame {
@@ -288,7 +301,7 @@ mod tests {
     }
 
     /// Sends `frames` and keeps the connection open.
-    async fn sender(socket: DuplexStream, frames: Vec<LinkFrame>) -> LinkError {
+    async fn sender(socket: End, frames: Vec<LinkFrame>) -> LinkError {
         let (receipts, socket) = split(socket);
         tokio::select! {
             Err(why) = send(socket, stream::iter(frames).chain(stream::pending())) => why,
@@ -332,7 +345,7 @@ mod tests {
         for byte in bytes {
             sleep(PING_AFTER).await;
             assert!(!listening.is_finished());
-            near.write_u8(byte).await.expect("written");
+            write_flushed(&mut near, &[byte]).await.expect("written");
         }
         assert_eq!(reading.await.expect("it ends").expect("a frame"), frame(50));
     }
@@ -383,10 +396,11 @@ mod tests {
             let (mut near, far) = pair();
             let mut receiver = Receiver::new(far);
             for _ in 0..before {
-                near.write_u32(0).await.expect("written");
+                write_flushed(&mut near, &[0; 4]).await.expect("written");
                 receiver.read().await.expect("an empty frame");
             }
-            near.write_u32(max as u32 + 1).await.expect("written");
+            let length = (max as u32 + 1).to_be_bytes();
+            write_flushed(&mut near, &length).await.expect("written");
             let why = receiver.read().await.expect_err("refused").to_string();
             assert!(why.contains(&format!("at most {max}")), "{why}");
             let ((), Err(received)) = tokio::join!(receiver.refuse(&why), read_receipts(near));

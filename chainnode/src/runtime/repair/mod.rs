@@ -5,6 +5,8 @@ pub(crate) mod scrub;
 
 use std::sync::Arc;
 
+use catena_security::Security;
+
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::base::metrics::Metrics;
 use crate::runtime::state::lifecycle::Lifecycle;
@@ -17,6 +19,7 @@ use crate::runtime::storage::throttle::RepairThrottle;
 /// The state that scrub and digest requests use.
 pub(crate) struct RepairContext {
     pub(crate) identity: NodeIdentity,
+    pub(crate) security: Security,
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) topology: Arc<Topology>,
     pub(crate) signals: Arc<ControlSignals>,

@@ -440,11 +440,8 @@ impl Scrub {
         match self.clients.get(&node) {
             Some((known, client)) if *known == addr => Some(client.clone()),
             _ => {
-                let channel = catena_transport::lazy_channel(
-                    &grpc::endpoint(&addr).ok()?,
-                    &Default::default(),
-                    catena_security::Peer::AnyNode,
-                );
+                let endpoint = grpc::endpoint(&addr).ok()?;
+                let channel = grpc::lazy_channel(&endpoint, &self.ctx.security, node);
                 let client =
                     Client::new(channel).max_decoding_message_size(limits::LINK_FRAME_BYTES_MAX);
                 self.clients.insert(node, (addr, client.clone()));

@@ -1,5 +1,5 @@
 //! Forwarding of unary calls by one hop to the responsible node, for clients that know only one
-//! address.
+//! address. A forwarded call names its caller, whose rights the receiver checks again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,15 +10,16 @@ use catena_proto::call::{
 use catena_proto::conversion::write::UnaryWrite;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::NodeId;
-use catena_proto::time::Mono;
 use catena_proto::{limits, wire};
+use catena_security::Security;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tonic::transport::Channel;
-use tonic::{Request, Status};
+use tonic::{Code, Status};
 
+use super::requester::Requester;
 use super::scans::send_page;
-use crate::runtime::base::{clock, grpc};
+use crate::runtime::base::grpc;
 use crate::runtime::state::topology::Topology;
 
 type Client = wire::kv_client::KvClient<Channel>;
@@ -26,6 +27,8 @@ type Client = wire::kv_client::KvClient<Channel>;
 /// Lazily created connections to other nodes, for forwarded calls.
 #[derive(Clone)]
 pub(crate) struct Forwarder {
+    node: NodeId,
+    security: Security,
     topology: Arc<Topology>,
     channels: Arc<Mutex<BTreeMap<ChannelKey, Channel>>>,
 }
@@ -43,8 +46,10 @@ enum Purpose {
 }
 
 impl Forwarder {
-    pub(crate) fn new(topology: Arc<Topology>) -> Self {
+    pub(crate) fn new(node: NodeId, security: Security, topology: Arc<Topology>) -> Self {
         Self {
+            node,
+            security,
             topology,
             channels: Arc::default(),
         }
@@ -85,11 +90,7 @@ impl Forwarder {
                         .initial_stream_window_size(limits::WATCH_WINDOW_BYTES)
                         .initial_connection_window_size(limits::WATCH_CONNECTION_WINDOW_BYTES),
                 };
-                let lazy = catena_transport::lazy_channel(
-                    &endpoint,
-                    &Default::default(),
-                    catena_security::Peer::AnyNode,
-                );
+                let lazy = grpc::lazy_channel(&endpoint, &self.security, node);
                 channels.insert(key, lazy.clone());
                 lazy
             }
@@ -99,34 +100,26 @@ impl Forwarder {
             .max_encoding_message_size(limits::UNARY_BYTES_MAX))
     }
 
-    fn request<T>(message: T, deadline: Mono) -> Request<T> {
-        let mut request = Request::new(message);
-        request.set_timeout(clock::until(deadline));
-        request
-    }
-
     /// Forwards a write to the head. If the response is lost the outcome is unknown, so the write
     /// is never retried from here.
     pub(crate) async fn write(
         &self,
         to: NodeId,
         mut call: WriteCall,
-        deadline: Mono,
+        by: &Requester,
     ) -> Result<wire::WriteResponse, Status> {
         let mut client = self.client(to)?;
         call.header.forwarded = true;
         let response = match UnaryWrite::from(call) {
-            UnaryWrite::Put(m) => client.put(Self::request(m, deadline)).await,
-            UnaryWrite::Delete(m) => client.delete(Self::request(m, deadline)).await,
-            UnaryWrite::CompareAndSwap(m) => {
-                client.compare_and_swap(Self::request(m, deadline)).await
-            }
-            UnaryWrite::Increment(m) => client.increment(Self::request(m, deadline)).await,
-            UnaryWrite::Append(m) => client.append(Self::request(m, deadline)).await,
+            UnaryWrite::Put(m) => client.put(by.forwarded(m)).await,
+            UnaryWrite::Delete(m) => client.delete(by.forwarded(m)).await,
+            UnaryWrite::CompareAndSwap(m) => client.compare_and_swap(by.forwarded(m)).await,
+            UnaryWrite::Increment(m) => client.increment(by.forwarded(m)).await,
+            UnaryWrite::Append(m) => client.append(by.forwarded(m)).await,
         };
         response
             .map(tonic::Response::into_inner)
-            .map_err(|status| Self::relay_error(to, status))
+            .map_err(|status| self.relay_error(to, status))
     }
 
     /// Forwards a batch to the head, like [`Self::write`].
@@ -134,34 +127,58 @@ impl Forwarder {
         &self,
         to: NodeId,
         mut call: BatchCall,
-        deadline: Mono,
+        by: &Requester,
     ) -> Result<wire::WriteResponse, Status> {
         let mut client = self.client(to)?;
         call.header.forwarded = true;
-        let response = client.batch(Self::request(call.into(), deadline)).await;
+        let response = client.batch(by.forwarded(call.into())).await;
         response
             .map(tonic::Response::into_inner)
-            .map_err(|status| Self::relay_error(to, status))
+            .map_err(|status| self.relay_error(to, status))
     }
 
     /// Converts the remote node's error, or the transport's, to a refusal that names the node.
-    fn relay_error(to: NodeId, status: Status) -> Status {
-        let refusal = Refusal::from_status(&status);
-        let message = format!("node {to}: {}", refusal.message);
-        Refusal { message, ..refusal }.to_status()
+    fn relay_error(&self, to: NodeId, status: Status) -> Status {
+        let (me, refusal) = (self.node, Refusal::from_status(&status));
+        let (reason, source) = match refusal.reason {
+            // This is about the connection between the nodes. The client can try another node.
+            Reason::TlsRequired => (
+                Reason::NotReady,
+                format!("node {me} cannot forward to node {to}"),
+            ),
+            // This may be about the caller or about this node's certificate.
+            Reason::Unauthenticated => (refusal.reason, format!("node {to}, called by node {me}")),
+            reason => (reason, format!("node {to}")),
+        };
+        let message = format!("{source}: {}", refusal.message);
+        Refusal {
+            reason,
+            message,
+            ..refusal
+        }
+        .to_status()
+    }
+
+    /// Like [`Self::relay_error`] for a refusal of credentials or rights. Other errors stay as they
+    /// are.
+    pub(crate) fn relay_access_error(&self, to: NodeId, status: Status) -> Status {
+        match status.code() {
+            Code::Unauthenticated | Code::PermissionDenied => self.relay_error(to, status),
+            _ => status,
+        }
     }
 
     pub(crate) async fn get(
         &self,
         to: NodeId,
         mut call: GetCall,
-        deadline: Mono,
+        by: &Requester,
     ) -> Result<GetResponse, Status> {
         let mut client = self.client(to)?;
         call.header.forwarded = true;
-        let response = client.get(Self::request(call.into(), deadline)).await;
+        let response = client.get(by.forwarded(call.into())).await;
         let response = response
-            .map_err(|status| Self::relay_error(to, status))?
+            .map_err(|status| self.relay_error(to, status))?
             .into_inner();
         response
             .try_into()
@@ -176,17 +193,19 @@ impl Forwarder {
         &self,
         to: NodeId,
         mut call: ScanCall,
-        deadline: Mono,
+        by: &Requester,
         pages: &mpsc::Sender<wire::ScanResponse>,
     ) -> Result<Option<u64>, Status> {
         let mut client = self.client(to)?;
         call.header.forwarded = true;
         let mut stream = client
-            .scan(Self::request(call.into(), deadline))
-            .await?
+            .scan(by.forwarded(call.into()))
+            .await
+            .map_err(|status| self.relay_access_error(to, status))?
             .into_inner();
         let mut sent = 0;
-        while let Some(page) = stream.message().await? {
+        let relayed = |status| self.relay_access_error(to, status);
+        while let Some(page) = stream.message().await.map_err(relayed)? {
             sent += page.rows.len() as u64;
             if !send_page(pages, page)
                 .await
@@ -202,13 +221,14 @@ impl Forwarder {
         &self,
         to: NodeId,
         mut call: OpenSessionCall,
-        deadline: Mono,
+        by: &Requester,
     ) -> Result<wire::OpenSessionResponse, Status> {
         let mut client = self.client(to)?;
         call.header.forwarded = true;
         Ok(client
-            .open_session(Self::request(call.into(), deadline))
-            .await?
+            .open_session(by.forwarded(call.into()))
+            .await
+            .map_err(|status| self.relay_access_error(to, status))?
             .into_inner())
     }
 
@@ -216,13 +236,14 @@ impl Forwarder {
         &self,
         to: NodeId,
         mut call: CloseSessionCall,
-        deadline: Mono,
+        by: &Requester,
     ) -> Result<wire::CloseSessionResponse, Status> {
         let mut client = self.client(to)?;
         call.header.forwarded = true;
         Ok(client
-            .close_session(Self::request(call.into(), deadline))
-            .await?
+            .close_session(by.forwarded(call.into()))
+            .await
+            .map_err(|status| self.relay_access_error(to, status))?
             .into_inner())
     }
 }

@@ -3,9 +3,9 @@
 //! Requests that this node cannot serve are forwarded by one hop.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
+use catena_proto::access::Action;
 use catena_proto::call::{
     BatchCall, CloseSessionCall, DeleteRangeCall, Freshness, GetCall, GetResponse, Header,
     OpenSessionCall, RoutesCall, RoutesPage, ScanCall, WriteCall, WriteResponse,
@@ -18,18 +18,18 @@ use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{ClusterId, NodeId, ShardId};
 use catena_proto::level::Level;
 use catena_proto::op::{Command, Found, Outcome, RequestId};
-use catena_proto::time::Mono;
 use catena_proto::watch::WatchCall;
 use catena_proto::{limits, wire};
+use catena_security::{AuthMode, Caller};
 use futures::StreamExt;
 use tonic::{Request, Response, Status};
 
 use super::ServerContext;
 use super::forward::Forwarder;
+use super::requester::Requester;
 use super::watch::WatchStream;
 use crate::replica::{Refusal as ReplicaRefusal, Request as ReplicaRequest, Submission};
 use crate::runtime::base::clock;
-use crate::runtime::base::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
 use crate::runtime::read::preread::preread;
 use crate::runtime::state::misrouted::check_cluster;
 use crate::runtime::state::topology::Shard;
@@ -46,29 +46,6 @@ const READ_AGAIN_MAX: usize = 16;
 pub(crate) struct KvService {
     pub(crate) ctx: Arc<ServerContext>,
     pub(crate) forwarder: Forwarder,
-}
-
-/// Returns the deadline of a call, from its `grpc-timeout` header.
-fn deadline<T>(request: &Request<T>) -> Mono {
-    let text = request
-        .metadata()
-        .get("grpc-timeout")
-        .and_then(|v| v.to_str().ok());
-    let parsed = text.and_then(|text| {
-        let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-        let number: u64 = number.parse().ok()?;
-        let nanos = match unit {
-            "H" => 3_600_000_000_000,
-            "M" => 60_000_000_000,
-            "S" => 1_000_000_000,
-            "m" => 1_000_000,
-            "u" => 1_000,
-            "n" => 1,
-            _ => return None,
-        };
-        Some(Duration::from_nanos(number.saturating_mul(nanos)))
-    });
-    clock::now().plus(parsed.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX))
 }
 
 pub(crate) fn invalid(why: impl std::fmt::Display) -> Status {
@@ -93,9 +70,9 @@ impl KvService {
         shard: ShardId,
         id: Option<RequestId>,
         command: Command,
-        deadline: Mono,
+        by: &Requester,
     ) -> Result<(Outcome, Found), Refusal> {
-        let began = clock::now();
+        let (began, deadline) = (clock::now(), by.deadline);
         self.ctx.slowdown.apply().await;
         for attempt in 0..READ_AGAIN_MAX {
             if self.ctx.lifecycle.is_stopping() {
@@ -116,7 +93,7 @@ impl KvService {
             };
             let write = Submission {
                 request,
-                caller: None,
+                caller: by.owner,
             };
             let weight = request_bytes(&write);
             let work = Work::Requests(vec![(shard, write)]);
@@ -174,27 +151,27 @@ impl KvService {
         }
     }
 
-    async fn write(&self, call: WriteCall, deadline: Mono) -> Result<wire::WriteResponse, Status> {
+    async fn write(&self, call: WriteCall, by: &Requester) -> Result<wire::WriteResponse, Status> {
         match self.route_write(call.header, &call.key)? {
             Ok(shard) => {
                 let WriteCall { key, op, .. } = call;
                 let command = Command::Write { key, op };
-                self.decide(shard, call.request, command, deadline).await
+                self.decide(shard, call.request, command, by).await
             }
-            Err(head) => self.forwarder.write(head, call, deadline).await,
+            Err(head) => self.forwarder.write(head, call, by).await,
         }
     }
 
     pub(crate) async fn write_batch(
         &self,
         call: BatchCall,
-        deadline: Mono,
+        by: &Requester,
     ) -> Result<wire::WriteResponse, Status> {
         let first = call.batch.first_key().cloned().unwrap_or_default();
         match self.route_write(call.header, &first)? {
             Ok(shard) => {
                 let command = Command::Batch(call.batch);
-                self.decide(shard, call.request, command, deadline).await
+                self.decide(shard, call.request, command, by).await
             }
             Err(_)
                 if self.ctx.topology.config().level < Level::RELEASE_0_2
@@ -204,7 +181,7 @@ impl KvService {
                 let why = "batches that read, or have an `else`, need catena 0.2 on every node and master";
                 Err(Refusal::new(Reason::NotReady, why).to_status())
             }
-            Err(head) => self.forwarder.batch(head, call, deadline).await,
+            Err(head) => self.forwarder.batch(head, call, by).await,
         }
     }
 
@@ -213,9 +190,9 @@ impl KvService {
         shard: ShardId,
         request: Option<RequestId>,
         command: Command,
-        deadline: Mono,
+        by: &Requester,
     ) -> Result<wire::WriteResponse, Status> {
-        let done = self.execute(shard, request, command, deadline).await;
+        let done = self.execute(shard, request, command, by).await;
         let (outcome, found) = done.map_err(|refusal| {
             self.ctx.metrics.stats.record_refusal(refusal.reason);
             refusal.to_status()
@@ -228,7 +205,7 @@ impl KvService {
         Ok(response.into())
     }
 
-    /// Parses and validates a write, then executes it here or forwards it to the head.
+    /// Parses and authorizes a write, then executes it here or forwards it to the head.
     async fn parsed_write<T>(
         &self,
         request: Request<T>,
@@ -236,11 +213,12 @@ impl KvService {
     where
         WriteOrBatch: TryFrom<T, Error = ParseError>,
     {
-        let deadline = deadline(&request);
+        let by = &Requester::of(&request);
         let call = WriteOrBatch::try_from(request.into_inner()).map_err(invalid)?;
+        by.authorize_write(&call)?;
         let response = match call {
-            WriteOrBatch::Write(call) => self.write(call, deadline).await,
-            WriteOrBatch::Batch(call) => self.write_batch(call, deadline).await,
+            WriteOrBatch::Write(call) => self.write(call, by).await,
+            WriteOrBatch::Batch(call) => self.write_batch(call, by).await,
         };
         response.map(Response::new)
     }
@@ -263,7 +241,7 @@ impl KvService {
             .find(|n| *n != self.ctx.identity.node)
     }
 
-    async fn get_one(&self, call: GetCall, deadline: Mono) -> Result<GetResponse, Status> {
+    async fn get_one(&self, call: GetCall, by: &Requester) -> Result<GetResponse, Status> {
         self.check(call.header.cluster)?;
         let chain = self.chain_of(&call.key)?;
         let refused = match self.local(&chain) {
@@ -271,14 +249,21 @@ impl KvService {
             Some(shard) => {
                 let response = match call.stale {
                     Some(bound) => {
-                        let read = self
-                            .ctx
-                            .reads
-                            .wait_and_get_stale(&shard, &call.key, bound, deadline);
-                        read.await
+                        let read = self.ctx.reads.wait_and_get_stale(
+                            &shard,
+                            &call.key,
+                            bound,
+                            by.deadline,
+                        );
+                        let read = read.await;
+                        // The read may have waited for a write that followed a revocation.
+                        if self.ctx.security.auth() == AuthMode::Enforce {
+                            by.caller.authorize(Action::Get(&call.key))?;
+                        }
+                        read
                     }
                     None => {
-                        let row = self.ctx.reads.get(&shard, &call.key, deadline).await;
+                        let row = self.ctx.reads.get(&shard, &call.key, by.deadline).await;
                         row.map(|row| (row, Freshness::default()))
                     }
                 };
@@ -302,7 +287,7 @@ impl KvService {
             .read_fallback(&chain)
             .filter(|_| elsewhere && !call.header.forwarded)
         {
-            Some(node) => self.forwarder.get(node, call, deadline).await,
+            Some(node) => self.forwarder.get(node, call, by).await,
             None => Err(refused.to_status()),
         }
     }
@@ -312,8 +297,9 @@ impl KvService {
         shard: ShardId,
         forwarded: bool,
         command: Command,
-        deadline: Mono,
+        by: &Requester,
     ) -> Result<Result<Outcome, catena_proto::ids::NodeId>, Status> {
+        by.caller.authorize(Action::Command(&command))?;
         let Some(chain) = self.ctx.topology.config().chains.get(&shard).cloned() else {
             let why = format!("there is no shard {shard}");
             return Err(Refusal::new(Reason::WrongChain, why).to_status());
@@ -321,7 +307,7 @@ impl KvService {
         if let Err(head) = self.route_to_head(&self.ctx.topology.newest_chain(chain), forwarded)? {
             return Ok(Err(head));
         }
-        let done = self.execute(shard, None, command, deadline).await;
+        let done = self.execute(shard, None, command, by).await;
         done.map(|(outcome, _)| Ok(outcome))
             .map_err(|r| r.to_status())
     }
@@ -335,9 +321,10 @@ impl wire::kv_server::Kv for KvService {
         &self,
         request: Request<wire::GetRequest>,
     ) -> Result<Response<wire::GetResponse>, Status> {
-        let deadline = deadline(&request);
+        let by = &Requester::of(&request);
         let call = GetCall::try_from(request.into_inner()).map_err(invalid)?;
-        Ok(Response::new(self.get_one(call, deadline).await?.into()))
+        by.caller.authorize(Action::Get(&call.key))?;
+        Ok(Response::new(self.get_one(call, by).await?.into()))
     }
 
     async fn put(
@@ -368,9 +355,13 @@ impl wire::kv_server::Kv for KvService {
         &self,
         request: Request<wire::GetManyRequest>,
     ) -> Result<Response<wire::GetManyResponse>, Status> {
-        let deadline = deadline(&request);
+        let by = &Requester::of(&request);
         let calls = get_calls(request.into_inner()).map_err(invalid)?;
-        let reads = calls.into_iter().map(|call| self.get_one(call, deadline));
+        let permissions = by.caller.permissions();
+        for call in &calls {
+            permissions.check(Action::Get(&call.key))?;
+        }
+        let reads = calls.into_iter().map(|call| self.get_one(call, by));
         let mut reads = futures::stream::iter(reads).buffered(CONCURRENT_GETS_MAX);
         let (mut rows, mut bytes) = (Vec::new(), 0);
         while let Some(row) = reads.next().await {
@@ -391,12 +382,11 @@ impl wire::kv_server::Kv for KvService {
         &self,
         request: Request<wire::DeleteRangeRequest>,
     ) -> Result<Response<wire::DeleteRangeResponse>, Status> {
-        let deadline = deadline(&request);
+        let by = &Requester::of(&request);
         let call = DeleteRangeCall::try_from(request.into_inner()).map_err(invalid)?;
+        by.caller.authorize(Action::DeleteRange(&call.range))?;
         self.check(call.header.cluster)?;
-        self.delete_first_keys(call, deadline)
-            .await
-            .map(Response::new)
+        self.delete_first_keys(call, by).await.map(Response::new)
     }
 
     async fn compare_and_swap(
@@ -438,13 +428,14 @@ impl wire::kv_server::Kv for KvService {
         &self,
         request: Request<wire::ScanRequest>,
     ) -> Result<Response<Self::ScanStream>, Status> {
-        let deadline = deadline(&request);
+        let by = &Requester::of(&request);
         let call = ScanCall::try_from(request.into_inner()).map_err(invalid)?;
+        by.caller.authorize(Action::Scan(&call.range))?;
         self.check(call.header.cluster)?;
         if call.one_moment && call.reverse {
             return Err(invalid("a snapshot scan cannot run in reverse"));
         }
-        self.begin_scan(call, deadline).map(Response::new)
+        self.begin_scan(call, by).map(Response::new)
     }
 
     type WatchStream = WatchStream;
@@ -453,21 +444,23 @@ impl wire::kv_server::Kv for KvService {
         &self,
         request: Request<wire::WatchRequest>,
     ) -> Result<Response<WatchStream>, Status> {
+        let caller = Caller::of(&request);
         let call = WatchCall::try_from(request.into_inner()).map_err(invalid)?;
+        caller.authorize(Action::Watch(&call.range))?;
         self.check(call.header.cluster)?;
-        Ok(Response::new(self.begin_watch(call)?))
+        Ok(Response::new(self.begin_watch(call, caller)?))
     }
 
     async fn open_session(
         &self,
         request: Request<wire::OpenSessionRequest>,
     ) -> Result<Response<wire::OpenSessionResponse>, Status> {
-        let deadline = deadline(&request);
+        let by = &Requester::of(&request);
         let call = OpenSessionCall::try_from(request.into_inner()).map_err(invalid)?;
         self.check(call.header.cluster)?;
         let (shard, forwarded) = (call.shard, call.header.forwarded);
         match self
-            .session(shard, forwarded, Command::OpenSession, deadline)
+            .session(shard, forwarded, Command::OpenSession, by)
             .await?
         {
             Ok(Outcome::SessionOpened { session }) => {
@@ -481,7 +474,7 @@ impl wire::kv_server::Kv for KvService {
             )),
             Err(head) => self
                 .forwarder
-                .open_session(head, call, deadline)
+                .open_session(head, call, by)
                 .await
                 .map(Response::new),
         }
@@ -491,16 +484,16 @@ impl wire::kv_server::Kv for KvService {
         &self,
         request: Request<wire::CloseSessionRequest>,
     ) -> Result<Response<wire::CloseSessionResponse>, Status> {
-        let deadline = deadline(&request);
+        let by = &Requester::of(&request);
         let call = CloseSessionCall::try_from(request.into_inner()).map_err(invalid)?;
         self.check(call.header.cluster)?;
         let (shard, forwarded) = (call.shard, call.header.forwarded);
         let command = Command::CloseSession(call.session);
-        match self.session(shard, forwarded, command, deadline).await? {
+        match self.session(shard, forwarded, command, by).await? {
             Ok(_) => Ok(Response::new(wire::CloseSessionResponse {})),
             Err(head) => self
                 .forwarder
-                .close_session(head, call, deadline)
+                .close_session(head, call, by)
                 .await
                 .map(Response::new),
         }

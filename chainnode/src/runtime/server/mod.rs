@@ -2,17 +2,22 @@
 //!
 //! Admission control starts with the connection limits in `listener`. Each service then bounds its
 //! own queues and refuses excess requests with a retry delay.
+//!
+//! Each handler authorizes its request right after parsing it, before anything is routed, read or
+//! logged. Functions below the handlers check no rights.
 
 pub(crate) mod forward;
 pub(crate) mod kv;
 pub(crate) mod listener;
 pub(crate) mod pipe;
+mod requester;
 pub(crate) mod scans;
 pub(crate) mod watch;
 
 use std::sync::Arc;
 
 use catena_proto::level::ProtocolRange;
+use catena_security::Security;
 
 use self::scans::ScanPermits;
 use self::watch::Watches;
@@ -30,6 +35,7 @@ use crate::runtime::state::work::DriverInbox;
 pub(crate) struct ServerContext {
     pub(crate) identity: NodeIdentity,
     pub(crate) speaks: ProtocolRange,
+    pub(crate) security: Security,
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) topology: Arc<Topology>,
     pub(crate) inbox: Arc<DriverInbox>,

@@ -22,6 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::kv::KvService;
+use super::requester::Requester;
 use crate::engine::PageLimit;
 use crate::replica::ReadPage;
 use crate::runtime::base::limits::SCAN_PAGES_MAX;
@@ -137,9 +138,24 @@ fn is_supported_by_0_1(call: &ScanCall) -> bool {
     !call.one_moment && call.stale.is_none_or(|bound| bound.seen == Seq::ZERO)
 }
 
+/// Marks the error of a range delete as indefinite if keys have been deleted, because a definite
+/// one promises that the call had no effect.
+fn after_deleting(deleted: u64, error: Status) -> Status {
+    if deleted == 0 {
+        return error;
+    }
+    let refusal = Refusal::from_status(&error);
+    let partial = Refusal {
+        message: format!("after deleting {deleted} keys: {}", refusal.message),
+        indefinite: true,
+        ..refusal
+    };
+    partial.to_status()
+}
+
 impl KvService {
     /// Starts a scan on a task that reads a bounded number of pages ahead.
-    pub(crate) fn begin_scan(&self, call: ScanCall, deadline: Mono) -> Result<Pages, Status> {
+    pub(crate) fn begin_scan(&self, call: ScanCall, by: &Requester) -> Result<Pages, Status> {
         let Ok(permit) = Arc::clone(&self.ctx.scan_permits.scans).try_acquire_owned() else {
             let most = limits::SCANS_PER_NODE_MAX;
             let why = format!("{most} scans are in progress on this node; retry later");
@@ -148,7 +164,7 @@ impl KvService {
         let (pages, stream) = mpsc::channel(SCAN_PAGES_MAX);
         // The error has its own channel, so that it is delivered even if the page channel is full.
         let (final_status, end) = oneshot::channel();
-        let scan = self.clone().scan_all(call, deadline, pages);
+        let scan = self.clone().scan_all(call, by.clone(), pages);
         tokio::spawn(async move {
             if let Err(why) = scan.await {
                 // The client may have disconnected.
@@ -259,7 +275,7 @@ impl KvService {
     async fn scan_all(
         self,
         call: ScanCall,
-        deadline: Mono,
+        by: Requester,
         pages: PageSender,
     ) -> Result<(), Status> {
         let chains = self.ctx.topology.chains_covering(&call.range);
@@ -278,7 +294,7 @@ impl KvService {
                 rows: left,
                 fresh: true,
             };
-            let here = self.scan_chain(&call, &chain, &mut rest, deadline, &pages);
+            let here = self.scan_chain(&call, &chain, &mut rest, by.deadline, &pages);
             let here = here.await;
             left = rest.rows;
             // Another member can resume where this one stopped, but not in the middle of a
@@ -300,10 +316,7 @@ impl KvService {
                         limit: Some(left),
                         ..call.clone()
                     };
-                    let sent = self
-                        .forwarder
-                        .scan(node, remainder, deadline, &pages)
-                        .await?;
+                    let sent = self.forwarder.scan(node, remainder, &by, &pages).await?;
                     left = left.saturating_sub(sent.unwrap_or(0));
                     sent.is_some()
                 }
@@ -319,7 +332,7 @@ impl KvService {
     pub(crate) async fn delete_first_keys(
         &self,
         call: DeleteRangeCall,
-        deadline: Mono,
+        by: &Requester,
     ) -> Result<wire::DeleteRangeResponse, Status> {
         if call.range.is_empty() {
             return Ok(wire::DeleteRangeResponse::default());
@@ -337,12 +350,13 @@ impl KvService {
             keys_only: true,
             one_moment: false,
         };
-        let mut found = self.begin_scan(find, deadline)?;
+        let mut found = self.begin_scan(find, by)?;
         let mut deleted = 0;
         let mut last = None;
         while let Some(page) = found.next().await {
+            let page = page.map_err(|why| after_deleting(deleted, why))?;
             // A page never spans shards.
-            for rows in page?.rows.chunks(limits::BATCH_OPS_MAX) {
+            for rows in page.rows.chunks(limits::BATCH_OPS_MAX) {
                 let changes = rows.iter().map(|row| Change {
                     key: row.key.clone(),
                     op: ChangeOp::Delete,
@@ -357,7 +371,8 @@ impl KvService {
                     request,
                     batch,
                 };
-                self.write_batch(removal, deadline).await?;
+                let written = self.write_batch(removal, by).await;
+                written.map_err(|why| after_deleting(deleted, why))?;
                 deleted += rows.len() as u64;
                 last = rows.last().map(|row| row.key.clone());
             }

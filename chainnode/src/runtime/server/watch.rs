@@ -19,6 +19,7 @@ use catena_proto::watch::{
     KeyChange, WatchBatch, WatchCall, WatchChange, WatchFrom, WatchPosition,
 };
 use catena_proto::{limits, wire};
+use catena_security::Caller;
 use futures::stream::{FuturesUnordered, StreamExt};
 use futures::{Stream, future};
 use tokio::sync::mpsc::error::SendTimeoutError;
@@ -113,7 +114,11 @@ impl Subscriber {
 
 impl KvService {
     /// Starts a watch on a task that follows every shard of the range until one of them fails.
-    pub(crate) fn begin_watch(&self, call: WatchCall) -> Result<WatchStream, Refusal> {
+    pub(crate) fn begin_watch(
+        &self,
+        call: WatchCall,
+        caller: Caller,
+    ) -> Result<WatchStream, Refusal> {
         let (to, messages) = mpsc::channel(WATCH_MESSAGES_MAX);
         let parts = self.parts(&call, &to)?;
         let permits = u32::try_from(parts.len()).unwrap_or(u32::MAX);
@@ -131,7 +136,9 @@ impl KvService {
         let service = self.clone();
         tokio::spawn(async move {
             let _permits = permits;
-            let parts = parts.into_iter().map(|part| service.follow(&call, part));
+            let parts = parts
+                .into_iter()
+                .map(|part| service.follow(&call, &caller, part));
             let mut parts: FuturesUnordered<_> = parts.collect();
             let refusal = tokio::select! {
                 Some(refusal) = parts.next() => refusal,
@@ -190,7 +197,7 @@ impl KvService {
     /// Follows one shard, locally if this node is a member and otherwise through one. Fails over
     /// between members, and ends when all have refused. A call that is marked as forwarded is
     /// served only locally.
-    async fn follow(&self, call: &WatchCall, part: ShardWatch) -> Refusal {
+    async fn follow(&self, call: &WatchCall, caller: &Caller, part: ShardWatch) -> Refusal {
         let ShardWatch {
             shard,
             range,
@@ -225,7 +232,10 @@ impl KvService {
                     self.watch_local(call, &shard, &range, &mut subscriber)
                         .await
                 }
-                None => self.watch_remote(node, call, &range, &mut subscriber).await,
+                None => {
+                    self.watch_remote(node, call, caller, &range, &mut subscriber)
+                        .await
+                }
             };
             if !can_fail_over(refusal.reason) {
                 return refusal;
@@ -351,6 +361,7 @@ impl KvService {
         &self,
         node: NodeId,
         call: &WatchCall,
+        caller: &Caller,
         range: &KeyRange,
         subscriber: &mut Subscriber,
     ) -> Refusal {
@@ -373,10 +384,13 @@ impl KvService {
                 format!("node {node} sent nothing for {after:?}"),
             )
         };
-        let opening = client.watch(Request::new(call.into()));
+        let relayed = |why| Refusal::from_status(&self.forwarder.relay_access_error(node, why));
+        let mut request = Request::new(call.into());
+        caller.forward(request.metadata_mut());
+        let opening = client.watch(request);
         let mut messages = match tokio::time::timeout(limits::WATCH_SILENCE_MAX, opening).await {
             Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return Refusal::from_status(&status),
+            Ok(Err(status)) => return relayed(status),
             Err(_) => return silent(),
         };
         loop {
@@ -386,7 +400,7 @@ impl KvService {
                 Ok(Ok(None)) => {
                     return Refusal::interrupted(format!("node {node} ended the watch"));
                 }
-                Ok(Err(status)) => return Refusal::from_status(&status),
+                Ok(Err(status)) => return relayed(status),
                 Err(_) => return silent(),
             };
             if let Err(refusal) = subscriber.send(message).await {

@@ -208,6 +208,11 @@ impl DataDir {
         })
     }
 
+    /// Returns the directory itself.
+    pub(crate) fn root(&self) -> &Path {
+        &self.dir
+    }
+
     /// Returns the disk space that the directory holds in reserve.
     pub(crate) const fn reserve(&self) -> &Arc<Reserve> {
         &self.reserve

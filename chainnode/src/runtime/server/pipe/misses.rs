@@ -121,7 +121,7 @@ impl Connection {
                 let count = misses.gets.len().min(READS_AT_ONCE);
                 let mut gets: Vec<Get> = misses.gets.drain(..count).collect();
                 misses.gets_bytes -= gets.iter().map(weight).sum::<usize>();
-                self.drop_expired(&mut gets);
+                self.drop_invalid(&mut gets);
                 if !gets.is_empty() {
                     self.misses.jobs.push(get_job(path, gets.into()).boxed());
                 }

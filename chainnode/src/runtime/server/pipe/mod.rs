@@ -21,6 +21,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_proto::access::{Action, SessionOwner};
 use catena_proto::call::{CallBody, CallId, CallResponse, StaleBound};
 use catena_proto::codec::Frame;
 use catena_proto::conversion::ParseError;
@@ -30,6 +31,7 @@ use catena_proto::ids::{Seq, ShardId};
 use catena_proto::limits;
 use catena_proto::op::{Command, RequestId};
 use catena_proto::time::Mono;
+use catena_security::Caller;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream};
@@ -106,6 +108,9 @@ struct Write {
 /// One pipe, implemented as the stream of its response frames.
 pub(crate) struct Connection {
     ctx: Arc<ServerContext>,
+    caller: Caller,
+    /// The owner of the sessions that the caller opens and uses.
+    owner: Option<SessionOwner>,
     number: u64,
     queue: Arc<ReplyQueue>,
     /// The request stream; `None` once it has ended.
@@ -197,11 +202,13 @@ impl Stream for Connection {
 struct Wrote(bool);
 
 impl Connection {
-    fn new(ctx: Arc<ServerContext>, inbound: Streaming<Bytes>) -> Self {
+    fn new(ctx: Arc<ServerContext>, caller: Caller, inbound: Streaming<Bytes>) -> Self {
         let (number, queue) = ctx.replies.connect();
         Self {
             closed: ctx.lifecycle.closed().boxed(),
             ctx,
+            owner: caller.session_owner(),
+            caller,
             number,
             queue,
             inbound: Some(inbound),
@@ -234,6 +241,8 @@ impl Connection {
         let mut preread_bytes = 0;
         let count = calls.len();
         let mut read = Ok(());
+        let caller = self.caller.clone();
+        let permissions = caller.permissions();
         for call in calls {
             let (id, call) = match call {
                 Ok((id, Ok(call))) => (id, call),
@@ -246,6 +255,14 @@ impl Connection {
                     continue;
                 }
             };
+            let action = match &call.body {
+                CallBody::Get { key, .. } => Action::Get(key),
+                CallBody::Command { command, .. } => Action::Command(command),
+            };
+            if let Err(refusal) = permissions.check(action) {
+                self.refuse(id, refusal);
+                continue;
+            }
             let timeout = call.timeout.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX);
             if timeout <= delay {
                 self.refuse(id, self.expired(delay));
@@ -373,7 +390,7 @@ impl Connection {
         };
         let write = Submission {
             request,
-            caller: None,
+            caller: self.owner,
         };
         if is_miss || self.held.blocks(&write.request.command) {
             self.hold(shard, write, is_miss);

@@ -7,11 +7,13 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use catena_proto::access::Action;
 use catena_proto::call::{CallResponse, Freshness, StaleBound};
 use catena_proto::errors::Refusal;
 use catena_proto::ids::Seq;
 use catena_proto::limits;
 use catena_proto::op::Row;
+use catena_security::AuthMode;
 use futures::{FutureExt, StreamExt};
 
 use super::{Connection, Get, ResponseQueue, value_bytes};
@@ -46,21 +48,30 @@ pub(super) struct Reader<'a> {
 }
 
 impl Connection {
-    /// Resumes the postponed reads, and refuses those whose deadline has passed.
+    /// Resumes the postponed reads that are still valid.
     pub(super) fn resume_reads(&mut self) {
         if self.reads.is_empty() {
             return;
         }
         let mut reads = std::mem::take(&mut self.reads);
-        self.drop_expired(&mut reads);
+        self.drop_invalid(&mut reads);
         self.get_all(reads);
     }
 
-    /// Refuses and removes the reads whose deadline has passed.
-    pub(super) fn drop_expired(&mut self, gets: &mut Vec<Get>) {
+    /// Refuses and removes the waiting reads whose deadline has passed or whose grant has been
+    /// revoked. A client can make a read wait for minutes, and so for values written after that.
+    pub(super) fn drop_invalid(&mut self, gets: &mut Vec<Get>) {
         let now = clock::now();
         for get in gets.extract_if(.., |get| get.deadline <= now) {
             self.refuse(get.call, self.expired(now.since(get.since)));
+        }
+        if self.ctx.security.auth() == AuthMode::Enforce {
+            let permissions = self.caller.permissions();
+            gets.retain(|get| {
+                let checked = permissions.check(Action::Get(&get.key));
+                let refuse = |why| self.responses.push(get.call, CallResponse::Refused(why));
+                checked.map_err(refuse).is_ok()
+            });
         }
     }
 

@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use catena_proto::codec::{Frame, FrameCodec, PIPE_PATH};
 use catena_proto::{limits, wire};
+use catena_security::Caller;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tonic::body::Body;
@@ -60,7 +61,8 @@ impl StreamingService<Bytes> for Pipe {
     type Future = Ready<Result<Response<Connection>, Status>>;
 
     fn call(&mut self, request: Request<Streaming<Bytes>>) -> Self::Future {
-        let connection = Connection::new(Arc::clone(&self.0), request.into_inner());
+        let caller = Caller::of(&request);
+        let connection = Connection::new(Arc::clone(&self.0), caller, request.into_inner());
         ready(Ok(Response::new(connection)))
     }
 }
