@@ -20,7 +20,7 @@ use crate::response::{Counter, Deleted, Swap, Value, Written};
 use crate::routing::discovery::{self, ClientInner};
 use crate::scan::Scan;
 use crate::watch::{Watch, WatchRange};
-use crate::{Cause, Error, Options};
+use crate::{Cause, Connector, Error, Options};
 
 /// A handle to a Catena cluster.
 ///
@@ -48,11 +48,13 @@ impl Client {
     /// Connects to a cluster. `endpoints` are the `host:port` addresses of nodes or masters, and
     /// one live endpoint is enough.
     ///
-    /// The client's background tasks run on the current Tokio runtime.
+    /// The client's background tasks run on the current Tokio runtime. Connections are plaintext,
+    /// unless an endpoint is `https://host:port`; [`Client::builder`] sets CAs and credentials.
     ///
     /// # Errors
     /// - [`Cause::Unreachable`]: no endpoint responds within [`Options::connect_timeout`].
     /// - [`Cause::ForeignCluster`]: the endpoints do not belong to [`Options::cluster`].
+    /// - [`Cause::Refused`]: TLS or authentication fails; see [`Error::security`].
     /// - [`Cause::Invalid`]: there is no endpoint, or one is not `host:port`.
     pub async fn connect<E>(endpoints: E, options: Options) -> Result<Self, Error>
     where
@@ -60,7 +62,15 @@ impl Client {
         E::Item: Into<String>,
     {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
-        let inner = Arc::new(discovery::connect(endpoints, options).await?);
+        Self::connect_with(&Connector::default(), endpoints, options).await
+    }
+
+    pub(crate) async fn connect_with(
+        connector: &Connector,
+        endpoints: Vec<String>,
+        options: Options,
+    ) -> Result<Self, Error> {
+        let inner = Arc::new(discovery::connect(connector, endpoints, options).await?);
         Ok(Self { inner })
     }
 

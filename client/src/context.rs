@@ -3,6 +3,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "runtime: retry backoff")]
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
@@ -13,12 +14,14 @@ use catena_proto::ids::NodeId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::Error;
 use crate::limits::{PAUSE_MAX, PAUSE_MIN, READ_ATTEMPT_TIMEOUT, WRITE_ATTEMPT_TIMEOUT};
+use crate::node::Node;
 use crate::plan::budget::Budget;
+use crate::plan::refusals::{Reaction, Refusals};
 use crate::plan::retry::{AttemptError, Attempts, Kind, Next, RetryContext};
 use crate::routing::refresh::Refresher;
 use crate::routing::topology::{ChainHandle, Topology};
+use crate::{Error, ReadFrom};
 
 /// The state that all clones of a client share.
 #[derive(Debug)]
@@ -38,8 +41,16 @@ pub(crate) struct Operation {
     began: Instant,
     timeout: Duration,
     attempts: Attempts,
-    /// The backoff sequence, created on the first retry because most operations need none.
-    backoff: Option<Box<Backoff>>,
+    /// True for a write or a part of one, which only the head executes.
+    needs_head: bool,
+    /// Created on the first retry, because most operations need none.
+    retries: Option<Box<Retries>>,
+}
+
+#[derive(Debug)]
+struct Retries {
+    backoff: Backoff,
+    refusals: Refusals,
 }
 
 /// The destination of an attempt.
@@ -90,6 +101,12 @@ impl Operation {
     pub(crate) const fn attempts(&self) -> usize {
         self.attempts.count()
     }
+
+    /// Returns false if TLS or authentication has failed at `node` during this operation.
+    pub(crate) fn may_use(&self, node: NodeId) -> bool {
+        let retries = self.retries.as_ref();
+        retries.is_none_or(|retries| !retries.refusals.contains(node))
+    }
 }
 
 impl ClientContext {
@@ -109,7 +126,10 @@ impl ClientContext {
 
     /// Starts a sub-operation, such as opening a session, with the deadline of its parent `of`.
     pub(crate) fn begin_nested(&self, kind: Kind, of: &Operation) -> Operation {
-        self.begin_within(kind, of.began, of.timeout)
+        Operation {
+            needs_head: of.needs_head,
+            ..self.begin_within(kind, of.began, of.timeout)
+        }
     }
 
     fn begin_within(&self, kind: Kind, began: Instant, timeout: Duration) -> Operation {
@@ -118,7 +138,8 @@ impl ClientContext {
             began,
             timeout,
             attempts: Attempts::new(kind),
-            backoff: None,
+            needs_head: kind != Kind::Repeatable,
+            retries: None,
         }
     }
 
@@ -135,6 +156,23 @@ impl ClientContext {
         }
     }
 
+    /// Returns the node for a write: the head, or a member that can forward a unary call to it if
+    /// this client cannot establish TLS with the head.
+    pub(crate) fn writer<'a>(
+        &self,
+        chain: &'a ChainHandle,
+        op: &Operation,
+    ) -> Option<&'a Arc<Node>> {
+        let head = chain.head()?;
+        if op.may_use(head.id()) {
+            return Some(head);
+        }
+        let now_ms = self.millis(Instant::now());
+        chain.reader_of(ReadFrom::Any, op.attempts(), now_ms, |node| {
+            op.may_use(node)
+        })
+    }
+
     /// Handles a failed attempt: updates routes, decides the next step and waits for the backoff.
     ///
     /// # Errors
@@ -145,21 +183,56 @@ impl ClientContext {
         failure: AttemptError,
         target: Target<'_>,
     ) -> Result<Step, Error> {
+        // Without a route, the refusal to send one is the better explanation.
+        let unrouted = target
+            .chain
+            .is_none()
+            .then(|| self.refresher.refusal_since(op.began));
+        let failure = unrouted.flatten().map_or(failure, AttemptError::NotSent);
         let learned = self.learn(&failure, target);
         let seeds = &self.topology.env().seeds;
-        let pause = op
-            .backoff
-            .get_or_insert_with(|| Box::new(backoff(seeds.next())))
-            .next()
-            .unwrap_or(PAUSE_MAX);
+        let retries = op.retries.get_or_insert_with(|| {
+            Box::new(Retries {
+                backoff: backoff(seeds.next()),
+                refusals: Refusals::default(),
+            })
+        });
+        let elapsed = op.began.elapsed();
+        let members: Vec<_> = target
+            .chain
+            .into_iter()
+            .flat_map(ChainHandle::member_ids)
+            .collect();
+        let reaction =
+            retries
+                .refusals
+                .react(&failure, target.node, &members, op.needs_head, elapsed);
+        // These retries are bounded by the number of members, so they need no backoff or budget.
+        match reaction {
+            Reaction::Reload => {
+                self.topology.env().connector.expire();
+                return Ok(Step::Again);
+            }
+            Reaction::Detour => {
+                // The node may have left the chain, and cannot report that.
+                self.refresher.want(target.key);
+                return Ok(Step::Again);
+            }
+            Reaction::Usual | Reaction::GiveUp(_) => {}
+        }
+        let pause = retries.backoff.next().unwrap_or(PAUSE_MAX);
         let context = RetryContext {
-            elapsed: op.began.elapsed(),
+            elapsed,
             timeout: op.timeout,
             pause,
             candidates: target.chain.map_or(1, ChainHandle::readers),
             learned,
         };
         let next = op.attempts.decide(&failure, &context);
+        if let Reaction::GiveUp(why) = reaction {
+            let refusal = AttemptError::NotSent(why);
+            return Err(op.attempts.error(op.attempts.verdict(), &refusal, &context));
+        }
         let give_up =
             |op: &Operation| Err(op.attempts.error(op.attempts.verdict(), &failure, &context));
         let step = match next {

@@ -9,16 +9,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_proto::batch::{Batch, BatchError};
-use catena_proto::call::{
-    BatchCall, CallResponse, GetCall, GetResponse, StaleBound, WriteCall, WriteResponse,
-};
+use catena_proto::call::{CallResponse, WriteResponse};
 use catena_proto::conversion::frames::{CallBodyRef, Route};
-use catena_proto::conversion::write::UnaryWrite;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, Seq};
 use catena_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
-use catena_proto::op::{Command, Expect, Found, Outcome, RequestId, WriteOp};
-use catena_proto::wire;
+use catena_proto::op::{Command, Expect, Outcome, WriteOp};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
@@ -32,6 +28,7 @@ use crate::request::Consistency;
 use crate::response::Value;
 use crate::routing::topology::{ChainHandle, Topology};
 use crate::session::RequestIdGuard;
+use crate::unary::invalid_response;
 use crate::{Cause, Error};
 
 impl ClientContext {
@@ -50,9 +47,9 @@ impl ClientContext {
             let chain = self.topology.chain_for(&key);
             let now = op.now();
             let from = self.topology.env().options.read_from;
-            let node = chain
-                .as_deref()
-                .and_then(|chain| chain.reader(from, failed, self.millis(now)));
+            let node = chain.as_deref().and_then(|chain| {
+                chain.reader_of(from, failed, self.millis(now), |node| op.may_use(node))
+            });
             let (Some(chain), Some(node)) = (&chain, node) else {
                 self.handle_missing_route(&mut op, &key, chain.as_deref())
                     .await?;
@@ -131,7 +128,7 @@ impl ClientContext {
         let mut unary = reads || weight > PIPE_REQUEST_BYTES_MAX;
         loop {
             let chain = self.topology.chain_for(key);
-            let node = chain.as_deref().and_then(ChainHandle::head);
+            let node = chain.as_deref().and_then(|chain| self.writer(chain, &op));
             let (Some(chain), Some(node)) = (&chain, node) else {
                 self.handle_missing_route(&mut op, key, chain.as_deref())
                     .await?;
@@ -150,7 +147,7 @@ impl ClientContext {
             }
             let request = request_id.as_ref().map(|request_id| request_id.request);
             let until = op.attempt_deadline(now);
-            let result = if unary {
+            let result = if unary || !chain.is_head(node.id()) {
                 Box::pin(self.write_unary(node, command.clone(), request, until)).await
             } else {
                 let body = CallBodyRef::Command(command, request.as_ref());
@@ -226,7 +223,7 @@ impl ClientContext {
         let mut op = self.begin_nested(Kind::Repeatable, part_of);
         loop {
             let chain = self.topology.chain_for(key);
-            let node = chain.as_deref().and_then(ChainHandle::head);
+            let node = chain.as_deref().and_then(|chain| self.writer(chain, &op));
             let (Some(chain), Some(node)) = (&chain, node) else {
                 self.handle_missing_route(&mut op, key, chain.as_deref())
                     .await?;
@@ -234,9 +231,12 @@ impl ClientContext {
             };
             let body = CallBodyRef::Command(&Command::OpenSession, None);
             let until = op.attempt_deadline(Instant::now());
-            let result = self
-                .pipe_call(chain, node, body, REQUEST_OVERHEAD_BYTES_MAX, until)
-                .await;
+            let result = if chain.is_head(node.id()) {
+                self.pipe_call(chain, node, body, REQUEST_OVERHEAD_BYTES_MAX, until)
+                    .await
+            } else {
+                Box::pin(self.open_session_unary(chain, node, until)).await
+            };
             let failure = match result {
                 Ok(CallResponse::Outcome(Outcome::SessionOpened { session })) => {
                     sessions.opened(session);
@@ -326,123 +326,6 @@ impl ClientContext {
         };
         Box::pin(self.recover(op, failure, target))
     }
-
-    /// Sends one attempt of a read whose response is too large for the pipe.
-    async fn get_unary(
-        &self,
-        node: &Node,
-        key: &Bytes,
-        stale: Option<StaleBound>,
-        until: Instant,
-    ) -> Result<CallResponse, AttemptError> {
-        let request = wire::GetRequest::from(GetCall {
-            header: self.header(),
-            key: key.clone(),
-            stale,
-        });
-        let mut kv = node.kv();
-        let response = unary_call(node, until, kv.get(timed(request, until))).await?;
-        let response = GetResponse::try_from(response).map_err(parse_failure)?;
-        let freshness = response.freshness;
-        Ok(match response.row {
-            Some(row) => CallResponse::Row { row, freshness },
-            None => CallResponse::Absent { freshness },
-        })
-    }
-
-    /// Sends one attempt of a write as a unary call, because the write or the rows that it reads
-    /// may be too large for the pipe.
-    async fn write_unary(
-        &self,
-        node: &Node,
-        command: Command,
-        request: Option<RequestId>,
-        until: Instant,
-    ) -> Result<(CallResponse, Found), AttemptError> {
-        let header = self.header();
-        let mut kv = node.kv();
-        let call = match command {
-            Command::Write { key, op } => WriteCall {
-                header,
-                request,
-                key,
-                op,
-            },
-            Command::Batch(batch) => {
-                let call = wire::BatchRequest::from(BatchCall {
-                    header,
-                    request,
-                    batch,
-                });
-                let response = unary_call(node, until, kv.batch(timed(call, until))).await?;
-                return outcome(response);
-            }
-            Command::OpenSession | Command::CloseSession(_) => {
-                return Err(invalid_response(
-                    "sessions are opened and closed on the pipe",
-                ));
-            }
-        };
-        let response = match UnaryWrite::from(call) {
-            UnaryWrite::Put(w) => unary_call(node, until, kv.put(timed(w, until))).await,
-            UnaryWrite::Delete(w) => unary_call(node, until, kv.delete(timed(w, until))).await,
-            UnaryWrite::CompareAndSwap(w) => {
-                unary_call(node, until, kv.compare_and_swap(timed(w, until))).await
-            }
-            UnaryWrite::Increment(w) => {
-                unary_call(node, until, kv.increment(timed(w, until))).await
-            }
-            UnaryWrite::Append(w) => unary_call(node, until, kv.append(timed(w, until))).await,
-        };
-        outcome(response?)
-    }
-}
-
-fn outcome(response: wire::WriteResponse) -> Result<(CallResponse, Found), AttemptError> {
-    let response = WriteResponse::try_from(response).map_err(parse_failure)?;
-    Ok((CallResponse::Outcome(response.outcome), response.found))
-}
-
-/// Waits for a permit for a unary call, and then for its response.
-async fn unary_call<T>(
-    node: &Node,
-    until: Instant,
-    call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-) -> Result<T, AttemptError> {
-    let waited = tokio::time::timeout_at(until, node.unary_permits.acquire()).await;
-    let Ok(Ok(_permit)) = waited else {
-        return Err(AttemptError::NotSent(
-            "too many large requests are in flight".into(),
-        ));
-    };
-    match tokio::time::timeout_at(until, call).await {
-        Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(from_status(&status)),
-        Err(_) => Err(AttemptError::Silent),
-    }
-}
-
-/// Converts the status of a unary call to an attempt error.
-pub(crate) fn from_status(status: &tonic::Status) -> AttemptError {
-    let mut source = std::error::Error::source(status);
-    while let Some(error) = source {
-        if error.is::<tonic::ConnectError>() {
-            return AttemptError::NotSent(crate::pipe::root_cause(error).into());
-        }
-        source = error.source();
-    }
-    AttemptError::Refused(Box::new(Refusal::from_status(status)))
-}
-
-/// Wraps a message in a request that carries the client's deadline.
-pub(crate) fn timed<T>(message: T, until: Instant) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(message);
-    request.set_timeout(until.saturating_duration_since(Instant::now()));
-    request
-}
-
-fn parse_failure(error: catena_proto::conversion::ParseError) -> AttemptError {
-    invalid_response(&error.to_string())
 }
 
 /// Returns the error for a stale read whose response is older than the requested minimum position
@@ -450,13 +333,6 @@ fn parse_failure(error: catena_proto::conversion::ParseError) -> AttemptError {
 fn too_stale(applied: Seq) -> AttemptError {
     let why = format!("the node is at seq {applied}, behind what the client has already seen");
     AttemptError::Refused(Box::new(Refusal::new(Reason::TooStale, why)))
-}
-
-/// Returns the error for an invalid response, after which the request may have been executed.
-fn invalid_response(what: &str) -> AttemptError {
-    let mut refusal = Refusal::new(Reason::Internal, what);
-    refusal.indefinite = true;
-    AttemptError::Refused(Box::new(refusal))
 }
 
 /// Copies a small value out of its frame, so that the value does not keep the whole frame alive.

@@ -62,12 +62,15 @@
 //! | Expiry | [`Client::put_with_ttl`], [`Client::set_ttl`] |
 //! | Ranges | [`Client::scan`], [`Client::delete_range`] |
 //! | Change streams | [`Client::watch`] |
+//! | TLS and credentials | [`Client::builder`], [`Connector`], [`Error::security`] |
 //! | Administration | [`Masters`], [`status_at`], [`compact_at`] |
 
 pub mod admin;
 mod batch;
+mod builder;
 mod client;
 mod compat;
+mod connector;
 mod context;
 mod error;
 mod execute;
@@ -81,6 +84,7 @@ mod response;
 mod routing;
 mod scan;
 mod session;
+mod unary;
 mod watch;
 
 pub use admin::{
@@ -88,6 +92,7 @@ pub use admin::{
     replica_sizes_at, status_at,
 };
 pub use batch::{Batch, BatchOutcome, BatchResponse};
+pub use builder::ClientBuilder;
 pub use catena_proto::call::Freshness;
 pub use catena_proto::config::{ChainConfig, KeyRange, NodeInfo};
 pub use catena_proto::ids::{ClusterId, NodeId, Seq, ShardId};
@@ -96,7 +101,8 @@ pub use catena_proto::watch::KeyChange;
 pub use client::Client;
 #[doc(hidden)]
 pub use compat::root::*;
-pub use error::{Cause, Error};
+pub use connector::{Channel, Connector, ConnectorBuilder};
+pub use error::{Cause, Error, SecurityFailure};
 pub use options::{Options, ReadFrom};
 pub use request::{Consistency, ScanRange};
 pub use response::{Counter, Deleted, Previous, ScanRow, Swap, Value, Written};

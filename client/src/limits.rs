@@ -44,6 +44,20 @@ pub(crate) const RECONNECT_MIN: Duration = Duration::from_millis(20);
 pub(crate) const RECONNECT_MAX: Duration = Duration::from_secs(1);
 /// Timeout for establishing a connection.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which a node is not dialed again after it refused the handshake or the credentials.
+/// Requests fail with that refusal meanwhile.
+pub(crate) const REFUSED_RECONNECT_DELAY: Duration = Duration::from_millis(500);
+/// Time for which a request that most nodes have refused waits for the unreachable others.
+pub(crate) const REFUSAL_GRACE: Duration = Duration::from_secs(1);
+/// Maximum age of the certificates and token that a call on an open connection uses. A new
+/// connection always reads the files.
+pub(crate) const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// Time to wait for those files, after which their previous contents are used.
+pub(crate) const RELOAD_TIMEOUT: Duration = Duration::from_millis(250);
+/// The buffer between a socket and TLS. Without it, rustls reads 4 KiB per system call.
+pub(crate) const TLS_READ_BUFFER_BYTES: usize = 32 << 10;
+/// Idle time before TCP keepalive probes, which cover connections without a call.
+pub(crate) const TCP_KEEPALIVE: Duration = Duration::from_secs(10);
 /// Interval of HTTP/2 keepalive pings.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without a ping response after which a connection is closed. A busy machine can stall for a

@@ -8,7 +8,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use catena_proto::config::NodeInfo;
 use catena_proto::ids::{ClusterId, NodeId};
@@ -19,12 +18,12 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
-use tonic::transport::{Channel, Endpoint};
 
-use crate::limits::{CONNECT_TIMEOUT, PROBE_INTERVAL, PROBE_TIMEOUT, UNARY_IN_FLIGHT_MAX};
+use crate::connector::Dialer;
+use crate::limits::UNARY_IN_FLIGHT_MAX;
 use crate::pipe::{Dial, Pipe, keep_connected};
 use crate::routing::balancer::Rotation;
-use crate::{Cause, Error, Options};
+use crate::{Channel, Connector, Error, Options};
 
 /// A background task that is aborted on drop.
 #[derive(Debug)]
@@ -46,6 +45,7 @@ impl Drop for Task {
 #[derive(Debug)]
 pub(crate) struct Environment {
     pub(crate) options: Options,
+    pub(crate) connector: Connector,
     pub(crate) cluster: ClusterId,
     pub(crate) runtime: Handle,
     pub(crate) changed: Arc<watch::Sender<u64>>,
@@ -90,11 +90,11 @@ struct Connection {
 impl Node {
     /// Creates the handle. Connections are established on first use.
     pub(crate) fn new(info: NodeInfo, env: &Environment) -> Result<Self, Error> {
-        let endpoint = endpoint(&info.addr)?;
+        let dialer = Dialer::new(&env.connector, &info.addr)?;
         let connection = |_| Connection {
             pipe: Arc::new(Pipe::new(&env.options)),
             dial: Dial {
-                endpoint: endpoint.clone(),
+                dialer: dialer.clone(),
                 cluster: env.cluster,
                 changed: Arc::clone(&env.changed),
                 seed: env.seeds.next(),
@@ -108,12 +108,14 @@ impl Node {
             info,
             connections,
             rotation: Rotation::default(),
-            watches: endpoint
-                .clone()
-                .initial_stream_window_size(WATCH_WINDOW_BYTES)
-                .initial_connection_window_size(WATCH_CONNECTION_WINDOW_BYTES)
-                .connect_lazy(),
-            unary: endpoint.connect_lazy(),
+            unary: dialer.lazy(),
+            watches: dialer
+                .tuned(|endpoint| {
+                    endpoint
+                        .initial_stream_window_size(WATCH_WINDOW_BYTES)
+                        .initial_connection_window_size(WATCH_CONNECTION_WINDOW_BYTES)
+                })
+                .lazy(),
             unary_permits: Semaphore::new(UNARY_IN_FLIGHT_MAX),
         })
     }
@@ -188,24 +190,4 @@ pub(crate) fn kv(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel)
         .max_decoding_message_size(UNARY_BYTES_MAX)
         .max_encoding_message_size(UNARY_BYTES_MAX)
-}
-
-/// Parses `host:port` into an endpoint with the client's transport settings.
-pub(crate) fn endpoint(addr: &str) -> Result<Endpoint, Error> {
-    let bare = addr.strip_prefix("http://").unwrap_or(addr);
-    let named_port = bare.rsplit_once(':').is_some_and(|(host, port)| {
-        !host.is_empty() && port.trim_end_matches('/').parse::<u16>().is_ok()
-    });
-    let endpoint = Endpoint::from_shared(format!("http://{bare}"))
-        .ok()
-        .filter(|_| named_port)
-        .ok_or_else(|| Error::Failed(Cause::Invalid(format!("`{addr}` is not `host:port`"))))?;
-    Ok(endpoint
-        .connect_timeout(CONNECT_TIMEOUT)
-        .tcp_nodelay(true)
-        .tcp_keepalive(Some(Duration::from_secs(10)))
-        .http2_keep_alive_interval(PROBE_INTERVAL)
-        .keep_alive_timeout(PROBE_TIMEOUT)
-        .initial_stream_window_size(2 << 20)
-        .initial_connection_window_size(8 << 20))
 }

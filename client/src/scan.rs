@@ -16,11 +16,12 @@ use tokio::time::Instant;
 use tonic::Streaming;
 
 use crate::context::{ClientContext, Operation, Target};
-use crate::execute::from_status;
+use crate::node::Node;
 use crate::plan::retry::{AttemptError, Kind};
 use crate::request::{ScanRange, at_least_spans_shards};
 use crate::response::ScanRow;
 use crate::routing::topology::ChainHandle;
+use crate::unary::from_status;
 use crate::{Cause, Client, Consistency, Error};
 
 /// A running scan, from [`Client::scan`].
@@ -42,7 +43,7 @@ pub struct Scan {
 #[derive(Debug)]
 struct ShardScan {
     chain: Arc<ChainHandle>,
-    node: NodeId,
+    node: Arc<Node>,
     range: KeyRange,
     pages: Streaming<wire::ScanResponse>,
     /// True once rows of this stream have been returned.
@@ -108,7 +109,11 @@ impl Scan {
         let shared = client.shared();
         let mut op = shared.begin(Kind::Repeatable);
         while let Some(remaining) = self.remaining.clone() {
-            match self.read_page(shared, &remaining, &op).await {
+            let mut opened_at = None;
+            match self
+                .read_page(shared, &remaining, &op, &mut opened_at)
+                .await
+            {
                 Ok(PageResult::Page(page)) if page.rows.is_empty() => {}
                 Ok(PageResult::Page(page)) => {
                     if let Some(current) = &mut self.current {
@@ -131,6 +136,9 @@ impl Scan {
                         // An invalid request would fail again, so it is reported as invalid.
                         if !matches!(&failure, AttemptError::Refused(why) if why.reason == Reason::Invalid)
                         {
+                            if let Some((_, why)) = failure.security() {
+                                return Err(Error::Failed(Cause::Refused(why.to_string())));
+                            }
                             let shard = current.chain.shard;
                             return Err(Error::Failed(Cause::Interrupted(format!(
                                 "the snapshot of shard {shard} was lost with its node: the \
@@ -148,7 +156,10 @@ impl Scan {
                     let target = Target {
                         key: &remaining.start,
                         chain: chain.as_deref(),
-                        node: current.as_ref().map(|current| current.node),
+                        node: current
+                            .as_ref()
+                            .map(|current| current.node.id())
+                            .or(opened_at),
                     };
                     Box::pin(shared.recover(&mut op, failure, target)).await?;
                 }
@@ -162,15 +173,16 @@ impl Scan {
         shared: &ClientContext,
         remaining: &KeyRange,
         op: &Operation,
+        opened_at: &mut Option<NodeId>,
     ) -> Result<PageResult, AttemptError> {
         let until = op.attempt_deadline(Instant::now());
         let wait = async {
             let current = match &mut self.current {
                 Some(current) => current,
-                none => none.insert(open(shared, &self.request, remaining, op).await?),
+                none => none.insert(open(shared, &self.request, remaining, op, opened_at).await?),
             };
             let page = current.pages.message().await;
-            let Some(page) = page.map_err(|status| from_status(&status))? else {
+            let Some(page) = page.map_err(|status| from_status(&current.node, &status))? else {
                 return Ok(PageResult::ShardDone);
             };
             if !page.as_asked && current.needs_0_2 {
@@ -265,12 +277,13 @@ fn next_chain(
     }
 }
 
-/// Opens a scan stream on a member of the next shard.
+/// Opens a scan stream on a member of the next shard, and records the member in `opened_at`.
 async fn open(
     shared: &ClientContext,
     request: &ScanRange,
     remaining: &KeyRange,
     op: &Operation,
+    opened_at: &mut Option<NodeId>,
 ) -> Result<ShardScan, AttemptError> {
     let unknown =
         || AttemptError::NotSent("the chain that holds the range is not known yet".into());
@@ -278,9 +291,10 @@ async fn open(
     let now_ms = shared.millis(Instant::now());
     let from = shared.topology.env().options.read_from;
     let node = chain
-        .reader(from, op.attempts(), now_ms)
+        .reader_of(from, op.attempts(), now_ms, |node| op.may_use(node))
         .ok_or_else(unknown)?
         .clone();
+    *opened_at = Some(node.id());
     let range = intersect(remaining, &chain.range);
     if matches!(request.consistency, Consistency::AtLeast(_)) && range != *remaining {
         let why = at_least_spans_shards(&format!("the range extends beyond shard {}", chain.shard));
@@ -303,10 +317,10 @@ async fn open(
         .kv()
         .scan(wire::ScanRequest::from(call))
         .await
-        .map_err(|status| from_status(&status));
+        .map_err(|status| from_status(&node, &status));
     match response {
         Ok(response) => Ok(ShardScan {
-            node: node.id(),
+            node,
             chain,
             range,
             pages: response.into_inner(),

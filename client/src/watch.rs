@@ -26,11 +26,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::context::{ClientContext, Operation, Target};
-use crate::execute::from_status;
 use crate::node::Task;
 use crate::plan::retry::{AttemptError, Kind};
 use crate::plan::watch::{ClusterTag, Cursor, parse_token, token};
 use crate::routing::topology::{ChainHandle, Topology};
+use crate::unary::from_status;
 use crate::{Cause, Client, Error, Previous, ScanRange, Value};
 
 /// The number of messages buffered for the caller, across all shards.
@@ -154,8 +154,8 @@ impl Watch {
     ///
     /// # Errors
     /// Always [`Error::Failed`]. If no member is available within the client's timeout, calling
-    /// again resumes from the same position. [`Cause::Compacted`] and [`Cause::OutOfRange`] are
-    /// permanent.
+    /// again resumes from the same position. [`Cause::Compacted`], [`Cause::OutOfRange`] and
+    /// [`Cause::Refused`], which follows a revocation, are permanent.
     pub async fn next(&mut self) -> Result<Vec<WatchEvent>, Error> {
         if let Some(fatal) = &self.fatal {
             return Err(fatal.clone());
@@ -442,7 +442,7 @@ impl ShardWatcher {
             return ended(None, false, unknown());
         };
         let from = shared.topology.env().options.read_from;
-        let is_candidate = |member| self.cursor.is_candidate(member);
+        let is_candidate = |member| self.cursor.is_candidate(member) && op.may_use(member);
         let node = chain.reader_of(
             from,
             first + op.attempts(),
@@ -468,7 +468,7 @@ impl ShardWatcher {
         let pending = kv.watch(wire::WatchRequest::from(call));
         let mut messages = match timeout_at(op.attempt_deadline(now), pending).await {
             Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return ended(at, false, from_status(&status)),
+            Ok(Err(status)) => return ended(at, false, from_status(&node, &status)),
             Err(_) => return ended(at, false, AttemptError::Silent),
         };
         let mut progressed = false;
@@ -482,7 +482,7 @@ impl ShardWatcher {
                         AttemptError::Lost("the node closed the watch".into()),
                     );
                 }
-                Ok(Err(status)) => return ended(at, progressed, from_status(&status)),
+                Ok(Err(status)) => return ended(at, progressed, from_status(&node, &status)),
                 Err(_) => return ended(at, progressed, AttemptError::Silent),
             };
             let before = self.cursor.position();

@@ -11,10 +11,11 @@ use catena_proto::wire;
 use catena_proto::wire::maintenance_client::MaintenanceClient;
 use tonic::{Code, Status, Streaming};
 
-use crate::admin::{status_message, unreachable_at};
+use crate::admin::{error_at, status_message};
+use crate::connector::Dialer;
+use crate::error::located;
 use crate::limits::COMPACTION_PROBE_TIMEOUT;
-use crate::node::endpoint;
-use crate::{Cause, Error};
+use crate::{Cause, Connector, Error, SecurityFailure};
 
 /// The progress of a [`Compaction`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -66,22 +67,41 @@ pub async fn compact_at(
     node: NodeId,
     timeout: Duration,
 ) -> Result<Compaction, Error> {
-    let endpoint = endpoint(addr)?.keep_alive_timeout(COMPACTION_PROBE_TIMEOUT);
-    let mut maintenance = MaintenanceClient::new(endpoint.connect_lazy());
-    let started = maintenance.compact(wire::CompactRequest {
-        cluster_id: Bytes::copy_from_slice(&cluster.to_bytes()),
-        node_id: node.get(),
-    });
-    match tokio::time::timeout(timeout, started).await {
-        Ok(Ok(response)) => Ok(Compaction {
-            responses: response.into_inner(),
-            addr: addr.to_owned(),
-            finished: false,
-        }),
-        Ok(Err(status)) => Err(Error::Failed(cause_of(addr, &status, Cause::Unreachable))),
-        Err(_) => {
-            let why = format!("no response within {timeout:?}");
-            Err(unreachable_at(addr, &why))
+    Connector::default()
+        .compact_at(addr, cluster, node, timeout)
+        .await
+}
+
+impl Connector {
+    /// Like [`compact_at`], with this connector's TLS settings and credentials.
+    ///
+    /// # Errors
+    /// As [`compact_at`]; see also [`Error::security`].
+    pub async fn compact_at(
+        &self,
+        addr: &str,
+        cluster: ClusterId,
+        node: NodeId,
+        timeout: Duration,
+    ) -> Result<Compaction, Error> {
+        let dialer =
+            Dialer::new(self, addr)?.tuned(|it| it.keep_alive_timeout(COMPACTION_PROBE_TIMEOUT));
+        let mut maintenance = MaintenanceClient::new(dialer.lazy());
+        let started = maintenance.compact(wire::CompactRequest {
+            cluster_id: Bytes::copy_from_slice(&cluster.to_bytes()),
+            node_id: node.get(),
+        });
+        match tokio::time::timeout(timeout, started).await {
+            Ok(Ok(response)) => Ok(Compaction {
+                responses: response.into_inner(),
+                addr: addr.to_owned(),
+                finished: false,
+            }),
+            Ok(Err(status)) => Err(Error::Failed(cause_of(addr, &status, Cause::Unreachable))),
+            Err(_) => {
+                let why = format!("no response within {timeout:?}");
+                Err(error_at(addr, &why))
+            }
         }
     }
 }
@@ -115,8 +135,9 @@ impl Compaction {
 
 /// Maps a gRPC status to a cause. `disconnected` builds the cause for a transport failure.
 fn cause_of(addr: &str, status: &Status, disconnected: fn(String) -> Cause) -> Cause {
-    let why = format!("{addr}: {}", status_message(status));
+    let why = located(addr, &status_message(status));
     match status.code() {
+        _ if SecurityFailure::of_message(&why).is_some() => Cause::Refused(why),
         // Only transport errors have a source. Their codes can be mistaken for the node's own.
         _ if std::error::Error::source(status).is_some() => disconnected(why),
         Code::Unimplemented => Cause::Refused(format!(

@@ -1,25 +1,17 @@
-//! Administrative requests to the masters, with redirection to the leader.
-//!
-//! A change is never retried once a master may have accepted it. A master that is not the leader
-//! redirects before it examines the change, so following a redirect is safe. If the response to a
-//! change is lost, the outcome is unknown.
+//! Administrative requests to the masters.
 
-#![allow(clippy::disallowed_methods, reason = "runtime: timeouts and backoff")]
+#![allow(clippy::disallowed_methods, reason = "runtime: timeouts")]
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::wire::admin_client::AdminClient;
-use catena_proto::{redirect, wire};
-use tokio::time::Instant;
-use tonic::transport::Channel;
-use tonic::{Code, Status, Streaming};
+use catena_proto::wire;
+use tonic::Streaming;
 
-use super::{admin, status_message, unreachable_at};
-use crate::limits::{MASTER_ATTEMPT_TIMEOUT, PAUSE_MAX};
-use crate::node::endpoint;
-use crate::{Cause, Error};
+use super::{error_at, status_message};
+#[cfg(doc)]
+use crate::Cause;
+use crate::{Connector, Error};
 
 /// A client for the masters of one cluster. It finds the leader for each request.
 ///
@@ -27,8 +19,9 @@ use crate::{Cause, Error};
 #[derive(Clone, Debug)]
 pub struct Masters {
     /// The `host:port` of each master, with the presumed leader first.
-    addrs: Vec<String>,
-    cluster: Bytes,
+    pub(super) addrs: Vec<String>,
+    pub(super) cluster: Bytes,
+    pub(super) connector: Connector,
 }
 
 /// A stream of the control plane's events, from [`Masters::events`].
@@ -46,16 +39,8 @@ impl Events {
     /// of the last event received.
     pub async fn next(&mut self) -> Result<Option<wire::ControlEvent>, Error> {
         let next = self.stream.message().await;
-        next.map_err(|status| unreachable_at(&self.addr, &status_message(&status)))
+        next.map_err(|status| error_at(&self.addr, &status_message(&status)))
     }
-}
-
-/// The result of sending a request to one master.
-enum MasterResult<T> {
-    Response(T),
-    /// Another master must be tried. Holds the leader's address, if known, and the reason.
-    TryNext(Option<String>, String),
-    Failed(Error),
 }
 
 impl Masters {
@@ -63,7 +48,18 @@ impl Masters {
     /// connection is made yet.
     #[must_use]
     pub fn new(addrs: Vec<String>, cluster: catena_proto::ids::ClusterId) -> Self {
+        Self::new_with(Connector::default(), addrs, cluster)
+    }
+
+    /// Like [`Masters::new`], with the TLS settings and credentials of `connector`.
+    #[must_use]
+    pub fn new_with(
+        connector: Connector,
+        addrs: Vec<String>,
+        cluster: catena_proto::ids::ClusterId,
+    ) -> Self {
         Self {
+            connector: connector.for_endpoints(&addrs),
             addrs,
             cluster: Bytes::copy_from_slice(&cluster.to_bytes()),
         }
@@ -248,8 +244,8 @@ impl Masters {
         loop {
             let next = tokio::time::timeout(timeout, chunks.message()).await;
             match next {
-                Err(_) => return Err(unreachable_at(&addr, "the backup transfer stalled")),
-                Ok(Err(status)) => return Err(unreachable_at(&addr, &status_message(&status))),
+                Err(_) => return Err(error_at(&addr, "the backup transfer stalled")),
+                Ok(Err(status)) => return Err(error_at(&addr, &status_message(&status))),
                 Ok(Ok(Some(chunk))) => bytes.extend_from_slice(&chunk.data),
                 Ok(Ok(None)) => return Ok(bytes),
             }
@@ -319,114 +315,5 @@ impl Masters {
             stream: response.into_inner(),
             addr,
         })
-    }
-
-    /// Tries the masters in order and follows redirects, until the leader responds or `timeout`
-    /// passes. Returns the response and the leader's address.
-    async fn call_leader<T>(
-        &self,
-        timeout: Duration,
-        is_change: bool,
-        call: impl AsyncFn(AdminClient<Channel>) -> Result<T, Status>,
-    ) -> Result<(T, String), Error> {
-        let deadline = Instant::now() + timeout;
-        if self.addrs.is_empty() {
-            let why = "no master address is known, and a cluster without masters cannot be changed";
-            return Err(Error::Failed(Cause::NoLeader(why.into())));
-        }
-        let mut last = String::from("no master was contacted");
-        loop {
-            let mut next: VecDeque<String> = self.addrs.iter().cloned().collect();
-            // Bound the redirects per round, in case they form a cycle.
-            let mut redirects_left = self.addrs.len();
-            while let Some(addr) = next.pop_front() {
-                let left = deadline.saturating_duration_since(Instant::now());
-                if left.is_zero() {
-                    return Err(Error::Failed(Cause::TimedOut {
-                        after: timeout,
-                        last: Some(last),
-                    }));
-                }
-                match call_master(&addr, left, is_change, &call).await {
-                    MasterResult::Response(response) => return Ok((response, addr)),
-                    MasterResult::Failed(error) => return Err(error),
-                    MasterResult::TryNext(hint, message) => {
-                        last = format!("{addr}: {message}");
-                        if let Some(hint) = hint.filter(|hint| *hint != addr && redirects_left > 0)
-                        {
-                            redirects_left -= 1;
-                            next.retain(|other| *other != hint);
-                            next.push_front(hint);
-                        }
-                    }
-                }
-            }
-            // An election may be in progress. Wait for it before the next round.
-            if Instant::now() + PAUSE_MAX >= deadline {
-                return Err(Error::Failed(Cause::NoLeader(format!(
-                    "no master responds as leader ({last})"
-                ))));
-            }
-            tokio::time::sleep(PAUSE_MAX).await;
-        }
-    }
-}
-
-async fn call_master<T>(
-    addr: &str,
-    left: Duration,
-    is_change: bool,
-    call: &impl AsyncFn(AdminClient<Channel>) -> Result<T, Status>,
-) -> MasterResult<T> {
-    let endpoint = match endpoint(addr) {
-        Ok(endpoint) => endpoint,
-        Err(error) => return MasterResult::TryNext(None, error.to_string()),
-    };
-    // Connect first: a master that cannot be reached has definitely not seen the request.
-    let connected =
-        tokio::time::timeout(left.min(MASTER_ATTEMPT_TIMEOUT), endpoint.connect()).await;
-    let channel = match connected {
-        Ok(Ok(channel)) => channel,
-        Ok(Err(why)) => return MasterResult::TryNext(None, crate::pipe::root_cause(&why)),
-        Err(_) => {
-            return MasterResult::TryNext(None, "the connection attempt timed out".to_owned());
-        }
-    };
-    // A read moves on if this master is silent. A change cannot be resent, so it waits until the
-    // deadline.
-    let wait = if is_change {
-        left
-    } else {
-        left.min(MASTER_ATTEMPT_TIMEOUT)
-    };
-    let status = match tokio::time::timeout(wait, call(admin(channel))).await {
-        Ok(Ok(response)) => return MasterResult::Response(response),
-        Ok(Err(status)) => status,
-        Err(_) => Status::deadline_exceeded(format!("no response within {wait:?}")),
-    };
-    if let Some(hint) = redirect::leader_of(&status) {
-        return MasterResult::TryNext(hint, status.message().to_owned());
-    }
-    let message = status.message().to_owned();
-    match redirect::reason_of(&status).as_deref() {
-        Some(redirect::CHANGE_REFUSED) => {
-            return MasterResult::Failed(Error::Failed(Cause::Refused(message)));
-        }
-        Some(redirect::NO_SUCH) => {
-            return MasterResult::Failed(Error::Failed(Cause::NoSuch(message)));
-        }
-        _ => {}
-    }
-    match status.code() {
-        // The request was not examined: the process is a node, or a master of another release.
-        Code::Unimplemented => MasterResult::TryNext(None, status_message(&status)),
-        Code::InvalidArgument => MasterResult::Failed(Error::Failed(Cause::Invalid(message))),
-        Code::NotFound => MasterResult::Failed(Error::Failed(Cause::NoSuch(message))),
-        Code::FailedPrecondition => MasterResult::Failed(Error::Failed(Cause::Refused(message))),
-        _ if is_change => MasterResult::Failed(Error::Unknown(Cause::Interrupted(format!(
-            "{addr}: {}",
-            status_message(&status)
-        )))),
-        _ => MasterResult::TryNext(None, status_message(&status)),
     }
 }

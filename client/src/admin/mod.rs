@@ -5,9 +5,15 @@
 //! | Check the health of masters, nodes and chains | [`ClusterMonitor::status`] |
 //! | Change chains, nodes, masters or settings | [`ClusterView::masters_client`], then [`Masters`] |
 //! | Wait until a change has taken effect | [`ClusterMonitor::wait_for_chain`] and its siblings |
+//! | Manage users and roles | [`Masters::change_access`], [`generate_token`] |
 //! | Query or compact a single process | [`status_at`], [`compact_at`] |
+//!
+//! For TLS and credentials, use the constructors named `new_with`, and the methods of
+//! [`Connector`](crate::Connector) in place of the free functions.
 
+mod access;
 mod compaction;
+mod leader;
 mod masters;
 mod monitor;
 mod process;
@@ -15,11 +21,12 @@ mod sizes;
 mod status;
 mod wait;
 
+use catena_proto::errors::Refusal;
 use catena_proto::limits::CONFIG_BYTES_MAX;
 use catena_proto::wire::admin_client::AdminClient;
 use tonic::Status;
-use tonic::transport::Channel;
 
+pub use self::access::generate_token;
 pub use self::compaction::{Compaction, CompactionStatus, compact_at};
 pub use self::masters::{Events, Masters};
 pub use self::monitor::{ClusterMonitor, ClusterView, MasterResponse, NodeResponse};
@@ -30,20 +37,30 @@ pub use self::status::{
     MasterSummary, MemberRole, MemberSummary, NodeSummary,
 };
 pub use self::wait::{ChainGoal, ChangeCanceled, MastersGoal, Progress};
-use crate::{Cause, Error};
+use crate::error::located;
+use crate::plan::retry::describe;
+use crate::{Cause, Channel, Error, SecurityFailure};
 
 fn admin(channel: Channel) -> AdminClient<Channel> {
     AdminClient::new(channel).max_decoding_message_size(CONFIG_BYTES_MAX)
 }
 
-/// Returns the root cause of a status, without the layers that only say "transport error".
+/// Returns the root cause of a status, without the layers that only say "transport error". A
+/// security failure has its label.
 pub(crate) fn status_message(status: &Status) -> String {
     match std::error::Error::source(status) {
         Some(source) => crate::pipe::root_cause(source),
-        None => status.message().to_owned(),
+        None => match Refusal::from_status(status) {
+            refusal if SecurityFailure::of_reason(refusal.reason).is_some() => describe(&refusal),
+            _ => status.message().to_owned(),
+        },
     }
 }
 
-pub(crate) fn unreachable_at(addr: &str, message: &str) -> Error {
-    Error::Failed(Cause::Unreachable(format!("{addr}: {message}")))
+/// Returns the error of a request to `addr` that was refused or got no response.
+pub(crate) fn error_at(addr: &str, message: &str) -> Error {
+    Error::Failed(Cause::refused_or(
+        located(addr, message),
+        Cause::Unreachable,
+    ))
 }

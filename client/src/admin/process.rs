@@ -9,13 +9,12 @@ use catena_proto::errors::Refusal;
 use catena_proto::ids::NodeId;
 use catena_proto::wire;
 use tonic::Code;
-use tonic::transport::Channel;
 
-use super::{admin, status_message, unreachable_at};
+use super::{admin, error_at, status_message};
 use crate::context::ClientContext;
 use crate::limits::MASTER_ATTEMPT_TIMEOUT;
-use crate::node::endpoint;
-use crate::{Cause, Error};
+use crate::plan::retry::describe;
+use crate::{Cause, Channel, Connector, Error};
 
 /// The status of the process at an address, as returned by [`status_at`].
 #[derive(Clone, Debug)]
@@ -31,30 +30,7 @@ pub enum ProcessStatus {
 /// # Errors
 /// [`Cause::Unreachable`] if no Catena process responds within `timeout`.
 pub async fn status_at(addr: &str, timeout: Duration) -> Result<ProcessStatus, Error> {
-    let mut node = admin(endpoint(addr)?.connect_lazy());
-    let mut master = node.clone();
-    let pending = async {
-        // Sending both requests at once saves a round trip. One of them is unimplemented.
-        let responses = tokio::join!(
-            node.node_status(wire::NodeStatusRequest::default()),
-            master.master_status(wire::MasterStatusRequest::default()),
-        );
-        match responses {
-            (Ok(node), _) => Ok(ProcessStatus::Node(Box::new(node.into_inner()))),
-            (Err(status), master) if status.code() == Code::Unimplemented => {
-                master.map(|master| ProcessStatus::Master(Box::new(master.into_inner())))
-            }
-            (Err(status), _) => Err(status),
-        }
-    };
-    match tokio::time::timeout(timeout, pending).await {
-        Ok(Ok(status)) => Ok(status),
-        Ok(Err(status)) => Err(unreachable_at(addr, &status_message(&status))),
-        Err(_) => Err(unreachable_at(
-            addr,
-            &format!("no response within {timeout:?}"),
-        )),
-    }
+    Connector::default().status_at(addr, timeout).await
 }
 
 /// Measures the replicas of `shard_ids` on the node at `addr`. The node reads them for at most
@@ -67,22 +43,9 @@ pub async fn replica_sizes_at(
     shard_ids: Vec<u64>,
     within: Duration,
 ) -> Result<Vec<wire::ReplicaSize>, Error> {
-    let mut admin = admin(endpoint(addr)?.connect_lazy());
-    let request = wire::MeasureReplicasRequest {
-        cluster_id: Bytes::new(),
-        shard_ids,
-        within_ms: u32::try_from(within.as_millis()).unwrap_or(u32::MAX),
-    };
-    match tokio::time::timeout(
-        within + MASTER_ATTEMPT_TIMEOUT,
-        admin.measure_replicas(request),
-    )
-    .await
-    {
-        Ok(Ok(response)) => Ok(response.into_inner().replicas),
-        Ok(Err(status)) => Err(unreachable_at(addr, &status_message(&status))),
-        Err(_) => Err(unreachable_at(addr, "no response in time")),
-    }
+    Connector::default()
+        .replica_sizes_at(addr, shard_ids, within)
+        .await
 }
 
 impl ClientContext {
@@ -113,8 +76,78 @@ pub async fn node_status_at(
     addr: &str,
     timeout: Duration,
 ) -> Result<wire::NodeStatusResponse, Error> {
-    let channel = endpoint(addr)?.connect_lazy();
-    request_status(channel, Bytes::new(), addr, timeout).await
+    Connector::default().node_status_at(addr, timeout).await
+}
+
+impl Connector {
+    /// Like [`status_at`], with this connector's TLS settings and credentials.
+    ///
+    /// # Errors
+    /// As [`status_at`]; see also [`Error::security`].
+    pub async fn status_at(&self, addr: &str, timeout: Duration) -> Result<ProcessStatus, Error> {
+        let mut node = admin(self.channel(addr)?);
+        let mut master = node.clone();
+        let pending = async {
+            // Sending both requests at once saves a round trip. One of them is unimplemented.
+            let responses = tokio::join!(
+                node.node_status(wire::NodeStatusRequest::default()),
+                master.master_status(wire::MasterStatusRequest::default()),
+            );
+            match responses {
+                (Ok(node), _) => Ok(ProcessStatus::Node(Box::new(node.into_inner()))),
+                (Err(status), master) if status.code() == Code::Unimplemented => {
+                    master.map(|master| ProcessStatus::Master(Box::new(master.into_inner())))
+                }
+                (Err(status), _) => Err(status),
+            }
+        };
+        match tokio::time::timeout(timeout, pending).await {
+            Ok(Ok(status)) => Ok(status),
+            Ok(Err(status)) => Err(error_at(addr, &status_message(&status))),
+            Err(_) => Err(error_at(addr, &format!("no response within {timeout:?}"))),
+        }
+    }
+
+    /// Like [`replica_sizes_at`], with this connector's TLS settings and credentials.
+    ///
+    /// # Errors
+    /// As [`replica_sizes_at`]; see also [`Error::security`].
+    pub async fn replica_sizes_at(
+        &self,
+        addr: &str,
+        shard_ids: Vec<u64>,
+        within: Duration,
+    ) -> Result<Vec<wire::ReplicaSize>, Error> {
+        let mut admin = admin(self.channel(addr)?);
+        let request = wire::MeasureReplicasRequest {
+            cluster_id: Bytes::new(),
+            shard_ids,
+            within_ms: u32::try_from(within.as_millis()).unwrap_or(u32::MAX),
+        };
+        match tokio::time::timeout(
+            within + MASTER_ATTEMPT_TIMEOUT,
+            admin.measure_replicas(request),
+        )
+        .await
+        {
+            Ok(Ok(response)) => Ok(response.into_inner().replicas),
+            Ok(Err(status)) => Err(error_at(addr, &status_message(&status))),
+            Err(_) => Err(error_at(addr, "no response in time")),
+        }
+    }
+
+    /// Like [`node_status_at`], with this connector's TLS settings and credentials.
+    ///
+    /// # Errors
+    /// As [`node_status_at`]; see also [`Error::security`].
+    pub async fn node_status_at(
+        &self,
+        addr: &str,
+        timeout: Duration,
+    ) -> Result<wire::NodeStatusResponse, Error> {
+        let channel = self.channel(addr)?;
+        request_status(channel, Bytes::new(), addr, timeout).await
+    }
 }
 
 async fn request_status(
@@ -129,11 +162,9 @@ async fn request_status(
         Ok(Ok(response)) => return Ok(response.into_inner()),
         Ok(Err(status)) => match std::error::Error::source(&status) {
             Some(source) => crate::pipe::root_cause(source),
-            None => Refusal::from_status(&status).message,
+            None => describe(&Refusal::from_status(&status)),
         },
         Err(_) => format!("no response within {timeout:?}"),
     };
-    Err(Error::Failed(Cause::Unreachable(format!(
-        "{addr}: {message}"
-    ))))
+    Err(error_at(addr, &message))
 }

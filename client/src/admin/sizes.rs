@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{ClusterView, replica_sizes_at};
+use super::ClusterView;
 
 /// Maximum time that one node may spend measuring the size of its replicas.
 const MEASURE_TIME_MAX: Duration = Duration::from_secs(2);
@@ -30,7 +30,10 @@ impl ClusterView {
             let Some(node) = self.nodes.get(&node) else {
                 continue;
             };
-            let response = replica_sizes_at(&node.info.addr, shards, MEASURE_TIME_MAX).await;
+            let response = self
+                .connector
+                .replica_sizes_at(&node.info.addr, shards, MEASURE_TIME_MAX)
+                .await;
             for size in response.unwrap_or_default() {
                 sizes.insert(size.shard_id, size.bytes, size.whole);
             }

@@ -14,17 +14,20 @@ use catena_proto::limits;
 use tokio::sync::watch;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
-use tonic::transport::Endpoint;
 
 use super::Pipe;
 use super::frames::Frames;
-use crate::limits::{RECONNECT_MAX, RECONNECT_MIN};
+use crate::SecurityFailure;
+use crate::connector::Dialer;
+use crate::error::located;
+use crate::limits::{RECONNECT_MAX, RECONNECT_MIN, REFUSED_RECONNECT_DELAY};
+use crate::plan::retry::describe;
 
 /// The parameters for connecting a pipe.
 #[derive(Clone, Debug)]
 pub(crate) struct Dial {
-    /// The node's address.
-    pub(crate) endpoint: Endpoint,
+    /// The node's address and the credentials.
+    pub(crate) dialer: Dialer,
     /// The cluster that the node must belong to.
     pub(crate) cluster: ClusterId,
     /// Incremented when the connection is established, to wake requests that wait for it.
@@ -44,16 +47,29 @@ pub(crate) async fn keep_connected(pipe: Arc<Pipe>, dial: Dial) {
     let mut delays = backoff.build();
     loop {
         pipe.wanted.store(false, Ordering::Relaxed);
-        let why = match run(&pipe, &dial).await {
-            ConnectionEnd::ConnectFailed(why) => why,
-            ConnectionEnd::Disconnected(why) => {
-                delays = backoff.build();
-                why
-            }
+        let end = run(&pipe, &dial).await;
+        tracing::debug!(node = dial.dialer.addr(), ?end, "connection lost");
+        if let ConnectionEnd::Disconnected(_) = end {
+            delays = backoff.build();
+        }
+        // Only a recent refusal of a new connection makes requests fail at once. After any other,
+        // the credentials or the node's certificate may have been replaced.
+        let reconnecting = |why: &str| match SecurityFailure::of_message(why) {
+            Some(_) => Arc::from(format!("reconnecting after: {why}")),
+            None => Arc::from(why),
         };
-        tracing::debug!(node = %dial.endpoint.uri(), why, "connection lost");
-        pipe.disconnect(&why.into());
-        tokio::time::sleep(delays.next().unwrap_or(RECONNECT_MAX)).await;
+        match end {
+            ConnectionEnd::Refused(why) => {
+                pipe.reject(&why.as_str().into());
+                dial.changed.send_modify(|count| *count += 1);
+                tokio::time::sleep(REFUSED_RECONNECT_DELAY).await;
+                pipe.reject(&reconnecting(&why));
+            }
+            ConnectionEnd::ConnectFailed(why) | ConnectionEnd::Disconnected(why) => {
+                pipe.disconnect(&why.as_str().into(), &reconnecting(&why));
+                tokio::time::sleep(delays.next().unwrap_or(RECONNECT_MAX)).await;
+            }
+        }
         // Reconnect only once a request needs this node again.
         while !pipe.wanted.load(Ordering::Relaxed) {
             pipe.wakeup.notified().await;
@@ -62,19 +78,31 @@ pub(crate) async fn keep_connected(pipe: Arc<Pipe>, dial: Dial) {
 }
 
 /// The reason why a connection attempt ended.
+#[derive(Debug)]
 enum ConnectionEnd {
+    /// TLS failed, or the node refused the caller before it read any request.
+    Refused(String),
     /// The connection could not be established.
     ConnectFailed(String),
     /// The connection was established and then broke.
     Disconnected(String),
 }
 
+impl ConnectionEnd {
+    fn before_any_effect(why: String) -> Self {
+        match SecurityFailure::of_message(&why) {
+            Some(_) => Self::Refused(why),
+            None => Self::ConnectFailed(why),
+        }
+    }
+}
+
 async fn run(pipe: &Arc<Pipe>, dial: &Dial) -> ConnectionEnd {
-    let addr = dial.endpoint.uri().authority().map_or("?", |a| a.as_str());
-    let channel = match dial.endpoint.connect().await {
+    let addr = dial.dialer.addr();
+    let channel = match dial.dialer.dial().await {
         Ok(channel) => channel,
         Err(error) => {
-            return ConnectionEnd::ConnectFailed(format!("{addr}: {}", root_cause(&error)));
+            return ConnectionEnd::before_any_effect(located(addr, &root_cause(&error)));
         }
     };
     let mut client = Grpc::new(channel).max_decoding_message_size(limits::UNARY_BYTES_MAX);
@@ -86,7 +114,11 @@ async fn run(pipe: &Arc<Pipe>, dial: &Dial) -> ConnectionEnd {
     let mut responses = match client.streaming(frames, path, FrameCodec).await {
         Ok(response) => response.into_inner(),
         Err(status) => {
-            return ConnectionEnd::ConnectFailed(format!("{addr}: {}", status_message(&status)));
+            let why = located(addr, &status_message(&status));
+            return match Refusal::from_status(&status).indefinite {
+                true => ConnectionEnd::ConnectFailed(why),
+                false => ConnectionEnd::before_any_effect(why),
+            };
         }
     };
     // Only the response headers prove that the process behind the socket is alive.
@@ -108,7 +140,7 @@ async fn run(pipe: &Arc<Pipe>, dial: &Dial) -> ConnectionEnd {
                 ));
             }
             Err(status) => {
-                return ConnectionEnd::Disconnected(format!("{addr}: {}", status_message(&status)));
+                return ConnectionEnd::Disconnected(located(addr, &status_message(&status)));
             }
         }
     }
@@ -118,7 +150,7 @@ async fn run(pipe: &Arc<Pipe>, dial: &Dial) -> ConnectionEnd {
 fn status_message(status: &tonic::Status) -> String {
     match std::error::Error::source(status) {
         Some(source) => root_cause(source),
-        None => Refusal::from_status(status).message,
+        None => describe(&Refusal::from_status(status)),
     }
 }
 
@@ -127,5 +159,11 @@ pub(crate) fn root_cause(mut error: &dyn std::error::Error) -> String {
     while let Some(source) = error.source() {
         error = source;
     }
-    error.to_string()
+    match error.to_string() {
+        // rustls describes every killed process with a link to its manual.
+        why if why.contains("without sending TLS close_notify") => {
+            "the connection was closed".into()
+        }
+        why => why,
+    }
 }

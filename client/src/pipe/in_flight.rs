@@ -293,25 +293,25 @@ impl InFlight {
         Ok(())
     }
 
-    /// Handles a broken connection: sent requests fail as `Lost`, queued ones as `NotSent`, and new
-    /// ones are rejected.
-    pub(crate) fn disconnect(&mut self, why: &Arc<str>, woken: &mut Vec<Waker>) {
+    /// Handles a broken connection: sent requests fail with `if_sent`, queued ones as `NotSent`,
+    /// and new ones are rejected.
+    pub(crate) fn disconnect(
+        &mut self,
+        if_sent: &AttemptError,
+        why: &Arc<str>,
+        woken: &mut Vec<Waker>,
+    ) {
         self.phase = Phase::Down(Arc::clone(why));
         self.connection += 1;
         self.queue = CallQueue::default();
         for cell in &mut self.cells {
             if let State::Waiting { sent, .. } = cell.state {
                 let failure = if sent {
-                    AttemptError::Lost
+                    if_sent.clone()
                 } else {
-                    AttemptError::NotSent
+                    AttemptError::NotSent(Arc::clone(why))
                 };
-                finish(
-                    cell,
-                    &mut self.outstanding,
-                    Err(failure(Arc::clone(why))),
-                    woken,
-                );
+                finish(cell, &mut self.outstanding, Err(failure), woken);
             }
         }
         woken.extend(self.writer.take());
@@ -486,7 +486,9 @@ mod tests {
         let queued = fixture.submit(1, 100).expect("room");
         let old = fixture.in_flight.connection();
         let why = Arc::from("reset");
-        fixture.in_flight.disconnect(&why, &mut Vec::new());
+        fixture
+            .in_flight
+            .disconnect(&AttemptError::Lost(Arc::clone(&why)), &why, &mut Vec::new());
         assert_eq!(
             fixture.result(sent),
             Some(Err(AttemptError::Lost(why.clone())))
@@ -547,9 +549,11 @@ mod tests {
         let now = fixture.start + Duration::from_millis(10);
         fixture.in_flight.expire(now, &mut Vec::new());
         assert_eq!(fixture.in_flight.outstanding(), 1);
-        fixture
-            .in_flight
-            .disconnect(&"reset".into(), &mut Vec::new());
+        fixture.in_flight.disconnect(
+            &AttemptError::Lost("reset".into()),
+            &"reset".into(),
+            &mut Vec::new(),
+        );
         assert_eq!(fixture.in_flight.outstanding(), 0);
     }
 

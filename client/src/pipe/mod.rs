@@ -107,9 +107,19 @@ impl Pipe {
         self.in_flight.lock().submitted()
     }
 
-    fn disconnect(&self, why: &Arc<str>) {
+    /// Fails the requests that were sent as lost, with `lost`, and all others with `not_sent`.
+    fn disconnect(&self, lost: &Arc<str>, not_sent: &Arc<str>) {
+        self.fail_all(&AttemptError::Lost(Arc::clone(lost)), not_sent);
+    }
+
+    /// Fails all requests as not sent, because the node has read none of them.
+    fn reject(&self, why: &Arc<str>) {
+        self.fail_all(&AttemptError::NotSent(Arc::clone(why)), why);
+    }
+
+    fn fail_all(&self, if_sent: &AttemptError, why: &Arc<str>) {
         self.down.store(true, Ordering::Relaxed);
-        self.update(|in_flight, woken| in_flight.disconnect(why, woken));
+        self.update(|in_flight, woken| in_flight.disconnect(if_sent, why, woken));
     }
 
     fn open(&self) {

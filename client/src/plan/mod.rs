@@ -11,6 +11,7 @@
 
 pub mod budget;
 mod mutant;
+pub(crate) mod refusals;
 pub mod retry;
 pub mod routes;
 pub mod session;

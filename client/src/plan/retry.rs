@@ -9,7 +9,7 @@ use std::time::Duration;
 use catena_proto::errors::{Reason, Refusal};
 
 use super::mutant::Mutant;
-use crate::{Cause, Error};
+use crate::{Cause, Error, SecurityFailure};
 
 #[doc(hidden)]
 pub use crate::compat::retry::*;
@@ -53,6 +53,19 @@ impl AttemptError {
     /// Returns true if the attempt was sent, and so may have put load on a node.
     pub const fn was_sent(&self) -> bool {
         !matches!(self, Self::NotSent(_) | Self::Full(_))
+    }
+
+    /// Returns the class and text of a TLS, authentication or authorization failure that kept the
+    /// attempt from having an effect.
+    pub(crate) fn security(&self) -> Option<(SecurityFailure, Arc<str>)> {
+        match self {
+            Self::NotSent(why) => Some((SecurityFailure::of_message(why)?, Arc::clone(why))),
+            Self::Refused(refusal) if !refusal.indefinite => {
+                let class = SecurityFailure::of_reason(refusal.reason)?;
+                Some((class, class.message(&refusal.message).into()))
+            }
+            _ => None,
+        }
     }
 }
 
@@ -266,19 +279,29 @@ impl Attempts {
     }
 }
 
+/// Returns the message of a refusal, with the label of a security failure.
+pub(crate) fn describe(refusal: &Refusal) -> String {
+    match SecurityFailure::of_reason(refusal.reason) {
+        Some(class) => class.message(&refusal.message),
+        None => refusal.message.clone(),
+    }
+}
+
 /// Maps an attempt error to a cause. `late` is the timeout, if it ended the operation.
 fn cause(failure: &AttemptError, verdict: Verdict, late: Option<Duration>) -> Cause {
     let refusal = match failure {
-        AttemptError::NotSent(why) => return Cause::Unreachable(why.to_string()),
+        AttemptError::NotSent(why) => {
+            return Cause::refused_or(why.to_string(), Cause::Unreachable);
+        }
         AttemptError::Full(why) => return Cause::Overloaded(why.to_string()),
         AttemptError::Lost(why) => {
-            return match late {
+            return Cause::refused_or(why.to_string(), |why| match late {
                 Some(after) => Cause::TimedOut {
                     after,
-                    last: Some(why.to_string()),
+                    last: Some(why),
                 },
-                None => Cause::Interrupted(why.to_string()),
-            };
+                None => Cause::Interrupted(why),
+            });
         }
         AttemptError::Silent => {
             return Cause::TimedOut {
@@ -288,7 +311,7 @@ fn cause(failure: &AttemptError, verdict: Verdict, late: Option<Duration>) -> Ca
         }
         AttemptError::Refused(refusal) => refusal,
     };
-    let message = refusal.message.clone();
+    let message = describe(refusal);
     match refusal.reason {
         Reason::WrongChain | Reason::NotReady => Cause::NotReady(message),
         Reason::Overloaded | Reason::SessionsExhausted => Cause::Overloaded(message),

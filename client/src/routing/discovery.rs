@@ -10,19 +10,23 @@ use std::sync::Arc;
 use catena_proto::call::{Header, RoutesPage};
 use catena_proto::config::KeyRange;
 use catena_proto::errors::{Reason, Refusal};
+use catena_proto::wire;
+use catena_proto::wire::discovery_client::DiscoveryClient;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tonic::transport::Channel;
+use tonic::Code;
 
-use crate::admin::{ProcessStatus, status_at};
+use crate::admin::ProcessStatus;
 use crate::context::ClientContext;
+use crate::error::located;
 use crate::limits::{CONNECT_TIMEOUT, PAUSE_MAX, REFRESH_INTERVAL, SOURCES_MAX, SWEEP_INTERVAL};
-use crate::node::{Environment, Seeds, Task, endpoint};
-use crate::routing::refresh::{Refresher, fetch_routes, first_page_request};
+use crate::node::{Environment, Seeds, Task};
+use crate::plan::refusals::is_conclusive;
+use crate::routing::refresh::{Refresher, fetch_routes, first_page_request, refusal_of};
 use crate::routing::topology::Topology;
-use crate::{Cause, Error, Options};
+use crate::{Cause, Channel, Connector, Error, Options, SecurityFailure};
 
 /// The state behind a `Client`: the shared context and the background tasks that serve it.
 #[derive(Debug)]
@@ -33,20 +37,22 @@ pub(crate) struct ClientInner {
 
 /// Discovers the cluster from any of the endpoints and starts the background tasks.
 pub(crate) async fn connect(
+    connector: &Connector,
     endpoints: Vec<String>,
     options: Options,
 ) -> Result<ClientInner, Error> {
     let options = options.bounded();
+    let connector = connector.for_endpoints(&endpoints);
     let mut sources: Vec<(String, Channel)> = Vec::new();
     for addr in endpoints {
-        let channel = endpoint(&addr)?.connect_lazy();
+        let channel = connector.channel(&addr)?;
         sources.push((addr, channel));
     }
     if sources.is_empty() {
         let why = "no endpoint was given; specify any node as `host:port`";
         return Err(Error::Failed(Cause::Invalid(why.into())));
     }
-    let page = first_page(&mut sources, &options).await?;
+    let page = first_page(&connector, &mut sources, &options).await?;
     if let Some(ours) = options.cluster.filter(|ours| *ours != page.cluster) {
         return Err(Error::Failed(Cause::ForeignCluster(format!(
             "the endpoints belong to cluster {}, not {ours}",
@@ -60,6 +66,7 @@ pub(crate) async fn connect(
     })?;
     let env = Environment {
         options,
+        connector,
         cluster: page.cluster,
         runtime: Handle::current(),
         changed: Arc::new(watch::Sender::new(0)),
@@ -82,6 +89,7 @@ pub(crate) async fn connect(
 /// Requests routes from all endpoints concurrently until one responds. Masters serve no routes, so
 /// the nodes that they list are added as sources.
 async fn first_page(
+    connector: &Connector,
     sources: &mut Vec<(String, Channel)>,
     options: &Options,
 ) -> Result<RoutesPage, Error> {
@@ -91,6 +99,7 @@ async fn first_page(
     };
     let mut last_errors = Vec::new();
     let mut foreign = None;
+    let began = Instant::now();
     let pending = async {
         loop {
             last_errors.resize(sources.len(), String::from("no response"));
@@ -102,13 +111,13 @@ async fn first_page(
                 .collect();
             while let Some((at, response)) = pending.next().await {
                 match response {
-                    Ok(page) => return page,
+                    Ok(page) => return Some(page),
                     Err(refusal) if refusal.reason == Reason::ForeignCluster => {
                         foreign = Some(refusal.message);
                     }
                     Err(refusal) => {
                         if refusal.reason == Reason::Internal {
-                            others.push(sources[at].0.clone());
+                            others.push(at);
                         }
                         last_errors[at] = refusal.message;
                     }
@@ -116,42 +125,76 @@ async fn first_page(
             }
             drop(pending);
             let known = sources.len();
-            for addr in nodes_known_to_masters(&others).await {
+            let lists = others
+                .iter()
+                .map(|at| nodes_known_to(connector, &sources[*at]));
+            let lists = futures::future::join_all(lists).await;
+            let (mut masters, mut nodes) = (0, Vec::new());
+            for (at, list) in others.into_iter().zip(lists) {
+                match list {
+                    Ok(list) => {
+                        masters += 1;
+                        nodes.extend(list);
+                    }
+                    Err(Some(why)) => last_errors[at] = why,
+                    Err(None) => {}
+                }
+            }
+            for addr in nodes {
                 let is_new = sources.iter().all(|(known, _)| *known != addr);
-                if let Ok(endpoint) = endpoint(&addr)
+                if let Ok(channel) = connector.channel(&addr)
                     && is_new
                     && sources.len() < SOURCES_MAX
                 {
-                    sources.push((addr, endpoint.connect_lazy()));
+                    sources.push((addr, channel));
                 }
             }
             if sources.len() == known {
+                let refused = last_errors.iter().filter(|why| is_refusal(why)).count();
+                if is_conclusive(refused, known - masters, began.elapsed()) {
+                    return None;
+                }
                 tokio::time::sleep(PAUSE_MAX).await;
             }
         }
     };
-    if let Ok(page) = tokio::time::timeout(options.connect_timeout, pending).await {
+    if let Ok(Some(page)) = tokio::time::timeout(options.connect_timeout, pending).await {
         return Ok(page);
     }
     if let Some(message) = foreign {
         return Err(Error::Failed(Cause::ForeignCluster(message)));
     }
-    let message: Vec<String> = (sources.iter().zip(last_errors))
-        .map(|((addr, _), message)| format!("{addr}: {message}"))
-        .collect();
-    Err(Error::Failed(Cause::Unreachable(message.join("; "))))
+    let errors = sources.iter().zip(last_errors);
+    let errors = errors.map(|((addr, _), why)| located(addr, &why));
+    Err(Error::Failed(Cause::of_all_failed(errors.collect())))
 }
 
-/// Returns the node addresses known to the masters among `others`. Other processes are ignored.
-async fn nodes_known_to_masters(others: &[String]) -> Vec<String> {
-    let pending = others.iter().map(|addr| status_at(addr, CONNECT_TIMEOUT));
-    let responses = futures::future::join_all(pending).await;
-    let masters = responses.into_iter().filter_map(|response| match response {
-        Ok(ProcessStatus::Master(master)) => master.config,
-        _ => None,
-    });
-    let nodes = masters.flat_map(|config| config.nodes);
-    nodes.map(|node| node.addr).collect()
+fn is_refusal(why: &str) -> bool {
+    SecurityFailure::of_message(why).is_some()
+}
+
+/// Returns the node addresses that a master knows. The error has a text if the master sent one.
+async fn nodes_known_to(
+    connector: &Connector,
+    (addr, channel): &(String, Channel),
+) -> Result<Vec<String>, Option<String>> {
+    let mut discovery = DiscoveryClient::new(channel.clone());
+    let listed = discovery.list_nodes(wire::ListNodesRequest {});
+    match tokio::time::timeout(CONNECT_TIMEOUT, listed).await {
+        Ok(Ok(response)) => Ok(response.into_inner().addrs),
+        // A master before 0.3 lists the nodes only in its status.
+        Ok(Err(status)) if status.code() == Code::Unimplemented => {
+            match Box::pin(connector.status_at(addr, CONNECT_TIMEOUT)).await {
+                Ok(ProcessStatus::Master(master)) => {
+                    let nodes = master.config.into_iter().flat_map(|config| config.nodes);
+                    Ok(nodes.map(|node| node.addr).collect())
+                }
+                _ => Err(None),
+            }
+        }
+        Ok(Err(status)) => Err(Some(refusal_of(&status).message)),
+        Err(_) => Err(None),
+    }
 }
 
 async fn fetch_first_page(channel: Channel, header: Header) -> Result<RoutesPage, Refusal> {
@@ -184,6 +227,7 @@ impl ClientContext {
         range: &KeyRange,
         deadline: Instant,
     ) -> Result<(), Error> {
+        let began = Instant::now();
         let mut start = range.start.clone();
         while Instant::now() < deadline {
             match self.refresher.fetch(self, start.clone()).await {
@@ -191,7 +235,10 @@ impl ClientContext {
                     Some(next) if range.end.as_ref().is_none_or(|end| next < *end) => start = next,
                     _ => return Ok(()),
                 },
-                None => tokio::time::sleep(REFRESH_INTERVAL).await,
+                None => match self.refresher.refusal_since(began) {
+                    Some(why) => return Err(Error::Failed(Cause::Refused(why.to_string()))),
+                    None => tokio::time::sleep(REFRESH_INTERVAL).await,
+                },
             }
         }
         let why = "no node returned its routes in time";

@@ -15,16 +15,23 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use catena_proto::call::{Header, RoutesCall, RoutesPage};
-use catena_proto::errors::Refusal;
+use catena_proto::errors::{Reason, Refusal};
 use catena_proto::wire;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tonic::transport::Channel;
+use tokio::time::Instant;
 
 use crate::context::ClientContext;
-use crate::limits::{REFRESH_CHAINS, REFRESH_INTERVAL, REFRESH_KEYS_MAX, REFRESH_TIMEOUT};
+use crate::error::located;
+use crate::limits::{
+    REFRESH_CHAINS, REFRESH_INTERVAL, REFRESH_KEYS_MAX, REFRESH_TIMEOUT, REFUSAL_GRACE,
+};
 use crate::node::kv;
+use crate::pipe::root_cause;
+use crate::plan::refusals::is_conclusive;
+use crate::plan::retry::describe;
 use crate::routing::topology::Topology;
+use crate::{Channel, SecurityFailure};
 
 /// The keys whose routes need a refresh, and the fallback sources for routes.
 #[derive(Debug)]
@@ -34,6 +41,8 @@ pub(crate) struct Refresher {
     wanted: Mutex<BTreeSet<Bytes>>,
     wakeup: Notify,
     turn: AtomicUsize,
+    /// The time and text of the last refresh that most sources refused.
+    refusal: Mutex<Option<(Instant, Arc<str>)>>,
 }
 
 impl Refresher {
@@ -43,6 +52,7 @@ impl Refresher {
             wanted: Mutex::default(),
             wakeup: Notify::new(),
             turn: AtomicUsize::new(0),
+            refusal: Mutex::default(),
         }
     }
 
@@ -73,13 +83,21 @@ impl Refresher {
         }
     }
 
+    /// Returns the TLS or authentication failure that ended a refresh after `since`.
+    pub(crate) fn refusal_since(&self, since: Instant) -> Option<Arc<str>> {
+        let (at, why) = self.refusal.lock().clone()?;
+        (at >= since).then_some(why)
+    }
+
     fn next_wanted(&self) -> Option<Bytes> {
         self.wanted.lock().pop_first()
     }
 
     /// Tries the sources in order until one returns a page of routes, and adds it to the topology.
     pub(crate) async fn fetch(&self, shared: &ClientContext, start: Bytes) -> Option<RoutesPage> {
-        for (name, channel) in self.sources(&shared.topology) {
+        let sources = self.sources(&shared.topology);
+        let (count, mut refusals) = (sources.len(), Vec::new());
+        for (name, channel) in sources {
             let call = RoutesCall {
                 header: shared.header(),
                 start: start.clone(),
@@ -95,10 +113,17 @@ impl Refresher {
                     "ignoring routes from another cluster"
                 ),
                 Ok(Err(refusal)) => {
-                    tracing::debug!(source = name, %refusal, "route request failed")
+                    tracing::debug!(source = name, %refusal, "route request failed");
+                    if SecurityFailure::of_message(&refusal.message).is_some() {
+                        refusals.push(located(&name, &refusal.message));
+                    }
                 }
                 Err(_) => tracing::debug!(source = name, "route request timed out"),
             }
+        }
+        if is_conclusive(refusals.len(), count, REFUSAL_GRACE) {
+            shared.topology.env().connector.expire();
+            *self.refusal.lock() = Some((Instant::now(), refusals.swap_remove(0).into()));
         }
         None
     }
@@ -126,8 +151,22 @@ pub(crate) async fn fetch_routes(
     let response = kv(channel)
         .routes(wire::RoutesRequest::from(call))
         .await
-        .map_err(|status| Refusal::from_status(&status))?;
+        .map_err(|status| refusal_of(&status))?;
     Ok(RoutesPage::try_from(response.into_inner())?)
+}
+
+/// Converts a status to a refusal whose message has the label of a security failure.
+pub(crate) fn refusal_of(status: &tonic::Status) -> Refusal {
+    let refusal = Refusal::from_status(status);
+    match std::error::Error::source(status).map(root_cause) {
+        Some(why) if SecurityFailure::of_message(&why).is_some() => {
+            Refusal::new(Reason::NotReady, why)
+        }
+        _ => Refusal {
+            message: describe(&refusal),
+            ..refusal
+        },
+    }
 }
 
 /// Returns the request for the first page of routes.

@@ -51,23 +51,18 @@ impl ChainHandle {
             .filter(|node| node.id() == self.head)
     }
 
+    /// Returns true if `node` is the head.
+    pub(crate) fn is_head(&self, node: NodeId) -> bool {
+        self.head == node
+    }
+
     /// Returns the number of members that could serve a read.
     pub(crate) fn readers(&self) -> usize {
         self.members.len()
     }
 
-    /// Chooses the member for a read after `attempts` failures. Each attempt starts with a
-    /// different member.
-    pub(crate) fn reader(
-        &self,
-        from: ReadFrom,
-        attempts: usize,
-        now_ms: u64,
-    ) -> Option<&Arc<Node>> {
-        self.reader_of(from, attempts, now_ms, |_| true)
-    }
-
-    /// Like [`Self::reader`], among the members that pass `is_candidate`.
+    /// Chooses the member for a read after `attempts` failures, among those that pass
+    /// `is_candidate`. Each attempt starts with a different member.
     pub(crate) fn reader_of(
         &self,
         from: ReadFrom,

@@ -16,8 +16,10 @@ use tokio::task::JoinSet;
 
 pub use self::view::{ClusterView, MasterResponse, NodeResponse};
 use self::view::{MASTERS_LISTED_MAX, NOT_QUERIED, Responses};
-use super::{ClusterStatus, ProcessStatus, status_at};
-use crate::{Cause, Error};
+use super::{ClusterStatus, ProcessStatus};
+use crate::connector::without_scheme;
+use crate::error::unlocated;
+use crate::{Cause, Connector, Error};
 
 /// Upper bound on the timeout of one status request. A process in the same data center responds
 /// within a millisecond; an unreachable host delays a poll by this much.
@@ -45,6 +47,7 @@ const REQUESTS_IN_FLIGHT_MAX: usize = 64;
 /// ```
 #[derive(Clone, Debug)]
 pub struct ClusterMonitor {
+    connector: Connector,
     endpoints: BTreeSet<String>,
     pub(super) timeout: Duration,
 }
@@ -55,8 +58,25 @@ impl ClusterMonitor {
     /// `timeout` applies to each request. Status requests use at most one second of it.
     #[must_use]
     pub fn new(endpoints: impl IntoIterator<Item = impl Into<String>>, timeout: Duration) -> Self {
+        Self::new_with(Connector::default(), endpoints, timeout)
+    }
+
+    /// Like [`Self::new`], with the TLS settings and credentials of `connector`. Status needs the
+    /// role `monitor`.
+    #[must_use]
+    pub fn new_with(
+        connector: Connector,
+        endpoints: impl IntoIterator<Item = impl Into<String>>,
+        timeout: Duration,
+    ) -> Self {
+        let endpoints: Vec<String> = endpoints.into_iter().map(Into::into).collect();
         Self {
-            endpoints: endpoints.into_iter().map(Into::into).collect(),
+            connector: connector.for_endpoints(&endpoints),
+            // Processes name each other without a scheme.
+            endpoints: endpoints
+                .iter()
+                .map(|addr| without_scheme(addr).to_owned())
+                .collect(),
             timeout,
         }
     }
@@ -79,11 +99,13 @@ impl ClusterMonitor {
         let mut next = self.endpoints.clone();
         // A process may name others that the first ones do not, so repeat until none is new.
         while !next.is_empty() {
-            query_all(next, timeout, &mut responses).await;
+            query_all(&self.connector, next, timeout, &mut responses).await;
             let known = responses.values().flatten().flat_map(addresses_in);
             next = known.filter(|addr| !responses.contains_key(addr)).collect();
         }
-        ClusterView::from_responses(responses)
+        let mut view = ClusterView::from_responses(responses)?;
+        view.connector = self.connector.clone();
+        Ok(view)
     }
 }
 
@@ -107,7 +129,12 @@ fn addresses_in(status: &ProcessStatus) -> Vec<String> {
         .collect()
 }
 
-async fn query_all(addresses: BTreeSet<String>, timeout: Duration, responses: &mut Responses) {
+async fn query_all(
+    connector: &Connector,
+    addresses: BTreeSet<String>,
+    timeout: Duration,
+    responses: &mut Responses,
+) {
     let mut in_flight = JoinSet::new();
     let mut queued = addresses.into_iter();
     loop {
@@ -116,8 +143,9 @@ async fn query_all(addresses: BTreeSet<String>, timeout: Duration, responses: &m
         {
             // If the task panics, this entry stays and the process is reported as down.
             responses.insert(addr.clone(), Err(NOT_QUERIED.into()));
+            let connector = connector.clone();
             in_flight.spawn(async move {
-                let response = status_at(&addr, timeout).await;
+                let response = connector.status_at(&addr, timeout).await;
                 let response = response.map_err(|error| failure_reason(&addr, &error));
                 (addr, response)
             });
@@ -139,6 +167,7 @@ fn failure_reason(addr: &str, error: &Error) -> String {
             let bare = text.strip_prefix(addr).and_then(|t| t.strip_prefix(": "));
             bare.unwrap_or(text).to_owned()
         }
+        Cause::Refused(text) => unlocated(addr, text),
         _ => error.to_string(),
     }
 }

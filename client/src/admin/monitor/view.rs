@@ -6,7 +6,8 @@ use catena_proto::ids::ClusterId;
 use catena_proto::wire;
 
 use crate::admin::{Masters, ProcessStatus};
-use crate::{Cause, Error};
+use crate::error::located;
+use crate::{Cause, Connector, Error};
 
 /// Maximum number of master addresses taken from one response. A cluster has at most seven voting
 /// masters, so a much longer list is invalid.
@@ -51,6 +52,8 @@ pub struct ClusterView {
     pub nodes: BTreeMap<u64, NodeResponse>,
     /// The masters by ID. Empty if the cluster has none, or no response names any.
     pub masters: BTreeMap<u64, MasterResponse>,
+    /// The connector for further requests.
+    pub(crate) connector: Connector,
 }
 
 impl ClusterView {
@@ -58,6 +61,7 @@ impl ClusterView {
     ///
     /// # Errors
     /// - [`Cause::Unreachable`]: every request failed.
+    /// - [`Cause::Refused`]: every request failed, and one for the reason in [`Error::security`].
     /// - [`Cause::ForeignCluster`]: the responses belong to more than one cluster.
     /// - [`Cause::Internal`]: a response has a malformed cluster ID.
     pub fn from_responses(
@@ -77,6 +81,7 @@ impl ClusterView {
             nodes: nodes(&config, &responses),
             masters: masters(&config, &responses),
             config,
+            connector: Connector::default(),
         })
     }
 
@@ -106,7 +111,13 @@ impl ClusterView {
         let mut order: Vec<_> = self.masters.iter().collect();
         order.sort_by_key(|(id, master)| (Some(**id) != leader, master.status.is_err()));
         let addrs = order.into_iter().map(|(_, master)| master.addr.clone());
-        Masters::new(addrs.collect(), self.cluster)
+        Masters::new_with(self.connector.clone(), addrs.collect(), self.cluster)
+    }
+
+    /// Returns the connector with which the cluster was polled.
+    #[must_use]
+    pub const fn connector(&self) -> &Connector {
+        &self.connector
     }
 
     /// Returns the status of `node`, if it responded.
@@ -135,9 +146,9 @@ fn common_cluster(responses: &Responses) -> Result<ClusterId, Cause> {
     cluster.ok_or_else(|| {
         let reasons: Vec<String> = responses
             .iter()
-            .filter_map(|(addr, response)| Some(format!("{addr}: {}", response.as_ref().err()?)))
+            .filter_map(|(addr, response)| Some(located(addr, response.as_ref().err()?)))
             .collect();
-        Cause::Unreachable(reasons.join("; "))
+        Cause::of_all_failed(reasons)
     })
 }
 

@@ -65,6 +65,7 @@ fn healthy() -> ClusterView {
         status: Ok(status(id, &chain)),
     };
     ClusterView {
+        connector: crate::Connector::default(),
         cluster: ClusterId::new(7),
         config: status(1, &chain).config.expect("a config"),
         nodes: (1..=3).map(|id| (id, node(id))).collect(),

@@ -3,9 +3,14 @@
 //! An operation ends as `Ok`, [`Error::Failed`] or [`Error::Unknown`], and no code may convert one
 //! of these outcomes into another. `plan::retry` decides between them.
 
+mod security;
+
 use std::time::Duration;
 
 use catena_proto::ids::{Seq, ShardId};
+
+pub use self::security::SecurityFailure;
+pub(crate) use self::security::{located, unlocated};
 
 /// The error of an operation. The variant indicates whether a write may have taken effect, and the
 /// [`Cause`] describes the failure.
@@ -100,7 +105,8 @@ pub enum Cause {
     /// The shard never reached the watch's position, or a recovery discarded it.
     #[error("out of range: {0}")]
     OutOfRange(String),
-    /// The masters refused a change that a safety rule or the current state forbids.
+    /// The masters refused a change that a safety rule or the current state forbids, or TLS,
+    /// authentication or authorization failed; see [`Error::security`].
     #[error("refused: {0}")]
     Refused(String),
     /// The chain, node or master does not exist.
@@ -123,6 +129,13 @@ impl Error {
         match self {
             Self::Failed(cause) | Self::Unknown(cause) => cause,
         }
+    }
+
+    /// Returns the class of a TLS, authentication or authorization failure. A write that was in
+    /// flight when its caller was revoked has a class and is still [`Error::Unknown`].
+    #[must_use]
+    pub const fn security(&self) -> Option<SecurityFailure> {
+        self.cause().security()
     }
 
     /// Returns true if the write may have happened (exit status 6 of the CLI).
@@ -169,6 +182,9 @@ impl Cause {
     /// Returns a stable code for scripts.
     #[must_use]
     pub const fn code(&self) -> &'static str {
+        if let Some(failure) = self.security() {
+            return failure.code();
+        }
         match self {
             Self::Unreachable(_) => "unreachable",
             Self::NoLeader(_) => "no_leader",
@@ -223,6 +239,9 @@ impl Cause {
     /// Returns a suggested next step, for humans.
     #[must_use]
     pub const fn help(&self) -> &'static str {
+        if let Some(failure) = self.security() {
+            return failure.help();
+        }
         match self {
             Self::Unreachable(_) => "check the endpoints, and that a node is listening there",
             Self::NoLeader(_) => {

@@ -1,0 +1,189 @@
+//! Users, roles and the security state of a process.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: random tokens, timeouts and polling"
+)]
+
+use std::time::Duration;
+
+use catena_proto::access::{AccessChange, AccessTable, AccessVersion, Token};
+use catena_proto::ids::NodeId;
+use catena_proto::limits::CONFIG_BYTES_MAX;
+use catena_proto::wire;
+use catena_proto::wire::access_client::AccessClient;
+use catena_proto::wire::auth_client::AuthClient;
+use tokio::time::Instant;
+use tonic::{Code, Response, Status};
+
+use super::leader::Api;
+use super::{Masters, error_at, status_message};
+use crate::{Cause, Channel, Connector, Error};
+
+/// Pause between two polls of the nodes' versions. A table reaches a node within milliseconds.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Time for which [`Masters::wait_for_access`] waits for a node that is not connected to the
+/// leader. A live node connects to a new leader within it.
+const DISCONNECTED_WAIT: Duration = Duration::from_secs(2);
+
+const ACCESS: Api<AccessClient<Channel>> = Api {
+    client: |channel| AccessClient::new(channel).max_decoding_message_size(CONFIG_BYTES_MAX),
+    unsupported: Some("the masters do not support users and roles, which need catena 0.3 or later"),
+};
+
+/// Generates a token from the operating system's random numbers. Give it to its user, and send
+/// only its [`Token::digest`] to the masters.
+///
+/// # Errors
+/// [`Cause::Internal`] if the system has no source of random numbers.
+pub fn generate_token() -> Result<Token, Error> {
+    let mut bytes = [0; 32];
+    getrandom::fill(&mut bytes)
+        .map_err(|why| internal(format!("cannot generate a token: {why}")))?;
+    Ok(Token::from_random(bytes))
+}
+
+fn internal(why: String) -> Error {
+    Error::Failed(Cause::Internal(why))
+}
+
+impl Masters {
+    /// Returns the users, roles and revoked certificates. The caller must be an admin.
+    ///
+    /// # Errors
+    /// [`Cause::NoLeader`] if no leader responds within `timeout`, and [`Cause::Refused`] if the
+    /// masters refuse the caller or are too old.
+    pub async fn access(&self, timeout: Duration) -> Result<AccessTable, Error> {
+        let request = wire::GetAccessRequest {
+            cluster_id: self.cluster.clone(),
+        };
+        let pending = self.call_leader_on(ACCESS, timeout, false, async |mut access| {
+            access.get_access(request.clone()).await
+        });
+        let (response, addr) = pending.await?;
+        let table = response
+            .into_inner()
+            .table
+            .map(AccessTable::try_from)
+            .transpose();
+        let table = table.map_err(|why| internal(format!("{addr}: {why}")))?;
+        Ok(table.unwrap_or_default())
+    }
+
+    /// Changes the access table, and returns a version that contains the change. Nodes receive it
+    /// asynchronously; see [`Masters::wait_for_access`].
+    ///
+    /// # Errors
+    /// As [`Masters::change_chain`]; [`Cause::NoSuch`] if the user, role, token or grant does not
+    /// exist.
+    pub async fn change_access(
+        &self,
+        change: &AccessChange,
+        timeout: Duration,
+    ) -> Result<AccessVersion, Error> {
+        let request = wire::ChangeAccessRequest {
+            cluster_id: self.cluster.clone(),
+            change: Some(change.into()),
+        };
+        let pending = self.call_leader_on(ACCESS, timeout, true, async |mut access| {
+            access.change_access(request.clone()).await
+        });
+        let (response, _) = pending.await?;
+        Ok(response.into_inner().version.unwrap_or_default().into())
+    }
+
+    /// Returns the masters' version of the access table, and the version that each node has stored.
+    ///
+    /// # Errors
+    /// As [`Masters::access`].
+    pub async fn access_versions(
+        &self,
+        timeout: Duration,
+    ) -> Result<wire::AccessVersionsResponse, Error> {
+        let request = wire::AccessVersionsRequest {
+            cluster_id: self.cluster.clone(),
+        };
+        let pending = self.call_leader_on(ACCESS, timeout, false, async |mut access| {
+            access.access_versions(request.clone()).await
+        });
+        Ok(pending.await?.0.into_inner())
+    }
+
+    /// Waits until every node has stored `version` of the access table or a later one. Returns the
+    /// nodes that still lack it when `timeout` has passed, so an empty list means success.
+    ///
+    /// A node that is not connected to the leader is probably down, and is awaited for at most two
+    /// seconds.
+    ///
+    /// # Errors
+    /// As [`Masters::access`], if not even one poll succeeds.
+    pub async fn wait_for_access(
+        &self,
+        version: AccessVersion,
+        timeout: Duration,
+    ) -> Result<Vec<NodeId>, Error> {
+        let began = Instant::now();
+        let mut nodes = self.access_versions(timeout).await?.nodes;
+        loop {
+            nodes.retain(|node| node.version.map(AccessVersion::from) < Some(version));
+            let limit = match nodes.iter().any(|node| node.connected) {
+                true => timeout,
+                false => timeout.min(DISCONNECTED_WAIT),
+            };
+            if nodes.is_empty() || began.elapsed() + POLL_INTERVAL >= limit {
+                return Ok(nodes.iter().map(|node| NodeId::new(node.node_id)).collect());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let left = timeout.saturating_sub(began.elapsed());
+            if let Ok(versions) = self.access_versions(left).await {
+                nodes = versions.nodes;
+            }
+        }
+    }
+}
+
+impl Connector {
+    /// Returns this connector's identity and rights, as the process at `addr` sees them.
+    ///
+    /// # Errors
+    /// [`Cause::Unreachable`] if nothing responds within `timeout`, and [`Cause::Refused`] if the
+    /// process refuses the caller or is of a release before 0.3.
+    pub async fn who_am_i(
+        &self,
+        addr: &str,
+        timeout: Duration,
+    ) -> Result<wire::WhoAmIResponse, Error> {
+        let mut auth = AuthClient::new(self.channel(addr)?);
+        auth_call(addr, timeout, auth.who_am_i(wire::WhoAmIRequest {})).await
+    }
+
+    /// Returns the security modes, certificates and alarms of the process at `addr`.
+    ///
+    /// # Errors
+    /// As [`Connector::who_am_i`].
+    pub async fn security_status_at(
+        &self,
+        addr: &str,
+        timeout: Duration,
+    ) -> Result<wire::SecurityStatusResponse, Error> {
+        let mut auth = AuthClient::new(self.channel(addr)?);
+        let pending = auth.security_status(wire::SecurityStatusRequest {});
+        auth_call(addr, timeout, pending).await
+    }
+}
+
+async fn auth_call<T>(
+    addr: &str,
+    timeout: Duration,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, Error> {
+    match tokio::time::timeout(timeout, call).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) if status.code() == Code::Unimplemented => {
+            let why = format!("{addr} does not support users, which need catena 0.3 or later");
+            Err(Error::Failed(Cause::Refused(why)))
+        }
+        Ok(Err(status)) => Err(error_at(addr, &status_message(&status))),
+        Err(_) => Err(error_at(addr, &format!("no response within {timeout:?}"))),
+    }
+}

@@ -1,0 +1,188 @@
+//! Opening connections to one address, with or without TLS.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: remembers a failed handshake for a time"
+)]
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use rustls::ClientConfig;
+use tokio::io::BufReader;
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tonic::codegen::{Service, StdError};
+use tonic::transport::{self, Endpoint, Uri};
+
+use super::{Channel, Connector, Secure, tls, without_scheme};
+use crate::limits::{
+    CONNECT_TIMEOUT, PROBE_INTERVAL, PROBE_TIMEOUT, REFUSED_RECONNECT_DELAY, TCP_KEEPALIVE,
+    TLS_READ_BUFFER_BYTES,
+};
+use crate::{Cause, Error, SecurityFailure};
+
+/// The address of one process, with everything that is needed to connect to it.
+#[derive(Clone, Debug)]
+pub(crate) struct Dialer {
+    endpoint: Endpoint,
+    pub(super) connector: Connector,
+    /// Shared by all clones. A channel connects once per call while it is down, which would
+    /// otherwise cost the server a handshake per call.
+    failed: Arc<Mutex<Option<FailedHandshake>>>,
+}
+
+#[derive(Debug)]
+struct FailedHandshake {
+    at: Instant,
+    config: Arc<ClientConfig>,
+    why: String,
+}
+
+impl Dialer {
+    /// Parses `host:port`, and applies the client's transport settings.
+    pub(crate) fn new(connector: &Connector, addr: &str) -> Result<Self, Error> {
+        let bare = without_scheme(addr);
+        let has_port = bare
+            .rsplit_once(':')
+            .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
+        // The scheme is `http` also with TLS, which tonic must not add a second time.
+        let endpoint = Endpoint::from_shared(format!("http://{bare}"))
+            .ok()
+            .filter(|_| has_port)
+            .ok_or_else(|| Error::Failed(Cause::Invalid(format!("`{addr}` is not `host:port`"))))?;
+        let connector = connector.for_endpoints([addr]);
+        let origin = format!("https://{bare}").parse().ok();
+        let endpoint = match origin.filter(|_| connector.is_tls()) {
+            Some(origin) => endpoint.origin(origin),
+            None => endpoint,
+        };
+        let endpoint = endpoint
+            .connect_timeout(CONNECT_TIMEOUT)
+            .tcp_nodelay(true)
+            .tcp_keepalive(Some(TCP_KEEPALIVE))
+            .http2_keep_alive_interval(PROBE_INTERVAL)
+            .keep_alive_timeout(PROBE_TIMEOUT)
+            .initial_stream_window_size(2 << 20)
+            .initial_connection_window_size(8 << 20);
+        Ok(Self {
+            endpoint,
+            connector,
+            failed: Arc::default(),
+        })
+    }
+
+    /// Changes the transport settings.
+    pub(crate) fn tuned(mut self, tune: impl FnOnce(Endpoint) -> Endpoint) -> Self {
+        self.endpoint = tune(self.endpoint);
+        self
+    }
+
+    /// Returns the `host:port`.
+    pub(crate) fn addr(&self) -> &str {
+        self.endpoint
+            .uri()
+            .authority()
+            .map_or("?", |it| it.as_str())
+    }
+
+    /// Returns a channel that connects when it is used.
+    pub(crate) fn lazy(&self) -> Channel {
+        Channel::new(self.clone(), self.lazy_transport())
+    }
+
+    /// Connects, and returns the channel.
+    pub(crate) async fn dial(&self) -> Result<Channel, transport::Error> {
+        let transport = match self.handshaker() {
+            Some(tls) => Box::pin(self.endpoint.connect_with_connector(tls)).await?,
+            None => Box::pin(self.endpoint.connect()).await?,
+        };
+        Ok(Channel::new(self.clone(), transport))
+    }
+
+    pub(super) fn lazy_transport(&self) -> transport::Channel {
+        match self.handshaker() {
+            Some(tls) => self.endpoint.connect_with_connector_lazy(tls),
+            None => self.endpoint.connect_lazy(),
+        }
+    }
+
+    fn handshaker(&self) -> Option<Handshaker> {
+        let secure = Arc::clone(self.connector.secure.as_ref()?);
+        let mut tcp = HttpConnector::new();
+        tcp.set_nodelay(true);
+        tcp.set_keepalive(Some(TCP_KEEPALIVE));
+        // The connector divides this timeout among the addresses of a name.
+        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+        let failed = Arc::clone(&self.failed);
+        Some(Handshaker {
+            tcp,
+            secure,
+            failed,
+        })
+    }
+}
+
+/// The tonic connector for TLS.
+#[derive(Clone)]
+struct Handshaker {
+    tcp: HttpConnector,
+    secure: Arc<Secure>,
+    failed: Arc<Mutex<Option<FailedHandshake>>>,
+}
+
+type Stream = TokioIo<TlsStream<BufReader<TcpStream>>>;
+
+impl Handshaker {
+    async fn handshake(mut self, uri: Uri) -> Result<Stream, StdError> {
+        let config = self.secure.tls.config(Duration::ZERO).await;
+        let config = config.map_err(|why| SecurityFailure::UntrustedServer.message(why))?;
+        if let Some(token) = &self.secure.token {
+            token.expire();
+        }
+        if let Some(failed) = &*self.failed.lock()
+            && failed.at.elapsed() < REFUSED_RECONNECT_DELAY
+            && Arc::ptr_eq(&failed.config, &config)
+        {
+            return Err(failed.why.clone().into());
+        }
+        let name = self.secure.server_name.clone();
+        let name = name
+            .or_else(|| tls::server_name(uri.host()?))
+            .ok_or_else(|| {
+                SecurityFailure::WrongServerName.message("no certificate can name this host")
+            })?;
+        let socket = self.tcp.call(uri).await?.into_inner();
+        let socket = BufReader::with_capacity(TLS_READ_BUFFER_BYTES, socket);
+        let connecting = TlsConnector::from(Arc::clone(&config)).connect(name, socket);
+        connecting.await.map(TokioIo::new).map_err(|error| {
+            let why = tls::explain(&error);
+            if SecurityFailure::of_message(&why).is_some() {
+                let (at, why) = (Instant::now(), why.clone());
+                *self.failed.lock() = Some(FailedHandshake { at, config, why });
+            }
+            why.into()
+        })
+    }
+}
+
+impl Service<Uri> for Handshaker {
+    type Response = Stream;
+    type Error = StdError;
+    type Future = BoxFuture<'static, Result<Stream, StdError>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), StdError>> {
+        self.tcp.poll_ready(context).map_err(Into::into)
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        Box::pin(self.clone().handshake(uri))
+    }
+}

@@ -1,0 +1,122 @@
+//! The TLS settings and credentials of all connections that the SDK opens.
+
+mod builder;
+mod channel;
+mod dial;
+mod reload;
+mod tls;
+
+use std::fmt;
+use std::sync::Arc;
+
+use rustls::pki_types::ServerName;
+use tonic::codegen::http::HeaderValue;
+
+pub use self::builder::ConnectorBuilder;
+pub use self::channel::Channel;
+pub(crate) use self::dial::Dialer;
+use self::reload::Reloading;
+use self::tls::Tls;
+use crate::Error;
+
+/// The TLS settings and credentials with which to connect. The default is plaintext, without
+/// credentials.
+///
+/// Clones are cheap. Files are read again while the connector is in use, so certificates, CAs and
+/// tokens can be rotated without a restart.
+///
+/// ```no_run
+/// use catena_client::{Client, Connector};
+///
+/// # async fn example() -> Result<(), catena_client::Error> {
+/// let connector = Connector::builder().ca_file("ca.pem").token_file("alice.token").build()?;
+/// let client = Client::builder(["db1:7401"]).connector(connector).connect().await?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Default)]
+pub struct Connector {
+    /// `None` for plaintext.
+    secure: Option<Arc<Secure>>,
+}
+
+/// The settings of a connector with TLS. A token exists only here, so it cannot be sent without.
+struct Secure {
+    tls: Tls,
+    /// The name to verify in place of each address's host.
+    server_name: Option<ServerName<'static>>,
+    /// The value of the `authorization` header.
+    token: Option<Reloading<HeaderValue>>,
+}
+
+impl Connector {
+    /// Returns a builder, which is plaintext until it is given a CA.
+    pub fn builder() -> ConnectorBuilder {
+        ConnectorBuilder::default()
+    }
+
+    /// Returns true if connections use TLS.
+    #[must_use]
+    pub const fn is_tls(&self) -> bool {
+        self.secure.is_some()
+    }
+
+    /// Returns a channel to `addr` (`host:port`) for the generated gRPC clients. It connects when
+    /// it is used, and sends the credentials with every call. It needs a Tokio runtime.
+    ///
+    /// # Errors
+    /// [`Cause::Invalid`](crate::Cause::Invalid) if `addr` is not `host:port`.
+    pub fn channel(&self, addr: &str) -> Result<Channel, Error> {
+        Ok(Dialer::new(self, addr)?.lazy())
+    }
+
+    /// Returns the connector for a cluster with these endpoints. One `https://` endpoint turns on
+    /// TLS for all processes, including those that are discovered later.
+    pub(crate) fn for_endpoints(&self, endpoints: impl IntoIterator<Item: AsRef<str>>) -> Self {
+        if self.is_tls() || !endpoints.into_iter().any(|addr| is_https(addr.as_ref())) {
+            return self.clone();
+        }
+        let secure = Secure {
+            tls: Tls::System,
+            server_name: None,
+            token: None,
+        };
+        Self {
+            secure: Some(Arc::new(secure)),
+        }
+    }
+
+    /// Makes the next call read the files again, after a server has refused the credentials.
+    pub(crate) fn expire(&self) {
+        if let Some(secure) = &self.secure {
+            secure.tls.expire();
+            secure.token.iter().for_each(Reloading::expire);
+        }
+    }
+}
+
+impl fmt::Debug for Connector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let secure = self.secure.as_deref();
+        f.debug_struct("Connector")
+            .field("tls", &secure.is_some())
+            .field("token", &secure.is_some_and(|it| it.token.is_some()))
+            .finish_non_exhaustive()
+    }
+}
+
+const HTTPS: &str = "https://";
+
+/// Returns true if an endpoint is written as `https://host:port`.
+pub(crate) fn is_https(addr: &str) -> bool {
+    let scheme = addr.get(..HTTPS.len());
+    scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(HTTPS))
+}
+
+/// Returns the `host:port` of an endpoint that may be written as a URL.
+pub(crate) fn without_scheme(addr: &str) -> &str {
+    let bare = match is_https(addr) {
+        true => &addr[HTTPS.len()..],
+        false => addr.strip_prefix("http://").unwrap_or(addr),
+    };
+    bare.trim_end_matches('/')
+}

@@ -1,0 +1,219 @@
+//! Values that are parsed from files, and parsed again when the files change.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: reads files on a blocking thread"
+)]
+
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use catena_input::{limits, text};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::limits::RELOAD_TIMEOUT;
+
+/// A file or a constant that holds a certificate, key or token. `Debug` hides the contents.
+#[derive(Clone)]
+pub(super) struct Source {
+    /// The kind of content, for errors.
+    kind: &'static str,
+    origin: Origin,
+}
+
+#[derive(Clone)]
+enum Origin {
+    File(PathBuf),
+    Memory(Arc<[u8]>),
+}
+
+impl Source {
+    pub(super) fn file(kind: &'static str, path: impl Into<PathBuf>) -> Self {
+        let origin = Origin::File(path.into());
+        Self { kind, origin }
+    }
+
+    pub(super) fn memory(kind: &'static str, bytes: impl AsRef<[u8]>) -> Self {
+        let origin = Origin::Memory(bytes.as_ref().into());
+        Self { kind, origin }
+    }
+
+    fn to_input(&self) -> Result<Input, String> {
+        let text = match &self.origin {
+            Origin::File(path) => text::read_file(path, limits::CONFIG),
+            Origin::Memory(bytes) => text::read(&bytes[..], limits::CONFIG),
+        };
+        let text = text.map_err(|why| format!("cannot read {self:?}: {why}"))?;
+        Ok(Input {
+            source: self.clone(),
+            // The PEM reader needs its markers at the start of a line, but a pasted block is often
+            // indented.
+            text: text.lines().flat_map(|line| [line.trim(), "\n"]).collect(),
+        })
+    }
+}
+
+impl fmt::Debug for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Origin::File(path) = &self.origin else {
+            return write!(f, "the given {}", self.kind);
+        };
+        let path = path.to_string_lossy();
+        // A secret that was given in place of its file must not reach an error.
+        let is_token = path.parse::<catena_proto::access::Token>().is_ok();
+        match is_token || path.contains("-----BEGIN") {
+            true => write!(
+                f,
+                "the {} file, whose path is given as its contents",
+                self.kind
+            ),
+            false => write!(f, "the {} file {path}", self.kind),
+        }
+    }
+}
+
+/// The text of a [`Source`] at one time. It has no `Debug`, because it may hold a secret.
+#[derive(Clone)]
+pub(super) struct Input {
+    source: Source,
+    pub(super) text: String,
+}
+
+impl Input {
+    /// Returns an error message that names the source.
+    pub(super) fn error(&self, why: impl fmt::Display) -> String {
+        format!("{:?}: {why}", self.source)
+    }
+
+    /// Returns the current text. A pipe can be read only once, so it keeps its first text.
+    fn reread(&self) -> Result<Self, String> {
+        match &self.source.origin {
+            Origin::File(path) if path.metadata().ok().is_none_or(|it| it.is_file()) => {
+                self.source.to_input()
+            }
+            _ => Ok(self.clone()),
+        }
+    }
+}
+
+type Parse<T> = Box<dyn Fn(&[Input]) -> Result<T, String> + Send + Sync>;
+
+/// A value that follows its files. While they are unusable, it keeps the last good value.
+pub(super) struct Reloading<T> {
+    latest: Arc<Mutex<Latest<T>>>,
+    /// Locked during a reload, so that a hanging file system occupies only one thread. `None` if
+    /// no source is a file.
+    reloader: Option<Arc<tokio::sync::Mutex<Reloader<T>>>>,
+}
+
+struct Latest<T> {
+    value: T,
+    /// The start of the last reload; `None` if the next use must reload.
+    checked: Option<Instant>,
+}
+
+struct Reloader<T> {
+    /// The texts from which the current value was parsed.
+    inputs: Vec<Input>,
+    parser: Parse<T>,
+    /// The last error, which is logged only once.
+    logged: Option<String>,
+}
+
+impl<T: Clone + Send + 'static> Reloading<T> {
+    /// Reads and parses the sources. This function blocks.
+    pub(super) fn load(
+        sources: Vec<Source>,
+        parser: impl Fn(&[Input]) -> Result<T, String> + Send + Sync + 'static,
+    ) -> Result<Self, String> {
+        let inputs: Result<Vec<_>, _> = sources.iter().map(Source::to_input).collect();
+        let inputs = inputs?;
+        let latest = Latest {
+            value: parser(&inputs)?,
+            checked: None,
+        };
+        let has_files = sources
+            .iter()
+            .any(|it| matches!(it.origin, Origin::File(_)));
+        let reloader = Reloader {
+            inputs,
+            parser: Box::new(parser),
+            logged: None,
+        };
+        Ok(Self {
+            latest: Arc::new(Mutex::new(latest)),
+            reloader: has_files.then(|| Arc::new(reloader.into())),
+        })
+    }
+
+    /// Makes the next use reload.
+    pub(super) fn expire(&self) {
+        self.latest.lock().checked = None;
+    }
+
+    /// Returns the value as of at most `age_max` ago, or the last one if the files are slow.
+    pub(super) async fn current(&self, age_max: Duration) -> T {
+        let Some(reloader) = &self.reloader else {
+            return self.latest.lock().value.clone();
+        };
+        let asked = Instant::now();
+        let is_fresh = || {
+            self.latest
+                .lock()
+                .checked
+                .is_some_and(|at| at + age_max >= asked)
+        };
+        if !is_fresh() {
+            let reload = async {
+                let mut reloader = Arc::clone(reloader).lock_owned().await;
+                // Callers that waited for the same reload share the next one.
+                if !is_fresh() {
+                    let latest = Arc::clone(&self.latest);
+                    drop(tokio::task::spawn_blocking(move || reloader.reload(&latest)).await);
+                }
+            };
+            if tokio::time::timeout(RELOAD_TIMEOUT, reload).await.is_err() {
+                self.latest.lock().checked = Some(asked);
+            }
+        }
+        self.latest.lock().value.clone()
+    }
+}
+
+impl<T> Reloader<T> {
+    fn reload(&mut self, latest: &Mutex<Latest<T>>) {
+        let started = Instant::now();
+        match self.parse_if_changed() {
+            Ok(value) => {
+                self.logged = None;
+                if let Some(value) = value {
+                    latest.lock().value = value;
+                }
+            }
+            Err(why) if self.logged.as_ref() == Some(&why) => {}
+            Err(why) => {
+                tracing::warn!(why, "cannot reload a file; keeping its previous contents");
+                self.logged = Some(why);
+            }
+        }
+        latest.lock().checked = Some(started);
+    }
+
+    fn parse_if_changed(&mut self) -> Result<Option<T>, String> {
+        let inputs: Result<Vec<_>, _> = self.inputs.iter().map(Input::reread).collect();
+        let inputs = inputs?;
+        if inputs
+            .iter()
+            .zip(&self.inputs)
+            .all(|(new, old)| new.text == old.text)
+        {
+            return Ok(None);
+        }
+        let value = (self.parser)(&inputs)?;
+        self.inputs = inputs;
+        Ok(Some(value))
+    }
+}

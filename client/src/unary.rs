@@ -1,0 +1,164 @@
+//! Attempts as unary calls: for what does not fit on a pipe, and for what a node must forward.
+
+#![allow(clippy::disallowed_methods, reason = "runtime: timeouts")]
+
+use bytes::Bytes;
+use catena_proto::call::{
+    BatchCall, CallResponse, GetCall, GetResponse, StaleBound, WriteCall, WriteResponse,
+};
+use catena_proto::conversion::write::UnaryWrite;
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::SessionId;
+use catena_proto::op::{Command, Found, Outcome, RequestId};
+use catena_proto::wire;
+use tokio::time::Instant;
+
+use crate::context::ClientContext;
+use crate::error::located;
+use crate::node::Node;
+use crate::pipe::root_cause;
+use crate::plan::retry::AttemptError;
+use crate::routing::topology::ChainHandle;
+
+impl ClientContext {
+    /// Sends one attempt of a read whose response is too large for the pipe.
+    pub(crate) async fn get_unary(
+        &self,
+        node: &Node,
+        key: &Bytes,
+        stale: Option<StaleBound>,
+        until: Instant,
+    ) -> Result<CallResponse, AttemptError> {
+        let request = wire::GetRequest::from(GetCall {
+            header: self.header(),
+            key: key.clone(),
+            stale,
+        });
+        let mut kv = node.kv();
+        let response = unary_call(node, until, kv.get(timed(request, until))).await?;
+        let response = GetResponse::try_from(response).map_err(parse_failure)?;
+        let freshness = response.freshness;
+        Ok(match response.row {
+            Some(row) => CallResponse::Row { row, freshness },
+            None => CallResponse::Absent { freshness },
+        })
+    }
+
+    /// Opens a session through a node that forwards the call to the head.
+    pub(crate) async fn open_session_unary(
+        &self,
+        chain: &ChainHandle,
+        node: &Node,
+        until: Instant,
+    ) -> Result<CallResponse, AttemptError> {
+        let request = wire::OpenSessionRequest {
+            header: Some(self.header().into()),
+            shard_id: chain.shard.get(),
+        };
+        let mut kv = node.kv();
+        let response = unary_call(node, until, kv.open_session(timed(request, until))).await?;
+        let session = SessionId::new(response.session_id);
+        Ok(CallResponse::Outcome(Outcome::SessionOpened { session }))
+    }
+
+    /// Sends one attempt of a write as a unary call, because the write or the rows that it reads
+    /// may be too large for the pipe.
+    pub(crate) async fn write_unary(
+        &self,
+        node: &Node,
+        command: Command,
+        request: Option<RequestId>,
+        until: Instant,
+    ) -> Result<(CallResponse, Found), AttemptError> {
+        let header = self.header();
+        let mut kv = node.kv();
+        let call = match command {
+            Command::Write { key, op } => WriteCall {
+                header,
+                request,
+                key,
+                op,
+            },
+            Command::Batch(batch) => {
+                let call = wire::BatchRequest::from(BatchCall {
+                    header,
+                    request,
+                    batch,
+                });
+                let response = unary_call(node, until, kv.batch(timed(call, until))).await?;
+                return outcome(response);
+            }
+            Command::OpenSession | Command::CloseSession(_) => {
+                return Err(invalid_response(
+                    "sessions are opened and closed on the pipe",
+                ));
+            }
+        };
+        let response = match UnaryWrite::from(call) {
+            UnaryWrite::Put(w) => unary_call(node, until, kv.put(timed(w, until))).await,
+            UnaryWrite::Delete(w) => unary_call(node, until, kv.delete(timed(w, until))).await,
+            UnaryWrite::CompareAndSwap(w) => {
+                unary_call(node, until, kv.compare_and_swap(timed(w, until))).await
+            }
+            UnaryWrite::Increment(w) => {
+                unary_call(node, until, kv.increment(timed(w, until))).await
+            }
+            UnaryWrite::Append(w) => unary_call(node, until, kv.append(timed(w, until))).await,
+        };
+        outcome(response?)
+    }
+}
+
+fn outcome(response: wire::WriteResponse) -> Result<(CallResponse, Found), AttemptError> {
+    let response = WriteResponse::try_from(response).map_err(parse_failure)?;
+    Ok((CallResponse::Outcome(response.outcome), response.found))
+}
+
+/// Waits for a permit for a unary call, and then for its response.
+async fn unary_call<T>(
+    node: &Node,
+    until: Instant,
+    call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+) -> Result<T, AttemptError> {
+    let waited = tokio::time::timeout_at(until, node.unary_permits.acquire()).await;
+    let Ok(Ok(_permit)) = waited else {
+        return Err(AttemptError::NotSent(
+            "too many large requests are in flight".into(),
+        ));
+    };
+    match tokio::time::timeout_at(until, call).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) => Err(from_status(node, &status)),
+        Err(_) => Err(AttemptError::Silent),
+    }
+}
+
+/// Converts the status of a unary call to an attempt error.
+pub(crate) fn from_status(node: &Node, status: &tonic::Status) -> AttemptError {
+    let mut source = std::error::Error::source(status);
+    while let Some(error) = source {
+        if error.is::<tonic::ConnectError>() {
+            return AttemptError::NotSent(located(&node.info.addr, &root_cause(error)).into());
+        }
+        source = error.source();
+    }
+    AttemptError::Refused(Box::new(Refusal::from_status(status)))
+}
+
+/// Wraps a message in a request that carries the client's deadline.
+fn timed<T>(message: T, until: Instant) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.set_timeout(until.saturating_duration_since(Instant::now()));
+    request
+}
+
+fn parse_failure(error: catena_proto::conversion::ParseError) -> AttemptError {
+    invalid_response(&error.to_string())
+}
+
+/// Returns the error for an invalid response, after which the request may have been executed.
+pub(crate) fn invalid_response(what: &str) -> AttemptError {
+    let mut refusal = Refusal::new(Reason::Internal, what);
+    refusal.indefinite = true;
+    AttemptError::Refused(Box::new(refusal))
+}
