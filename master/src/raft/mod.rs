@@ -45,6 +45,7 @@ use catena_proto::ids::{ClusterId, DiskId, MasterId};
 use catena_proto::level::{Level, ProtocolRange};
 use catena_proto::wire;
 use catena_proto::wire::raft_server::RaftServer;
+use catena_security::Security;
 use futures::future::BoxFuture;
 use openraft::{Raft, ServerState};
 use parking_lot::Mutex;
@@ -76,6 +77,7 @@ use self::storage::data_dir::DataDir;
 pub use self::storage::data_dir::is_used;
 use self::transport::handshake::LocalMaster;
 use self::transport::network::PeerClient;
+use self::transport::peers::Peers;
 use crate::state::{Applied, Command, MasterState};
 
 #[doc(hidden)]
@@ -153,7 +155,19 @@ impl RaftHandle {
     /// # Errors
     /// As [`RaftHandle::start`].
     pub async fn start_with_timing(config: RaftConfig, timing: Timing) -> Result<Self, StartError> {
-        Self::boot_boxed(config, timing).await
+        Self::start_with_security(config, timing, Security::default()).await
+    }
+
+    /// Like [`RaftHandle::start_with_timing`], and connects to other masters as `security` demands.
+    ///
+    /// # Errors
+    /// As [`RaftHandle::start`].
+    pub async fn start_with_security(
+        config: RaftConfig,
+        timing: Timing,
+        security: Security,
+    ) -> Result<Self, StartError> {
+        Self::boot_boxed(config, timing, security).await
     }
 
     /// An `async fn` is compiled in each crate that awaits it. The box makes this crate compile
@@ -162,11 +176,16 @@ impl RaftHandle {
     fn boot_boxed(
         config: RaftConfig,
         timing: Timing,
+        security: Security,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(Self::boot(config, timing))
+        Box::pin(Self::boot(config, timing, security))
     }
 
-    async fn boot(config: RaftConfig, timing: Timing) -> Result<Self, StartError> {
+    async fn boot(
+        config: RaftConfig,
+        timing: Timing,
+        security: Security,
+    ) -> Result<Self, StartError> {
         let RaftConfig {
             cluster,
             me,
@@ -197,7 +216,8 @@ impl RaftHandle {
             .await;
         let stored = stored.map_err(|error| StartError::Raft(error.to_string()))?;
         let members = stored.effective().membership();
-        if let Some(other) = membership::duplicates::find(cluster, me, &addr, members).await {
+        let duplicate = membership::duplicates::find(cluster, me, &addr, members, &security);
+        if let Some(other) = duplicate.await {
             tracing::error!("master {me} is already running at {other}");
             return Err(StartError::InUse { dir });
         }
@@ -206,7 +226,7 @@ impl RaftHandle {
             http,
             folder: data_dir.disk(),
         };
-        let book = AddressBook::of(me, &node, timing);
+        let book = AddressBook::of(me, &node, Peers::new(timing, security));
         let network = Network {
             cluster,
             me,
@@ -228,6 +248,7 @@ impl RaftHandle {
             raft: raft.clone(),
             states: states.clone(),
             speaks: speaks.clone(),
+            leader_commit: watch::Sender::new(None),
         };
         let leadership = watch::Sender::new(None);
         let led = leadership.subscribe();
@@ -346,6 +367,24 @@ impl RaftHandle {
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Option<Term>> {
         self.leadership.clone()
+    }
+
+    /// Waits until this master, as a follower, has applied all that its leader had committed at
+    /// their first contact since the start. Never returns if Raft stops first.
+    pub async fn caught_up(&self) {
+        let mut commit = self.local.leader_commit.subscribe();
+        let commit = commit.wait_for(Option::is_some).await.map(|it| *it);
+        let mut metrics = self.raft.metrics();
+        let has_caught_up = match commit {
+            Ok(commit) => metrics
+                .wait_for(|it| it.last_applied >= commit)
+                .await
+                .is_ok(),
+            Err(_) => false,
+        };
+        if !has_caught_up {
+            std::future::pending().await
+        }
     }
 
     /// Returns the current Raft status.

@@ -105,7 +105,8 @@ impl BootstrapTask {
         addrs.sort();
         addrs.dedup();
         let requests = addrs.into_iter().map(|addr| async move {
-            let response = self.caller.introduce(&addr, me).await;
+            // Masters may have moved, so any of them may respond at this address.
+            let response = self.caller.introduce(&addr, None, me).await;
             if let Ok(other) = &response {
                 self.book.record(other);
             }

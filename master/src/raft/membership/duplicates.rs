@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use catena_proto::ids::{ClusterId, MasterId};
 use catena_proto::{limits, wire};
+use catena_security::{Peer, Security};
 use futures::future::join_all;
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
@@ -26,6 +27,7 @@ pub(crate) async fn find(
     me: MasterId,
     advertised: &str,
     members: &openraft::Membership<MasterId, MasterNode>,
+    security: &Security,
 ) -> Option<String> {
     let stored = &members.get_node(&me)?.addr;
     let limit = if stored == advertised {
@@ -34,9 +36,9 @@ pub(crate) async fn find(
         MOVE_QUERY_TIMEOUT
     };
     let mut requests = Vec::new();
-    for (_, other) in members.nodes().filter(|(id, _)| **id != me) {
+    for (id, other) in members.nodes().filter(|(id, _)| **id != me) {
         if other.addr != advertised {
-            requests.push(status(cluster, &other.addr, limit));
+            requests.push(status(cluster, *id, &other.addr, security, limit));
         }
     }
     let statuses = join_all(requests).await.into_iter().flatten();
@@ -48,7 +50,7 @@ pub(crate) async fn find(
     addrs.insert(stored.clone());
     addrs.remove(advertised);
     for addr in addrs {
-        let status = status(cluster, &addr, MOVE_QUERY_TIMEOUT).await;
+        let status = status(cluster, me, &addr, security, MOVE_QUERY_TIMEOUT).await;
         if status.is_some_and(|status| status.master_id == me.get()) {
             return Some(addr);
         }
@@ -56,17 +58,20 @@ pub(crate) async fn find(
     None
 }
 
-/// Returns the status of the master of `cluster` at `addr`, if one responds in time.
+/// Returns the status of the master of `cluster` at `addr`, if one responds in time. With TLS,
+/// it must be the master `expected`.
 async fn status(
     cluster: ClusterId,
+    expected: MasterId,
     addr: &str,
+    security: &Security,
     limit: Duration,
 ) -> Option<wire::MasterStatusResponse> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).ok()?;
     let mut client = wire::admin_client::AdminClient::new(catena_transport::lazy_channel(
         &endpoint,
-        &Default::default(),
-        catena_security::Peer::AnyMaster,
+        security,
+        Peer::Master(expected),
     ))
     .max_decoding_message_size(2 * limits::CONFIG_BYTES_MAX);
     let request = client.master_status(wire::MasterStatusRequest::default());

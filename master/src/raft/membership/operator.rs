@@ -129,7 +129,7 @@ impl RaftHandle {
         let requests = others.map(|(id, node)| {
             let (caller, me) = (&caller, &me);
             async move {
-                let response = caller.introduce(&node.addr, me).await.ok()?;
+                let response = caller.introduce(&node.addr, Some(*id), me).await.ok()?;
                 (response.master == *id && response.node.folder == node.folder).then_some(*id)
             }
         });
@@ -150,7 +150,7 @@ impl RaftHandle {
             timeout: self.timing.silence_max(),
             ..self.caller()
         };
-        let joiner = match caller.introduce(addr, &me).await {
+        let joiner = match caller.introduce(addr, Some(id), &me).await {
             Ok(joiner) => joiner,
             Err(error) => {
                 return refused(format!(

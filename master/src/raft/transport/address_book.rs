@@ -9,7 +9,6 @@ use parking_lot::RwLock;
 
 use super::handshake::Handshake;
 use super::peers::Peers;
-use crate::raft::timing::Timing;
 use crate::raft::types::MasterNode;
 
 /// The maximum number of addresses; well above the current, former and future masters of a cluster.
@@ -27,12 +26,12 @@ pub struct AddressBook {
 
 impl AddressBook {
     /// Returns an address book that contains only the local master.
-    pub(crate) fn of(master: MasterId, node: &MasterNode, timing: Timing) -> Self {
+    pub(crate) fn of(master: MasterId, node: &MasterNode, peers: Peers) -> Self {
         let addresses = BTreeMap::from([(master, node.clone())]);
         Self {
             addresses: Arc::new(RwLock::new(addresses)),
             levels: Arc::default(),
-            peers: Peers::new(timing),
+            peers,
         }
     }
 

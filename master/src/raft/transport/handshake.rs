@@ -75,6 +75,8 @@ pub(crate) struct LocalMaster {
     pub(crate) raft: Raft<MasterRaft>,
     pub(crate) states: watch::Receiver<Arc<MasterState>>,
     pub(crate) speaks: ProtocolRange,
+    /// The commit point of the first leader that has replicated to this master since its start.
+    pub(crate) leader_commit: watch::Sender<Option<LogId>>,
 }
 
 impl LocalMaster {

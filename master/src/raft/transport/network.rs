@@ -91,7 +91,7 @@ impl Peer {
         if let Some(client) = &self.client {
             return Ok(client.clone());
         }
-        let client = self.book.peers.client(&self.node.addr);
+        let client = self.book.peers.client(&self.node.addr, Some(self.target));
         let client = client.map_err(Failure::Address)?;
         Ok(self.client.insert(client).clone())
     }
@@ -168,7 +168,8 @@ impl Peer {
                 unreachable_because(reason).into()
             }
             Failure::Refused(status) => {
-                let reason = format!("master {} at {}: {status}", self.target, self.node.addr);
+                let why = self.book.peers.record_failure(&self.node.addr, &status);
+                let reason = format!("master {} at {}: {why}", self.target, self.node.addr);
                 unreachable_because(reason).into()
             }
             Failure::Address(reason) => unreachable_because(reason).into(),
@@ -187,19 +188,21 @@ pub(crate) struct PeerClient {
 }
 
 impl PeerClient {
-    /// Exchanges handshakes with the master at `addr`.
+    /// Exchanges handshakes with the master at `addr`. With TLS, it must be `expected`, if that is
+    /// given.
     ///
     /// # Errors
     /// A description of the failure.
     pub(crate) async fn introduce(
         &self,
         addr: &str,
+        expected: Option<MasterId>,
         local: &Handshake,
     ) -> Result<Handshake, String> {
         let payload = serde_json::to_vec(local).map_err(|error| error.to_string())?;
         let request = self.request(MasterId::ZERO, Bytes::new(), payload.into());
-        let mut client = self.peers.client(addr)?;
-        let response = self.wait(client.introduce(request)).await?;
+        let mut client = self.peers.client(addr, expected)?;
+        let response = self.wait(addr, client.introduce(request)).await?;
         serde_json::from_slice(&response.payload).map_err(|error| error.to_string())
     }
 
@@ -210,8 +213,10 @@ impl PeerClient {
     pub(crate) async fn take_over(&self, to: MasterId, node: &MasterNode) -> Result<(), String> {
         let disk_id = Bytes::copy_from_slice(&node.folder.to_bytes());
         let request = self.request(to, disk_id, Bytes::new());
-        let mut client = self.peers.client(&node.addr)?;
-        self.wait(client.take_over(request)).await.map(drop)
+        let mut client = self.peers.client(&node.addr, Some(to))?;
+        self.wait(&node.addr, client.take_over(request))
+            .await
+            .map(drop)
     }
 
     fn request(&self, to: MasterId, disk_id: Bytes, payload: Bytes) -> Request<wire::RaftRequest> {
@@ -227,11 +232,12 @@ impl PeerClient {
 
     async fn wait(
         &self,
+        addr: &str,
         call: impl Future<Output = Result<Response<wire::RaftReply>, Status>>,
     ) -> Result<wire::RaftReply, String> {
         match tokio::time::timeout(self.timeout, call).await {
             Err(_) => Err(format!("no response within {:?}", self.timeout)),
-            Ok(Err(status)) => Err(status.message().to_owned()),
+            Ok(Err(status)) => Err(self.peers.record_failure(addr, &status)),
             Ok(Ok(response)) => Ok(response.into_inner()),
         }
     }

@@ -10,27 +10,37 @@ use std::time::Duration;
 use catena_proto::ids::MasterId;
 use catena_proto::limits::MASTERS_MAX;
 use catena_proto::wire::raft_client::RaftClient;
+use catena_security::{Peer, Security};
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::raft::timing::Timing;
 use crate::raft::types::RAFT_MESSAGE_BYTES_MAX;
 
 /// The maximum number of cached connections: to the members, and to the addresses in the startup
-/// config.
-const CHANNELS_MAX: usize = 2 * MASTERS_MAX;
+/// config. With TLS, handshakes with a member use a second connection.
+const CHANNELS_MAX: usize = 3 * MASTERS_MAX;
+/// The minimum interval between two log lines about failed requests to one address.
+const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval after which an unchanged failure is logged again.
+const FAILURE_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The connection pool and reachability state that all Raft clients of this master share.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Peers {
     timing: Timing,
+    security: Security,
     state: Arc<Mutex<State>>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    channels: BTreeMap<String, Channel>,
+    /// The connections, by address and the master whose certificate they require.
+    channels: BTreeMap<(String, Option<MasterId>), Channel>,
+    /// The last logged failure of each address.
+    failures: BTreeMap<String, (Instant, String)>,
     /// The time of the oldest unanswered request to each master.
     unanswered_since: BTreeMap<MasterId, Instant>,
     /// Time of the last snapshot chunk from the leader.
@@ -41,17 +51,27 @@ struct State {
 }
 
 impl Peers {
-    pub(crate) fn new(timing: Timing) -> Self {
+    pub(crate) fn new(timing: Timing, security: Security) -> Self {
         Self {
             timing,
+            security,
             state: Arc::default(),
         }
     }
 
     /// Returns a client for `addr`. It connects on first use, and again after a failed keepalive.
-    pub(crate) fn client(&self, addr: &str) -> Result<RaftClient<Channel>, String> {
+    /// With TLS, the other end must be the master `expected`, or any master if that is `None`.
+    pub(crate) fn client(
+        &self,
+        addr: &str,
+        expected: Option<MasterId>,
+    ) -> Result<RaftClient<Channel>, String> {
+        let key = (
+            addr.to_owned(),
+            expected.filter(|_| self.security.dials_tls()),
+        );
         let channels = &mut self.state.lock().channels;
-        let channel = match channels.get(addr) {
+        let channel = match channels.get(&key) {
             Some(channel) => channel.clone(),
             None => {
                 let endpoint = catena_transport::endpoint(addr, self.timing.keepalive());
@@ -61,18 +81,39 @@ impl Peers {
                     // use.
                     channels.clear();
                 }
-                let channel = catena_transport::lazy_channel(
-                    &endpoint,
-                    &Default::default(),
-                    catena_security::Peer::AnyMaster,
-                );
-                channels.insert(addr.to_owned(), channel.clone());
+                let peer = expected.map_or(Peer::AnyMaster, Peer::Master);
+                let channel = catena_transport::lazy_channel(&endpoint, &self.security, peer);
+                channels.insert(key, channel.clone());
                 channel
             }
         };
         Ok(RaftClient::new(channel)
             .max_decoding_message_size(RAFT_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(RAFT_MESSAGE_BYTES_MAX))
+    }
+
+    /// Returns the cause of a failed request to `addr`, and logs it at a bounded rate. The status
+    /// of a failed connection has it only as its innermost source.
+    pub(crate) fn record_failure(&self, addr: &str, status: &Status) -> String {
+        let source = std::error::Error::source(status);
+        let why = source.map_or_else(|| status.message().to_owned(), catena_transport::root_cause);
+        let failures = &mut self.state.lock().failures;
+        let is_due = failures.get(addr).is_none_or(|(at, logged)| {
+            at.elapsed()
+                >= if *logged == why {
+                    FAILURE_REPEAT_INTERVAL
+                } else {
+                    FAILURE_LOG_INTERVAL
+                }
+        });
+        if is_due {
+            if failures.len() >= CHANNELS_MAX {
+                failures.clear();
+            }
+            failures.insert(addr.to_owned(), (Instant::now(), why.clone()));
+            tracing::warn!(addr, why, "a request to another master failed");
+        }
+        why
     }
 
     pub(crate) fn record_request(&self, to: MasterId) {

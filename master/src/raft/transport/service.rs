@@ -1,20 +1,25 @@
 //! The server side of the transport: the gRPC service that handles requests from other masters.
 //!
 //! The addressee of a request is checked before its payload is parsed, so a request from another
-//! cluster or to a wrong address changes nothing.
+//! cluster or to a wrong address changes nothing. Over TLS, every ID by which a request names its
+//! sender must be the one in the sender's certificate.
 
 use std::io::Cursor;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use catena_proto::access::Identity;
 use catena_proto::conversion::config::protocol_range;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{ClusterId, MasterId};
 use catena_proto::wire;
+use catena_security::Caller;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use openraft::error::{InstallSnapshotError, SnapshotMismatch};
-use openraft::raft::{InstallSnapshotRequest, InstallSnapshotResponse};
+use openraft::raft::{
+    AppendEntriesRequest, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
+};
 use openraft::{Raft, Snapshot, SnapshotSegmentId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -55,13 +60,34 @@ impl RaftService {
         }
     }
 
-    /// Parses a request, after checking that it is addressed to this master and data directory.
-    fn open<Q: DeserializeOwned>(&self, request: Request<wire::RaftRequest>) -> Result<Q, Status> {
-        let request = request.into_inner();
-        self.check_cluster(&request)?;
-        self.check_me(&request)?;
-        self.check_level(&request)?;
-        read(&request)
+    /// Parses a request, after checking its sender, and that it is addressed to this master and
+    /// data directory.
+    fn open<Q: Message>(&self, caller: &Caller, request: &wire::RaftRequest) -> Result<Q, Status> {
+        check_sender(caller, MasterId::new(request.from_master_id))?;
+        self.check_cluster(request)?;
+        self.check_me(request)?;
+        self.check_level(request)?;
+        read(caller, request)
+    }
+
+    async fn append_from(
+        &self,
+        caller: &Caller,
+        request: &wire::RaftRequest,
+    ) -> Result<Response<wire::RaftReply>, Status> {
+        let message: AppendEntriesRequest<MasterRaft> = self.open(caller, request)?;
+        // A new leader's commit point is outdated until it has committed an entry of its own.
+        let term = message.vote.leader_id.term;
+        let commit = message.leader_commit.filter(|id| id.leader_id.term == term);
+        let response = self.raft.append_entries(message).await.map_err(ended)?;
+        if response.is_success() {
+            // This master follows a leader, and gets the entries that it lacked.
+            self.book.peers.set_longer_log(false);
+            if commit.is_some() && self.local.leader_commit.borrow().is_none() {
+                self.local.leader_commit.send_replace(commit);
+            }
+        }
+        self.reply(&response)
     }
 
     fn check_cluster(&self, request: &wire::RaftRequest) -> Result<(), Status> {
@@ -157,9 +183,46 @@ impl RaftService {
     }
 }
 
-fn read<Q: DeserializeOwned>(request: &wire::RaftRequest) -> Result<Q, Status> {
-    serde_json::from_slice(&request.payload)
-        .map_err(|error| invalid(format!("cannot parse the message: {error}")))
+/// The payload of a request.
+trait Message: DeserializeOwned {
+    /// Returns the master that the payload names as its sender.
+    fn sender(&self) -> MasterId;
+}
+
+impl Message for AppendEntriesRequest<MasterRaft> {
+    fn sender(&self) -> MasterId {
+        self.vote.leader_id.node_id
+    }
+}
+
+impl Message for VoteRequest<MasterId> {
+    fn sender(&self) -> MasterId {
+        self.vote.leader_id.node_id
+    }
+}
+
+impl Message for InstallSnapshotRequest<MasterRaft> {
+    fn sender(&self) -> MasterId {
+        self.vote.leader_id.node_id
+    }
+}
+
+impl Message for Handshake {
+    fn sender(&self) -> MasterId {
+        self.master
+    }
+}
+
+fn read<Q: Message>(caller: &Caller, request: &wire::RaftRequest) -> Result<Q, Status> {
+    let message: Q = serde_json::from_slice(&request.payload)
+        .map_err(|error| invalid(format!("cannot parse the message: {error}")))?;
+    check_sender(caller, message.sender())?;
+    Ok(message)
+}
+
+fn check_sender(caller: &Caller, claimed: MasterId) -> Result<(), Status> {
+    let checked = caller.check_is(&Identity::Master(claimed));
+    checked.map_err(|refusal| refusal.to_status())
 }
 
 fn invalid(reason: String) -> Status {
@@ -177,13 +240,8 @@ impl wire::raft_server::Raft for RaftService {
         &self,
         request: Request<wire::RaftRequest>,
     ) -> Result<Response<wire::RaftReply>, Status> {
-        let message = self.open(request)?;
-        let response = self.raft.append_entries(message).await.map_err(ended)?;
-        if response.is_success() {
-            // This master follows a leader, and gets the entries that it lacked.
-            self.book.peers.set_longer_log(false);
-        }
-        self.reply(&response)
+        self.append_from(&Caller::of(&request), request.get_ref())
+            .await
     }
 
     type AppendStreamStream = BoxStream<'static, Result<wire::RaftReply, Status>>;
@@ -195,13 +253,13 @@ impl wire::raft_server::Raft for RaftService {
         // End the stream when Raft stops, because a server waits for its streams at shutdown.
         let mut roles = self.raft.server_metrics();
         let raft_ends = async move { while roles.changed().await.is_ok() {} };
-        let service = Arc::new(self.clone());
+        let (service, caller) = (Arc::new(self.clone()), Caller::of(&request));
         let replies = request
             .into_inner()
             .take_until(raft_ends)
             .then(move |request| {
-                let service = Arc::clone(&service);
-                async move { Ok(service.append(Request::new(request?)).await?.into_inner()) }
+                let (service, caller) = (Arc::clone(&service), caller.clone());
+                async move { Ok(service.append_from(&caller, &request?).await?.into_inner()) }
             });
         Ok(Response::new(replies.boxed()))
     }
@@ -210,7 +268,7 @@ impl wire::raft_server::Raft for RaftService {
         &self,
         request: Request<wire::RaftRequest>,
     ) -> Result<Response<wire::RaftReply>, Status> {
-        let message = self.open(request)?;
+        let message = self.open(&Caller::of(&request), request.get_ref())?;
         self.reply(&self.raft.vote(message).await.map_err(ended)?)
     }
 
@@ -219,7 +277,8 @@ impl wire::raft_server::Raft for RaftService {
         request: Request<wire::RaftRequest>,
     ) -> Result<Response<wire::RaftReply>, Status> {
         type Reply = Result<InstallSnapshotResponse<MasterId>, InstallSnapshotError>;
-        let chunk: InstallSnapshotRequest<MasterRaft> = self.open(request)?;
+        let chunk: InstallSnapshotRequest<MasterRaft> =
+            self.open(&Caller::of(&request), request.get_ref())?;
         let vote = chunk.vote;
         let mine = self
             .raft
@@ -269,10 +328,11 @@ impl wire::raft_server::Raft for RaftService {
         &self,
         request: Request<wire::RaftRequest>,
     ) -> Result<Response<wire::RaftReply>, Status> {
-        let request = request.into_inner();
+        let (caller, request) = (Caller::of(&request), request.into_inner());
+        check_sender(&caller, MasterId::new(request.from_master_id))?;
         self.check_cluster(&request)?;
         self.check_level(&request)?;
-        let theirs: Handshake = read(&request)?;
+        let theirs: Handshake = read(&caller, &request)?;
         self.book.record(&theirs);
         let mine = self.local.handshake().await;
         self.reply(&mine.ok_or_else(|| ended("Raft has stopped"))?)
@@ -282,7 +342,8 @@ impl wire::raft_server::Raft for RaftService {
         &self,
         request: Request<wire::RaftRequest>,
     ) -> Result<Response<wire::RaftReply>, Status> {
-        let request = request.into_inner();
+        let (caller, request) = (Caller::of(&request), request.into_inner());
+        check_sender(&caller, MasterId::new(request.from_master_id))?;
         self.check_cluster(&request)?;
         self.check_me(&request)?;
         self.raft.trigger().elect().await.map_err(ended)?;
