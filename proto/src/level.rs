@@ -86,6 +86,10 @@ pub const LEVELS: &[(Level, &[&str])] = &[
             "the state directory of the default engine, which a node migrates at its first start",
             "a recovery on a node that its chain lists with a former disk",
             "`Freeze` in the log of masters that were rolled back, once every master supports this level",
+            "`ChangeAccess` and `Audited` in the masters' log, and the access table and the actors of \
+             events in their state",
+            "`AdoptAccess` in the log of masters that were restored or rolled back, once every master \
+             supports this level",
             "the owner of a session, in its opening record, the engine and state transfers",
         ],
     ),

@@ -35,7 +35,7 @@ pub use self::placement::PLACEMENT;
 pub use self::reconcile::{act, compare};
 pub use self::restore::nodes_to_query;
 pub use self::round::Action;
-pub use self::upgrade::raise_level;
+pub use self::upgrade::{raise_level, raise_level_without_nodes};
 pub use self::why::{Explanation, ParseTargetError, Target, explain};
 
 #[doc(hidden)]

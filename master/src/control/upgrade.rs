@@ -24,10 +24,7 @@ pub fn raise_level(
     now: Mono,
     at: WallMs,
 ) -> Option<Command> {
-    let config = desired.config()?;
-    if masters <= config.level || desired.is_paused(ROLLOUT) || desired.frozen().is_some() {
-        return None;
-    }
+    let config = raisable(desired, masters)?;
     let level = masters.min(of_nodes(config, observed, now)?);
     (level > config.level).then(|| Command {
         at,
@@ -35,6 +32,32 @@ pub fn raise_level(
         cause: format!("every master and every node supports level {level}"),
         change: Change::RaiseLevel { level },
     })
+}
+
+/// Returns the command that raises a cluster without nodes to the level of its masters.
+///
+/// The leader does not do this by itself, because the first nodes may run the previous release. An
+/// operator who creates a user has ruled that out.
+#[must_use]
+pub fn raise_level_without_nodes(
+    desired: &MasterState,
+    masters: Level,
+    at: WallMs,
+) -> Option<Command> {
+    let config = raisable(desired, masters)?;
+    config.nodes.is_empty().then(|| Command {
+        at,
+        by: Controller::System,
+        cause: format!("every master supports level {masters}, and there is no node yet"),
+        change: Change::RaiseLevel { level: masters },
+    })
+}
+
+/// Returns the config, unless something other than the nodes keeps its level from rising.
+fn raisable(desired: &MasterState, masters: Level) -> Option<&ClusterConfig> {
+    let config = desired.config()?;
+    let is_held = desired.is_paused(ROLLOUT) || desired.frozen().is_some();
+    (masters > config.level && !is_held).then_some(config)
 }
 
 /// Returns the highest level that all registered nodes support, or `None` if one is unreachable or

@@ -6,6 +6,7 @@
 
 mod frames;
 mod mutant;
+pub mod node_tables;
 pub mod push_tracker;
 mod rollback;
 mod subscribers;

@@ -9,6 +9,7 @@ use catena_security::Security;
 use tokio::sync::watch;
 use tonic::Status;
 
+use super::access::Replication;
 use crate::raft::{ProposeError, RaftHandle};
 use crate::state::MasterState;
 
@@ -18,6 +19,7 @@ pub(crate) struct MasterContext {
     pub(crate) me: MasterId,
     pub(crate) raft: RaftHandle,
     pub(crate) security: Security,
+    pub(crate) access: Replication,
     /// A failpoint that disconnects all nodes from this master. Only builds with the `testing`
     /// feature set it.
     pub(crate) cut_nodes: watch::Sender<bool>,

@@ -99,6 +99,7 @@ fn register_nodes(view: &LeaderView, registry: &mut Registry) {
 fn metrics(context: &MasterContext, view: &LeaderView) -> String {
     let mut registry = Registry::with_prefix("catena_master");
     catena_daemon::stderr::register_metrics(&mut registry);
+    context.security.metrics().register(&mut registry);
     let mut gauge = |name: &str, help: &str, value: u64| {
         let gauge: Gauge = Gauge::default();
         gauge.set(i64::try_from(value).unwrap_or(i64::MAX));

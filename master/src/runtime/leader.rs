@@ -13,6 +13,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tonic::Status;
 
+use super::audit::Operator;
 use super::context::MasterContext;
 use super::inbox::LeaderEvent;
 use super::plan::{ChangeRequest, HasPosition, PendingRequest, Plan, chains, nodes};
@@ -35,6 +36,8 @@ const PROPOSALS_IN_FLIGHT_MAX: usize = 64;
 /// The time for which a new leader postpones a change that it cannot plan, instead of refusing it.
 /// Nodes find a new leader within this time.
 const EVIDENCE_WAIT: Duration = control::limits::NEW_LEADER_GRACE;
+/// The interval between log lines about a thaw that waits for an access table.
+const THAW_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The state of the leader task that outlives a term.
 pub(crate) struct LeaderTask {
@@ -56,6 +59,7 @@ struct TermState {
     viewers: Vec<oneshot::Sender<LeaderView>>,
     /// The task that proposes the last step's commands. No further ones are proposed until it ends.
     proposing: Option<JoinHandle<()>>,
+    thaw_logged: Mono,
 }
 
 impl LeaderTask {
@@ -155,6 +159,7 @@ impl TermState {
             postponed: Vec::new(),
             viewers: Vec::new(),
             proposing: None,
+            thaw_logged: now,
         }
     }
 
@@ -219,7 +224,10 @@ impl TermState {
             masters_level: self.context.raft.level(),
             is_proposing: self.proposing.is_some(),
         };
-        let output = self.leader.step(input, &mut self.streams);
+        let mut output = self.leader.step(input, &mut self.streams);
+        output.commands.retain(|command| {
+            !matches!(command.change, Change::Thaw { .. }) || self.may_thaw(state, now)
+        });
         if self.proposing.is_none() {
             self.proposing = self.propose(output.commands);
         }
@@ -236,6 +244,18 @@ impl TermState {
             true => output.next_at,
             false => now.next(TICK),
         }
+    }
+
+    /// Returns true if the state has the newest access table of the nodes that have subscribed.
+    fn may_thaw(&mut self, state: &MasterState, now: Mono) -> bool {
+        let blocking = self.context.node_tables(|nodes| nodes.blocks_thaw(state));
+        if let Some(Some(node)) = blocking
+            && now.since(self.thaw_logged) >= THAW_LOG_INTERVAL
+        {
+            self.thaw_logged = now;
+            tracing::warn!(%node, "the restored masters are waiting for a node's access table: check the node's log, or run `catena master thaw`");
+        }
+        blocking == Some(None)
     }
 
     fn propose(&self, commands: Vec<Command>) -> Option<JoinHandle<()>> {
@@ -286,7 +306,8 @@ impl TermState {
             Ok(plan) if !dry_run => {
                 let context = Arc::clone(&self.context);
                 essential::spawn("operator change", async move {
-                    let _ = request.reply.send(execute(&context, plan).await);
+                    let executed = execute(&context, &request.operator, plan).await;
+                    let _ = request.reply.send(executed);
                 });
                 return None;
             }
@@ -341,15 +362,13 @@ async fn propose(context: &MasterContext, command: Command) -> bool {
     true
 }
 
-async fn execute<R: HasPosition>(context: &MasterContext, plan: Plan<R>) -> Result<R, Status> {
+async fn execute<R: HasPosition>(
+    context: &MasterContext,
+    operator: &Operator,
+    plan: Plan<R>,
+) -> Result<R, Status> {
     for command in plan.commands {
-        match context.raft.propose(command).await {
-            Ok(Applied::Refused(error)) => {
-                return Err(catena_proto::redirect::change_refused(error.to_string()));
-            }
-            Ok(_) => {}
-            Err(error) => return Err(context.propose_error_status(&error)),
-        }
+        operator.propose(context, command).await?;
     }
     let mut response = plan.response;
     response.set_position(context.state().position());

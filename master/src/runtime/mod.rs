@@ -13,9 +13,12 @@
     reason = "the runtime owns the clocks, files, sockets and tasks"
 )]
 
+mod access;
 mod admin;
+mod audit;
 mod clock;
 mod context;
+mod discovery;
 mod http;
 mod inbox;
 mod leader;
@@ -36,8 +39,8 @@ use catena_daemon::health::Health;
 use catena_proto::config::Settings;
 use catena_proto::ids::{ClusterId, MasterId};
 use catena_proto::level::ProtocolRange;
-use catena_proto::wire;
-use catena_security::{Port, Security};
+use catena_proto::{snapshot, wire};
+use catena_security::{Port, Security, TlsMode, exchange};
 use catena_snapshots::{SnapshotStore, StoreError};
 use catena_transport::{Admission, Callers, Listener, Pool};
 use futures::future::BoxFuture;
@@ -45,8 +48,10 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tonic::service::Routes;
 
+use self::access::{AccessService, SyncService};
 use self::admin::AdminService;
 use self::context::MasterContext;
+use self::discovery::DiscoveryService;
 use self::inbox::LeaderEvent;
 use self::leader::LeaderTask;
 use self::limits::ConnectionLimits;
@@ -216,7 +221,7 @@ impl Master {
         options: MasterOptions,
     ) -> Result<RunningMaster, StartError> {
         let MasterOptions { timing, security } = options;
-        let (beginning, bootstrap) = resolve_start_mode(&config)?;
+        let (beginning, bootstrap) = resolve_start_mode(&config, &security)?;
         let store = config
             .snapshot_store
             .as_deref()
@@ -239,16 +244,20 @@ impl Master {
             beginning,
             speaks: config.speaks.clone(),
         };
-        let raft = RaftHandle::start_with_timing(raft, timing).await?;
+        let raft = RaftHandle::start_with_security(raft, timing, security.clone()).await?;
         tracing::info!(master = %config.master, %addr, %http, "starting");
         let context = Arc::new(MasterContext {
             cluster: config.cluster,
             me: config.master,
             raft,
             security: security.clone(),
+            access: access::Replication::default(),
             cut_nodes: watch::Sender::new(false),
             stop: watch::Sender::new(false),
         });
+        if security.tls() != TlsMode::Off {
+            essential::spawn("access table", access::follow(Arc::clone(&context)));
+        }
         let (inbox, inbox_receiver) = mpsc::channel(INBOX_MAX);
         let leader = LeaderTask::new(Arc::clone(&context), inbox_receiver, bootstrap, store);
         let files = catena_transport::open_files_max();
@@ -286,6 +295,7 @@ impl Master {
 /// backup, if there is one.
 fn resolve_start_mode(
     config: &MasterConfig,
+    security: &Security,
 ) -> Result<(Option<raft::InitMode>, Option<Bootstrap>), StartError> {
     let file = match &config.beginning {
         None => return Ok((None, None)),
@@ -293,7 +303,7 @@ fn resolve_start_mode(
         Some(StartMode::New(new)) => return Ok((Some(raft::InitMode::New), Some(new.clone()))),
         Some(StartMode::Restore(file)) => file,
     };
-    match read_backup(file, config.cluster) {
+    match read_backup(file, config.cluster, security) {
         Ok(state) => Ok((Some(raft::InitMode::Restored(Arc::new(state))), None)),
         // The backup is needed only for the first start, and may have been deleted since.
         Err(_) if raft::is_used(&config.dir) => Ok((None, None)),
@@ -304,10 +314,23 @@ fn resolve_start_mode(
     }
 }
 
-fn read_backup(file: &Path, cluster: ClusterId) -> Result<MasterState, String> {
+fn read_backup(
+    file: &Path,
+    cluster: ClusterId,
+    security: &Security,
+) -> Result<MasterState, String> {
     let bytes = catena_input::text::read_bytes(file, catena_input::limits::BACKUP);
-    let bytes = bytes.map_err(|error| error.to_string())?;
+    let bytes = Bytes::from(bytes.map_err(|error| error.to_string())?);
     let backup = Backup::read(&bytes).map_err(|error| error.to_string())?;
+    // An object from the snapshot store is no more trustworthy here than it is to a node.
+    if snapshot::decode(&bytes, Some(cluster)).is_ok() {
+        security.verify_snapshot(&bytes).map_err(|why| {
+            format!(
+                "{why}: use a backup or a signed snapshot; if you trust this one, restore it with \
+                 `tls` set to \"dial\" and `auth` to \"audit\""
+            )
+        })?;
+    }
     match backup.cluster() {
         Some(theirs) if theirs != cluster => Err(format!(
             "it belongs to cluster {theirs}, but this master to cluster {cluster}: set \
@@ -365,9 +388,20 @@ async fn serve(
     let nodes = Callers::Subscribers {
         calls_max: limits.nodes,
     };
+    let access = wire::access_server::AccessServer::new(AccessService(Arc::clone(&context)));
+    let discovery = DiscoveryService(Arc::clone(&context));
+    let discovery = wire::discovery_server::DiscoveryServer::new(discovery);
+    let sync = SyncService::new(Arc::clone(&context));
+    let sync = wire::access_sync_server::AccessSyncServer::new(sync)
+        .max_decoding_message_size(exchange::FRAME_BYTES_MAX);
+    // A node's exchange shares the connection of its subscription, so the two are counted apart.
+    let exchanges = Admission::new(format!("master {}", context.me), || {});
     let routes = Routes::new(health.grpc_service())
         .add_service(admission.guard(control, nodes))
         .add_service(admission.guard(admin, Callers::Clients))
+        .add_service(exchanges.guard(sync, nodes))
+        .add_service(admission.guard(access, Callers::Clients))
+        .add_service(admission.guard(discovery, Callers::Clients))
         .add_service(admission.guard(raft, Callers::Peers));
     let (server, security) = (catena_transport::server(), context.security.clone());
     let stop = Box::pin(context.stopped());

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use catena_proto::access::{AccessChange, AccessTable};
 use catena_proto::config::{ChainConfig, ConfigPosition, Delta, MasterInfo, NodeInfo, Settings};
 use catena_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, SettingsVersion, ShardId};
 use catena_proto::level::Level;
@@ -278,6 +279,19 @@ pub enum Change {
         /// The config position of the outdated state. At any other position the command does
         /// nothing.
         expected: ConfigPosition,
+    },
+    /// Changes the access table. Refused below level 3.
+    ChangeAccess(AccessChange),
+    /// Replaces the access table with a node's, if that has a greater version. It is proposed only
+    /// when every master supports level 3.
+    AdoptAccess(Box<AccessTable>),
+    /// Applies an authenticated operator's change, and records the operator with its events. It is
+    /// proposed only at level 3.
+    Audited {
+        /// The operator's identity, such as `admin/root`.
+        actor: String,
+        /// The change to apply.
+        change: Box<Change>,
     },
 }
 

@@ -38,7 +38,10 @@ pub struct Event {
     ///   `move-member`, `keep-member`, `order`, `order-over`;
     /// - settings: `set`, `rollout`, `rollout-wave`, `rollout-pause`, `rollout-resume`,
     ///   `rollout-done`, `rollout-back`, `rollout-abort`;
-    /// - restore: `restore`, `adopt`, `stop-waiting`, `thaw`;
+    /// - restore: `restore`, `adopt`, `adopt-access`, `stop-waiting`, `thaw`;
+    /// - access: `add-user`, `change-user`, `remove-user`, `add-role`, `change-role`,
+    ///   `remove-role`, `revoke-key`, `unrevoke-key`;
+    /// - only with an actor: `backup`, `add-master`, `remove-master`, `transfer-leadership`;
     /// - the action of a [`super::Change::Note`], such as `hold`, `hold-over`, `alarm`,
     ///   `alarm-over`.
     pub action: String,
@@ -56,6 +59,9 @@ pub(super) struct EventLog {
     lines: SharedMap<u64, Arc<Event>>,
     /// The number of the newest event.
     newest: u64,
+    /// The authenticated operators who requested events, by event number.
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    actors: SharedMap<u64, String>,
 }
 
 impl EventLog {
@@ -91,7 +97,22 @@ impl EventLog {
         };
         self.lines.insert(event.no, Arc::new(event));
         while self.lines.len() > EVENTS_MAX {
-            self.lines.pop_first();
+            if let Some((no, _)) = self.lines.pop_first()
+                && self.actors.contains_key(&no)
+            {
+                self.actors.remove(&no);
+            }
+        }
+    }
+
+    pub(super) fn actor_of(&self, no: u64) -> Option<&str> {
+        self.actors.get(&no).map(String::as_str)
+    }
+
+    /// Records `actor` for every event with a number above `no`.
+    pub(super) fn attribute_after(&mut self, no: u64, actor: &str) {
+        for (no, _) in self.lines.after(&no) {
+            self.actors.insert(*no, truncate(actor).to_owned());
         }
     }
 
@@ -113,6 +134,8 @@ impl EventLog {
             self.lines.len() as u64,
             "event numbers are consecutive"
         );
+        let is_kept = self.actors.first().is_none_or(|(no, _)| *no >= first);
+        assert!(is_kept, "an actor is dropped with its event");
     }
 }
 
@@ -138,7 +161,7 @@ mod list {
 }
 
 /// Truncates `text` to [`EVENT_TEXT_BYTES_MAX`], at a character boundary.
-pub(super) fn truncate(text: &str) -> &str {
+pub(crate) fn truncate(text: &str) -> &str {
     &text[..text.floor_char_boundary(EVENT_TEXT_BYTES_MAX)]
 }
 
@@ -161,11 +184,16 @@ mod tests {
         };
         for _ in 0..EVENTS_MAX + 3 {
             log.write(&command, "hold", "node 1", ConfigVersion::new(4));
+            log.attribute_after(log.newest() - 1, "admin/root");
             assert!(log.is_repeat("hold", "node 1", &command.cause));
         }
         log.check_invariants();
         let first = log.lines().next().expect("lines");
         assert_eq!(first.no, 4);
+        assert_eq!(
+            (log.actor_of(3), log.actor_of(4)),
+            (None, Some("admin/root"))
+        );
         assert_eq!(first.cause.len(), EVENT_TEXT_BYTES_MAX);
         assert!(!log.is_repeat("hold", "node 2", &command.cause));
     }

@@ -149,7 +149,7 @@ enum Touched<'a> {
     All,
 }
 
-const fn touched(change: &Change) -> Touched<'_> {
+fn touched(change: &Change) -> Touched<'_> {
     match change {
         Change::BeginServing { shard, .. }
         | Change::ConfirmInSync { shard, .. }
@@ -168,7 +168,10 @@ const fn touched(change: &Change) -> Touched<'_> {
         | Change::RaiseLevel { .. }
         | Change::SetSettings { .. }
         | Change::Rollout(_)
+        | Change::ChangeAccess(_)
+        | Change::AdoptAccess(_)
         | Change::StopWaiting => Touched::Nothing,
+        Change::Audited { change, .. } => touched(change),
         Change::CreateCluster { .. }
         | Change::RegisterNode { .. }
         | Change::WishNode { .. }

@@ -12,7 +12,8 @@
 //! - [`placement`]: drains, moves and chain orders;
 //! - `settings`, [`rollout`]: settings versions and their rollout;
 //! - `restore`: freezing and thawing a restored state;
-//! - [`history`], [`event`]: the delta history and the event log;
+//! - `access`: users, roles and revoked certificates;
+//! - [`history`], [`event`], `audit`: the delta history, the event log and its actors;
 //! - `invariants`: the checks after each command.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +26,8 @@ use catena_proto::ids::{ClusterId, Generation, NodeId, ShardId};
 use catena_proto::shared_map::SharedMap;
 use serde::{Deserialize, Serialize};
 
+mod access;
+mod audit;
 pub mod bootstrap;
 pub mod chains;
 mod cluster;
@@ -86,6 +89,8 @@ pub struct MasterState {
     /// `None`.
     #[serde(default)]
     frozen: Option<Frozen>,
+    #[serde(default, skip_serializing_if = "access::SharedTable::is_unused")]
+    access: access::SharedTable,
     /// The enabled mutant. Production builds do not have this field.
     #[cfg(feature = "mutants")]
     #[serde(skip)]
@@ -253,6 +258,9 @@ impl MasterState {
                 seen,
                 settings_seen,
             } => Ok(self.thaw(command, *seen, *settings_seen)),
+            Change::ChangeAccess(change) => self.change_access(command, change),
+            Change::AdoptAccess(table) => Ok(self.adopt_access(command, table)),
+            Change::Audited { actor, change } => self.audited(command, actor, change),
         }
     }
 

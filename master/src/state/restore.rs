@@ -146,6 +146,9 @@ impl MasterState {
                 | Change::Adopt { .. }
                 | Change::Thaw { .. }
                 | Change::StopWaiting
+                | Change::AdoptAccess(_)
+                // The change inside is checked when it is applied.
+                | Change::Audited { .. }
         );
         if self.frozen.is_none() || takes_in {
             return Ok(());

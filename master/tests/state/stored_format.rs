@@ -11,8 +11,9 @@ use catena_master::backup::Backup;
 use catena_master::raft::MasterNode;
 use catena_master::state::rollout::{RolloutEnd, RolloutStep, WaveSize};
 use catena_master::state::{
-    ChainStep, Change, Command, Controller, DesiredNodeState, Evidence, Frozen,
+    ChainStep, Change, Command, Controller, DesiredNodeState, Evidence, Frozen, MasterState,
 };
+use catena_proto::access::AccessChange;
 use catena_proto::config::{ChainPhase, DeltaItem};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -72,6 +73,7 @@ fn raft_log_entries_keep_their_json_names() {
     assert_round_trips::<MasterNode>("MasterNode");
     assert_every_variant_round_trips::<Controller>("Controller");
     assert_every_variant_round_trips::<Change>("Change");
+    assert_every_variant_round_trips::<AccessChange>("AccessChange");
     assert_every_variant_round_trips::<ChainStep>("ChainStep");
     assert_every_variant_round_trips::<Evidence>("Evidence");
     assert_every_variant_round_trips::<DesiredNodeState>("DesiredNodeState");
@@ -82,6 +84,7 @@ fn raft_log_entries_keep_their_json_names() {
 #[test]
 fn snapshots_and_backups_keep_their_json_names() {
     assert_round_trips::<Backup>("Backup");
+    assert_round_trips::<MasterState>("MasterState");
     assert_every_variant_round_trips::<ChainPhase>("ChainPhase");
     assert_every_variant_round_trips::<DeltaItem>("DeltaItem");
     assert_every_variant_round_trips::<Frozen>("Frozen");

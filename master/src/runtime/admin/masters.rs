@@ -9,10 +9,11 @@ use tonic::Status;
 
 use crate::backup::Backup;
 use crate::raft::{MembershipChange, MembershipError};
+use crate::runtime::audit::Operator;
 use crate::runtime::clock;
 use crate::runtime::context::MasterContext;
 use crate::runtime::plan::OPERATOR_CAUSE;
-use crate::state::{Applied, Change, Command, Controller};
+use crate::state::{Change, Command, Controller};
 
 /// The size of one chunk of a backup stream.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -30,9 +31,21 @@ pub(crate) fn unreachable_alarms(context: &MasterContext) -> Vec<wire::Alarm> {
     context.raft.unreachable().into_iter().map(alarm).collect()
 }
 
+/// Returns the alarms about this master's own certificates and deny file.
+pub(crate) fn security_alarms(context: &MasterContext) -> Vec<wire::Alarm> {
+    let alarms = context.security.alarms().into_iter();
+    let alarms = alarms.map(|alarm| wire::Alarm {
+        name: alarm.name.to_owned(),
+        since_ms: 0,
+        detail: format!("master {}: {}", context.me, alarm.detail),
+    });
+    alarms.collect()
+}
+
 /// Changes the set of masters, or previews the change in a dry run.
 pub(crate) async fn change(
     context: &MasterContext,
+    operator: &Operator,
     request: wire::ChangeMastersRequest,
 ) -> Result<wire::ChangeMastersResponse, Status> {
     use wire::change_masters_request::Change as Wanted;
@@ -61,6 +74,14 @@ pub(crate) async fn change(
             let error = format!("{}: the request must accept this risk", planned.risk);
             return Err(change_refused(error));
         }
+        // Afterward this master may no longer be the leader.
+        let (action, subject) = match &change {
+            MembershipChange::Add(id, _) => ("add-master", format!("master {id}")),
+            MembershipChange::Remove(id) => ("remove-master", format!("master {id}")),
+            MembershipChange::Transfer(Some(id)) => ("transfer-leadership", format!("master {id}")),
+            MembershipChange::Transfer(None) => ("transfer-leadership", "masters".to_owned()),
+        };
+        operator.record(context, action, subject).await?;
         preview = context.raft.change_membership(&change, false).await;
     }
     let preview = preview.map_err(failed)?;
@@ -74,7 +95,11 @@ pub(crate) async fn change(
 
 /// Makes restored masters stop waiting for missing nodes. A dry run only checks that they are
 /// frozen.
-pub(crate) async fn thaw(context: &MasterContext, dry_run: bool) -> Result<(), Status> {
+pub(crate) async fn thaw(
+    context: &MasterContext,
+    operator: &Operator,
+    dry_run: bool,
+) -> Result<(), Status> {
     if context.state().frozen().is_none() {
         return Err(change_refused(
             "the masters are not frozen: they were not restored, or have already thawed",
@@ -89,11 +114,7 @@ pub(crate) async fn thaw(context: &MasterContext, dry_run: bool) -> Result<(), S
         cause: OPERATOR_CAUSE.to_owned(),
         change: Change::StopWaiting,
     };
-    match context.raft.propose(command).await {
-        Ok(Applied::Refused(error)) => Err(change_refused(error.to_string())),
-        Ok(_) => Ok(()),
-        Err(error) => Err(context.propose_error_status(&error)),
-    }
+    operator.propose(context, command).await
 }
 
 /// Returns a backup of the current state, in chunks.

@@ -17,13 +17,14 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use super::audit::Operator;
 use super::clock;
 use super::context::MasterContext;
 use super::inbox::{LEADER_RESPONSE_TIMEOUT, LeaderEvent, request_view};
 use super::plan::{ChangeRequest, OPERATOR_CAUSE, PendingRequest};
 use super::view::{self, LeaderView};
 use crate::control::{ParseTargetError, Target};
-use crate::state::{Applied, CONTROLLERS, Change, Command, Controller, Event};
+use crate::state::{CONTROLLERS, Change, Command, Controller, Event};
 
 /// The number of events buffered for one client that follows the event log.
 const EVENTS_MAX: usize = 256;
@@ -73,6 +74,7 @@ impl wire::admin_server::Admin for AdminService {
                 .into_iter()
                 .chain(view.rollout_hold)
                 .chain(masters::unreachable_alarms(context))
+                .chain(masters::security_alarms(context))
                 .collect(),
             paused_controllers: CONTROLLERS
                 .iter()
@@ -91,8 +93,7 @@ impl wire::admin_server::Admin for AdminService {
     ) -> Result<Response<wire::ChangeChainResponse>, Status> {
         self.context
             .check_cluster_bytes(&request.get_ref().cluster_id)?;
-        self.submit(request.into_inner(), ChangeRequest::Chain)
-            .await
+        self.submit(request, ChangeRequest::Chain).await
     }
 
     async fn change_node(
@@ -101,7 +102,7 @@ impl wire::admin_server::Admin for AdminService {
     ) -> Result<Response<wire::ChangeNodeResponse>, Status> {
         self.context
             .check_cluster_bytes(&request.get_ref().cluster_id)?;
-        self.submit(request.into_inner(), ChangeRequest::Node).await
+        self.submit(request, ChangeRequest::Node).await
     }
 
     async fn why(
@@ -174,7 +175,8 @@ impl wire::admin_server::Admin for AdminService {
                 limit = usize::MAX;
                 for event in fresh.into_iter().rev() {
                     after = event.no;
-                    if out.send(Ok(event_to_wire(event))).await.is_err() {
+                    let actor = state.actor_of(event.no).unwrap_or_default();
+                    if out.send(Ok(event_to_wire(event, actor))).await.is_err() {
                         return;
                     }
                 }
@@ -195,7 +197,7 @@ impl wire::admin_server::Admin for AdminService {
         &self,
         request: Request<wire::SwitchControllerRequest>,
     ) -> Result<Response<wire::SwitchControllerResponse>, Status> {
-        let request = request.into_inner();
+        let (operator, request) = (Operator::of(&request), request.into_inner());
         self.context.check_cluster_bytes(&request.cluster_id)?;
         if !CONTROLLERS.contains(&request.name.as_str()) {
             return Err(redirect::no_such(format!(
@@ -213,11 +215,8 @@ impl wire::admin_server::Admin for AdminService {
                 paused: request.paused,
             },
         };
-        match self.context.raft.propose(command).await {
-            Ok(Applied::Refused(error)) => Err(redirect::change_refused(error.to_string())),
-            Ok(_) => Ok(Response::new(wire::SwitchControllerResponse {})),
-            Err(error) => Err(self.context.propose_error_status(&error)),
-        }
+        operator.propose(&self.context, command).await?;
+        Ok(Response::new(wire::SwitchControllerResponse {}))
     }
 
     async fn list_settings(
@@ -237,7 +236,8 @@ impl wire::admin_server::Admin for AdminService {
         let context = &self.context;
         context.check_cluster_bytes(&request.get_ref().cluster_id)?;
         context.check_leading()?;
-        let changed = settings::change(context, request.into_inner()).await?;
+        let operator = Operator::of(&request);
+        let changed = settings::change(context, &operator, request.into_inner()).await?;
         Ok(Response::new(changed))
     }
 
@@ -248,7 +248,8 @@ impl wire::admin_server::Admin for AdminService {
         let context = &self.context;
         context.check_cluster_bytes(&request.get_ref().cluster_id)?;
         context.check_leading()?;
-        let changed = masters::change(context, request.into_inner()).await?;
+        let operator = Operator::of(&request);
+        let changed = masters::change(context, &operator, request.into_inner()).await?;
         Ok(Response::new(changed))
     }
 
@@ -262,7 +263,7 @@ impl wire::admin_server::Admin for AdminService {
         let chains = self.view().await.chains;
         let waits_for = chains.into_iter().map(|chain| chain.why);
         let waits_for = waits_for.filter(|why| !why.is_empty()).collect();
-        masters::thaw(context, request.get_ref().dry_run).await?;
+        masters::thaw(context, &Operator::of(&request), request.get_ref().dry_run).await?;
         Ok(Response::new(wire::ThawMastersResponse { waits_for }))
     }
 
@@ -275,6 +276,10 @@ impl wire::admin_server::Admin for AdminService {
         let context = &self.context;
         context.check_cluster_bytes(&request.get_ref().cluster_id)?;
         context.check_leading()?;
+        let operator = Operator::of(&request);
+        operator
+            .record(context, "backup", "cluster".to_owned())
+            .await?;
         let (out, chunks) = mpsc::channel(1);
         let context = Arc::clone(context);
         tokio::spawn(async move {
@@ -310,7 +315,8 @@ impl wire::admin_server::Admin for AdminService {
         let context = &self.context;
         context.check_cluster_bytes(&request.get_ref().cluster_id)?;
         context.check_leading()?;
-        let rollout = rollouts::change(context, request.into_inner()).await?;
+        let operator = Operator::of(&request);
+        let rollout = rollouts::change(context, &operator, request.into_inner()).await?;
         Ok(Response::new(wire::ChangeRolloutResponse { rollout }))
     }
 }
@@ -319,12 +325,17 @@ impl AdminService {
     /// Sends a change to the leader task, which plans and executes it, and waits for the result.
     async fn submit<Q, R>(
         &self,
-        request: Q,
+        request: Request<Q>,
         wrap: fn(PendingRequest<Q, R>) -> ChangeRequest,
     ) -> Result<Response<R>, Status> {
         self.context.check_leading()?;
         let (reply, replied) = oneshot::channel();
-        let event = LeaderEvent::ChangeRequest(wrap(PendingRequest { request, reply }));
+        let (operator, request) = (Operator::of(&request), request.into_inner());
+        let event = LeaderEvent::ChangeRequest(wrap(PendingRequest {
+            request,
+            operator,
+            reply,
+        }));
         let gone = || Status::unavailable("the master is shutting down");
         self.inbox.send(event).await.map_err(|_| gone())?;
         match tokio::time::timeout(LEADER_RESPONSE_TIMEOUT, replied).await {
@@ -343,9 +354,9 @@ impl AdminService {
     }
 }
 
-fn event_to_wire(event: Event) -> wire::ControlEvent {
+fn event_to_wire(event: Event, actor: &str) -> wire::ControlEvent {
     wire::ControlEvent {
-        actor: String::new(),
+        actor: actor.to_owned(),
         no: event.no,
         at_ms: event.at.0,
         controller: event.by.as_str().to_owned(),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use catena_proto::redirect::change_refused;
 use tonic::Status;
 
+use crate::runtime::audit::Operator;
 use crate::runtime::clock;
 use crate::runtime::context::MasterContext;
 use crate::runtime::plan::OPERATOR_CAUSE;
@@ -35,21 +36,17 @@ pub(crate) fn operator_command(cause: &str, change: Change) -> Result<Command, S
 /// state.
 pub(crate) async fn propose_or_simulate(
     context: &MasterContext,
+    operator: &Operator,
     command: Command,
     dry_run: bool,
 ) -> Result<Arc<MasterState>, Status> {
-    let (applied, state) = if dry_run {
-        let mut trial = (*context.state()).clone();
-        (trial.apply(&command), Arc::new(trial))
-    } else {
-        let proposed = context.raft.propose(command).await;
-        (
-            proposed.map_err(|error| context.propose_error_status(&error))?,
-            context.state(),
-        )
-    };
-    match applied {
+    if !dry_run {
+        operator.propose(context, command).await?;
+        return Ok(context.state());
+    }
+    let mut trial = (*context.state()).clone();
+    match trial.apply(&command) {
         Applied::Refused(error) => Err(change_refused(error.to_string())),
-        Applied::Changed(_) | Applied::Kept => Ok(state),
+        Applied::Changed(_) | Applied::Kept => Ok(Arc::new(trial)),
     }
 }

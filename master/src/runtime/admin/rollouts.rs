@@ -7,6 +7,7 @@ use catena_proto::wire;
 use tonic::Status;
 
 use super::propose::{operator_command, propose_or_simulate};
+use crate::runtime::audit::Operator;
 use crate::runtime::context::MasterContext;
 use crate::runtime::view::rollout::view;
 use crate::state::Change;
@@ -41,6 +42,7 @@ pub(crate) fn plan(request: Option<&wire::RolloutPlan>) -> RolloutPlan {
 /// Pauses, resumes or aborts the current rollout, or previews that in a dry run.
 pub(crate) async fn change(
     context: &MasterContext,
+    operator: &Operator,
     request: wire::ChangeRolloutRequest,
 ) -> Result<Option<wire::Rollout>, Status> {
     let state = context.state();
@@ -63,6 +65,6 @@ pub(crate) async fn change(
         }
     };
     let command = operator_command(&request.cause, Change::Rollout(step))?;
-    let after = propose_or_simulate(context, command, request.dry_run).await?;
+    let after = propose_or_simulate(context, operator, command, request.dry_run).await?;
     Ok(view(&after, None))
 }

@@ -9,6 +9,7 @@ use tonic::Status;
 
 use super::propose::{operator_command, propose_or_simulate};
 use super::rollouts;
+use crate::runtime::audit::Operator;
 use crate::runtime::context::MasterContext;
 use crate::state::rollout::RolloutStep;
 use crate::state::{Change, Command, MasterState, SettingsEntry};
@@ -34,13 +35,14 @@ fn entry(entry: &SettingsEntry) -> wire::SettingsEntry {
 /// Creates a new settings version, applied at once or by a rollout, or previews it in a dry run.
 pub(crate) async fn change(
     context: &MasterContext,
+    operator: &Operator,
     request: wire::ChangeSettingsRequest,
 ) -> Result<wire::ChangeSettingsResponse, Status> {
     let command = command(&request)?;
     let state = context.state();
     let good = state.config().map(|config| config.settings.clone());
     let before = good.ok_or_else(|| change_refused(NO_CLUSTER))?;
-    let after = propose_or_simulate(context, command, request.dry_run).await?;
+    let after = propose_or_simulate(context, operator, command, request.dry_run).await?;
     let after = newest(&after)?;
     Ok(wire::ChangeSettingsResponse {
         before: Some((&before).into()),

@@ -12,6 +12,7 @@ use catena_proto::wire;
 use tokio::sync::oneshot;
 use tonic::Status;
 
+use super::audit::Operator;
 use crate::state::{Change, Command};
 
 /// The event cause of an operator's change, if the operator gives none.
@@ -21,6 +22,7 @@ pub(crate) const OPERATOR_CAUSE: &str = "requested by an operator";
 #[derive(Debug)]
 pub(crate) struct PendingRequest<Q, R> {
     pub(crate) request: Q,
+    pub(crate) operator: Operator,
     pub(crate) reply: oneshot::Sender<Result<R, Status>>,
 }
 

@@ -4,7 +4,7 @@
 //! Incoming frames go to the leader task, which sends on a small queue per stream. A node that does
 //! not read loses its subscription and never blocks the leader.
 
-mod push_limiter;
+pub(super) mod push_limiter;
 pub(super) mod streams;
 
 use std::pin::Pin;
@@ -12,12 +12,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use catena_proto::access::Identity;
 use catena_proto::conversion::ParseError;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::NodeId;
 use catena_proto::level::ProtocolRange;
 use catena_proto::report::{NodeFrame, NodeOpen};
 use catena_proto::{limits, wire};
+use catena_security::Caller;
 use futures::Stream;
 use prost::Message;
 use tokio::sync::mpsc;
@@ -32,7 +34,7 @@ use crate::leader::SubscriptionId;
 /// The capacity of a node's outgoing queue, which holds a push and the heartbeats after it.
 const FRAMES_MAX: usize = 4;
 /// The time within which a subscription must send its first frame.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of subscriptions: two per node, since a node may restart before its old
 /// stream is found dead.
 const SUBSCRIPTIONS_MAX: usize = 2 * limits::NODES_MAX;
@@ -90,7 +92,7 @@ impl wire::control_server::Control for ControlService {
                 .retry_after(OVERLOADED_RETRY)
                 .to_status()
         })?;
-        let mut frames = request.into_inner();
+        let (caller, mut frames) = (Caller::of(&request), request.into_inner());
         let first = tokio::time::timeout(OPEN_TIMEOUT, frames.message()).await;
         let first = first
             .map_err(|_| Status::deadline_exceeded("timed out waiting for the first frame"))??;
@@ -99,9 +101,13 @@ impl wire::control_server::Control for ControlService {
             let error = "the first frame of a subscription must be `open`";
             return Err(Status::invalid_argument(error));
         };
+        check_sender(&caller, open.node)?;
         self.context.check_cluster(open.cluster)?;
         self.check_level(&open)?;
         let node = open.node;
+        if caller.is_tls() {
+            self.context.node_tables(|tables| tables.expect(node));
+        }
         let id = SubscriptionId(self.count.fetch_add(1, Ordering::Relaxed));
         let (out, incoming) = mpsc::channel(FRAMES_MAX);
         // Only the leader task keeps the stream open, so it ends when the task drops the node.
@@ -130,6 +136,8 @@ impl wire::control_server::Control for ControlService {
         &self,
         request: Request<wire::FetchConfigRequest>,
     ) -> Result<Response<wire::FetchConfigResponse>, Status> {
+        let claimed = NodeId::new(request.get_ref().node_id);
+        check_sender(&Caller::of(&request), claimed)?;
         self.context
             .check_cluster_bytes(&request.get_ref().cluster_id)?;
         let state = self.context.state();
@@ -175,6 +183,11 @@ impl ControlService {
             .await
             .map_err(|_| Status::unavailable("the master is shutting down"))
     }
+}
+
+fn check_sender(caller: &Caller, claimed: NodeId) -> Result<(), Status> {
+    let checked = caller.check_is(&Identity::Node(claimed));
+    checked.map_err(|refusal| refusal.to_status())
 }
 
 fn parse(frame: wire::NodeFrame) -> Result<NodeFrame, Status> {

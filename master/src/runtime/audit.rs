@@ -1,0 +1,77 @@
+//! The operator behind an admin request. Every admin action passes through here, so that it is
+//! logged, and appears in the events with its actor.
+
+use catena_proto::access::Identity;
+use catena_proto::redirect::change_refused;
+use catena_security::Caller;
+use tonic::{Request, Status};
+
+use super::clock;
+use super::context::MasterContext;
+use super::plan::OPERATOR_CAUSE;
+use crate::state::event::truncate;
+use crate::state::{Applied, Change, Command, Controller};
+
+/// The caller of an admin request: an authenticated identity, or anonymous.
+#[derive(Clone, Debug)]
+pub(crate) struct Operator(Option<Identity>);
+
+impl Operator {
+    pub(crate) fn of<T>(request: &Request<T>) -> Self {
+        Self(Caller::of(request).identity().cloned())
+    }
+
+    /// Replicates and applies a command on this operator's behalf.
+    pub(crate) async fn propose(
+        &self,
+        context: &MasterContext,
+        command: Command,
+    ) -> Result<(), Status> {
+        let action = match &command.change {
+            // `Debug` would show whole token digests.
+            Change::ChangeAccess(change) => change.to_string(),
+            Change::Note { subject, what } => format!("{what} {subject}"),
+            change => format!("{change:?}"),
+        };
+        let command = match &self.0 {
+            Some(actor) => context.state().attributed(command, actor),
+            None => command,
+        };
+        match context.raft.propose(command).await {
+            Ok(Applied::Refused(error)) => Err(change_refused(error.to_string())),
+            Ok(Applied::Changed(_) | Applied::Kept) => {
+                self.log(&action);
+                Ok(())
+            }
+            Err(error) => Err(context.propose_error_status(&error)),
+        }
+    }
+
+    /// Records an action that has no command of its own, before it is carried out. It becomes an
+    /// event only if it has an actor to show.
+    pub(crate) async fn record(
+        &self,
+        context: &MasterContext,
+        action: &str,
+        subject: String,
+    ) -> Result<(), Status> {
+        if self.0.is_none() || !context.state().supports_access() {
+            self.log(&format!("{action} {subject}"));
+            return Ok(());
+        }
+        let what = action.to_owned();
+        let command = Command {
+            at: clock::wall(),
+            by: Controller::Operator,
+            cause: OPERATOR_CAUSE.to_owned(),
+            change: Change::Note { subject, what },
+        };
+        self.propose(context, command).await
+    }
+
+    fn log(&self, action: &str) {
+        let actor = self.0.as_ref().map(Identity::to_string);
+        let actor = actor.as_deref().unwrap_or("anonymous");
+        tracing::info!(actor, action = truncate(action), "admin action");
+    }
+}

@@ -1,0 +1,112 @@
+//! The access table in the replicated state: users, roles and revoked certificates.
+//!
+//! It is not part of the cluster config, so it never reaches the snapshot store, and a change
+//! creates no config version. Nodes receive it on a stream of its own.
+
+use std::sync::Arc;
+
+use catena_proto::access::{AccessChange, AccessError, AccessTable};
+use catena_proto::level::Level;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::MasterState;
+use super::command::{Applied, Command, Refused};
+
+/// The table, shared between the versions of the state that do not change it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct SharedTable(Arc<AccessTable>);
+
+impl SharedTable {
+    /// Returns true if the table has never changed.
+    pub(super) fn is_unused(&self) -> bool {
+        *self.0 == AccessTable::default()
+    }
+}
+
+impl Serialize for SharedTable {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        self.0.as_ref().serialize(to)
+    }
+}
+
+impl<'de> Deserialize<'de> for SharedTable {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        AccessTable::deserialize(from).map(|table| Self(Arc::new(table)))
+    }
+}
+
+impl MasterState {
+    /// Returns the access table. That of a new cluster is empty.
+    #[must_use]
+    pub const fn access(&self) -> &Arc<AccessTable> {
+        &self.access.0
+    }
+
+    /// Returns true if the cluster's level allows access changes and actors in events.
+    #[must_use]
+    pub fn supports_access(&self) -> bool {
+        self.config()
+            .is_some_and(|config| config.level >= Level::RELEASE_0_3)
+    }
+
+    /// Returns the table after `change`, or `None` if the change is already in effect.
+    ///
+    /// # Errors
+    /// The change is invalid, or the cluster's level does not allow it.
+    pub fn access_after(&self, change: &AccessChange) -> Result<Option<AccessTable>, AccessError> {
+        if !self.supports_access() {
+            return Err(AccessError::Refused(format!(
+                "users, roles and revocations need level {}, but the cluster is at level {}: \
+                 upgrade and start every master and node, and resume the `rollout` controller if \
+                 it is paused",
+                Level::RELEASE_0_3,
+                self.config().map(|config| config.level).unwrap_or_default()
+            )));
+        }
+        // The generation rises at a thaw, so a change wins over every table from before a restore.
+        let generation = self.position().generation.get();
+        self.access().changed(change, generation)
+    }
+
+    pub(super) fn change_access(
+        &mut self,
+        command: &Command,
+        change: &AccessChange,
+    ) -> Result<Applied, Refused> {
+        let next = self.access_after(change);
+        if let Some(next) = next.map_err(|error| Refused::Invalid(error.to_string()))? {
+            self.access = SharedTable(Arc::new(next));
+            let (action, subject) = action_and_subject(change);
+            self.log(command, action, &subject);
+        }
+        Ok(Applied::Kept)
+    }
+
+    /// Replaces the table with a node's, if that is newer. The level does not matter: a backup may
+    /// be older than the raise that the node's table proves.
+    pub(super) fn adopt_access(&mut self, command: &Command, table: &AccessTable) -> Applied {
+        if table.version > self.access().version {
+            self.access = SharedTable(Arc::new(table.clone()));
+            let subject = format!("access table {}", table.version);
+            self.log(command, "adopt-access", &subject);
+        }
+        Applied::Kept
+    }
+}
+
+fn action_and_subject(change: &AccessChange) -> (&'static str, String) {
+    match change {
+        AccessChange::AddUser(name, _) => ("add-user", format!("user {name}")),
+        AccessChange::RemoveUser(name) => ("remove-user", format!("user {name}")),
+        AccessChange::AddToUser(name, _) | AccessChange::RemoveFromUser(name, _) => {
+            ("change-user", format!("user {name}"))
+        }
+        AccessChange::AddRole(name, _) => ("add-role", format!("role {name}")),
+        AccessChange::RemoveRole(name) => ("remove-role", format!("role {name}")),
+        AccessChange::Grant(name, _) | AccessChange::Revoke(name, _) => {
+            ("change-role", format!("role {name}"))
+        }
+        AccessChange::RevokeKey(key) => ("revoke-key", format!("key {}", key.short())),
+        AccessChange::UnrevokeKey(key) => ("unrevoke-key", format!("key {}", key.short())),
+    }
+}
