@@ -1,4 +1,4 @@
-//! Session eviction (rule E1): the head closes idle sessions, and the least recently used one when
+//! Session eviction (rule E1): the head closes idle sessions, and a least recently used one when
 //! the table is full.
 //!
 //! The owner that holds the most sessions, or slots, loses one first. A user who opens sessions

@@ -104,7 +104,7 @@ pub(super) enum Resource {
     Slots,
 }
 
-/// The amount of a [`Resource`] that each owner holds. Sessions without an owner count as one's.
+/// The amount of a [`Resource`] that each owner holds. `None` stands for all unowned sessions.
 pub(super) type Shares = BTreeMap<Option<SessionOwner>, usize>;
 
 /// The sessions of a shard.
@@ -273,8 +273,8 @@ impl Sessions {
         shares
     }
 
-    /// Returns the eligible session to evict: among those whose owner has the largest share, the one
-    /// that was used least recently, and the oldest one among equals.
+    /// Returns the eligible session to evict: among those whose owner has the largest share, the
+    /// one that was used least recently, and the oldest one among equals.
     pub(super) fn victim(
         &self,
         shares: &Shares,

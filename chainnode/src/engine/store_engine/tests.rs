@@ -241,6 +241,10 @@ fn an_error_for_corrupt_metadata_names_the_entry() {
         };
         let sessions = vec![
             SessionRowChange::Used(session, LogTime::new(1)),
+            SessionRowChange::Owner(
+                session,
+                catena_proto::access::SessionOwner::from_bytes([7; 16]),
+            ),
             SessionRowChange::Slot(slot),
         ];
         let batch = Batch {
@@ -250,6 +254,10 @@ fn an_error_for_corrupt_metadata_names_the_entry() {
         let intact = || engine.apply(SHARD, batch.clone()).expect("a batch");
         for (key, names) in [
             (MetaKey::Session(SHARD, session), "session 7 of shard 1"),
+            (
+                MetaKey::Owner(SHARD, session),
+                "the owner of session 7 of shard 1",
+            ),
             (
                 MetaKey::Slot(SHARD, session, slot.slot),
                 "slot 2 of session 7 of shard 1",

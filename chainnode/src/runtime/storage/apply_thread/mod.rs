@@ -4,30 +4,30 @@
 //! session slot. Request results are therefore persisted per batch, not per request.
 
 mod newest_rows;
+mod session_rows;
 mod steps;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
-use catena_proto::ids::{LogTime, Seq, SessionId, ShardId, SlotNo};
+use catena_proto::ids::{LogTime, Seq, ShardId};
 use catena_proto::message::{SessionState, StateRow};
-use catena_proto::record::{AppendDelta, Group, NewValue, SessionChange};
-use foldhash::fast::FixedState;
+use catena_proto::record::{AppendDelta, Group, NewValue};
 use newest_rows::NewestRows;
 use rustix::process::setpriority_process;
 use rustix::thread::gettid;
+use session_rows::SessionRows;
 
 use super::Storage;
 use super::corruption::CorruptRows;
 use super::disk_space::SpaceState;
 use super::prev_values::PrevValues;
 use crate::engine::{
-    Batch, EngineError, Progress, RowChange, SessionRowChange, SlotRow, StoredRow,
-    TransferProgress, index_gc,
+    Batch, EngineError, Progress, RowChange, StoredRow, TransferProgress, index_gc,
 };
 use crate::replica::{self, Apply, Input, StateProgress};
 use crate::runtime::base::clock;
@@ -120,9 +120,7 @@ struct BatchBuilder {
     rows: NewestRows,
     /// Keys whose value cannot be computed locally, with the seq of the newest record for each.
     unknown: BTreeMap<Bytes, Seq>,
-    used: HashMap<SessionId, LogTime, FixedState>,
-    slots: HashMap<(SessionId, SlotNo), SlotRow, FixedState>,
-    sessions: Vec<SessionRowChange>,
+    sessions: SessionRows,
     bytes: usize,
     /// See [`index_gc::garbage_weight`].
     index_garbage: u64,
@@ -279,31 +277,7 @@ impl ApplyThread {
                 let key = effect.key;
                 into.rows.set(RowChange { key, row, seq });
             }
-            if let Some(request) = record.request {
-                into.used.insert(request.session, record.at);
-                let slot = SlotRow {
-                    session: request.session,
-                    slot: request.slot,
-                    no: request.no,
-                    seq,
-                    outcome: record.outcome,
-                };
-                into.slots.insert((request.session, request.slot), slot);
-            }
-            match record.session {
-                SessionChange::None => {}
-                SessionChange::Open | SessionChange::OpenOwned(_) => {
-                    let (id, owner) = (SessionId::new(seq.get()), record.session.owner());
-                    into.used.insert(id, record.at);
-                    into.sessions
-                        .extend(owner.map(|owner| SessionRowChange::Owner(id, owner)));
-                }
-                SessionChange::Close(id) => {
-                    into.used.remove(&id);
-                    into.slots.retain(|(session, _), _| *session != id);
-                    into.sessions.push(SessionRowChange::Closed(id));
-                }
-            }
+            into.sessions.add(seq, &record);
             log_time = log_time.max(record.at);
         }
         let progress = self.progress.entry(shard).or_default();
@@ -371,14 +345,7 @@ impl ApplyThread {
         }
         let progress = self.progress.get(&shard).cloned().unwrap_or_default();
         let applied = progress.applied;
-        let mut sessions = builder.sessions;
-        sessions.extend(
-            builder
-                .used
-                .into_iter()
-                .map(|(id, at)| SessionRowChange::Used(id, at)),
-        );
-        sessions.extend(builder.slots.into_values().map(SessionRowChange::Slot));
+        let sessions = builder.sessions.into_changes();
         let mut rows = builder.rows.into_rows();
         if !builder.unknown.is_empty() {
             rows.retain(|change| !builder.unknown.contains_key(&change.key));
@@ -424,27 +391,6 @@ impl ApplyThread {
                 }),
             })
             .collect();
-        let sessions = sessions.unwrap_or_default().into_iter().flat_map(|s| {
-            let slots: Vec<SessionRowChange> = s
-                .slots
-                .iter()
-                .map(|slot| {
-                    SessionRowChange::Slot(SlotRow {
-                        session: s.session,
-                        slot: slot.slot,
-                        no: slot.no,
-                        seq: slot.seq,
-                        outcome: slot.outcome,
-                    })
-                })
-                .collect();
-            let owner = s
-                .owner
-                .map(|owner| SessionRowChange::Owner(s.session, owner));
-            std::iter::once(SessionRowChange::Used(s.session, s.used))
-                .chain(owner)
-                .chain(slots)
-        });
         let progress = Progress {
             applied: progress.applied,
             applied_origin: progress.applied_origin,
@@ -458,7 +404,7 @@ impl ApplyThread {
         self.progress.insert(shard, progress.clone());
         let batch = Batch {
             rows,
-            sessions: sessions.collect(),
+            sessions: session_rows::transferred(&sessions.unwrap_or_default()),
             progress,
             unknown: Vec::new(),
             merge: false,
