@@ -15,6 +15,7 @@ mod full_disks;
 mod log_device;
 mod master_decisions;
 mod oracle;
+mod owners;
 mod processes;
 mod read_checks;
 mod reads;
@@ -29,6 +30,7 @@ mod world;
 
 pub use self::disk::Disk;
 pub use self::oracle::{Durable, Oracle, Violation};
+pub use self::owners::{owner_named, split_caller};
 pub use self::reads::{ReadResponse, StaleReadResponse};
 pub use self::request_syntax::parse_request;
 pub use self::script::{ScriptError, ScriptResult, address, execute, play};

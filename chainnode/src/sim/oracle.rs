@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use catena_proto::ids::{Epoch, NodeId, Seq};
+use catena_proto::access::SessionOwner;
+use catena_proto::ids::{Epoch, NodeId, Seq, SessionId};
 use catena_proto::op::{Outcome, RequestId};
 use catena_proto::record::{Group, NewValue, Record};
 use catena_proto::time::Mono;
@@ -62,6 +63,8 @@ pub struct Oracle {
     epoch_started_at: BTreeMap<NodeId, BTreeMap<Epoch, Mono>>,
     /// The pairs of an epoch and a node that was in sync in that epoch, for checking rule M5.
     pub(super) in_sync: BTreeSet<(Epoch, NodeId)>,
+    /// The owner of each session whose opening was acknowledged, for checking rule E2.
+    pub(super) owners: BTreeMap<SessionId, SessionOwner>,
     violations: Vec<Violation>,
     seen: BTreeSet<&'static str>,
 }

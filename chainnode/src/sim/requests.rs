@@ -1,12 +1,16 @@
 //! Simulated client writes and session commands.
 
 use bytes::Bytes;
+use catena_proto::access::SessionOwner;
 use catena_proto::message::StateRow;
 use catena_proto::op::{Command, RequestId};
 use catena_proto::time::Mono;
 
+use super::owners::Claim;
 use super::world::World;
-use crate::replica::{Input, PrereadRows, Refusal, Replica, ReplyTo, Request, SessionLimits};
+use crate::replica::{
+    Input, PrereadRows, Refusal, Replica, ReplyTo, Request, SessionLimits, Submission,
+};
 
 impl World {
     /// Plays `sessions SESSIONS SLOTS`: sets the capacity of every session table, on every node.
@@ -32,8 +36,19 @@ impl World {
         self.requests_made + 1
     }
 
-    /// Submits a request to a node, and returns its number in [`World::replies`].
+    /// Submits an anonymous request to a node, and returns its number in [`World::replies`].
     pub fn submit(&mut self, n: u64, id: Option<RequestId>, command: Command) -> u64 {
+        self.submit_as(None, n, id, command)
+    }
+
+    /// Submits a request of `caller`, like [`World::submit`].
+    pub fn submit_as(
+        &mut self,
+        caller: Option<SessionOwner>,
+        n: u64,
+        id: Option<RequestId>,
+        command: Command,
+    ) -> u64 {
         self.requests_made += 1;
         let number = self.requests_made;
         let prior = self.nodes.get(&n).and_then(|node| {
@@ -59,21 +74,26 @@ impl World {
             .settled_shortages(n)
             .filter(|_| !head.is_some_and(is_retry));
         self.requests.insert(number, command.clone());
+        if let Some(caller) = caller {
+            let session = match command {
+                Command::CloseSession(session) => Some(session),
+                _ => id.map(|id| id.session),
+            };
+            self.claims.insert(number, Claim { caller, session });
+        }
         let reply_to = ReplyTo {
             connection: 0,
             request: number,
         };
         let deadline = Mono::from_nanos(u64::MAX);
-        self.step(
-            n,
-            Input::Requests(vec![Request {
-                reply_to,
-                id,
-                command,
-                prior,
-                deadline,
-            }]),
-        );
+        let request = Request {
+            reply_to,
+            id,
+            command,
+            prior,
+            deadline,
+        };
+        self.step(n, Input::Submissions(vec![Submission { request, caller }]));
         if let Some(shortages) = shortages {
             self.check_admission(number, &shortages);
         }

@@ -13,7 +13,9 @@
 //! | `delete 3 EPOCH` | allows a node to delete its replica (M5) |
 //! | `clock 1 PPM` | sets a clock's drift; use before `nodes` |
 //! | `sessions 2 4` | limits each shard's sessions and slots |
+//! | `level 2` | sets the protocol level of the running replicas |
 //! | `at 1 put k v [@session/slot/no]` | submits a request: `put del incr append cas open close` |
+//! | `at 1 open by=alice` | submits any request as a user instead of anonymously (E2) |
 //! | `at 1 batch put a v + incr n 1 + …` | submits an atomic batch (see below) |
 //! | `deliver 1->2 [N\|all]` | delivers messages |
 //! | `break 1->2` | breaks a stream and drops its messages |
@@ -52,6 +54,7 @@ use catena_wal::Fault;
 
 use super::log_device::Corruption;
 use super::oracle::Violation;
+use super::owners::split_caller;
 use super::reads::{ReadResponse, StaleReadResponse};
 use super::request_syntax::parse_request;
 use super::shards::FIRST;
@@ -136,6 +139,7 @@ pub fn execute(world: &mut World, command: &str) -> Result<(), ScriptError> {
                 .or_else(|| configs(world, &words))
                 .or_else(|| clients(world, &words))
                 .or_else(|| world.play_session_limits(&words))
+                .or_else(|| world.play_level(&words))
         })
     });
     world.collect_violations();
@@ -375,10 +379,11 @@ fn configs(world: &mut World, words: &[&str]) -> Option<()> {
 fn clients(world: &mut World, words: &[&str]) -> Option<()> {
     match words {
         ["at", n, request @ ..] => {
+            let (request, caller) = split_caller(request);
             let (id, command) = parse_request(request)?;
             // Print the request number before its effects.
             world.log(&format!("  #{}", world.next_request()));
-            world.submit(number(n)?, id, command);
+            world.submit_as(caller, number(n)?, id, command);
         }
         ["admit", n, what @ ..] => {
             if let Err(why) = admit(world, number(n)?, what)? {

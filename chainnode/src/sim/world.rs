@@ -13,6 +13,7 @@ use super::disk::Disk;
 use super::disk_restore::Backup;
 use super::log_device::LogDevice;
 use super::oracle::Oracle;
+use super::owners::Claim;
 use super::reads::{Admitted, ReadResponse};
 use super::shards::InactiveShard;
 use super::{state, transcript};
@@ -90,6 +91,8 @@ pub struct World {
     /// See [`World::invalid_step`].
     pub(super) invalid_step: Option<&'static str>,
     pub(super) requests: BTreeMap<u64, Command>,
+    /// The callers of the requests that have one and wait for their reply.
+    pub(super) claims: BTreeMap<u64, Claim>,
     pub(super) requests_made: u64,
     /// The key range of the selected shard; `None` means all keys.
     pub(super) range: Option<KeyRange>,
@@ -194,6 +197,7 @@ impl World {
 
     pub(super) fn handle_outputs(&mut self, n: u64, out: Outputs) {
         self.check_outputs(n, &out);
+        self.check_owners(n, &out.replies);
         for send in out.send {
             let to = send.to.get();
             if !self.quiet {

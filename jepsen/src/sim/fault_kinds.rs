@@ -95,6 +95,8 @@ catena_proto::named! {
         IdleNode = "idle-node",
         /// A shard has room for only a few sessions and results, so clients evict each other.
         SessionLimit = "session-limit",
+        /// Clients own their sessions, and another user tries to write in them and to close them.
+        ForeignSession = "foreign-session",
     }
 }
 

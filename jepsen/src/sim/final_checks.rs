@@ -411,7 +411,7 @@ fn digest(node: &Node) -> String {
         .map(|s| {
             let mut slots = s.slots.clone();
             slots.sort_by_key(|slot| slot.slot);
-            format!("{} {:?} {slots:?}", s.session, s.used)
+            format!("{} {:?} {:?} {slots:?}", s.session, s.owner, s.used)
         })
         .collect();
     format!("{:?} {sessions:?}", state.rows)

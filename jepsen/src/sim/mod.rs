@@ -35,6 +35,7 @@ mod fault_kinds;
 mod faults;
 mod final_checks;
 mod goal;
+mod intruder;
 mod master_faults;
 mod masters;
 mod mutants;

@@ -14,6 +14,7 @@ use super::disk_faults::DiskFaultTargets;
 use super::failure::Failure;
 use super::fault_kinds::{Fault, Faults};
 use super::faults::{self, Rates};
+use super::intruder::Intruder;
 use super::master_faults;
 use super::mutants::AnyMutant;
 use super::trace::Trace;
@@ -113,6 +114,7 @@ struct Sim {
     rng: Rng,
     /// A separate generator for watchers, so that they do not affect the rest of the run.
     watchers: Rng,
+    intruder: Option<Intruder>,
     rates: Rates,
     /// The fault kinds drawn for this run.
     faults: Faults,
@@ -197,6 +199,7 @@ impl Sim {
             configs,
             rng,
             watchers: Rng::new(!seed),
+            intruder: Intruder::draw(seed, &faults),
             rates,
             faults,
             injected: BTreeMap::new(),
@@ -218,9 +221,19 @@ impl Sim {
         }
         let clients = Workload::setup_commands(&mut self.rng);
         self.play(clients)?;
+        if self.intruder.is_some() {
+            self.play("users".to_owned())?;
+        }
         for _ in 0..steps {
             self.step()?;
             self.watch()?;
+            if let Some(request) = self
+                .intruder
+                .as_mut()
+                .and_then(|i| i.request(&mut self.world))
+            {
+                self.inject_fault(Fault::ForeignSession, vec![request])?;
+            }
         }
         self.play("end".to_owned())
     }

@@ -122,6 +122,7 @@ pub const SCHEDULES: &[Schedule] = &[
         "evicted-session-writes",
         "exactly once"
     ),
+    schedule!(OwnerIgnored, "owner-ignored", "E2"),
     schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",

@@ -9,6 +9,7 @@
 //! | script command | effect |
 //! |---|---|
 //! | `clients 4 2 300 5000` | 4 workers share 2 clients; timeouts: 300 ms per attempt, 5 s per operation |
+//! | `users` | from now on, each client calls as a user of its own, and owns its sessions |
 //! | `client 1 put k v` | worker 1 starts a write (`put del cas incr append`), unless it is busy |
 //! | `client 1 once put k v` | the same without a session |
 //! | `hangup 2` | all client connections to node 2 break; requests already sent still arrive |
@@ -23,7 +24,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_chainnode::sim::{ReadResponse, World, parse_request};
+use catena_chainnode::sim::{ReadResponse, World, parse_request, split_caller};
 use catena_client::plan::Mutant;
 use catena_client::plan::retry::Kind;
 use catena_proto::ids::Seq;
@@ -62,6 +63,8 @@ pub(super) struct Clients {
     pub(super) versions: BTreeMap<Bytes, Seq>,
     /// The number of writes that were submitted directly to nodes.
     direct_writes: u64,
+    /// True if the clients are authenticated, each as another user.
+    are_users: bool,
     mutant: Option<Mutant>,
 }
 
@@ -80,6 +83,7 @@ impl Clients {
             history: History::new(),
             versions: BTreeMap::new(),
             direct_writes: 0,
+            are_users: false,
             mutant,
         }
     }
@@ -101,6 +105,7 @@ impl Clients {
                 self.workers
                     .extend(workers.map(|w| Worker::new(first + w % sdks)));
             }
+            ["users"] => self.are_users = true,
             ["client", w, "once", what @ ..] => self.begin(world, w, what, Kind::Once)?,
             ["client", w, what @ ..] => self.begin(world, w, what, Kind::Session)?,
             ["hangup", n] => {
@@ -172,7 +177,7 @@ impl Clients {
     /// Records a write that is submitted directly to a node. No client waits for the response, so
     /// its outcome stays unknown.
     pub(super) fn record_direct_write(&mut self, what: &[&str]) {
-        if let Some((_, Command::Write { key, op })) = parse_request(what)
+        if let Some((_, Command::Write { key, op })) = parse_request(split_caller(what).0)
             && let Some(request) = history_op(&op)
         {
             self.direct_writes += 1;

@@ -4,7 +4,7 @@
 //! connections. Every decision is made by `catena_client::plan`.
 
 use catena_chainnode::replica::Refusal;
-use catena_chainnode::sim::World;
+use catena_chainnode::sim::{World, owner_named};
 use catena_client::plan::Mutant;
 use catena_client::plan::retry::{AttemptError, Attempts, Kind, Next, RetryContext, Verdict};
 use catena_client::plan::session::NoRequestId;
@@ -240,7 +240,12 @@ impl Clients {
         if !world.quiet {
             world.log(&format!("  client {} sends to {head}: {command:?}", w + 1));
         }
-        world.within(pending.shard, |world| world.submit(head, id, command));
+        let caller = self
+            .are_users
+            .then(|| owner_named(&format!("client-{}", worker.sdk + 1)));
+        world.within(pending.shard, |world| {
+            world.submit_as(caller, head, id, command)
+        });
     }
 
     /// Handles a failed attempt; `plan` decides what follows.
