@@ -5,13 +5,21 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use catena_chainnode::engine::EngineKind;
-use catena_chainnode::runtime::{Node, NodeConfig, RunningNode, data_dir};
+use catena_chainnode::runtime::{Node, NodeConfig, NodeOptions, RunningNode, data_dir};
+use catena_proto::access::Identity;
 use catena_proto::config::{
     ChainConfig, ChainPhase, ClusterConfig, ConfigPosition, Delta, DeltaItem, KeyRange, Member,
     NodeInfo,
 };
-use catena_proto::ids::{ClusterId, ConfigVersion, DiskId, Epoch, Generation, NodeId, ShardId};
+use catena_proto::ids::{
+    ClusterId, ConfigVersion, DiskId, Epoch, Generation, MasterId, NodeId, ShardId,
+};
 use catena_proto::{snapshot, wire};
+use catena_security::{Peer, Security};
+use catena_snapshots::SnapshotStore;
+use tonic::transport::{Channel, Endpoint};
+
+use super::certificates::Certificates;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(0xca7);
 pub(crate) const SHARD: ShardId = ShardId::new(1);
@@ -34,6 +42,10 @@ pub(crate) struct Nodes {
     /// The masters that nodes are started with.
     pub(crate) masters: Vec<SocketAddr>,
     pub(crate) with_store: bool,
+    /// The CA, if the nodes require TLS.
+    certificates: Option<Certificates>,
+    /// The credentials of the test's own connections: those of node 99, or none.
+    pub(crate) outsider: Security,
 }
 
 impl Nodes {
@@ -52,7 +64,61 @@ impl Nodes {
             dir,
             masters: Vec::new(),
             with_store: false,
+            certificates: None,
+            outsider: Security::default(),
         }
+    }
+
+    /// Starts nodes that require TLS, enforce authorization and have no master, and waits until
+    /// they have a config in which the chain of `members` is being created.
+    pub(crate) async fn secured(count: u64, members: &[u64]) -> Self {
+        let certificates = Certificates::new(CLUSTER);
+        let mut nodes = Self {
+            with_store: true,
+            outsider: certificates.security(Identity::Node(NodeId::new(99))),
+            certificates: Some(certificates),
+            ..Self::new(count)
+        };
+        for n in 1..=count {
+            nodes.start(n).await;
+        }
+        nodes.publish_signed(&nodes.state(1, members, 1)).await;
+        for n in members {
+            nodes
+                .until(*n, |status| status.replicas.iter().any(|it| it.in_sync))
+                .await;
+        }
+        nodes
+    }
+
+    /// Makes the chain of [`Self::secured`] serve.
+    pub(crate) async fn start_serving(&self, members: &[u64]) {
+        self.publish_signed(&self.state(2, members, 2)).await;
+        for n in members {
+            self.until(*n, |status| status.replicas[0].serving_reads)
+                .await;
+        }
+    }
+
+    /// Writes a config to the snapshot store as a master does, and waits until all nodes have it.
+    async fn publish_signed(&self, state: &ClusterConfig) {
+        let store = SnapshotStore::open(&format!("file://{}", self.store().display()));
+        let master = self.security(Identity::Master(MasterId::new(1)));
+        let store = store.expect("a store").with_security(master);
+        store.write(state).await.expect("written");
+        for n in 1..=self.disks.len() as u64 {
+            self.until(n, |status| version(status) == state.position.version.get())
+                .await;
+        }
+    }
+
+    fn security(&self, me: Identity) -> Security {
+        let certificates = self.certificates.as_ref();
+        certificates.map_or_else(Security::default, |ca| ca.security(me))
+    }
+
+    pub(crate) fn dir(&self, n: u64) -> PathBuf {
+        self.dir.path().join(format!("node-{n}"))
     }
 
     pub(crate) fn store(&self) -> PathBuf {
@@ -63,10 +129,12 @@ impl Nodes {
     pub(crate) async fn start(&mut self, n: u64) {
         let at = n as usize - 1;
         let (listen, http) = self.addrs[at];
-        let node = Node::start(NodeConfig {
+        let mut options = NodeOptions::default();
+        options.security = self.security(Identity::Node(NodeId::new(n)));
+        let config = NodeConfig {
             cluster: CLUSTER,
             node: NodeId::new(n),
-            dir: self.dir.path().join(format!("node-{n}")),
+            dir: self.dir(n),
             listen,
             http,
             advertise: None,
@@ -76,8 +144,8 @@ impl Nodes {
             snapshot_store: (self.with_store).then(|| format!("file://{}", self.store().display())),
             engine: EngineKind::Memory,
             speaks: catena_proto::level::ProtocolRange::of_this_build("test"),
-        });
-        let node = node.await.expect("started");
+        };
+        let node = Node::start_with(config, options).await.expect("started");
         self.addrs[at] = (node.addr, node.http);
         self.running[at] = Some(node);
     }
@@ -157,11 +225,18 @@ impl Nodes {
         std::fs::rename(staging, self.store().join(name)).expect("renamed");
     }
 
+    /// Connects to a node, unless it does not respond.
+    pub(crate) async fn channel(&self, n: u64) -> Option<Channel> {
+        let endpoint = Endpoint::from_shared(format!("http://{}", self.addr(n)));
+        let (endpoint, peer) = (endpoint.expect("an address"), Peer::Node(NodeId::new(n)));
+        catena_transport::connect(&endpoint, &self.outsider, peer)
+            .await
+            .ok()
+    }
+
     /// Returns a node's status, or `None` if it does not respond.
     pub(crate) async fn status(&self, n: u64) -> Option<wire::NodeStatusResponse> {
-        let addr = format!("http://{}", self.addr(n));
-        let endpoint = tonic::transport::Endpoint::from_shared(addr).expect("an address");
-        let channel = endpoint.connect().await.ok()?;
+        let channel = self.channel(n).await?;
         let mut admin = wire::admin_client::AdminClient::new(channel);
         let status = admin.node_status(wire::NodeStatusRequest::default()).await;
         Some(status.ok()?.into_inner())
@@ -184,6 +259,18 @@ impl Nodes {
         let found = tokio::time::timeout(TIMEOUT, polling).await;
         found.unwrap_or_else(|_| panic!("node {n} did not reach the expected state"))
     }
+}
+
+/// Waits until `condition` holds.
+pub(crate) async fn eventually(mut condition: impl AsyncFnMut() -> bool) {
+    let polling = async {
+        while !condition().await {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, polling)
+        .await
+        .expect("the condition holds in time");
 }
 
 /// Returns the version of a node's config.

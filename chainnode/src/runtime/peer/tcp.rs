@@ -256,10 +256,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiver<S> {
 }
 
 #[cfg(test)]
+#[path = "../../../tests/control/certificates.rs"]
+mod certificates;
+
+#[cfg(test)]
 mod tests {
-    use catena_proto::ids::{Epoch, Incarnation, LinkId, Origin, Seq, ShardId};
+    use catena_proto::access::Identity;
+    use catena_proto::ids::{ClusterId, Epoch, Incarnation, LinkId, NodeId, Origin, Seq, ShardId};
     use catena_proto::message::{Body, Forward, Message};
     use catena_proto::record::Group;
+    use catena_security::{Peer, Port};
+    use catena_transport::{Listener, Pool};
     use futures::stream;
     use tokio::io::{BufWriter, DuplexStream, duplex, split};
 
@@ -331,6 +338,38 @@ mod tests {
             .await
             .expect_err("a ping is no frame");
         assert!(!sending.is_finished());
+    }
+
+    /// A sender that has taken the next frame may never write again, so the earlier ones must not
+    /// wait in the buffer of TLS.
+    #[tokio::test]
+    async fn frames_written_before_a_tls_socket_filled_arrive_without_a_further_write() {
+        let (ca, node) = (
+            certificates::Certificates::new(ClusterId::new(1)),
+            NodeId::new(1),
+        );
+        let security = ca.security(Identity::Node(node));
+        let socket = catena_transport::bind(([127, 0, 0, 1], 0).into()).expect("a port");
+        let addr = socket.local_addr().expect("an address").to_string();
+        let mut incoming = Listener::new(socket, Port::Grpc, Pool::new(4), &security).incoming();
+        let connecting = catena_transport::connect_link(&addr, &security, Peer::Node(node));
+        let (near, far) = tokio::join!(connecting, incoming.next());
+        let (mut near, mut far) = (near.expect("connected"), far.expect("accepted"));
+        assert_eq!(
+            tokio::join!(greet(&mut near), greet(&mut far)),
+            (true, true)
+        );
+
+        // Nothing is read yet, so one poll sends until the socket is full.
+        let (sent, mut taken) = (frame(4_000), 0);
+        let frames = stream::repeat(sent.clone()).inspect(|_| taken += 1);
+        let sending = tokio::task::unconstrained(send(&mut near, frames));
+        assert!(futures::poll!(Box::pin(sending)).is_pending());
+        assert!(taken > 1);
+        let mut receiver = Receiver::new(far);
+        for _ in 1..taken {
+            assert_eq!(receiver.read().await.expect("a frame"), sent);
+        }
     }
 
     #[tokio::test(start_paused = true)]

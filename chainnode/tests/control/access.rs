@@ -1,0 +1,237 @@
+//! The access table without masters: it spreads between nodes, survives restarts, and applies to
+//! forwarded calls.
+
+use std::collections::BTreeMap;
+
+use catena_proto::access::{AccessTable, Grant, Name, Role, Token, User};
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::wire;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Request, Status, Streaming};
+
+use super::nodes::{Nodes, TIMEOUT, eventually};
+
+fn token() -> Token {
+    Token::from_random([7; 32])
+}
+
+fn as_alice<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    let bearer = format!("Bearer {}", token().expose()).parse();
+    request
+        .metadata_mut()
+        .insert("authorization", bearer.expect("ASCII"));
+    request
+}
+
+/// Returns a table without users.
+fn empty(version: u64) -> AccessTable {
+    let mut table = AccessTable::default();
+    table.version.number = version;
+    table
+}
+
+/// Returns a table in which alice may read and write the prefix `a`, and only write `w`.
+fn with_alice(version: u64) -> AccessTable {
+    let name: Name = "alice".parse().expect("a name");
+    let grants = [("a", true), ("w", false)].map(|(prefix, read)| Grant {
+        prefix: prefix.into(),
+        read,
+        write: true,
+    });
+    let user = User {
+        roles: [name.clone()].into(),
+        tokens: vec![token().digest()],
+    };
+    AccessTable {
+        roles: BTreeMap::from([(
+            name.clone(),
+            Role {
+                grants: grants.into(),
+            },
+        )]),
+        users: BTreeMap::from([(name, user)]),
+        ..empty(version)
+    }
+}
+
+/// The test's end of an exchange with one node.
+struct Exchange {
+    outbound: mpsc::Sender<wire::AccessFrame>,
+    inbound: Streaming<wire::AccessFrame>,
+}
+
+impl Exchange {
+    async fn with(nodes: &Nodes, n: u64) -> Self {
+        let channel = nodes.channel(n).await.expect("connected");
+        let mut client = wire::access_sync_client::AccessSyncClient::new(channel);
+        let (outbound, frames) = mpsc::channel(1);
+        let opened = client.exchange(ReceiverStream::new(frames)).await;
+        let inbound = opened.expect("opened").into_inner();
+        Self { outbound, inbound }
+    }
+
+    async fn send(&self, table: &AccessTable) {
+        let (held, table) = (Some(table.version.into()), Some(table.into()));
+        let sent = self.outbound.send(wire::AccessFrame { held, table }).await;
+        sent.expect("sent");
+    }
+
+    /// Returns the next version that the node announces.
+    async fn announced(&mut self) -> Option<u64> {
+        let frame = tokio::time::timeout(TIMEOUT, self.inbound.message()).await;
+        let frame = frame.expect("in time").expect("open").expect("a frame");
+        frame.held.map(|version| version.number)
+    }
+}
+
+/// Sends `table` to node `to`, and waits until all `receivers` have stored it.
+async fn spread(nodes: &Nodes, table: &AccessTable, to: u64, receivers: &[u64]) {
+    let sender = Exchange::with(nodes, to).await;
+    sender.send(table).await;
+    for n in receivers {
+        let mut exchange = Exchange::with(nodes, *n).await;
+        while exchange.announced().await != Some(table.version.number) {}
+    }
+}
+
+/// Returns the reason for which node `n` refuses alice's token, if it does.
+async fn token_refusal(nodes: &Nodes, n: u64) -> Option<Reason> {
+    let channel = nodes.channel(n).await.expect("connected");
+    let mut client = wire::auth_client::AuthClient::new(channel);
+    let response = client.who_am_i(as_alice(wire::WhoAmIRequest {})).await;
+    response.err().map(|why| Refusal::from_status(&why).reason)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn table_spreads_between_nodes_and_survives_restarts() {
+    // Node 3 is in no chain.
+    let mut nodes = Nodes::secured(3, &[1, 2]).await;
+    spread(&nodes, &with_alice(1), 1, &[1, 2, 3]).await;
+    for n in 1..=3 {
+        nodes.stop(n).await;
+    }
+    nodes.start(1).await;
+    assert_eq!(token_refusal(&nodes, 1).await, None, "from its own disk");
+    spread(&nodes, &empty(2), 1, &[1]).await;
+    nodes.stop(1).await;
+
+    std::fs::write(nodes.dir(3).join("access"), "corrupt").expect("written");
+    nodes.start(3).await;
+    assert_eq!(token_refusal(&nodes, 3).await, Some(Reason::NotReady));
+    nodes.start(2).await;
+    eventually(async || token_refusal(&nodes, 3).await.is_none()).await;
+
+    // Only node 1 knows of the revocation, and the older table of the others must not undo it.
+    nodes.start(1).await;
+    for n in [3, 2, 1] {
+        eventually(async || token_refusal(&nodes, n).await == Some(Reason::Unauthenticated)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn table_applies_at_once_and_is_announced_only_when_stored() {
+    let nodes = Nodes::secured(1, &[1]).await;
+    // The temporary file cannot be created while a directory has its name.
+    let obstacle = nodes.dir(1).join("access.new");
+    std::fs::create_dir(&obstacle).expect("created");
+    let sender = Exchange::with(&nodes, 1).await;
+    sender.send(&with_alice(1)).await;
+    eventually(async || token_refusal(&nodes, 1).await.is_none()).await;
+    let mut exchange = Exchange::with(&nodes, 1).await;
+    assert_eq!(exchange.announced().await, None);
+    std::fs::remove_dir(obstacle).expect("removed");
+    assert_eq!(exchange.announced().await, Some(1));
+}
+
+#[track_caller]
+fn assert_denied<T>(response: Result<T, Status>) {
+    assert_eq!(
+        response.err().map(|why| why.code()),
+        Some(Code::PermissionDenied)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forwarded_calls_have_the_rights_of_their_caller_until_it_is_revoked() {
+    let nodes = Nodes::secured(2, &[1]).await;
+    spread(&nodes, &with_alice(1), 1, &[1, 2]).await;
+    nodes.start_serving(&[1]).await;
+    let mut kv = wire::kv_client::KvClient::new(nodes.channel(2).await.expect("connected"));
+    macro_rules! call {
+        ($method:ident, $request:ident { $($field:ident: $value:expr),* }) => {
+            kv.$method(as_alice(wire::$request { $($field: $value,)* ..Default::default() })).await
+        };
+    }
+    let end = |key: &'static str| Some(key.into());
+
+    let watch = call!(
+        watch,
+        WatchRequest {
+            start_key: "a".into(),
+            end_key: end("b")
+        }
+    );
+    let mut watch = watch.expect("allowed").into_inner();
+    watch
+        .message()
+        .await
+        .expect("forwarded")
+        .expect("a position");
+    eventually(async || call!(put, PutRequest { key: "a1".into() }).is_ok()).await;
+    call!(put, PutRequest { key: "w1".into() }).expect("allowed");
+    let row = call!(get, GetRequest { key: "a1".into() });
+    assert!(row.expect("allowed").get_ref().found);
+    call!(open_session, OpenSessionRequest { shard_id: 1 }).expect("allowed");
+    let deleted = call!(
+        delete_range,
+        DeleteRangeRequest {
+            start_key: "a".into(),
+            end_key: end("b")
+        }
+    );
+    assert_eq!(deleted.expect("allowed").get_ref().deleted, 1);
+
+    assert_denied(call!(put, PutRequest { key: "b".into() }));
+    assert_denied(call!(
+        put,
+        PutRequest {
+            key: "w1".into(),
+            previous_wanted: true
+        }
+    ));
+    assert_denied(call!(
+        get_many,
+        GetManyRequest {
+            keys: vec!["a1".into(), "w1".into()]
+        }
+    ));
+    assert_denied(call!(
+        scan,
+        ScanRequest {
+            start_key: "a".into()
+        }
+    ));
+    assert_denied(call!(
+        watch,
+        WatchRequest {
+            start_key: "a".into()
+        }
+    ));
+    assert_denied(call!(
+        delete_range,
+        DeleteRangeRequest {
+            start_key: "w".into(),
+            end_key: end("x")
+        }
+    ));
+
+    spread(&nodes, &empty(2), 1, &[1]).await;
+    let ended = async {
+        while watch.message().await?.is_some() {}
+        Ok::<_, Status>(())
+    };
+    let ended = tokio::time::timeout(TIMEOUT, ended).await.expect("in time");
+    assert_eq!(ended.expect_err("revoked").code(), Code::Unauthenticated);
+}
