@@ -3,6 +3,9 @@
 use bytes::Bytes;
 use catena_proto::rng::{Rng, mix};
 
+/// The prefix of all keys that are not spread.
+pub(crate) const PREFIX: &[u8] = b"bench/";
+
 /// The popularity distribution of keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Distribution {
@@ -58,7 +61,7 @@ impl Keys {
             Bytes::copy_from_slice(&key)
         } else {
             let mut key = *b"bench/0000000000";
-            digits(number, 10, &mut key[6..]);
+            digits(number, 10, &mut key[PREFIX.len()..]);
             Bytes::copy_from_slice(&key)
         }
     }

@@ -8,7 +8,8 @@ use catena_client::{Client, Error, ScanRange};
 use futures::future::LocalBoxFuture;
 use tokio::task::JoinError;
 
-use crate::{Connection, Keys, Load, Measurement};
+use crate::keys::PREFIX;
+use crate::{Connection, Keys, Load, Measurement, Workload};
 
 /// Runs [`crate::measure`] against Catena.
 #[inline(never)]
@@ -30,6 +31,21 @@ pub fn preload<'a>(
     Box::pin(crate::preload(clients, keys, value))
 }
 
+/// Runs one operation of the load, for the error that a [`Measurement`] has only as text.
+///
+/// # Errors
+/// The operation's.
+pub async fn probe(mut client: Client, load: &Load) -> Result<(), Error> {
+    let key = load.keys.key(0);
+    match load.workload {
+        Workload::Put | Workload::Mix => {
+            Connection::put(&mut client, key, load.value.clone()).await
+        }
+        Workload::Get => Connection::get(&mut client, key).await,
+        Workload::Scan => Connection::scan(&mut client, key, 1).await,
+    }
+}
+
 impl Connection for Client {
     type Error = Error;
 
@@ -42,7 +58,11 @@ impl Connection for Client {
     }
 
     async fn scan(&mut self, from: Bytes, rows: u64) -> Result<(), Error> {
-        let mut scan = Client::scan(self, ScanRange::between(from, None).limited(rows));
+        // Ends with the benchmark's keys, so that a grant on their prefix is enough.
+        let end = from
+            .starts_with(PREFIX)
+            .then(|| ScanRange::prefix(PREFIX).end);
+        let mut scan = Client::scan(self, ScanRange::between(from, end.flatten()).limited(rows));
         while scan.next_page().await?.is_some() {}
         Ok(())
     }

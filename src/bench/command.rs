@@ -188,6 +188,12 @@ async fn run_load(args: &Args, global: &Global) -> Result<Report, Failure> {
         }
     }
     let measurement = measure(&clients, &load, &pids).await.map_err(panicked)?;
+    if measurement.totals.succeeded == 0
+        && let Err(error) = Box::pin(catena_bench::sdk::probe(clients[0].clone(), &load)).await
+        && error.security().is_some()
+    {
+        return Err(Failure::write("bench", &error));
+    }
     futures::future::join_all(clients.into_iter().map(Client::close)).await;
     if measurement.totals.succeeded == 0 {
         let why = measurement.totals.first_error;
@@ -218,8 +224,7 @@ async fn connect(args: &Args, global: &Global) -> Result<Client, Failure> {
         in_flight_max: args.in_flight().max(PRELOAD_WORKERS),
         ..Options::default()
     };
-    let client = Client::connect(global.endpoints()?, options).await;
-    let client = client.map_err(|error| Failure::read("finding the cluster", &error))?;
+    let client = global.connect(options).await?;
     // Fetch all routes now, so that no measured operation includes a lookup.
     let routes = client.learn_all_routes().await;
     routes.map_err(|error| Failure::read("fetching the routes", &error))?;

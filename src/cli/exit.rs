@@ -5,6 +5,8 @@
 
 use std::process::ExitCode;
 
+use catena_client::SecurityFailure;
+
 /// Exit status of every command except the daemons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
@@ -20,6 +22,8 @@ pub(crate) enum Exit {
     Unavailable = 5,
     /// The write may or may not have been applied.
     Unknown = 6,
+    /// The cluster refused the credentials, or they lack a right. Nothing was changed.
+    Denied = 7,
 }
 
 /// Exit status of `catena serve`. A requested shutdown exits with 0.
@@ -134,14 +138,20 @@ impl Failure {
             Exit::Unknown
         } else if matches!(error.cause(), catena_client::Cause::NoSuch(_)) {
             Exit::NotFound
+        } else if let Some(SecurityFailure::Unauthenticated | SecurityFailure::PermissionDenied) =
+            error.security()
+        {
+            Exit::Denied
         } else if error.is_unavailable() {
             Exit::Unavailable
         } else {
             Exit::Failed
         };
+        let help = error.security().filter(|_| !error.is_unknown());
+        let help = help.and_then(security_help).unwrap_or(error.help());
         Self {
             retryable: error.is_retryable(),
-            ..Self::new(exit, error.code(), what, error.to_string(), error.help())
+            ..Self::new(exit, error.code(), what, error.to_string(), help)
         }
     }
 
@@ -169,6 +179,35 @@ impl Failure {
     }
 }
 
+/// Returns the next step after a security failure, in terms of flags.
+const fn security_help(failure: SecurityFailure) -> Option<&'static str> {
+    Some(match failure {
+        SecurityFailure::UntrustedServer => "pass this cluster's CA certificate with --ca-file",
+        SecurityFailure::WrongServerName => {
+            "pass a name that the certificates have with --server-name, or reissue them with the \
+             servers' addresses"
+        }
+        SecurityFailure::TlsRequired => {
+            "pass the cluster's CA certificate with --ca-file, which turns on TLS"
+        }
+        SecurityFailure::TlsNotOffered => {
+            "connect without --ca-file, CATENA_CA_FILE and https://, or start the server with --tls"
+        }
+        SecurityFailure::Handshake => {
+            "check that --endpoints names the gRPC ports of nodes or masters"
+        }
+        SecurityFailure::Unauthenticated => {
+            "pass a valid token with --token-file or CATENA_TOKEN, or a certificate with \
+             --cert-file and --key-file"
+        }
+        SecurityFailure::PermissionDenied => {
+            "`catena whoami` shows your rights; ask an admin for more, or use another --token-file \
+             or --cert-file"
+        }
+        _ => return None,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use catena_client::{Cause, Error};
@@ -184,6 +223,21 @@ mod tests {
             (Error::Failed(Cause::Invalid("x".into())), 1, false),
             (Error::Failed(Cause::NotANumber), 1, false),
             (Error::Failed(Cause::Refused("x".into())), 1, false),
+            (
+                Error::Failed(Cause::Refused("permission denied: x".into())),
+                7,
+                false,
+            ),
+            (
+                Error::Unknown(Cause::Refused("not authenticated: x".into())),
+                6,
+                false,
+            ),
+            (
+                Error::Failed(Cause::Refused("TLS required: x".into())),
+                1,
+                false,
+            ),
             (Error::Failed(Cause::NoSuch("x".into())), 3, false),
             (Error::Failed(Cause::Internal("x".into())), 1, false),
         ];

@@ -5,31 +5,29 @@
 pub(crate) mod arguments;
 pub(crate) mod atomic_file;
 pub(crate) mod change_flags;
+pub(crate) mod connection;
 pub(crate) mod exit;
 pub(crate) mod output;
+pub(crate) mod profiles;
 pub(crate) mod runtime;
 
 use std::ffi::OsString;
+use std::sync::OnceLock;
 use std::time::Duration;
 
+use catena_client::{Client, Connector, Options};
+use connection::{Connection, ConnectionArgs};
 use exit::Failure;
 use output::Format;
+use profiles::Profiles;
 
 const HEADING: &str = "Global options";
 
 /// Flags that every command accepts.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Global {
-    /// Comma-separated HOST:PORT addresses of any nodes or masters; the others are discovered
-    #[arg(
-        long,
-        global = true,
-        env = "CATENA_ENDPOINTS",
-        hide_env_values = true,
-        value_name = "LIST",
- help_heading = HEADING
-    )]
-    endpoints: Option<String>,
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArgs,
     /// Format of results and errors
     #[arg(long, global = true, value_enum, default_value_t, value_name = "FORMAT", help_heading = HEADING)]
     pub(crate) output: Format,
@@ -37,32 +35,49 @@ pub(crate) struct Global {
     #[arg(long, global = true, default_value = "5s", value_name = "DURATION",
           value_parser = arguments::duration, help_heading = HEADING)]
     pub(crate) timeout: Duration,
+    #[arg(skip)]
+    loaded: Loaded,
+}
+
+/// The results of reading files, kept because a command may connect many times.
+#[derive(Clone, Default)]
+struct Loaded {
+    connection: OnceLock<Result<Connection, Failure>>,
+    connector: OnceLock<Result<Connector, Failure>>,
+}
+
+impl std::fmt::Debug for Loaded {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Loaded").finish_non_exhaustive()
+    }
 }
 
 impl Global {
-    /// Returns the endpoints, or a usage error if there are none or one is invalid.
-    ///
-    /// They are validated here and not by clap, so that an invalid `CATENA_ENDPOINTS` does not
-    /// break commands that need no cluster, such as `catena dev` and `catena version`.
+    /// Returns the `HOST:PORT` of each endpoint, or a usage error if there are none or one is
+    /// invalid. Use them with [`Self::connector`].
     pub(crate) fn endpoints(&self) -> Result<Vec<String>, Failure> {
-        const HELP: &str = "pass --endpoints HOST:PORT,… or set CATENA_ENDPOINTS; \
-                            `catena dev` prints the value for a local cluster";
-        let list = self.endpoints.as_deref().unwrap_or_default();
-        let words = catena_input::address::split_list(list);
-        let endpoints = words
-            .map(|word| {
-                arguments::address(word)
-                    .map_err(|why| Failure::usage(format!("endpoint {word:?}"), why, HELP))
-            })
-            .collect::<Result<Vec<_>, _>>()?;
-        if endpoints.is_empty() {
-            return Err(Failure::usage(
-                "finding the cluster",
-                "no endpoints are given",
-                HELP,
-            ));
-        }
-        Ok(endpoints)
+        self.resolved()?.endpoints()
+    }
+
+    /// Returns the TLS settings and credentials, or a usage error. All calls share one connector.
+    pub(crate) fn connector(&self) -> Result<Connector, Failure> {
+        let connector = &self.loaded.connector;
+        connector
+            .get_or_init(|| self.resolved()?.connector())
+            .clone()
+    }
+
+    /// Connects a client to the cluster.
+    pub(crate) async fn connect(&self, options: Options) -> Result<Client, Failure> {
+        let builder = Client::builder(self.endpoints()?).connector(self.connector()?);
+        let client = builder.options(options).connect().await;
+        client.map_err(|error| Failure::read("finding the cluster", &error))
+    }
+
+    fn resolved(&self) -> Result<&Connection, Failure> {
+        let resolve = || self.connection.resolve(Profiles::load);
+        let resolved = self.loaded.connection.get_or_init(resolve);
+        resolved.as_ref().map_err(Failure::clone)
     }
 }
 
@@ -83,19 +98,6 @@ pub(crate) fn requested_format(words: impl Iterator<Item = OsString>) -> Format 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn each_endpoint_is_validated() {
-        let global = |list: &str| Global {
-            endpoints: Some(list.into()),
-            output: Format::Table,
-            timeout: Duration::from_secs(1),
-        };
-        let found = global("a:1, b:2,").endpoints().expect("two endpoints");
-        assert_eq!(found, ["a:1", "b:2"]);
-        assert_eq!(global("").endpoints().expect_err("none").status, 2);
-        assert_eq!(global("a").endpoints().expect_err("no port").status, 2);
-    }
 
     #[test]
     fn output_format_is_found_in_an_invalid_command_line() {

@@ -7,6 +7,7 @@ mod data;
 mod jepsen;
 #[cfg(not(feature = "harness"))]
 mod jepsen_disabled;
+mod profile;
 #[cfg(test)]
 mod suggestion_tests;
 mod version;
@@ -56,7 +57,8 @@ Exit status:
   3  not found
   4  condition failed
   5  unavailable; the operation was not applied
-  6  outcome unknown; the operation may have been applied";
+  6  outcome unknown; the operation may have been applied
+  7  credentials or rights refused; nothing was changed";
 
 #[derive(Debug, Subcommand)]
 enum Command {
@@ -72,6 +74,9 @@ enum Command {
     Data(data::Command),
     #[command(flatten)]
     Admin(admin::Command),
+    /// Manage named sets of endpoints and credentials
+    #[command(subcommand, after_help = profile::HELP)]
+    Profile(profile::Command),
     /// Measure a cluster's throughput and latency
     Bench(bench::Args),
     /// Test correctness: simulation, model checking, live faults and history checking
@@ -95,6 +100,7 @@ pub(crate) fn run(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Serve(command) => serve::run(command)?,
         Command::Data(command) => run_single_threaded(data::run(command, &global, &mut output))?,
         Command::Admin(command) => admin::run(command, &global, &mut output)?,
+        Command::Profile(command) => profile::run(command, &global, &mut output)?,
         Command::Bench(args) => bench::run(args, &global, &mut output)?,
         Command::Jepsen(args) => return jepsen::run(args, &mut output),
         Command::Completions(args) => completions::run(args, Cli::command(), &mut output)?,

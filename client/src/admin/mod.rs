@@ -12,6 +12,7 @@
 //! [`Connector`](crate::Connector) in place of the free functions.
 
 mod access;
+mod access_versions;
 mod compaction;
 mod leader;
 mod masters;
@@ -27,6 +28,7 @@ use catena_proto::wire::admin_client::AdminClient;
 use tonic::Status;
 
 pub use self::access::generate_token;
+pub use self::access_versions::AccessVersions;
 pub use self::compaction::{Compaction, CompactionStatus, compact_at};
 pub use self::masters::{Events, Masters};
 pub use self::monitor::{ClusterMonitor, ClusterView, MasterResponse, NodeResponse};

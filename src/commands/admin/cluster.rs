@@ -8,7 +8,12 @@ use crate::cli::exit::Failure;
 
 /// Returns a monitor for the cluster that `--endpoints` names.
 pub(super) fn monitor(global: &Global) -> Result<ClusterMonitor, Failure> {
-    Ok(ClusterMonitor::new(global.endpoints()?, global.timeout))
+    let (endpoints, connector) = (global.endpoints()?, global.connector()?);
+    Ok(ClusterMonitor::new_with(
+        connector,
+        endpoints,
+        global.timeout,
+    ))
 }
 
 /// Requests the status of every node and master.

@@ -1,6 +1,6 @@
 //! `catena config`: shows how far the cluster config has propagated to each node.
 
-use catena_client::admin::NodeSummary;
+use catena_client::admin::{AccessVersions, NodeSummary};
 use clap::Subcommand;
 use serde::Serialize;
 
@@ -22,6 +22,8 @@ Columns:
   SOURCE      where the node got its config
   SETTINGS    version of the cluster settings that the node uses
   REPORT AGE  time since the node's last report to the leader
+  ACCESS      version of the node's users and roles, if the cluster has any; `!` if it is not the
+              newest, so that the node may lack a revocation
   REFUSED     last config item that the node refused, and why
 
 Examples:
@@ -41,6 +43,18 @@ struct VersionLine<'a> {
     settings_version: Option<u64>,
     report_age_ms: Option<u128>,
     refusal: &'a str,
+    /// Absent unless the cluster has an access table.
+    #[serde(flatten)]
+    access: Option<AccessLine>,
+}
+
+/// The version of a node's access table, as `GENERATION.NUMBER`.
+#[derive(Debug, Serialize)]
+struct AccessLine {
+    access_version: Option<String>,
+    newest_access_version: String,
+    /// True unless the node is known to have the newest version.
+    access_behind: bool,
 }
 
 impl<'a> VersionLine<'a> {
@@ -55,7 +69,7 @@ impl<'a> VersionLine<'a> {
         "refused",
     ];
 
-    fn of(node: &'a NodeSummary) -> Self {
+    fn of(node: &'a NodeSummary, access: Option<&AccessVersions>) -> Self {
         Self {
             node: node.id,
             sent_version: node.sent_version.unwrap_or(0),
@@ -65,12 +79,17 @@ impl<'a> VersionLine<'a> {
             settings_version: node.settings_version,
             report_age_ms: node.report_age.map(|age| age.as_millis()),
             refusal: &node.refusal,
+            access: access.map(|access| AccessLine {
+                access_version: access.nodes.get(&node.id).map(ToString::to_string),
+                newest_access_version: access.newest.to_string(),
+                access_behind: access.is_behind(node.id),
+            }),
         }
     }
 
     fn row(&self) -> Vec<String> {
         let age = self.report_age_ms;
-        vec![
+        let mut row = vec![
             self.node.to_string(),
             number_or_dash(Some(self.sent_version).filter(|sent| *sent > 0)),
             number_or_dash(self.acked_version),
@@ -78,8 +97,13 @@ impl<'a> VersionLine<'a> {
             self.config_source.unwrap_or("-").to_owned(),
             number_or_dash(self.settings_version),
             age.map_or_else(|| "-".into(), |ms| format!("{ms} ms")),
-            self.refusal.to_owned(),
-        ]
+        ];
+        row.extend(self.access.as_ref().map(|access| {
+            let mark = if access.access_behind { "!" } else { "" };
+            format!("{}{mark}", access.access_version.as_deref().unwrap_or("-"))
+        }));
+        row.push(self.refusal.to_owned());
+        row
     }
 }
 
@@ -90,11 +114,18 @@ pub(crate) async fn run(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let Command::Versions = command;
-    let status = cluster::poll(global).await?.status();
-    let mut lines = status.nodes.iter().map(VersionLine::of);
+    let view = cluster::poll(global).await?;
+    let (status, access) = (view.status(), view.access_versions(global.timeout).await);
+    let mut lines = status
+        .nodes
+        .iter()
+        .map(|node| VersionLine::of(node, access.as_ref()));
     if output.is_json() {
         return lines.try_for_each(|line| output.json(&line));
     }
-    let rows = lines.map(|line| line.row());
-    output.table(&VersionLine::HEADERS, rows.collect())
+    let mut headers = VersionLine::HEADERS.to_vec();
+    if access.is_some() {
+        headers.insert(headers.len() - 1, "access");
+    }
+    output.table(&headers, lines.map(|line| line.row()).collect())
 }

@@ -18,8 +18,8 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(300);
 /// Arguments of `catena events`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Each event is one decision of the masters, with its cause. With --follow, no event is lost or
-repeated when the leader changes.
+Each event is one decision of the masters, with its cause and, if an authenticated operator asked
+for it, its actor. With --follow, no event is lost or repeated when the leader changes.
 
 Examples:
   catena events --limit 20
@@ -43,6 +43,8 @@ struct EventLine {
     action: String,
     subject: String,
     config_version: u64,
+    /// The identity that requested the action; null for a controller or an anonymous operator.
+    actor: Option<String>,
 }
 
 impl EventLine {
@@ -55,6 +57,7 @@ impl EventLine {
             action: event.action,
             subject: event.subject,
             config_version: event.config_version,
+            actor: Some(event.actor).filter(|actor| !actor.is_empty()),
         }
     }
 
@@ -65,6 +68,14 @@ impl EventLine {
         self.at.as_deref().unwrap_or("-")
     }
 
+    /// Returns the cause with its actor. A column would shift the others for scripts.
+    fn cause(&self) -> String {
+        match &self.actor {
+            Some(actor) => format!("{} (by {actor})", self.cause),
+            None => self.cause.clone(),
+        }
+    }
+
     fn row(&self) -> Vec<String> {
         vec![
             self.at().to_owned(),
@@ -72,7 +83,7 @@ impl EventLine {
             self.controller.clone(),
             self.action.clone(),
             self.subject.clone(),
-            self.cause.clone(),
+            self.cause(),
         ]
     }
 
@@ -85,7 +96,7 @@ impl EventLine {
             self.controller,
             self.action,
             self.subject,
-            self.cause
+            self.cause()
         )
     }
 }

@@ -398,9 +398,7 @@ async fn connect(global: &Global) -> Result<Client, Failure> {
         connect_timeout: global.timeout,
         ..Options::single_command()
     };
-    Client::connect(global.endpoints()?, options)
-        .await
-        .map_err(|error| Failure::read("finding the cluster", &error))
+    global.connect(options).await
 }
 
 /// Converts a remaining TTL to milliseconds.

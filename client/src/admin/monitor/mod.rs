@@ -23,10 +23,10 @@ use crate::{Cause, Connector, Error};
 
 /// Upper bound on the timeout of one status request. A process in the same data center responds
 /// within a millisecond; an unreachable host delays a poll by this much.
-const STATUS_TIMEOUT_MAX: Duration = Duration::from_secs(1);
+pub(super) const STATUS_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent status requests. It bounds the sockets that a poll of a large
 /// cluster uses.
-const REQUESTS_IN_FLIGHT_MAX: usize = 64;
+pub(super) const REQUESTS_IN_FLIGHT_MAX: usize = 64;
 
 /// Reads the status of a whole cluster, and waits for changes to take effect.
 ///

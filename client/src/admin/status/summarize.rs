@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use catena_proto::ids::MasterId;
 use catena_proto::report::{
-    DISK_FULL, MASTER_UNREACHABLE, is_disk_alarm, master_unreachable_detail,
+    DISK_FULL, MASTER_UNREACHABLE, is_disk_alarm, is_security_alarm, master_unreachable_detail,
 };
 use catena_proto::wire;
 
@@ -59,6 +59,14 @@ fn alarms(view: &ClusterView) -> Vec<Alarm> {
         .filter(|alarm| alarm.name != MASTER_UNREACHABLE)
         .map(|alarm| convert(alarm, alarm.detail.clone()))
         .collect();
+    // Each master reports its own certificates and deny file, with its ID in the detail.
+    let leader_id = view.leader().map(|leader| leader.master_id);
+    let others = view.masters.values().flat_map(|master| &master.status);
+    let others = others.filter(|status| Some(status.master_id) != leader_id);
+    let of_others = others
+        .flat_map(|status| &status.alarms)
+        .filter(|alarm| is_security_alarm(&alarm.name));
+    alarms.extend(of_others.map(|alarm| convert(alarm, alarm.detail.clone())));
     for (id, node) in &view.nodes {
         let of_node = node.status.iter().flat_map(|status| &status.alarms);
         alarms.extend(of_node.map(|alarm| convert(alarm, format!("node {id}: {}", alarm.detail))));

@@ -37,7 +37,10 @@ pub(super) async fn run(node: u64, global: &Global, output: &mut Output) -> Resu
     let started = Instant::now();
     let (addr, id) = (&found.info.addr, NodeId::new(node));
     let compacted = async {
-        let compaction = catena_client::compact_at(addr, view.cluster, id, global.timeout).await?;
+        let compaction = view
+            .connector()
+            .compact_at(addr, view.cluster, id, global.timeout)
+            .await?;
         follow(node, compaction).await
     };
     let last = compacted.await.map_err(|error| failure(what, &error))?;
@@ -85,6 +88,7 @@ async fn follow(node: u64, mut compaction: Compaction) -> Result<CompactionStatu
 
 fn failure(what: String, error: &Error) -> Failure {
     let help = match error.cause() {
+        _ if error.security().is_some() => return Failure::write(what, error),
         Cause::Unreachable(_) => "start the node; `catena node list` shows which nodes are up",
         Cause::Interrupted(_) => {
             "finished steps are kept; run the command again when the node is up"

@@ -164,8 +164,7 @@ async fn write_all(file: File, rows: u64, what: &str, global: &Global) -> Result
         connect_timeout: global.timeout,
         ..Options::default()
     };
-    let client = Client::connect(global.endpoints()?, options).await;
-    let client = client.map_err(|error| Failure::read("finding the cluster", &error))?;
+    let client = global.connect(options).await?;
     let written = ProgressBar::new(rows);
     let result = write_chunks(&client, file, what, &written).await;
     let count = written.position();
