@@ -2,6 +2,7 @@
 //!
 //! These modules hold only arguments and printing. The logic is in `catena_client::admin`.
 
+mod access;
 mod backup;
 mod chain;
 mod cluster;
@@ -76,6 +77,8 @@ pub(crate) enum Command {
         after_help = "Examples:\n  catena rollout start lease_ms=800\n  catena rollout status"
     )]
     Rollout(rollout::Command),
+    #[command(flatten)]
+    Access(access::Command),
 }
 
 /// Runs an admin command.
@@ -92,5 +95,6 @@ pub(crate) fn run(command: Command, global: &Global, output: &mut Output) -> Res
         Command::Controller(command) => block_on(controller::run(command, global, output)),
         Command::Settings(command) => block_on(settings::run(command, global, output)),
         Command::Rollout(command) => block_on(rollout::run(command, global, output)),
+        Command::Access(command) => block_on(access::run(command, global, output)),
     }
 }

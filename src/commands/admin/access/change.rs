@@ -1,0 +1,224 @@
+//! Sends a change of the access table, and follows it until the nodes have stored it.
+
+#![allow(clippy::disallowed_methods, reason = "runtime: polls the masters")]
+
+use std::time::Duration;
+
+use catena_client::Masters;
+use catena_proto::access::{AccessChange, AccessVersion};
+use catena_proto::wire::NodeAccessVersion;
+use serde::Serialize;
+
+use super::list_or_dash;
+use super::token::NewToken;
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::output::{Output, note};
+use crate::cli::{Global, arguments};
+use crate::commands::admin::cluster;
+use crate::commands::admin::progress::Spinner;
+
+/// Interval between updates of the progress line.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The flags of every command that changes the access table.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(crate) struct WaitFlags {
+    /// Return once the masters have accepted the change, without waiting for the nodes
+    #[arg(long)]
+    no_wait: bool,
+    /// Stop waiting for connected nodes after this time, and exit with status 6; the change
+    /// continues
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = arguments::duration)]
+    wait_timeout: Duration,
+}
+
+/// A change that a command is about to make.
+pub(super) struct Request {
+    /// The command, for errors, such as `user add alice`.
+    pub(super) what: String,
+    pub(super) change: AccessChange,
+    pub(super) wait: WaitFlags,
+}
+
+/// The JSON output of a change.
+#[derive(Serialize)]
+struct ChangeLine<'a> {
+    change: String,
+    /// `null` if the outcome is unknown.
+    access_version: Option<AccessVersion>,
+    /// The nodes that have not stored the change; `null` if that is unknown.
+    nodes_behind: Option<&'a [u64]>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token: Option<&'a str>,
+}
+
+/// The outcome of waiting for the nodes.
+#[derive(Default)]
+struct Spread {
+    /// The nodes that have not stored the change; `None` if the leader never reported them.
+    behind: Option<Vec<u64>>,
+    is_timed_out: bool,
+}
+
+impl Request {
+    /// Makes the change and prints the result.
+    pub(super) async fn run(self, global: &Global, output: &mut Output) -> Result<(), Failure> {
+        self.run_with(None, global, output).await
+    }
+
+    /// Makes a change that may add `token`. The token is handed over unless the change has
+    /// certainly failed.
+    pub(super) async fn run_with(
+        self,
+        token: Option<&NewToken>,
+        global: &Global,
+        output: &mut Output,
+    ) -> Result<(), Failure> {
+        let masters = cluster::masters(global).await?;
+        token.map_or(Ok(()), NewToken::save)?;
+        let version = match masters.change_access(&self.change, global.timeout).await {
+            Ok(version) => version,
+            Err(error) => {
+                let mut failure = Failure::write(&self.what, &error);
+                match token {
+                    Some(token) if error.is_unknown() => {
+                        match output.is_json() {
+                            true => self.print_json(None, None, Some(token), output)?,
+                            false => token.print(output)?,
+                        }
+                        failure.help = token.help_if_unknown();
+                    }
+                    Some(token) => token.discard(),
+                    None => {}
+                }
+                return Err(failure);
+            }
+        };
+        // Before the wait, which the operator may interrupt.
+        if let Some(token) = token.filter(|_| !output.is_json()) {
+            token.print(output)?;
+        }
+        let spread = match self.wait.no_wait {
+            true => Spread::default(),
+            false => self.wait_for_nodes(&masters, version, global).await,
+        };
+        let done = format!("done: {} (access table {version})", self.change);
+        match token {
+            _ if output.is_json() => {
+                self.print_json(Some(version), spread.behind.as_deref(), token, output)?;
+            }
+            // Nothing but the token goes to stdout.
+            Some(token) => note(&format!("{done}\n{}\n", token.whereabouts())),
+            None => output.line(done.as_bytes()).and_then(|()| output.flush())?,
+        }
+        self.report(&spread)
+    }
+
+    fn print_json(
+        &self,
+        access_version: Option<AccessVersion>,
+        nodes_behind: Option<&[u64]>,
+        token: Option<&NewToken>,
+        output: &mut Output,
+    ) -> Result<(), Failure> {
+        let line = ChangeLine {
+            change: self.change.to_string(),
+            access_version,
+            nodes_behind,
+            token_id: token.map(|token| token.digest().short()),
+            token: token.and_then(NewToken::secret_to_print),
+        };
+        let printed = output.json(&line).and_then(|()| output.flush());
+        match token.filter(|_| line.token.is_some()) {
+            Some(token) => printed.map_err(|failure| token.lost(&failure)),
+            None => printed,
+        }
+    }
+
+    async fn wait_for_nodes(
+        &self,
+        masters: &Masters,
+        version: AccessVersion,
+        global: &Global,
+    ) -> Spread {
+        let lagging = async || {
+            let nodes = masters.access_versions(global.timeout).await.ok()?.nodes;
+            let lacks = |node: &NodeAccessVersion| node.version.map(Into::into) < Some(version);
+            Some(nodes.into_iter().filter(lacks).collect::<Vec<_>>())
+        };
+        let ids =
+            |nodes: &[NodeAccessVersion]| nodes.iter().map(|it| it.node_id).collect::<Vec<_>>();
+        let spinner = Spinner::new();
+        let show_progress = async {
+            loop {
+                tokio::time::sleep(PROGRESS_INTERVAL).await;
+                let awaited = lagging().await.map(|lagging| nodes(&ids(&lagging)));
+                let awaited = awaited.as_deref().unwrap_or("the masters");
+                spinner.update(format!("waiting for {awaited}"));
+            }
+        };
+        let waited = tokio::select! {
+            waited = masters.wait_for_access(version, self.wait.wait_timeout) => waited,
+            never = show_progress => never,
+        };
+        let lagging = match waited {
+            Ok(behind) if behind.is_empty() => Some(Vec::new()),
+            _ => lagging().await,
+        };
+        Spread {
+            behind: lagging.as_deref().map(ids),
+            is_timed_out: lagging.is_none_or(|nodes| nodes.iter().any(|node| node.connected)),
+        }
+    }
+
+    /// Names the nodes that lack the change. Fails if the wait for them timed out.
+    fn report(&self, spread: &Spread) -> Result<(), Failure> {
+        let mut help = "a node fetches it from the leader or a peer once its `tls` is \"dial\" or \
+                        \"require\"; `catena security status` shows each node's table"
+            .to_owned();
+        if let Some(user) = user_losing_access(&self.change) {
+            help += &format!(
+                "; to lock the user out at once, add the line `user/{user}` to the node's deny \
+                 file (deny.txt in its data directory)"
+            );
+        }
+        let behind = spread.behind.as_deref().filter(|ids| !ids.is_empty());
+        if spread.is_timed_out {
+            let (who, timeout) = (behind.map(nodes), self.wait.wait_timeout);
+            let who = who.unwrap_or_else(|| "the nodes".to_owned());
+            let why = format!("the change was made, but not confirmed by {who} within {timeout:?}");
+            return Err(Failure::new(
+                Exit::Unknown,
+                "not_in_force",
+                &self.what,
+                why,
+                help,
+            ));
+        }
+        if let Some(behind) = behind.map(nodes) {
+            note(&format!(
+                "warning: the change is not confirmed by {behind}: no connection to the leader\n\
+                 help: {help}\n"
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the user, or a placeholder, if a node without the change grants too much.
+fn user_losing_access(change: &AccessChange) -> Option<&str> {
+    match change {
+        AccessChange::RemoveUser(user) | AccessChange::RemoveFromUser(user, _) => {
+            Some(user.as_str())
+        }
+        AccessChange::RemoveRole(_) | AccessChange::Revoke(..) => Some("NAME"),
+        _ => None,
+    }
+}
+
+fn nodes(ids: &[u64]) -> String {
+    let noun = if ids.len() == 1 { "node" } else { "nodes" };
+    format!("{noun} {}", list_or_dash(ids))
+}
