@@ -39,7 +39,7 @@ impl TableFile {
     }
 
     /// Returns the stored table, `None` if there is no file, or the reason why it is unusable.
-    pub(super) fn load(&self) -> Result<Option<AccessTable>, String> {
+    pub(super) fn read_table(&self) -> Result<Option<AccessTable>, String> {
         let Some(bytes) = read_if_exists(&self.dir, NAME).map_err(|why| why.to_string())? else {
             return Ok(None);
         };
@@ -57,7 +57,7 @@ impl TableFile {
 
     /// Replaces the file atomically and durably. A file of a newer release is kept under another
     /// name.
-    pub(super) fn store(&self, table: &AccessTable) -> io::Result<()> {
+    pub(super) fn write_table(&self, table: &AccessTable) -> io::Result<()> {
         // An unreadable file must not keep a new table from being stored.
         let existing = read_if_exists(&self.dir, NAME).ok().flatten();
         if let Some(format) = existing.as_deref().and_then(newer_format) {
@@ -101,20 +101,20 @@ mod tests {
     fn stored() -> (tempfile::TempDir, TableFile, AccessTable) {
         let dir = tempfile::tempdir().expect("a directory");
         let file = TableFile::new(dir.path(), ClusterId::new(5));
-        assert_eq!(file.load(), Ok(None));
+        assert_eq!(file.read_table(), Ok(None));
         let mut table = AccessTable::default();
         table.version.number = 7;
-        file.store(&table).expect("written");
+        file.write_table(&table).expect("written");
         (dir, file, table)
     }
 
     #[test]
     fn table_is_private_and_loads_only_intact_and_in_its_cluster() {
         let (dir, file, table) = stored();
-        assert_eq!(file.load(), Ok(Some(table)));
+        assert_eq!(file.read_table(), Ok(Some(table)));
         let permissions = file.path().metadata().expect("a file").permissions();
         assert_eq!(permissions.mode() & 0o077, 0);
-        let foreign = TableFile::new(dir.path(), ClusterId::new(6)).load();
+        let foreign = TableFile::new(dir.path(), ClusterId::new(6)).read_table();
         assert_eq!(foreign, Err("it belongs to another cluster".to_owned()));
         let intact = std::fs::read(file.path()).expect("readable");
         for at in 0..intact.len() {
@@ -122,7 +122,11 @@ mod tests {
             flipped[at] ^= 1;
             for corrupt in [&flipped[..], &intact[..at]] {
                 std::fs::write(file.path(), corrupt).expect("written");
-                assert_eq!(file.load(), Err("it is corrupt".to_owned()), "byte {at}");
+                assert_eq!(
+                    file.read_table(),
+                    Err("it is corrupt".to_owned()),
+                    "byte {at}"
+                );
             }
         }
     }
@@ -132,9 +136,9 @@ mod tests {
         let (dir, file, table) = stored();
         let newer = [MAGIC, &[FORMAT + 1], b"anything"].concat();
         std::fs::write(file.path(), &newer).expect("written");
-        assert!(file.load().is_err_and(|why| why.contains("format 2")));
-        file.store(&table).expect("written");
-        assert_eq!(file.load(), Ok(Some(table)));
+        assert!(file.read_table().is_err_and(|why| why.contains("format 2")));
+        file.write_table(&table).expect("written");
+        assert_eq!(file.read_table(), Ok(Some(table)));
         let aside = std::fs::read(dir.path().join("access.format-2"));
         assert_eq!(aside.expect("kept"), newer);
     }

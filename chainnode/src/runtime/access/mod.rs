@@ -39,7 +39,7 @@ impl AccessStore {
         let file = TableFile::new(data_dir.root(), cluster);
         let has_tls = security.tls() != TlsMode::Off;
         let stored = has_tls
-            .then(|| file.load())
+            .then(|| file.read_table())
             .transpose()
             .unwrap_or_else(|why| {
                 tracing::error!(
@@ -99,7 +99,9 @@ impl AccessStore {
         let (file, storage) = (self.file.clone(), Arc::clone(storage));
         let writing = tokio::task::spawn_blocking(move || {
             let reserve = storage.data_dir.reserve();
-            reserve.lend_to_file(|| file.store(&table)).map(|()| table)
+            reserve
+                .lend_to_file(|| file.write_table(&table))
+                .map(|()| table)
         });
         let written = writing.await.map_err(|panicked| panicked.to_string())?;
         let table = written.map_err(|why| why.to_string())?;
