@@ -86,9 +86,9 @@ impl Operation {
     /// Returns the current time. The first attempt reuses the start time, because a clock call
     /// would add a tenth to the cost of a `get`.
     pub(crate) fn now(&self) -> Instant {
-        match self.attempts.count() {
-            0 => self.began,
-            _ => Instant::now(),
+        match self.retries {
+            None => self.began,
+            Some(_) => Instant::now(),
         }
     }
 

@@ -217,3 +217,34 @@ impl<T> Reloader<T> {
         Ok(Some(value))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_changed_file_is_used_and_an_unusable_one_is_not() {
+        let path = std::env::temp_dir().join(format!("catena-reload-{}", std::process::id()));
+        let write = |text: &str| std::fs::write(&path, text).expect("written");
+        let parser = |inputs: &[Input]| {
+            inputs[0]
+                .text
+                .trim()
+                .parse::<u8>()
+                .map_err(|why| why.to_string())
+        };
+        write("\u{feff}  1\r\n");
+        let number = Reloading::load(vec![Source::file("number", &path)], parser).expect("valid");
+        let reloader = number.reloader.as_ref().expect("a file");
+        for (text, expected) in [("x", 1), ("2", 2), ("", 2), ("3", 3)] {
+            write(text);
+            number.expire();
+            number.current(Duration::from_secs(3600)).await;
+            // On a busy machine, the reload may outlast the wait for it.
+            drop(reloader.lock().await);
+            assert_eq!(number.latest.lock().value, expected, "{text:?}");
+        }
+        std::fs::remove_file(&path).expect("removed");
+        assert_eq!(number.current(Duration::ZERO).await, 3);
+    }
+}

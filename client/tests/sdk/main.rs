@@ -6,4 +6,5 @@ mod cost;
 mod fake;
 mod faults;
 mod operations;
+mod security;
 mod watches;

@@ -237,3 +237,26 @@ fn alarm_without_a_time_has_no_timestamp() {
     status.alarms.push(wire::Alarm::default());
     assert_eq!(view.status().alarms[0].since_ms, None);
 }
+
+#[test]
+fn certificate_alarms_of_every_master_are_listed_once() {
+    let master = |id: u64, role: &str| MasterResponse {
+        addr: format!("m:{id}"),
+        status: Ok(wire::MasterStatusResponse {
+            master_id: id,
+            role: role.into(),
+            alarms: vec![wire::Alarm {
+                name: catena_proto::report::CERT_EXPIRING.into(),
+                detail: format!("master {id}"),
+                ..Default::default()
+            }],
+            ..Default::default()
+        }),
+    };
+    for first in ["leader", "candidate"] {
+        let mut view = healthy();
+        view.masters = [(1, master(1, first)), (2, master(2, "follower"))].into();
+        let details = view.status().alarms.into_iter().map(|alarm| alarm.detail);
+        assert_eq!(details.collect::<Vec<_>>(), ["master 1", "master 2"]);
+    }
+}

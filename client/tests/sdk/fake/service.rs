@@ -41,7 +41,10 @@ pub async fn serve(world: Arc<Mutex<World>>, id: NodeId, listener: std::net::Tcp
     // acknowledgments hold responses back for 40 ms.
     let incoming = TcpListenerStream::new(listener)
         .map(|socket| socket.and_then(|socket| socket.set_nodelay(true).map(|()| socket)));
+    let gated = node.clone();
+    let gate = move |request| gated.check_gate().map(|()| request);
     tonic::transport::Server::builder()
+        .layer(tonic::service::InterceptorLayer::new(gate))
         .add_service(kv)
         .add_service(stream)
         .add_service(AdminServer::new(node))
@@ -57,6 +60,15 @@ impl Node {
         self.world.lock().expect("the lock is not poisoned")
     }
 
+    fn check_gate(&self) -> Result<(), Status> {
+        let mut world = self.world();
+        let state = world.node(self.id.get());
+        state.refused_calls += usize::from(state.gate.is_some());
+        state.gate.map_or(Ok(()), |reason| {
+            Err(Refusal::new(reason, "on purpose").to_status())
+        })
+    }
+
     fn check_cluster(&self, theirs: &[u8]) -> Result<(), Status> {
         let ours = self.world().cluster;
         match cluster_id(theirs).map_err(Refusal::from)? {
@@ -68,8 +80,8 @@ impl Node {
         }
     }
 
-    /// Returns the responses to a frame, or `None` to break the connection.
-    fn frame(&self, frame: wire::PipeRequest) -> Option<Vec<wire::Response>> {
+    /// Returns the responses to a frame, or the error that ends the pipe.
+    fn frame(&self, frame: wire::PipeRequest) -> Result<Vec<wire::Response>, Status> {
         let mut world = self.world();
         let state = world.nodes.entry(self.id).or_default();
         state.frames += usize::from(!frame.requests.is_empty());
@@ -81,10 +93,10 @@ impl Node {
             match world.call(self.id, &call) {
                 Reply::Respond(response) => responses.push(pipe::response(id, response)),
                 Reply::Nothing => {}
-                Reply::Break => return None,
+                Reply::Break(refusal) => return Err(refusal.to_status()),
             }
         }
-        Some(responses)
+        Ok(responses)
     }
 
     fn unary_write(
@@ -144,9 +156,9 @@ impl KvStream for Node {
         let stream = frames.filter_map(move |frame| {
             let response = match frame {
                 Ok(frame) => match node.frame(frame) {
-                    Some(responses) if responses.is_empty() => None,
-                    Some(responses) => Some(Ok(wire::PipeResponse { responses })),
-                    None => Some(Err(Status::unavailable("broken on purpose"))),
+                    Ok(responses) if responses.is_empty() => None,
+                    Ok(responses) => Some(Ok(wire::PipeResponse { responses })),
+                    Err(status) => Some(Err(status)),
                 },
                 Err(status) => Some(Err(status)),
             };
@@ -381,9 +393,16 @@ impl Kv for Node {
         &self,
         _: Request<wire::OpenSessionRequest>,
     ) -> Result<Response<wire::OpenSessionResponse>, Status> {
-        Err(Status::unimplemented(
-            "the SDK manages sessions on its pipe",
-        ))
+        match self.world().command(None, &Command::OpenSession) {
+            CallResponse::Outcome(Outcome::SessionOpened { session }) => {
+                let (shard_id, session_id) = (1, session.get());
+                Ok(Response::new(wire::OpenSessionResponse {
+                    shard_id,
+                    session_id,
+                }))
+            }
+            _ => Err(Status::internal("no session")),
+        }
     }
 
     async fn close_session(

@@ -22,6 +22,8 @@ pub enum Fault {
     Swallow,
     /// Executes the request and breaks the connection.
     Break,
+    /// Executes the request, and then revokes the caller on all nodes.
+    Revoke,
 }
 
 /// The scripted faults and request counters of one node.
@@ -33,6 +35,9 @@ pub struct NodeState {
     pub default_fault: Option<Fault>,
     /// Outdated chain configs that this node uses instead of the current ones.
     pub old_chains: Option<Vec<ChainConfig>>,
+    /// The reason for which the node refuses every new gRPC call, before it reads a request.
+    pub gate: Option<Reason>,
+    pub refused_calls: usize,
     pub frames: usize,
     pub reads: usize,
     pub writes: usize,
@@ -67,7 +72,7 @@ pub struct World {
 pub enum Reply {
     Respond(CallResponse),
     Nothing,
-    Break,
+    Break(Refusal),
 }
 
 impl World {
@@ -95,6 +100,11 @@ impl World {
 
     pub fn node(&mut self, node: u64) -> &mut NodeState {
         self.nodes.entry(NodeId::new(node)).or_default()
+    }
+
+    /// Sets the gate of every node.
+    pub fn refuse_all(&mut self, reason: Option<Reason>) {
+        self.nodes.values_mut().for_each(|node| node.gate = reason);
     }
 
     /// Starts a new epoch of a shard with these members, head first.
@@ -135,7 +145,14 @@ impl World {
             }
             Some(Fault::Break) => {
                 self.execute(node, call);
-                return Reply::Break;
+                return Reply::Break(Refusal::interrupted("broken on purpose"));
+            }
+            Some(Fault::Revoke) => {
+                self.execute(node, call);
+                self.refuse_all(Some(Reason::Unauthenticated));
+                let mut refusal = Refusal::new(Reason::Unauthenticated, "revoked");
+                refusal.indefinite = true;
+                return Reply::Break(refusal);
             }
             None => {}
         }
