@@ -1,11 +1,13 @@
 //! Atomic, durable file replacement: write `NAME.new`, fsync it, rename it, fsync the directory.
 //!
 //! After a crash, the file has either its old or its new contents. Every function here blocks, and
-//! assumes that the caller is the file's only writer.
+//! assumes that the caller is the file's only writer. Only the owner can access the new file.
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+
+use crate::data_dir::create_private;
 
 /// Replaces or creates the file `name` in `dir`. If the contents cannot be written, the temporary
 /// file is removed, so that it does not keep its space on a full disk.
@@ -46,7 +48,7 @@ pub fn commit(dir: &Path, name: &str) -> io::Result<()> {
 }
 
 fn write_temporary(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let mut file = File::create(temporary_path(dir, name))?;
+    let mut file = create_private(&temporary_path(dir, name))?;
     file.write_all(bytes)?;
     file.sync_all()
 }

@@ -6,7 +6,10 @@
 
 use std::fs::{File, TryLockError};
 use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+
+use crate::private_dir::FILE_MODE;
 
 /// The name of the file that records which process of which cluster owns a data directory.
 pub const IDENTITY_FILE: &str = "identity.json";
@@ -24,12 +27,19 @@ pub struct DirLock {
 /// The directory or its lock file cannot be created, or the file system does not support locks.
 pub fn try_lock(dir: &Path) -> io::Result<Option<DirLock>> {
     std::fs::create_dir_all(dir)?;
-    let file = File::create(dir.join(LOCK_FILE))?;
+    let file = create_private(&dir.join(LOCK_FILE))?;
     match file.try_lock() {
         Ok(()) => Ok(Some(DirLock { _file: file })),
         Err(TryLockError::WouldBlock) => Ok(None),
         Err(TryLockError::Error(why)) => Err(why),
     }
+}
+
+/// Like [`File::create`], but only the owner can access a new file.
+pub(crate) fn create_private(path: &Path) -> io::Result<File> {
+    let mut options = File::options();
+    options.write(true).create(true).truncate(true);
+    options.mode(FILE_MODE).open(path)
 }
 
 /// Reads the file `name` in `dir`. Returns `None` if it does not exist.

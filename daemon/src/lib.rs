@@ -4,6 +4,7 @@
 //! - [`essential`]: tasks and threads whose panic ends the process;
 //! - [`health`], [`http`]: liveness and readiness, over gRPC and HTTP;
 //! - [`data_dir`], [`atomic_file`]: the lock of a data directory, and durable file replacement;
+//! - [`private_dir`]: the permissions of a data directory;
 //! - [`clock`]: monotonic and wall-clock time.
 //!
 //! This crate knows nothing about chains or Raft.
@@ -21,4 +22,5 @@ pub mod essential;
 pub mod failpoints;
 pub mod health;
 pub mod http;
+pub mod private_dir;
 pub mod stderr;

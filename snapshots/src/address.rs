@@ -13,6 +13,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, ObjectStore, RetryConfig};
 use url::Url;
 
+use crate::directory::create_directory;
 use crate::error::with_causes;
 use crate::isolation::Threads;
 
@@ -111,7 +112,7 @@ pub(crate) fn without_credentials(address: &str) -> String {
 
 /// Opens a directory as a store, and creates it if it is missing. Blocks.
 fn open_directory(path: &std::path::Path) -> object_store::Result<Arc<dyn ObjectStore>> {
-    std::fs::create_dir_all(path).map_err(directory_error)?;
+    create_directory(path).map_err(directory_error)?;
     Ok(Arc::new(LocalFileSystem::new_with_prefix(path)?))
 }
 

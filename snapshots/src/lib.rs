@@ -16,6 +16,7 @@
 )]
 
 mod address;
+mod directory;
 mod error;
 mod isolation;
 mod refused;
@@ -35,6 +36,7 @@ use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutO
 use self::address::{Backend, without_credentials};
 use self::refused::RefusedObjects;
 
+pub use self::directory::{directory_of, keep_directory_umask};
 pub use self::error::StoreError;
 
 /// Timeout of a read. A slower store is treated as unavailable.

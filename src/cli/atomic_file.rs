@@ -2,7 +2,10 @@
 
 use std::fs::{File, Permissions};
 use std::io::{Error, ErrorKind, Result};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+
+use catena_daemon::private_dir::FILE_MODE;
 
 /// A replacement in progress. Dropping it before [`Self::commit`] deletes the temporary file.
 #[derive(Debug)]
@@ -14,7 +17,8 @@ pub(crate) struct AtomicFile {
 }
 
 impl AtomicFile {
-    /// Creates a temporary file next to `name`, following symbolic links.
+    /// Creates a temporary file next to `name`, following symbolic links. Only the owner can
+    /// access a new file; one that replaces another has the permissions of that.
     ///
     /// # Errors
     /// I/O errors, and `InvalidInput` if `name` is not a regular file, such as a device or a pipe.
@@ -33,7 +37,11 @@ impl AtomicFile {
         let mut temporary = target.as_os_str().to_owned();
         temporary.push(format!(".{}", std::process::id()));
         let temporary = PathBuf::from(temporary);
-        let file = File::create(&temporary)?;
+        // A killed process with this ID may have left a file that others can read.
+        let _ = std::fs::remove_file(&temporary);
+        let mut options = File::options();
+        options.write(true).create_new(true).mode(FILE_MODE);
+        let file = options.open(&temporary)?;
         let new = Self {
             temporary,
             target,
@@ -79,11 +87,13 @@ mod tests {
     }
 
     #[test]
-    fn replacement_follows_links_and_keeps_permissions() {
+    fn a_new_file_is_private_and_a_replacement_follows_links_and_keeps_permissions() {
         let dir = tempfile::tempdir().expect("a directory");
         let (existing, link) = (dir.path().join("held"), dir.path().join("link"));
         write(&existing, "old").expect("a new file");
-        std::fs::set_permissions(&existing, Permissions::from_mode(0o600)).expect("chmod");
+        let mode = || existing.metadata().expect("a file").permissions().mode() & 0o777;
+        assert_eq!(mode(), 0o600);
+        std::fs::set_permissions(&existing, Permissions::from_mode(0o640)).expect("chmod");
         symlink(&existing, &link).expect("a link");
         write(&link, "new").expect("a write through the link");
         assert!(std::fs::symlink_metadata(&link).is_ok_and(|link| link.is_symlink()));
@@ -91,8 +101,7 @@ mod tests {
             std::fs::read_to_string(&existing).ok().as_deref(),
             Some("new")
         );
-        let mode = std::fs::metadata(&existing).map(|existing| existing.permissions().mode());
-        assert_eq!(mode.ok().map(|mode| mode & 0o777), Some(0o600));
+        assert_eq!(mode(), 0o640);
         // An abandoned replacement leaves no temporary file.
         drop(AtomicFile::begin(&existing).expect("begun"));
         assert_eq!(

@@ -8,6 +8,7 @@ mod parent;
 mod security;
 mod signals;
 mod start_failure;
+mod umask;
 
 use std::os::unix::process::CommandExt;
 

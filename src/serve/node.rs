@@ -6,6 +6,7 @@ use catena_security::Security;
 use super::config::node::NodeStartup;
 use super::signals::StopSignals;
 use super::start_failure::{DUPLICATE_HELP, start_failure};
+use super::umask::PrivateUmask;
 use crate::cli::exit::{DaemonExit, Failure};
 
 /// Runs the node until a signal stops it or it fails.
@@ -14,6 +15,7 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     let mut stop = StopSignals::of_daemon(security.clone())?;
     let what = format!("node {}", start.node);
     tracing::info!(advertise = start.advertise, zone = start.zone, dir = %start.common.dir.display(), "starting {what}");
+    let umask = PrivateUmask::set(&start.common.dir);
     let mut options = NodeOptions::default();
     options.memory_budget_bytes = start.memory_budget;
     options.disk_warn_bytes = start.disk_warn;
@@ -41,6 +43,7 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     tokio::select! {
         why = node.failed() => {
             if node.restart_rebuilds_state() {
+                umask.restore();
                 let why = super::exec_self(&[]);
                 tracing::error!(%why, "{what} cannot restart itself");
             }

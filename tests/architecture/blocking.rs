@@ -32,6 +32,7 @@ const BLOCKING_PATHS: &[&str] = &[
     "catena_wal::RealDisk::",
     "catena_daemon::atomic_file::",
     "catena_daemon::data_dir::",
+    "catena_daemon::private_dir::",
     "catena_daemon::stderr::flush",
 ];
 /// Methods that block, whatever their receiver.

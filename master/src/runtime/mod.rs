@@ -41,6 +41,7 @@ use catena_proto::ids::{ClusterId, MasterId};
 use catena_proto::level::ProtocolRange;
 use catena_proto::{snapshot, wire};
 use catena_security::{Port, Security, TlsMode, exchange};
+use catena_snapshots::directory_of;
 use catena_snapshots::{SnapshotStore, StoreError};
 use catena_transport::{Admission, Callers, Listener, Pool};
 use futures::future::BoxFuture;
@@ -240,11 +241,13 @@ impl Master {
             addr: config.advertise.clone(),
             http: http.to_string(),
             listed: (1..).map(MasterId::new).zip(config.masters).collect(),
-            dir: config.dir,
+            dir: config.dir.clone(),
             beginning,
             speaks: config.speaks.clone(),
         };
         let raft = RaftHandle::start_with_security(raft, timing, security.clone()).await?;
+        let store_dir = config.snapshot_store.as_deref().and_then(directory_of);
+        catena_daemon::private_dir::make_private(&config.dir, store_dir.as_deref());
         tracing::info!(master = %config.master, %addr, %http, "starting");
         let context = Arc::new(MasterContext {
             cluster: config.cluster,

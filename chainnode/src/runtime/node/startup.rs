@@ -4,11 +4,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use catena_daemon::private_dir::make_private;
 use catena_proto::config::ClusterConfig;
 use catena_proto::ids::ShardId;
 use catena_proto::level::{Level, ProtocolRange};
 use catena_security::Security;
-use catena_snapshots::SnapshotStore;
+use catena_snapshots::{SnapshotStore, directory_of};
 use catena_wal::{DiskError, LogError, LogOptions, RealDisk, Tail};
 use tokio::net::TcpListener;
 
@@ -31,7 +32,8 @@ const PREDECESSOR_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// still holds.
 const RETRY_EVERY: Duration = Duration::from_millis(20);
 
-/// Locks the data directory, waiting up to [`PREDECESSOR_EXIT_TIMEOUT`] for its previous holder.
+/// Locks the data directory, waiting up to [`PREDECESSOR_EXIT_TIMEOUT`] for its previous holder,
+/// and makes it private.
 pub(crate) async fn lock_data_dir(config: &NodeConfig) -> Result<DataDir, DataDirError> {
     let began = clock::now();
     loop {
@@ -41,7 +43,10 @@ pub(crate) async fn lock_data_dir(config: &NodeConfig) -> Result<DataDir, DataDi
             {
                 tokio::time::sleep(RETRY_EVERY).await;
             }
-            taken => return taken,
+            taken => {
+                let store = config.snapshot_store.as_deref().and_then(directory_of);
+                return taken.inspect(|_| make_private(&config.dir, store.as_deref()));
+            }
         }
     }
 }

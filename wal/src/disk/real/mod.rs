@@ -10,7 +10,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -20,6 +20,8 @@ use rustix::io::Errno;
 use self::direct::Appender;
 use super::{Disk, DiskError};
 
+/// The log holds keys and values, so only its owner may read it.
+const FILE_MODE: u32 = 0o600;
 /// Size of each write when a file is filled with zeros.
 const FILL_BYTES: usize = 256 << 10;
 /// A background fill pauses after each chunk, for this multiple of the time that the chunk took.
@@ -100,7 +102,9 @@ impl RealDisk {
     }
 
     fn allocate(&mut self, file: &str, len: u64) -> io::Result<()> {
-        let handle = File::create(self.dir.join(file))?;
+        let mut options = OpenOptions::new();
+        options.write(true).create(true).truncate(true);
+        let handle = options.mode(FILE_MODE).open(self.dir.join(file))?;
         let is_reserved = match fallocate(&handle, FallocateFlags::empty(), 0, len) {
             // Not every file system supports `fallocate`. Writing zeros below also detects a full
             // disk, only later.
