@@ -7,9 +7,10 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `commands` | the command tree, and the data, admin and `jepsen` commands |
+//! | `commands` | the command tree, and the data, admin, `cert` and `jepsen` commands |
 //! | `dev`, `bench` | a local cluster of real processes; the benchmark command |
 //! | `serve` | configuration, startup and shutdown of a node or master process |
+//! | `cert_dir` | a directory with a CA and its certificates |
 //! | `config` | the TOML file formats |
 //! | `cli` | global flags, argument parsers, output formats and exit statuses |
 
@@ -19,6 +20,7 @@
 )]
 
 mod bench;
+mod cert_dir;
 mod cli;
 mod commands;
 mod config;

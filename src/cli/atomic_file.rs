@@ -12,7 +12,7 @@ use catena_daemon::private_dir::FILE_MODE;
 pub(crate) struct AtomicFile {
     temporary: PathBuf,
     target: PathBuf,
-    /// The permissions of the existing target, which the new file inherits.
+    /// The permissions of the existing target.
     permissions: Option<Permissions>,
 }
 
@@ -23,6 +23,15 @@ impl AtomicFile {
     /// # Errors
     /// I/O errors, and `InvalidInput` if `name` is not a regular file, such as a device or a pipe.
     pub(crate) fn begin(name: &Path) -> Result<(Self, File)> {
+        let (new, file) = Self::begin_private(name)?;
+        if let Some(existing) = &new.permissions {
+            file.set_permissions(existing.clone())?;
+        }
+        Ok((new, file))
+    }
+
+    /// Like [`Self::begin`], but only the owner can access the file even if it replaces another.
+    pub(crate) fn begin_private(name: &Path) -> Result<(Self, File)> {
         let (target, permissions) = match std::fs::metadata(name) {
             Err(why) if why.kind() == ErrorKind::NotFound => (name.to_owned(), None),
             existing => {
@@ -47,9 +56,6 @@ impl AtomicFile {
             target,
             permissions,
         };
-        if let Some(existing) = &new.permissions {
-            file.set_permissions(existing.clone())?;
-        }
         Ok((new, file))
     }
 

@@ -272,7 +272,7 @@ impl Connection {
         Ok(endpoints)
     }
 
-    fn path(&self, key: Setting) -> Result<Option<PathBuf>, Failure> {
+    pub(super) fn path(&self, key: Setting) -> Result<Option<PathBuf>, Failure> {
         let resolved = self
             .settings
             .get(&key)

@@ -67,6 +67,11 @@ impl Global {
             .clone()
     }
 
+    /// Returns the file with the trusted CAs, if one is set.
+    pub(crate) fn ca_file(&self) -> Option<std::path::PathBuf> {
+        self.resolved().ok()?.path(profiles::Setting::CaFile).ok()?
+    }
+
     /// Connects a client to the cluster.
     pub(crate) async fn connect(&self, options: Options) -> Result<Client, Failure> {
         let builder = Client::builder(self.endpoints()?).connector(self.connector()?);

@@ -176,6 +176,20 @@ pub(crate) fn printable(bytes: &[u8]) -> String {
     text
 }
 
+/// Quotes a word for a POSIX shell, unless it needs no quotes.
+pub(crate) fn shell_word(word: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-@:,+".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+/// Returns the shell command that sets `variable` to a path.
+pub(crate) fn export_line(variable: &str, path: &std::path::Path) -> String {
+    format!("export {variable}={}", shell_word(&path.to_string_lossy()))
+}
+
 #[derive(Serialize)]
 struct ErrorLine<'a> {
     error: ErrorBody<'a>,

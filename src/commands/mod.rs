@@ -1,6 +1,7 @@
 //! The command tree, and dispatch from a parsed command line to the command's code.
 
 mod admin;
+mod cert;
 mod completions;
 mod data;
 #[cfg(feature = "harness")]
@@ -77,6 +78,9 @@ enum Command {
     /// Manage named sets of endpoints and credentials
     #[command(subcommand, after_help = profile::HELP)]
     Profile(profile::Command),
+    /// Create, inspect and revoke certificates
+    #[command(subcommand, after_help = cert::EXAMPLES)]
+    Cert(cert::Command),
     /// Measure a cluster's throughput and latency
     Bench(bench::Args),
     /// Test correctness: simulation, model checking, live faults and history checking
@@ -101,6 +105,7 @@ pub(crate) fn run(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Data(command) => run_single_threaded(data::run(command, &global, &mut output))?,
         Command::Admin(command) => admin::run(command, &global, &mut output)?,
         Command::Profile(command) => profile::run(command, &global, &mut output)?,
+        Command::Cert(command) => cert::run(command, &global, &mut output)?,
         Command::Bench(args) => bench::run(args, &global, &mut output)?,
         Command::Jepsen(args) => return jepsen::run(args, &mut output),
         Command::Completions(args) => completions::run(args, Cli::command(), &mut output)?,

@@ -17,7 +17,7 @@ pub(super) fn monitor(global: &Global) -> Result<ClusterMonitor, Failure> {
 }
 
 /// Requests the status of every node and master.
-pub(super) async fn poll(global: &Global) -> Result<ClusterView, Failure> {
+pub(crate) async fn poll(global: &Global) -> Result<ClusterView, Failure> {
     let view = monitor(global)?.poll().await;
     // Not `Failure::read`, which would report a malformed response as status 5 instead of 1.
     view.map_err(|error| Failure::write("querying the cluster", &error))

@@ -2,10 +2,10 @@
 //!
 //! These modules hold only arguments and printing. The logic is in `catena_client::admin`.
 
-mod access;
+pub(super) mod access;
 mod backup;
 mod chain;
-mod cluster;
+pub(super) mod cluster;
 mod config;
 mod controller;
 mod events;

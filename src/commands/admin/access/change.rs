@@ -33,11 +33,11 @@ pub(crate) struct WaitFlags {
 }
 
 /// A change that a command is about to make.
-pub(super) struct Request {
+pub(crate) struct Request {
     /// The command, for errors, such as `user add alice`.
-    pub(super) what: String,
-    pub(super) change: AccessChange,
-    pub(super) wait: WaitFlags,
+    pub(crate) what: String,
+    pub(crate) change: AccessChange,
+    pub(crate) wait: WaitFlags,
 }
 
 /// The JSON output of a change.
@@ -64,7 +64,7 @@ struct Spread {
 
 impl Request {
     /// Makes the change and prints the result.
-    pub(super) async fn run(self, global: &Global, output: &mut Output) -> Result<(), Failure> {
+    pub(crate) async fn run(self, global: &Global, output: &mut Output) -> Result<(), Failure> {
         self.run_with(None, global, output).await
     }
 
@@ -178,9 +178,9 @@ impl Request {
         let mut help = "a node fetches it from the leader or a peer once its `tls` is \"dial\" or \
                         \"require\"; `catena security status` shows each node's table"
             .to_owned();
-        if let Some(user) = user_losing_access(&self.change) {
+        if let Some(line) = deny_line(&self.change) {
             help += &format!(
-                "; to lock the user out at once, add the line `user/{user}` to the node's deny \
+                "; to revoke the access at once, add the line `{line}` to the node's deny \
                  file (deny.txt in its data directory)"
             );
         }
@@ -207,13 +207,14 @@ impl Request {
     }
 }
 
-/// Returns the user, or a placeholder, if a node without the change grants too much.
-fn user_losing_access(change: &AccessChange) -> Option<&str> {
+/// Returns a line for the deny file, if a node without the change grants too much.
+fn deny_line(change: &AccessChange) -> Option<String> {
     match change {
         AccessChange::RemoveUser(user) | AccessChange::RemoveFromUser(user, _) => {
-            Some(user.as_str())
+            Some(format!("user/{user}"))
         }
-        AccessChange::RemoveRole(_) | AccessChange::Revoke(..) => Some("NAME"),
+        AccessChange::RemoveRole(_) | AccessChange::Revoke(..) => Some("user/NAME".into()),
+        AccessChange::RevokeKey(key) => Some(format!("key/{key}")),
         _ => None,
     }
 }

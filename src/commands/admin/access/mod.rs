@@ -1,6 +1,6 @@
 //! `catena user`, `role`, `whoami` and `security`: the access table and the security state.
 
-mod change;
+pub(crate) mod change;
 mod role;
 mod security;
 mod token;

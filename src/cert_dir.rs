@@ -1,0 +1,230 @@
+//! A directory with a CA and the certificates that it issued, for `catena cert` and `catena dev`.
+//!
+//! ```text
+//! ca.pem                      the trusted CAs: one, or several during a rotation
+//! ca.key                      the key of the CA that signs
+//! ca-old-N.pem, ca-old-N.key  former versions of those two files; a CA key is never deleted
+//! node-1.pem, node-1.key      likewise master-ID, admin-NAME and user-NAME
+//! ```
+
+use std::fs::{DirBuilder, File, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+
+use catena_daemon::private_dir::FILE_MODE;
+use catena_input::{limits, text};
+use catena_proto::access::Identity;
+use catena_proto::ids::ClusterId;
+use catena_security::issue::Issued;
+use catena_security::{CertificateInfo, KeyPairFiles};
+
+use crate::cli::atomic_file::AtomicFile;
+use crate::cli::exit::Failure;
+
+/// The hosts of a node's or master's certificate, unless others are given.
+pub(crate) const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+/// The mode of a new certificate file, which holds no secret.
+const PUBLIC_MODE: u32 = 0o644;
+
+/// A certificate directory, locked against other commands that write it.
+#[derive(Debug)]
+pub(crate) struct CertDir {
+    path: PathBuf,
+    _lock: File,
+}
+
+impl CertDir {
+    /// Opens a directory, and creates it with mode 0700 if it is missing.
+    pub(crate) fn create(path: &Path) -> Result<Self, Failure> {
+        let parents = path.parent().map_or(Ok(()), std::fs::create_dir_all);
+        parents
+            .and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(path))
+            .map_err(|why| write_failed(path, &why))?;
+        Self::open(path)
+    }
+
+    /// Opens an existing directory, and waits for its lock.
+    pub(crate) fn open(path: &Path) -> Result<Self, Failure> {
+        let failed = |why| {
+            let help = "create a CA with `catena cert ca`, or pass its directory as --dir";
+            Failure::local(format!("opening {}", path.display()), why, help)
+        };
+        let lock = File::open(path.join(".")).map_err(failed)?;
+        // Some network file systems cannot lock a directory.
+        let _ = lock.lock();
+        Ok(Self {
+            // Absolute paths can be pasted into config files.
+            path: std::path::absolute(path).map_err(failed)?,
+            _lock: lock,
+        })
+    }
+
+    /// Returns the absolute path of the directory.
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns the files of the CA.
+    pub(crate) fn ca(&self) -> KeyPairFiles {
+        ca_files(&self.path)
+    }
+
+    /// Returns the files of an identity.
+    pub(crate) fn files_of(&self, identity: &Identity) -> KeyPairFiles {
+        identity_files(&self.path, identity)
+    }
+
+    /// Copies `ca.pem`, and `ca.key` if `with_key` is set, to unused names. Returns the copies.
+    pub(crate) fn keep_old_ca(&self, with_key: bool) -> Result<Vec<PathBuf>, Failure> {
+        let mut names = (1..u32::MAX).map(|n| pair(&self.path, &format!("ca-old-{n}")));
+        let ca = self.ca();
+        let old = names.find(|old| existing(old).is_none());
+        let old = old.ok_or_else(|| write_failed(&ca.key, &io::ErrorKind::AlreadyExists.into()))?;
+        let key = with_key.then_some((ca.key, old.key));
+        let mut kept = Vec::new();
+        for (from, to) in key.into_iter().chain([(ca.cert, old.cert)]) {
+            let bytes = match text::read_bytes(&from, limits::CONFIG) {
+                Err(why) if why.kind() == io::ErrorKind::NotFound => continue,
+                read => read.map_err(|why| read_failed(&from, &why))?,
+            };
+            write_private(&to, &bytes)?;
+            kept.push(to);
+        }
+        Ok(kept)
+    }
+
+    /// Writes a new CA, which is trusted together with the PEM blocks `others`. The key comes last,
+    /// so that after an interruption the old key still has its certificate in the bundle.
+    pub(crate) fn write_ca(&self, ca: &Issued, others: &[String]) -> Result<(), Failure> {
+        let files = self.ca();
+        let bundle = ca.cert_pem.clone() + &others.concat();
+        write_public(&files.cert, bundle.as_bytes())?;
+        write_private(&files.key, ca.key_pem.as_bytes())
+    }
+
+    /// Returns the certificates in `ca.pem`, each with its PEM block.
+    pub(crate) fn bundle(&self) -> Result<Vec<(CertificateInfo, String)>, Failure> {
+        const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+        const END: &str = "-----END CERTIFICATE-----";
+        let path = self.ca().cert;
+        let infos = read_certificates(&path)?;
+        let text =
+            text::read_file(&path, limits::CONFIG).map_err(|why| read_failed(&path, &why))?;
+        let (mut blocks, mut open) = (Vec::new(), None::<String>);
+        for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
+            if line == BEGIN {
+                open = Some(String::new());
+            }
+            if let Some(block) = &mut open {
+                block.extend([line, "\n"]);
+            }
+            blocks.extend(open.take_if(|_| line == END));
+        }
+        if blocks.len() != infos.len() {
+            let why = text::invalid("each BEGIN and END marker needs a line of its own");
+            return Err(read_failed(&path, &why));
+        }
+        Ok(infos.into_iter().zip(blocks).collect())
+    }
+}
+
+/// Returns the files of the CA in `dir`.
+pub(crate) fn ca_files(dir: &Path) -> KeyPairFiles {
+    pair(dir, "ca")
+}
+
+/// Returns the files of an identity in `dir`.
+pub(crate) fn identity_files(dir: &Path, identity: &Identity) -> KeyPairFiles {
+    pair(dir, &identity.to_string().replace('/', "-"))
+}
+
+fn pair(dir: &Path, stem: &str) -> KeyPairFiles {
+    KeyPairFiles {
+        cert: dir.join(format!("{stem}.pem")),
+        key: dir.join(format!("{stem}.key")),
+    }
+}
+
+/// Returns one of the two files if it exists.
+pub(crate) fn existing(files: &KeyPairFiles) -> Option<&PathBuf> {
+    let mut paths = [&files.cert, &files.key].into_iter();
+    paths.find(|path| path.symlink_metadata().is_ok())
+}
+
+/// Reads the certificates of a PEM file, of which there is at least one.
+pub(crate) fn read_certificates(path: &Path) -> Result<Vec<CertificateInfo>, Failure> {
+    catena_security::read_certificates(path).map_err(|why| {
+        let help = "use a PEM file with a certificate, as `catena cert` writes it";
+        Failure::local("reading a certificate", why, help)
+    })
+}
+
+/// Returns the first certificate of a file, if the file is usable.
+pub(crate) fn first_certificate(path: &Path) -> Option<CertificateInfo> {
+    read_certificates(path).ok()?.into_iter().next()
+}
+
+/// Returns the cluster that a certificate names, as a CA or as an identity.
+pub(crate) fn cluster_of(info: &CertificateInfo) -> Option<ClusterId> {
+    let mut paths = info
+        .uris
+        .iter()
+        .filter_map(|it| it.strip_prefix("catena://"));
+    paths.find_map(|path| path.split('/').next()?.parse().ok())
+}
+
+/// Writes a certificate and its key. Both are complete on disk before either replaces its file.
+pub(crate) fn write_pair(files: &KeyPairFiles, issued: &Issued) -> Result<(), Failure> {
+    let key = stage(&files.key, issued.key_pem.as_bytes(), true)?;
+    let cert = stage(&files.cert, issued.cert_pem.as_bytes(), false)?;
+    commit(&files.key, key)?;
+    commit(&files.cert, cert)
+}
+
+/// Writes a file atomically, with mode 0600.
+pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
+    commit(path, stage(path, bytes, true)?)
+}
+
+/// Writes a file without secrets atomically.
+pub(crate) fn write_public(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
+    commit(path, stage(path, bytes, false)?)
+}
+
+fn stage(path: &Path, bytes: &[u8], is_secret: bool) -> Result<(AtomicFile, File), Failure> {
+    let write = || {
+        let replaced = path.metadata().ok();
+        let (new, mut file) = match is_secret {
+            true => AtomicFile::begin_private(path)?,
+            false => AtomicFile::begin(path)?,
+        };
+        match replaced {
+            // A daemon can still read a file that root has renewed. Only root may give files away.
+            Some(old) => drop(fchown(&file, Some(old.uid()), Some(old.gid()))),
+            None => {
+                let mode = if is_secret { FILE_MODE } else { PUBLIC_MODE };
+                file.set_permissions(Permissions::from_mode(mode))?;
+            }
+        }
+        file.write_all(bytes)?;
+        file.sync_all()?;
+        Ok((new, file))
+    };
+    write().map_err(|why| write_failed(path, &why))
+}
+
+fn commit(path: &Path, (new, file): (AtomicFile, File)) -> Result<(), Failure> {
+    new.commit(&file).map_err(|why| write_failed(path, &why))
+}
+
+fn read_failed(path: &Path, why: &io::Error) -> Failure {
+    let help = "check the file and its permissions";
+    Failure::local(format!("reading {}", path.display()), why, help)
+}
+
+/// Returns the failure for a file or directory that cannot be written.
+pub(crate) fn write_failed(path: &Path, why: &io::Error) -> Failure {
+    let help = "check that the directory is writable and has free space";
+    Failure::local(format!("writing {}", path.display()), why, help)
+}
