@@ -7,10 +7,11 @@
 
 use std::time::Duration;
 
-use catena_client::ProcessStatus;
+use catena_client::{Connector, ProcessStatus};
 use catena_master::state::bootstrap;
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig};
 use catena_proto::wire;
+use catena_security::Security;
 
 use super::layout::{ClusterFile, Layout};
 use super::store;
@@ -28,20 +29,25 @@ const LEADER_GRACE: Duration = Duration::from_secs(3);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Waits until every member of every chain serves, in a cluster without masters.
-pub(crate) async fn until_serving(layout: &Layout, config: ClusterConfig) -> Result<(), Failure> {
+pub(crate) async fn until_serving(
+    layout: &Layout,
+    config: ClusterConfig,
+    connector: &Connector,
+    signer: &Security,
+) -> Result<(), Failure> {
     let mut config = config;
     if config
         .chains
         .values()
         .any(|chain| chain.phase == ChainPhase::Creating)
     {
-        until(&config, unsynced).await;
+        until(&config, connector, unsynced).await;
         if let Some(next) = bootstrap::serving_config(&config) {
-            store::write(layout, &next).await?;
+            store::write(layout, &next, signer).await?;
             config = next;
         }
     }
-    until(&config, not_serving).await;
+    until(&config, connector, not_serving).await;
     Ok(())
 }
 
@@ -50,13 +56,13 @@ pub(crate) async fn until_serving(layout: &Layout, config: ClusterConfig) -> Res
 ///
 /// An existing cluster serves without its masters. They get [`LEADER_GRACE`] to elect a leader, so
 /// that an admin command that follows finds one.
-pub(crate) async fn under_masters(cluster: &ClusterFile) {
+pub(crate) async fn under_masters(cluster: &ClusterFile, connector: &Connector) {
     let new = cluster.to_bootstrap.is_some();
     wait(async || {
-        if new && let Some(obstacle) = masters_obstacle(cluster).await {
+        if new && let Some(obstacle) = masters_obstacle(cluster, connector).await {
             return Some(obstacle);
         }
-        let responses = node_statuses(cluster.nodes.iter().map(|node| node.addr.to_string())).await;
+        let responses = node_statuses(connector, addresses(cluster)).await;
         if new && responses.len() < cluster.nodes.len() {
             return Some(format!(
                 "{} of {} nodes respond",
@@ -67,17 +73,34 @@ pub(crate) async fn under_masters(cluster: &ClusterFile) {
         obstacle_in_newest(&responses)
     })
     .await;
-    let leader = wait(async || masters_obstacle(cluster).await);
+    let leader = wait(async || masters_obstacle(cluster, connector).await);
     // The cluster also serves without a leader.
     let _ = tokio::time::timeout(LEADER_GRACE, leader).await;
 }
 
+/// Signs the nodes' config with the current certificate, as a leader would, in a secured cluster
+/// without masters. Only an emptied node needs the snapshot, so a failure is ignored.
+pub(super) async fn sign_again(
+    layout: &Layout,
+    cluster: &ClusterFile,
+    connector: &Connector,
+    signer: &Security,
+) {
+    if let Some(config) = newest_config(&node_statuses(connector, addresses(cluster)).await) {
+        let _ = tokio::time::timeout(store::TIMEOUT, store::write(layout, &config, signer)).await;
+    }
+}
+
+fn addresses(cluster: &ClusterFile) -> impl Iterator<Item = String> {
+    cluster.nodes.iter().map(|node| node.addr.to_string())
+}
+
 /// Returns the reason why the masters are not ready, if there is one.
-async fn masters_obstacle(cluster: &ClusterFile) -> Option<String> {
+async fn masters_obstacle(cluster: &ClusterFile, connector: &Connector) -> Option<String> {
     let mut requests = tokio::task::JoinSet::new();
     for master in &cluster.masters {
-        let addr = master.addr.to_string();
-        requests.spawn(async move { catena_client::status_at(&addr, STATUS_TIMEOUT).await });
+        let (connector, addr) = (connector.clone(), master.addr.to_string());
+        requests.spawn(async move { connector.status_at(&addr, STATUS_TIMEOUT).await });
     }
     let (mut responding, mut has_leader) = (0, false);
     while let Some(response) = requests.join_next().await {
@@ -93,15 +116,19 @@ async fn masters_obstacle(cluster: &ClusterFile) -> Option<String> {
     (!has_leader).then(|| "the masters have no leader".into())
 }
 
-/// Returns the reason why a chain does not serve, according to the newest config of any node.
-fn obstacle_in_newest(responses: &[wire::NodeStatusResponse]) -> Option<String> {
+fn newest_config(responses: &[wire::NodeStatusResponse]) -> Option<ClusterConfig> {
     let position =
         |c: &wire::ClusterConfig| c.position.map_or((0, 0), |p| (p.generation, p.version));
     let configs = responses
         .iter()
         .filter_map(|response| response.config.as_ref());
     let newest = configs.max_by_key(|c| position(c)).cloned();
-    let config = newest.and_then(|config| ClusterConfig::try_from(config).ok());
+    newest.and_then(|config| ClusterConfig::try_from(config).ok())
+}
+
+/// Returns the reason why a chain does not serve, according to the newest config of any node.
+fn obstacle_in_newest(responses: &[wire::NodeStatusResponse]) -> Option<String> {
+    let config = newest_config(responses);
     let Some(config) = config.filter(|config| !config.chains.is_empty()) else {
         return Some("no node has a chain yet".into());
     };
@@ -116,16 +143,17 @@ fn obstacle_in_newest(responses: &[wire::NodeStatusResponse]) -> Option<String> 
 type Obstacle = fn(&ChainConfig, &wire::ReplicaStatus) -> Option<String>;
 
 /// Polls until every member of every chain passes the check.
-async fn until(config: &ClusterConfig, obstacle: Obstacle) {
+async fn until(config: &ClusterConfig, connector: &Connector, obstacle: Obstacle) {
     wait(async || {
-        let responses = node_statuses(config.nodes.values().map(|node| node.addr.clone())).await;
+        let nodes = config.nodes.values().map(|node| node.addr.clone());
+        let responses = node_statuses(connector, nodes).await;
         first_obstacle(config, &responses, obstacle)
     })
     .await;
 }
 
 /// Polls until `check` returns `None`, and periodically prints the reason that it returns.
-async fn wait(check: impl AsyncFn() -> Option<String>) {
+pub(super) async fn wait(check: impl AsyncFn() -> Option<String>) {
     let mut reported_at = tokio::time::Instant::now();
     loop {
         let Some(found) = check().await else {
@@ -139,10 +167,14 @@ async fn wait(check: impl AsyncFn() -> Option<String>) {
     }
 }
 
-async fn node_statuses(nodes: impl Iterator<Item = String>) -> Vec<wire::NodeStatusResponse> {
+async fn node_statuses(
+    connector: &Connector,
+    nodes: impl Iterator<Item = String>,
+) -> Vec<wire::NodeStatusResponse> {
     let mut requests = tokio::task::JoinSet::new();
     for addr in nodes {
-        requests.spawn(async move { catena_client::node_status_at(&addr, STATUS_TIMEOUT).await });
+        let connector = connector.clone();
+        requests.spawn(async move { connector.node_status_at(&addr, STATUS_TIMEOUT).await });
     }
     let mut responses = Vec::new();
     while let Some(requests) = requests.join_next().await {

@@ -1,10 +1,13 @@
 //! The `catena serve` command lines of a local cluster's processes.
 
 use catena_chainnode::runtime::{MEMORY_BUDGET_BYTES_MIN, default_memory_budget};
+use catena_proto::access::Identity;
+use catena_proto::ids::{MasterId, NodeId};
 
 use super::layout::{ClusterFile, Layout, NodeEntry};
 use super::process::Process;
 use super::store;
+use crate::cert_dir::{ca_files, identity_files};
 use crate::cli::exit::Failure;
 
 /// Returns an unstarted process for each master, then for each node.
@@ -22,12 +25,16 @@ pub(crate) fn processes(
     let node_budget = format!("{}MiB", node_bytes.max(MEMORY_BUDGET_BYTES_MIN) >> 20);
     let program = program()?;
     let masters = cluster.masters.iter().map(|master| {
-        let cmd = master_command(&program, layout, cluster, master);
+        let mut cmd = master_command(&program, layout, cluster, master);
+        let identity = Identity::Master(MasterId::new(master.id));
+        cmd.extend(security_flags(layout, cluster, &identity));
         let name = format!("master {}", master.id);
         Process::new(name, cmd, layout.master_log(master.id))
     });
     let nodes = cluster.nodes.iter().map(|node| {
         let mut cmd = node_command(&program, layout, cluster, node);
+        let identity = Identity::Node(NodeId::new(node.id));
+        cmd.extend(security_flags(layout, cluster, &identity));
         cmd.extend(["--memory-budget".to_owned(), node_budget.clone()]);
         let name = format!("node {}", node.id);
         Process::new(name, cmd, layout.node_log(node.id))
@@ -119,6 +126,25 @@ fn node_command(
     cmd
 }
 
+fn security_flags(layout: &Layout, cluster: &ClusterFile, identity: &Identity) -> Vec<String> {
+    if !cluster.secure {
+        return Vec::new();
+    }
+    let dir = layout.certs_dir();
+    let (own, ca) = (identity_files(&dir, identity), ca_files(&dir).cert);
+    let files = [
+        ("--tls-cert", own.cert),
+        ("--tls-key", own.key),
+        ("--tls-ca", ca),
+    ];
+    let files = files.map(|(flag, path)| [flag.to_owned(), path.display().to_string()]);
+    let modes = ["--tls", "require", "--auth", "enforce"].map(String::from);
+    modes
+        .into_iter()
+        .chain(files.into_iter().flatten())
+        .collect()
+}
+
 fn addresses(of: &[NodeEntry]) -> String {
     let words: Vec<String> = of.iter().map(|entry| entry.addr.to_string()).collect();
     words.join(",")
@@ -148,6 +174,7 @@ mod tests {
             engine: "memory".into(),
             masters: vec![entry(1, 10), entry(2, 20)],
             nodes: vec![entry(1, 30), entry(2, 40)],
+            secure: false,
             to_bootstrap: Some(BootstrapEntry {
                 replicas: 1,
                 nodes: 1,

@@ -9,10 +9,13 @@ use catena_master::state::bootstrap;
 use catena_proto::config::{ClusterConfig, NodeInfo, Settings};
 use catena_proto::ids::{ClusterId, DiskId, NodeId};
 use catena_proto::level::Level;
+use catena_security::Security;
 
+use super::credentials::{self, Credentials};
 use super::layout::{BootstrapEntry, ClusterFile, Layout, NodeEntry, write_json_atomically};
 use super::{Args, ports, randomness, store};
 use crate::cli::exit::Failure;
+use crate::cli::output::note;
 use crate::config::settings_file;
 
 /// Default number of masters.
@@ -21,20 +24,20 @@ const MASTERS_DEFAULT: u32 = 3;
 const NODES_DEFAULT: u32 = 3;
 /// Default number of replicas per shard, if there are enough nodes.
 const REPLICAS_DEFAULT: u32 = 3;
-/// The timeout for reading the snapshot store when an existing cluster starts.
-const STORE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// A local cluster whose processes are ready to be started.
 #[derive(Debug)]
-pub(crate) struct LocalCluster {
+pub(super) struct LocalCluster {
     /// The IDs and addresses of the cluster and its processes.
-    pub(crate) cluster: ClusterFile,
+    pub(super) cluster: ClusterFile,
     /// The config in the snapshot store, for a cluster without masters; otherwise `None`.
-    pub(crate) config: Option<ClusterConfig>,
+    pub(super) config: Option<ClusterConfig>,
+    /// The credentials of a secured cluster.
+    pub(super) credentials: Option<Credentials>,
 }
 
 /// Creates a cluster: picks its ID and ports, and writes the files that its processes need.
-pub(crate) async fn create(args: &Args, layout: &Layout) -> Result<LocalCluster, Failure> {
+pub(super) async fn create(args: &Args, layout: &Layout) -> Result<LocalCluster, Failure> {
     let settings = settings_file::read(args.settings.as_deref())?;
     let masters = args.masters.unwrap_or(MASTERS_DEFAULT);
     let nodes = args.nodes.unwrap_or(NODES_DEFAULT);
@@ -60,6 +63,7 @@ pub(crate) async fn create(args: &Args, layout: &Layout) -> Result<LocalCluster,
         masters: entries(of_masters),
         nodes: entries(of_nodes),
         to_bootstrap: None,
+        secure: args.secure,
     };
     let zones = args.zones.iter().flatten().cycle();
     for (node, zone) in cluster.nodes.iter_mut().zip(zones) {
@@ -70,12 +74,15 @@ pub(crate) async fn create(args: &Args, layout: &Layout) -> Result<LocalCluster,
     bootstrap::initial_config(plan.clone()).map_err(|why| invalid_plan(&why))?;
     layout.begin_creation()?;
     write_json_atomically(&layout.flags_file(), &creation_flags(args)?)?;
+    let credentials = credentials::prepare(layout, &cluster)?;
     if masters == 0 {
-        let config = write_initial_config(layout, plan).await?;
+        let signer = credentials::signer(credentials.as_ref());
+        let config = write_initial_config(layout, plan, &signer).await?;
         layout.finish_creation(&cluster)?;
         return Ok(LocalCluster {
             cluster,
             config: Some(config),
+            credentials,
         });
     }
     store::create(layout)?;
@@ -99,6 +106,7 @@ pub(crate) async fn create(args: &Args, layout: &Layout) -> Result<LocalCluster,
     Ok(LocalCluster {
         cluster,
         config: None,
+        credentials,
     })
 }
 
@@ -126,6 +134,7 @@ fn plan(
 async fn write_initial_config(
     layout: &Layout,
     mut plan: bootstrap::Plan,
+    signer: &Security,
 ) -> Result<ClusterConfig, Failure> {
     for info in &mut plan.nodes {
         let dir = layout.node_dir(info.node.get());
@@ -141,7 +150,7 @@ async fn write_initial_config(
     let mut config = bootstrap::initial_config(plan).map_err(|why| invalid_plan(&why))?;
     // All processes run this build, and there is no master to raise the level later.
     config.level = Level::NEWEST;
-    store::write(layout, &config).await?;
+    store::write(layout, &config, signer).await?;
     Ok(config)
 }
 
@@ -192,7 +201,7 @@ fn creation_flags(args: &Args) -> Result<serde_json::Value, Failure> {
 }
 
 /// Reopens the cluster in the directory. Fails if a flag differs from the one it was created with.
-pub(crate) async fn reopen(
+pub(super) async fn reopen(
     args: &Args,
     layout: &Layout,
     cluster: ClusterFile,
@@ -214,6 +223,7 @@ pub(crate) async fn reopen(
         ("--nodes", differs(args.nodes, cluster.nodes.len())),
         ("--masters", differs(args.masters, cluster.masters.len())),
         ("--engine", engine_differs),
+        ("--secure", args.secure && !cluster.secure),
         changed("--shards"),
         changed("--split-keys"),
         changed("--replicas"),
@@ -227,19 +237,29 @@ pub(crate) async fn reopen(
             format!("omit {flag}, or choose a new directory"),
         ));
     }
+    let credentials = credentials::prepare(layout, &cluster)?;
     let config = if cluster.masters.is_empty() {
         // The stored config is needed only to finish creating chains; nodes start from their own
         // disks.
-        let newest = tokio::time::timeout(STORE_TIMEOUT, store::newest(layout, cluster.cluster_id));
-        let newest = newest.await.ok().transpose()?;
-        if newest.is_none() {
-            crate::cli::output::note("the snapshot store does not respond: starting without it\n");
+        let signer = credentials::signer(credentials.as_ref());
+        let newest = store::newest(layout, cluster.cluster_id, &signer);
+        match tokio::time::timeout(store::TIMEOUT, newest).await {
+            // A replaced CA invalidates the signatures. The nodes' config is signed later.
+            Ok(Err(_)) if cluster.secure => None,
+            Ok(newest) => Some(newest?),
+            Err(_) => {
+                note("the snapshot store does not respond: starting without it\n");
+                None
+            }
         }
-        newest
     } else {
         // Nodes start from their own disks; nothing here may depend on the store.
         store::create(layout)?;
         None
     };
-    Ok(LocalCluster { cluster, config })
+    Ok(LocalCluster {
+        cluster,
+        config,
+        credentials,
+    })
 }

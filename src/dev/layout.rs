@@ -7,6 +7,7 @@
 //! DIR/flags.json        the flags that the cluster was created with
 //! DIR/lock              held while `catena dev` runs on the directory
 //! DIR/settings.toml     a copy of the --settings file, if there was one
+//! DIR/certs/            with --secure: the CA, the certificates and the token
 //! DIR/store/            the snapshot store
 //! DIR/master-N/         the data directory of master N; its log is DIR/master-N.log
 //! DIR/node-N/           the data directory of node N; its log is DIR/node-N.log
@@ -46,6 +47,9 @@ pub(crate) struct ClusterFile {
     /// data directory was wiped refuses to start, as it must: it has lost its Raft votes.
     #[serde(default)]
     pub(crate) to_bootstrap: Option<BootstrapEntry>,
+    /// True if the processes require TLS and enforce authorization.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) secure: bool,
 }
 
 /// The parameters from which the masters bootstrap the cluster.
@@ -171,6 +175,11 @@ impl Layout {
         self.dir.join("store")
     }
 
+    /// Returns the directory of a secured cluster's certificates.
+    pub(crate) fn certs_dir(&self) -> PathBuf {
+        self.dir.join("certs")
+    }
+
     /// Reads `cluster.json`. Returns `None` if no cluster has been created here yet.
     pub(crate) fn cluster(&self) -> Result<Option<ClusterFile>, Failure> {
         let path = self.dir.join("cluster.json");
@@ -208,7 +217,7 @@ impl Layout {
             };
             // Release 0.2 left `cluster.json.PID`.
             is_marked |= name == UNFINISHED || is_numbered("cluster.json.");
-            let is_ours = ["store", "settings.toml", "flags.json"].contains(&&*name)
+            let is_ours = ["store", "certs", "settings.toml", "flags.json"].contains(&&*name)
                 || ["node-", "flags.json.", "cluster.json."]
                     .into_iter()
                     .any(is_numbered);
@@ -292,6 +301,7 @@ mod tests {
             engine: "memory".into(),
             masters: Vec::new(),
             to_bootstrap: None,
+            secure: false,
             nodes: vec![NodeEntry {
                 id: 1,
                 addr: SocketAddr::from(([127, 0, 0, 1], 1)),

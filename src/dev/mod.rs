@@ -3,9 +3,11 @@
 //! The processes and their files are the same as in production; only the IDs, ports and directories
 //! are chosen automatically.
 
+mod app_user;
 pub(crate) mod bring_up;
 pub(crate) mod commands;
 mod create;
+mod credentials;
 pub(crate) mod layout;
 mod ports;
 mod process;
@@ -17,13 +19,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use catena_chainnode::engine::EngineKind;
-use catena_proto::config::ClusterConfig;
 
 use crate::cli::exit::Failure;
 use crate::cli::output::{Format, Output, note};
 use crate::serve::{StopSignals, engine_parser, memory_budget, prepare_process};
 use create::LocalCluster;
-use layout::{ClusterFile, Layout};
+use layout::Layout;
 use process::{ChildExit, Event, Process};
 use ready::Ready;
 
@@ -35,13 +36,14 @@ const LEFTOVERS_GRACE: Duration = Duration::from_secs(5);
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Starts each node and master as a child process on 127.0.0.1, and prints the endpoints once the
-cluster serves. Ctrl-C stops it. An existing --dir keeps its masters, nodes, shards and settings;
-flags that contradict them are an error.
+cluster serves. Ctrl-C stops it. An existing --dir keeps its masters, nodes, shards, settings and
+security; flags that contradict them are an error.
 
 Examples:
   catena dev                          # 3 masters, 3 nodes, 1 shard, in a temporary directory
   catena dev --dir /srv/catena        # the same, but the data is kept
   catena dev --shards 3 --supervise   # 3 shards; restart processes that exit
+  catena dev --secure                 # TLS and users; prints the variables for clients
   catena dev --nodes 5 --masters 1    # 2 spare nodes, and a single master
   catena dev --nodes 6 --zones a,b,c  # 2 nodes in each of 3 failure domains
   catena dev --masters 0              # no masters, and therefore no failover")]
@@ -82,6 +84,10 @@ pub(crate) struct Args {
     /// Write the IDs, addresses, PIDs and command lines to this JSON file once the cluster serves
     #[arg(long, value_name = "FILE", value_parser = crate::cli::arguments::path())]
     ready_file: Option<PathBuf>,
+    /// Require TLS and enforce authorization; creates a CA, certificates, an admin and an
+    /// application user in certs/ of the cluster directory
+    #[arg(long)]
+    secure: bool,
     /// Restart nodes and masters that exit
     #[arg(long)]
     supervise: bool,
@@ -100,10 +106,7 @@ pub(crate) fn run(args: Args, format: Format) -> Result<(), Failure> {
 
 async fn serve(args: Args, layout: &Layout, format: Format) -> Result<(), Failure> {
     let mut stop = StopSignals::of_dev()?;
-    let LocalCluster {
-        mut cluster,
-        config,
-    } = match layout.cluster()? {
+    let mut local = match layout.cluster()? {
         Some(cluster) => create::reopen(&args, layout, cluster).await?,
         None => create::create(&args, layout).await?,
     };
@@ -113,9 +116,9 @@ async fn serve(args: Args, layout: &Layout, format: Format) -> Result<(), Failur
             layout.dir().display()
         ));
     }
-    let mut processes = commands::processes(layout, &cluster, args.memory_budget)?;
+    let mut processes = commands::processes(layout, &local.cluster, args.memory_budget)?;
     let result = tokio::select! {
-        result = supervise(&args, layout, &mut cluster, config, &mut processes, format) => result,
+        result = supervise(&args, layout, &mut local, &mut processes, format) => result,
         () = stop.next() => Ok(()),
     };
     process::stop(&mut processes, stop.next()).await;
@@ -126,12 +129,12 @@ async fn serve(args: Args, layout: &Layout, format: Format) -> Result<(), Failur
 async fn supervise(
     args: &Args,
     layout: &Layout,
-    cluster: &mut ClusterFile,
-    config: Option<ClusterConfig>,
+    local: &mut LocalCluster,
     processes: &mut [Process],
     format: Format,
 ) -> Result<(), Failure> {
-    start(layout, cluster, config, processes).await?;
+    start(layout, local, processes).await?;
+    let cluster = &mut local.cluster;
     if cluster.to_bootstrap.take().is_some() {
         layout.write_cluster(cluster)?;
         commands::update_command_lines(layout, cluster, args.memory_budget, processes)?;
@@ -174,23 +177,14 @@ fn show(ready: Ready, is_temporary: bool, format: Format) {
 /// Starts the processes, and returns when every chain serves.
 async fn start(
     layout: &Layout,
-    cluster: &ClusterFile,
-    config: Option<ClusterConfig>,
+    local: &LocalCluster,
     processes: &mut [Process],
 ) -> Result<(), Failure> {
     let started = tokio::time::Instant::now();
     for process in processes.iter_mut() {
         process.start()?;
     }
-    let mut serving = std::pin::pin!(async {
-        match config {
-            Some(config) => bring_up::until_serving(layout, config).await,
-            None => {
-                bring_up::under_masters(cluster).await;
-                Ok(())
-            }
-        }
-    });
+    let mut serving = Box::pin(until_ready(layout, local));
     loop {
         let event = tokio::select! {
             serving = &mut serving => return serving,
@@ -206,6 +200,24 @@ async fn start(
             }
         }
     }
+}
+
+/// Waits until every chain serves, and the application user of a secured cluster exists.
+async fn until_ready(layout: &Layout, local: &LocalCluster) -> Result<(), Failure> {
+    let (cluster, credentials) = (&local.cluster, local.credentials.as_ref());
+    let connector = credentials.map(|it| it.admin.clone()).unwrap_or_default();
+    let signer = credentials::signer(credentials);
+    match local.config.clone() {
+        Some(config) => bring_up::until_serving(layout, config, &connector, &signer).await?,
+        None => bring_up::under_masters(cluster, &connector).await,
+    }
+    let Some(credentials) = credentials else {
+        return Ok(());
+    };
+    if cluster.masters.is_empty() {
+        bring_up::sign_again(layout, cluster, &connector, &signer).await;
+    }
+    app_user::provide(layout, cluster, credentials).await
 }
 
 /// Reports a child's exit, and schedules its restart under `--supervise`.

@@ -29,6 +29,28 @@ const HEALTHY_AFTER: Duration = Duration::from_secs(10);
 /// Bytes read from the end of a child's log for an error message.
 const LOG_TAIL_BYTES_MAX: u64 = 2_000;
 
+/// The variables that set a client's credentials or its view of the servers' certificates.
+pub(super) const CLIENT_VARIABLES: [&str; 7] = [
+    "CATENA_CA_FILE",
+    "CATENA_CERT_FILE",
+    "CATENA_KEY_FILE",
+    "CATENA_SERVER_NAME",
+    "CATENA_TOKEN",
+    "CATENA_TOKEN_FILE",
+    "CATENA_PROFILE",
+];
+/// The variables with the modes and certificates of a daemon.
+const DAEMON_VARIABLES: [&str; 8] = [
+    "CATENA_AUTH",
+    "CATENA_TLS",
+    "CATENA_TLS_CA",
+    "CATENA_TLS_CERT",
+    "CATENA_TLS_KEY",
+    "CATENA_TLS_SERVER_CERT",
+    "CATENA_TLS_SERVER_KEY",
+    "CATENA_TLS_USER_CA",
+];
+
 /// One process of the cluster.
 #[derive(Debug)]
 pub(crate) struct Process {
@@ -104,7 +126,12 @@ impl Process {
             .cmd
             .split_first()
             .ok_or_else(|| failed(std::io::ErrorKind::InvalidInput.into()))?;
-        let child = Command::new(program)
+        let mut command = Command::new(program);
+        // These were set for another cluster.
+        for variable in CLIENT_VARIABLES.into_iter().chain(DAEMON_VARIABLES) {
+            command.env_remove(variable);
+        }
+        let child = command
             .args(args)
             // Not part of `cmd`, which the user may run by hand under another parent.
             .arg("--parent-pid")

@@ -5,9 +5,11 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 
 use super::layout::{ClusterFile, Layout, NodeEntry, write_json_atomically};
-use super::process::Process;
+use super::process::{CLIENT_VARIABLES, Process};
+use super::{app_user, credentials};
+use crate::cert_dir::{ca_files, identity_files};
 use crate::cli::exit::Failure;
-use crate::cli::output::Output;
+use crate::cli::output::{Output, export_line};
 
 /// The contents of the ready file.
 #[derive(Clone, Debug, Serialize)]
@@ -17,6 +19,34 @@ pub(crate) struct Ready {
     snapshot_store: String,
     masters: Vec<Entry>,
     nodes: Vec<Entry>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    security: Option<ClientFiles>,
+}
+
+/// The files that a client of a secured cluster needs.
+#[derive(Clone, Debug, Serialize)]
+struct ClientFiles {
+    ca_file: String,
+    /// The admin's certificate and key.
+    cert_file: String,
+    key_file: String,
+    /// The application user, and the file with its token.
+    user: &'static str,
+    token_file: String,
+}
+
+impl ClientFiles {
+    fn new(layout: &Layout) -> Self {
+        let dir = layout.certs_dir();
+        let admin = identity_files(&dir, &credentials::admin());
+        Self {
+            ca_file: ca_files(&dir).cert.display().to_string(),
+            cert_file: admin.cert.display().to_string(),
+            key_file: admin.key.display().to_string(),
+            user: app_user::NAME,
+            token_file: app_user::token_file(layout).display().to_string(),
+        }
+    }
 }
 
 /// The ready file's entry for one node or master.
@@ -59,6 +89,7 @@ impl Ready {
             nodes: nodes
                 .map(|(it, process)| entry(it, process, layout.node_dir(it.id)))
                 .collect(),
+            security: cluster.secure.then(|| ClientFiles::new(layout)),
         }
     }
 
@@ -67,7 +98,7 @@ impl Ready {
         write_json_atomically(path, self)
     }
 
-    /// Prints the cluster as JSON, or as a table followed by the `export` line for the endpoints.
+    /// Prints the cluster as JSON, or as a table followed by the `export` lines for a client.
     pub(crate) fn show(&self, temporary: bool, output: &mut Output) -> Result<(), Failure> {
         if output.is_json() {
             output.json(self)?;
@@ -99,11 +130,36 @@ impl Ready {
         } else {
             "the data is kept; start again with the same --dir to reuse it"
         };
-        let endpoints = self.endpoints.join(",");
-        let text = format!(
-            "\nexport CATENA_ENDPOINTS={endpoints}\n\n{masters}{kept}; Ctrl-C stops the cluster"
-        );
+        let exports = self.shell_lines().join("\n");
+        let text = format!("\n{exports}\n\n{masters}{kept}; Ctrl-C stops the cluster");
         output.line(text.as_bytes())?;
         output.flush()
+    }
+
+    /// Returns the commands that point the user's shell at this cluster.
+    fn shell_lines(&self) -> Vec<String> {
+        let endpoints = self.endpoints.join(",");
+        let mut lines = vec![format!("export CATENA_ENDPOINTS={endpoints}")];
+        let is_set = |name: &&str| std::env::var_os(name).is_some();
+        let stale: Vec<&str> = CLIENT_VARIABLES.into_iter().filter(is_set).collect();
+        if !stale.is_empty() {
+            lines.push(format!("unset {}", stale.join(" ")));
+        }
+        if let Some(files) = &self.security {
+            let export = |variable, path: &str| export_line(variable, Path::new(path));
+            // A token takes precedence over a certificate, so its line must not run with the rest.
+            let token = export("CATENA_TOKEN_FILE", &files.token_file);
+            lines.extend([
+                export("CATENA_CA_FILE", &files.ca_file),
+                export("CATENA_CERT_FILE", &files.cert_file),
+                export("CATENA_KEY_FILE", &files.key_file),
+                format!(
+                    "\nThese make you an admin. To be the user {}, who may read and write all \
+                     keys, add:\n  {token}",
+                    files.user
+                ),
+            ]);
+        }
+        lines
     }
 }

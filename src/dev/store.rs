@@ -2,10 +2,14 @@
 
 use catena_proto::config::{ClusterConfig, ConfigPosition};
 use catena_proto::ids::ClusterId;
+use catena_security::Security;
 use catena_snapshots::SnapshotStore;
 
 use super::layout::Layout;
 use crate::cli::exit::Failure;
+
+/// The time that the store may delay the start of an existing cluster.
+pub(super) const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// Returns the store's `file://` URL.
 pub(crate) fn url(layout: &Layout) -> String {
@@ -28,15 +32,24 @@ pub(crate) fn create(layout: &Layout) -> Result<(), Failure> {
 
 /// Writes a config snapshot. If an earlier start already wrote this version, that one is kept,
 /// because each version is determined by its predecessor.
-pub(crate) async fn write(layout: &Layout, config: &ClusterConfig) -> Result<(), Failure> {
-    let written = open(layout)?.write(config).await;
+pub(crate) async fn write(
+    layout: &Layout,
+    config: &ClusterConfig,
+    signer: &Security,
+) -> Result<(), Failure> {
+    let store = open(layout)?.with_security(signer.clone());
+    let written = store.write(config).await;
     written.map_err(|why| failed("writing the cluster config", layout, &why))
 }
 
 /// Returns the newest intact snapshot of this cluster.
-pub(crate) async fn newest(layout: &Layout, cluster: ClusterId) -> Result<ClusterConfig, Failure> {
+pub(crate) async fn newest(
+    layout: &Layout,
+    cluster: ClusterId,
+    verifier: &Security,
+) -> Result<ClusterConfig, Failure> {
     let what = "reading the cluster config";
-    let store = open(layout)?;
+    let store = open(layout)?.with_security(verifier.clone());
     let found = store.newest(cluster, ConfigPosition::default()).await;
     let found = found.map_err(|why| failed(what, layout, &why))?;
     let none = "found no intact snapshot of this cluster";
@@ -73,18 +86,25 @@ mod tests {
     async fn newest_intact_snapshot_of_this_cluster_is_used() {
         let dir = tempfile::tempdir().expect("a directory");
         let layout = Layout::open(Some(&dir.path().join("a b%"))).expect("opened");
-        assert!(newest(&layout, ClusterId::new(7)).await.is_err());
+        let plain = Security::default();
+        assert!(newest(&layout, ClusterId::new(7), &plain).await.is_err());
         for version in [1, 2, 10] {
-            write(&layout, &config(version)).await.expect("written");
+            write(&layout, &config(version), &plain)
+                .await
+                .expect("written");
         }
-        let found = newest(&layout, ClusterId::new(7)).await.expect("found");
+        let found = newest(&layout, ClusterId::new(7), &plain)
+            .await
+            .expect("found");
         assert_eq!(found, config(10));
 
         let name = snapshot::name(config(10).position);
         std::fs::write(layout.store_dir().join(name), b"CATSNAP half").expect("damaged");
-        let found = newest(&layout, ClusterId::new(7)).await.expect("found");
+        let found = newest(&layout, ClusterId::new(7), &plain)
+            .await
+            .expect("found");
         assert_eq!(found, config(2));
-        assert!(newest(&layout, ClusterId::new(8)).await.is_err());
+        assert!(newest(&layout, ClusterId::new(8), &plain).await.is_err());
     }
 
     #[test]

@@ -318,6 +318,7 @@ fn cluster(args: &LiveArgs, testbed: &Testbed) -> Result<ClusterFile, Failure> {
         }
     };
     Ok(ClusterFile {
+        secure: false,
         cluster_id: randomness::cluster_id()?,
         engine: args.engine.to_string(),
         masters: (1..=u64::from(args.masters))
@@ -373,7 +374,9 @@ async fn bring_up(
         let started = testbed.start(member, launch).await;
         started.map_err(|why| testbed_failed(&why))?;
     }
-    let serving = tokio::time::timeout(BRING_UP_TIMEOUT, bring_up::under_masters(cluster));
+    let plaintext = catena_client::Connector::default();
+    let serving = bring_up::under_masters(cluster, &plaintext);
+    let serving = tokio::time::timeout(BRING_UP_TIMEOUT, serving);
     if serving.await.is_err() {
         let unexpected_exits = testbed.unexpected_exits();
         let exit = unexpected_exits.first().map(|exit| {

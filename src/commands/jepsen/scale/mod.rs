@@ -129,6 +129,7 @@ fn cluster(args: &ScaleArgs, testbed: &Testbed) -> Result<ClusterFile, Failure> 
     let split_keys = even_split_keys(shards).map_err(|why| failed(&why.to_string()))?;
     let text = |key: &bytes::Bytes| String::from_utf8_lossy(key).into_owned();
     Ok(ClusterFile {
+        secure: false,
         cluster_id: randomness::cluster_id()?,
         engine: "memory".to_owned(),
         masters: (1..=u64::from(args.masters)).map(master).collect(),
