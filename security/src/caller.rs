@@ -52,10 +52,10 @@ impl Security {
     ) -> Result<Caller, Refusal> {
         let is_tls = *presented != Presented::Plaintext;
         let proof = proof(presented, rule, headers);
-        let identity = match proof {
-            Proof::Missing => None,
-            _ => self.authenticate(&proof).ok().map(|known| known.identity),
-        };
+        // One lookup gives both the identity and the decision, so that a table change in between
+        // cannot admit a caller who has no identity.
+        let principal = self.authenticate(&proof);
+        let identity = principal.as_ref().ok().map(|known| known.identity.clone());
         let caller = Caller(Arc::new(Call {
             security: self.clone(),
             rule,
@@ -67,7 +67,7 @@ impl Security {
         if !is_tls && rule != Rule::Open {
             self.metrics().plaintext_requests.inc();
         }
-        caller.check_route()?;
+        caller.check_route(principal)?;
         Ok(caller)
     }
 
@@ -215,7 +215,7 @@ impl Caller {
     /// # Errors
     /// The caller or its grant has been revoked, so the stream must end.
     pub fn recheck(&self) -> Result<(), Refusal> {
-        self.check_route()?;
+        self.check_route(self.0.security.authenticate(&self.0.proof))?;
         let range = self.0.streamed.get();
         range.map_or(Ok(()), |range| {
             self.permissions().check(Action::Scan(range))
@@ -230,7 +230,7 @@ impl Caller {
         }
     }
 
-    fn check_route(&self) -> Result<(), Refusal> {
+    fn check_route(&self, principal: Result<Principal, Refusal>) -> Result<(), Refusal> {
         let (security, rule) = (&self.0.security, self.0.rule);
         let always_needs_tls = matches!(rule, Rule::AccessAdmin | Rule::NodeOverTls);
         let mode = match rule {
@@ -247,7 +247,7 @@ impl Caller {
         if mode == AuthMode::Off {
             return Ok(());
         }
-        match security.authenticate(&self.0.proof) {
+        match principal {
             Ok(Principal { identity, rights }) if rule.admits(&identity, &rights) => Ok(()),
             Ok(Principal { identity, .. }) => {
                 let why = format!(

@@ -15,6 +15,7 @@ const CHECKED: &[&str] = &[
     "daemon/src",
     "master/src",
     "snapshots/src",
+    "security/src",
     "transport/src",
 ];
 

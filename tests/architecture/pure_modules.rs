@@ -56,6 +56,11 @@ pub(crate) const EXEMPTIONS: &[Exemption] = &[
         reason: "it converts between wire types and domain types",
     },
     Exemption {
+        prefix: "proto/src/access/token",
+        may_use: &["ring::digest"],
+        reason: "a hash is deterministic; the rest of the crate includes a random source",
+    },
+    Exemption {
         prefix: "proto/src/compat",
         may_use: &["crate::conversion"],
         reason: "it re-exports renamed conversion items under their released names",
