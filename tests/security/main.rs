@@ -1,0 +1,21 @@
+//! End-to-end tests of TLS, authentication and authorization, on clusters of real processes.
+//!
+//! `cargo test --workspace --test security routes::` runs one module.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: these tests drive processes and sockets"
+)]
+
+#[path = "../harness/mod.rs"]
+mod harness;
+
+mod certificates;
+mod client;
+mod cluster;
+mod errors;
+mod grants;
+mod revocation;
+mod routes;
+mod tools;
+mod unauthenticated;

@@ -1,0 +1,198 @@
+//! Revocation with and without the masters, the audit trail, and the places that no secret may
+//! reach.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use catena_proto::access::Token;
+use catena_proto::errors::Reason;
+use catena_proto::ids::ConfigVersion;
+use catena_proto::{snapshot, wire};
+use tonic::Streaming;
+
+use crate::client::{Credentials, reason};
+use crate::cluster::{MASTER, NODES, SecureCluster};
+use crate::harness::{WAIT_TIMEOUT, wait_until};
+
+type Watch = Streaming<wire::WatchResponse>;
+
+async fn watch(credentials: &Credentials, addr: &str, prefix: char) -> Watch {
+    let request = wire::WatchRequest {
+        start_key: format!("{prefix}/").into(),
+        end_key: Some(format!("{prefix}0").into()),
+        ..Default::default()
+    };
+    let mut events = credentials
+        .kv(addr)
+        .watch(request)
+        .await
+        .expect("allowed")
+        .into_inner();
+    events.message().await.expect("the watch has started");
+    events
+}
+
+/// Returns the key of the watch's next change, or the reason why it ended.
+async fn next_key(events: &mut Watch) -> Result<String, Option<Reason>> {
+    let next = async {
+        loop {
+            let event = events.message().await;
+            match event
+                .as_ref()
+                .map(|event| event.as_ref().map(|event| event.changes.first()))
+            {
+                Ok(Some(Some(change))) => return Ok(change.key.escape_ascii().to_string()),
+                Ok(Some(None)) => {}
+                _ => return Err(reason(&event)),
+            }
+        }
+    };
+    tokio::time::timeout(WAIT_TIMEOUT, next)
+        .await
+        .expect("a change or the end of the stream")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revocation_ends_exactly_the_streams_that_it_affects() {
+    let cluster = SecureCluster::start();
+    let alice = cluster.bearer(&cluster.add_user("alice", "--read a/ --read c/"));
+    let certificate = cluster.issue("user/alice");
+    let [file, _] = cluster.install("alice", &certificate);
+    let holder = cluster.anonymous().certificate(certificate);
+    let mut on_a = watch(&alice, &cluster.addr(NODES[0]), 'a').await;
+    let mut on_c = watch(&alice, &cluster.addr(NODES[1]), 'c').await;
+    let mut by_certificate = watch(&holder, &cluster.addr(NODES[2]), 'c').await;
+
+    cluster.admin("role revoke alice --read a/");
+    cluster.admin("put a/1 x");
+    assert_eq!(
+        next_key(&mut on_a).await,
+        Err(Some(Reason::PermissionDenied))
+    );
+    cluster.admin(&format!("cert revoke {file}"));
+    assert_eq!(
+        next_key(&mut by_certificate).await,
+        Err(Some(Reason::Unauthenticated))
+    );
+    cluster.admin("put c/1 x");
+    assert_eq!(next_key(&mut on_c).await, Ok("c/1".to_owned()));
+    cluster.admin("user remove alice");
+    assert_eq!(
+        next_key(&mut on_c).await,
+        Err(Some(Reason::Unauthenticated))
+    );
+
+    let events = cluster
+        .as_admin(&["events", "--output", "json"])
+        .ended(0)
+        .lines();
+    let removal = events
+        .iter()
+        .find(|event| event.to_string().contains("remove user alice"));
+    assert_eq!(removal.expect("an event")["actor"], "admin/root");
+}
+
+fn files_below(dir: &Path) -> Vec<PathBuf> {
+    let entries = dir.read_dir().into_iter().flatten().flatten();
+    let below = entries.flat_map(|entry| files_below(&entry.path()));
+    below.chain([dir.to_owned()]).collect()
+}
+
+fn contains(file: &Path, secret: &[u8]) -> bool {
+    let bytes = std::fs::read(file).unwrap_or_default();
+    bytes.windows(secret.len()).any(|window| window == secret)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_the_master_dead_restarted_nodes_keep_users_and_revocations() {
+    let mut cluster = SecureCluster::start();
+    let [alice, bob] = ["alice", "bob"].map(|name| cluster.add_user(name, "--read-write a/"));
+    // Node 3 misses the revocation, and can learn it only from its peers.
+    cluster.kill(NODES[2]);
+    cluster.as_admin(&["user", "remove", "bob"]);
+    for node in &NODES[..2] {
+        wait_until("the revocation is in effect", || {
+            cluster.metric(node, "access_table_version") == Some(5)
+        });
+    }
+    for process in [MASTER, NODES[0], NODES[1]] {
+        cluster.kill(process);
+    }
+
+    // A newer config that no master signed.
+    let store = cluster.path("snapshots");
+    let named = |path: &PathBuf| snapshot::position(path.file_name()?.to_str()?);
+    let newest = files_below(&store)
+        .into_iter()
+        .max_by_key(named)
+        .expect("a snapshot");
+    let genuine = std::fs::read(&newest).expect("readable").into();
+    let mut config = snapshot::decode(&genuine, None).expect("a valid snapshot");
+    config.position.version = ConfigVersion::new(1_000_000);
+    let (signature, _) = snapshot::split_signature(&genuine);
+    let (_, contents) = snapshot::split_signature(&snapshot::encode(&config));
+    let forged = snapshot::with_signature(&signature.expect("signed"), &contents);
+    std::fs::write(
+        newest.with_file_name(snapshot::name(config.position)),
+        forged,
+    )
+    .expect("written");
+
+    NODES.into_iter().for_each(|node| cluster.spawn(node));
+    cluster.wait_serving();
+    cluster.with_token(&alice, &["put", "a/1", "x"]).ended(0);
+    assert_eq!(
+        cluster.with_token(&alice, &["get", "a/1"]).text().trim(),
+        "x"
+    );
+    for node in NODES {
+        wait_until("the node has the revocation", || {
+            cluster.metric(node, "access_table_version") == Some(5)
+        });
+        let routes = cluster
+            .bearer(&bob)
+            .kv(&cluster.addr(node))
+            .routes(wire::RoutesRequest::default())
+            .await;
+        assert_eq!(reason(&routes), Some(Reason::Unauthenticated), "{node}");
+        wait_until("the node has seen the forgery", || {
+            cluster.read(&format!("{node}.log")).contains("signature")
+        });
+        assert!(cluster.metric(node, "_config_version") < Some(1_000_000));
+    }
+
+    // The deny file needs no master.
+    let mut events = watch(&cluster.bearer(&alice), &cluster.addr(NODES[0]), 'a').await;
+    std::fs::write(cluster.path(NODES[0]).join("deny.txt"), "user/alice\n").expect("written");
+    assert_eq!(
+        next_key(&mut events).await,
+        Err(Some(Reason::Unauthenticated))
+    );
+    std::fs::remove_file(cluster.path(NODES[0]).join("deny.txt")).expect("removed");
+
+    let digest = alice.parse::<Token>().expect("a token").digest();
+    let key = cluster.read("master/1.key");
+    let key = key.lines().nth(2).expect("a line of the key");
+    let secrets = [&alice.as_bytes()[7..], &bob.as_bytes()[7..], key.as_bytes()];
+    let mut public = files_below(&store);
+    public.extend(NODES.map(|node| PathBuf::from(format!("/proc/{}/cmdline", cluster.pid(node)))));
+    for process in NODES.into_iter().chain([MASTER]) {
+        public.push(cluster.path(&format!("{process}.log")));
+        for path in files_below(&cluster.path(process)) {
+            // A node may delete a file meanwhile.
+            let mode = path
+                .metadata()
+                .map_or(0, |found| found.permissions().mode());
+            assert_eq!(mode & 0o077, 0, "{} is not private", path.display());
+        }
+    }
+    for path in public {
+        let digests = [&digest.to_bytes()[..], digest.to_string().as_bytes()].map(<[u8]>::to_vec);
+        let mut all = secrets.into_iter().chain(digests.iter().map(Vec::as_slice));
+        assert!(
+            !all.any(|secret| contains(&path, secret)),
+            "{}",
+            path.display()
+        );
+    }
+}
