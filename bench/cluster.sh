@@ -28,8 +28,8 @@ start() {
         kill -0 "$dev"
         sleep 0.1
     done
-    CATENA_ENDPOINTS="$(sed -n 's/^export CATENA_ENDPOINTS=//p' "$work/dev.log")"
-    export CATENA_ENDPOINTS
+    unset CATENA_CA_FILE CATENA_CERT_FILE CATENA_KEY_FILE CATENA_TOKEN_FILE
+    source <(grep '^export CATENA_' "$work/dev.log")
 }
 
 # The pids of its nodes.
