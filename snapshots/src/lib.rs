@@ -20,6 +20,8 @@ mod directory;
 mod error;
 mod isolation;
 mod refused;
+#[cfg(test)]
+mod tests;
 
 use std::cmp::Reverse;
 use std::sync::Arc;

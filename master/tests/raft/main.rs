@@ -15,5 +15,6 @@ mod harness;
 mod membership;
 mod network;
 mod relay;
+mod secured;
 mod service;
 mod store;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use catena_master::state::{Applied, ChainStep, Change, Command, Controller, MasterState, WallMs};
+use catena_proto::access::Identity;
 use catena_proto::config::{Acceptance, ChainConfig, ChainPhase, ClusterConfig, Member};
 use catena_proto::ids::{NodeId, ShardId};
 
@@ -10,6 +11,8 @@ use catena_proto::ids::{NodeId, ShardId};
 #[derive(Default)]
 pub(crate) struct CheckedState {
     pub(crate) state: MasterState,
+    /// The authenticated operator of the next commands.
+    pub(crate) actor: Option<Identity>,
     /// The initial state: empty or restored.
     first: MasterState,
     /// All commands applied.
@@ -32,11 +35,15 @@ impl CheckedState {
 
     pub(crate) fn run(&mut self, by: Controller, cause: &str, change: Change) -> Applied {
         let at = WallMs(1_000 * (self.log.len() as u64 + 1));
-        self.apply(Command {
+        let command = Command {
             at,
             by,
             cause: cause.to_owned(),
             change,
+        };
+        self.apply(match &self.actor {
+            Some(actor) => self.state.attributed(command, actor),
+            None => command,
         })
     }
 

@@ -6,6 +6,7 @@
     reason = "a test reads its files"
 )]
 
+mod access;
 mod checker;
 mod properties;
 mod replays;

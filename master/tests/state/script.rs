@@ -19,6 +19,7 @@ use catena_proto::ids::{
 
 use catena_proto::level::Level;
 
+use crate::access;
 use crate::checker::{CheckedState, chain};
 
 /// A script interpreter over a checked state.
@@ -59,6 +60,12 @@ impl Script {
                 };
                 return Ok(Vec::new());
             }
+            "as" => {
+                self.by = Controller::Operator;
+                self.checker.actor = rest.first().and_then(|actor| actor.parse().ok());
+                return Ok(Vec::new());
+            }
+            "access" if rest.is_empty() => return Ok(vec![access::show(&self.checker.state)]),
             "restore" => {
                 self.checker.restore();
                 return Ok(Vec::new());
@@ -219,6 +226,7 @@ impl Script {
             "level" => Change::RaiseLevel {
                 level: Level::new(number(first)? as u32),
             },
+            "access" => access::change(words)?,
             "stop-waiting" => Change::StopWaiting,
             "thaw" => Change::Thaw {
                 seen: ConfigPosition {
@@ -457,6 +465,8 @@ impl Script {
                     Controller::Operator => "operator",
                     Controller::System => "system",
                 };
+                let actor = self.checker.state.actor_of(e.no);
+                let by = actor.unwrap_or(by);
                 format!(
                     "{} v{} {by}: {} {}: {}",
                     e.no, e.version, e.action, e.subject, e.cause

@@ -1,0 +1,128 @@
+//! Signed, unsigned, forged and re-signed snapshots in a directory.
+
+use std::time::Duration;
+
+use catena_proto::access::Identity;
+use catena_proto::config::{ClusterConfig, ConfigPosition};
+use catena_proto::ids::{ClusterId, ConfigVersion};
+use catena_proto::snapshot;
+use catena_security::issue::{Authority, Validity};
+use catena_security::{KeyPairFiles, Security, SecurityConfig, TlsFiles, TlsMode};
+use tempfile::TempDir;
+
+use crate::{READ_FAILURES_MAX, RETAINED, SnapshotStore};
+
+const CLUSTER: ClusterId = ClusterId::new(7);
+
+fn config(version: u64) -> ClusterConfig {
+    let mut config = ClusterConfig::empty(CLUSTER);
+    config.position.version = ConfigVersion::new(version);
+    config
+}
+
+/// A CA, and the directory for the files of its processes.
+struct Ca(Authority, TempDir);
+
+impl Ca {
+    fn validity() -> Validity {
+        Validity::from_now(Duration::from_secs(100 * 86_400))
+    }
+
+    fn new() -> Self {
+        let (authority, issued) = Authority::create(CLUSTER, Self::validity()).expect("a CA");
+        let dir = tempfile::tempdir().expect("a directory");
+        std::fs::write(dir.path().join("ca.pem"), issued.cert_pem).expect("written");
+        Self(authority, dir)
+    }
+
+    /// Opens the store in `dir` as the process `me`.
+    fn open(&self, dir: &TempDir, me: &str, tls: TlsMode) -> SnapshotStore {
+        let me: Identity = me.parse().expect("an identity");
+        let issued = self.0.issue(&me, &[], Self::validity()).expect("issued");
+        let file = |kind| self.1.path().join(format!("{}.{kind}", issued.info.key));
+        let (cert, key) = (file("pem"), file("key"));
+        std::fs::write(&cert, &issued.cert_pem).expect("written");
+        std::fs::write(&key, &issued.key_pem).expect("written");
+        let files = Some(TlsFiles {
+            own: KeyPairFiles { cert, key },
+            ca: self.1.path().join("ca.pem"),
+            user_ca: None,
+            server: None,
+        });
+        let config = SecurityConfig {
+            tls,
+            files,
+            ..SecurityConfig::default()
+        };
+        plain(dir).with_security(Security::load(config, CLUSTER, me).expect("loaded"))
+    }
+}
+
+fn plain(dir: &TempDir) -> SnapshotStore {
+    SnapshotStore::open(&format!("file://{}", dir.path().display())).expect("opened")
+}
+
+fn path(dir: &TempDir, version: u64) -> std::path::PathBuf {
+    dir.path().join(snapshot::name(config(version).position))
+}
+
+async fn newest(store: &SnapshotStore) -> Option<ClusterConfig> {
+    let found = store.newest(CLUSTER, ConfigPosition::default()).await;
+    found.expect("the store responds")
+}
+
+#[tokio::test]
+async fn an_unsigned_snapshot_is_used_until_tls_is_required_and_a_master_signs_it() {
+    let (ca, dir) = (Ca::new(), tempfile::tempdir().expect("a directory"));
+    plain(&dir).write(&config(1)).await.expect("written");
+    let migrating = ca.open(&dir, "node/1", TlsMode::Dial);
+    assert_eq!(newest(&migrating).await, Some(config(1)));
+    let node = ca.open(&dir, "node/1", TlsMode::Require);
+    assert_eq!(newest(&node).await, None);
+
+    let master = ca.open(&dir, "master/1", TlsMode::Accept);
+    master.write(&config(1)).await.expect("signed");
+    assert_eq!(newest(&node).await, Some(config(1)));
+    assert_eq!(newest(&plain(&dir)).await, Some(config(1)));
+    // ECDSA signatures are random, so equal bytes show that nothing was written.
+    let signed = std::fs::read(path(&dir, 1)).expect("read");
+    master.write(&config(1)).await.expect("present");
+    assert_eq!(std::fs::read(path(&dir, 1)).expect("read"), signed);
+}
+
+#[tokio::test]
+async fn forged_snapshots_neither_hide_nor_displace_the_signed_one() {
+    let (ca, dir) = (Ca::new(), tempfile::tempdir().expect("a directory"));
+    let master = ca.open(&dir, "master/1", TlsMode::Require);
+    let node = ca.open(&dir, "node/1", TlsMode::Require);
+    let (other_ca, signed) = (Ca::new(), config(1));
+    master.write(&signed).await.expect("written");
+    // Signed by a node, signed under another CA, renamed, and many unsigned ones.
+    node.write(&config(2)).await.expect("written");
+    let stranger = other_ca.open(&dir, "master/1", TlsMode::Require);
+    stranger.write(&config(3)).await.expect("written");
+    std::fs::copy(path(&dir, 1), path(&dir, 4)).expect("copied");
+    for version in (5..).take(RETAINED + READ_FAILURES_MAX) {
+        std::fs::write(path(&dir, version), snapshot::encode(&config(version))).expect("written");
+    }
+    master.write(&signed).await.expect("pruned");
+    assert_eq!(newest(&node).await, Some(signed));
+
+    // A forged object at the master's next position is replaced, not signed.
+    let mut next = config(5);
+    next.settings.lease_ms += 1;
+    master.write(&next).await.expect("written");
+    assert_eq!(newest(&node).await, Some(next));
+}
+
+#[tokio::test]
+async fn a_master_under_a_new_ca_signs_the_snapshot_again() {
+    let (old, new) = (Ca::new(), Ca::new());
+    let dir = tempfile::tempdir().expect("a directory");
+    let node = new.open(&dir, "node/1", TlsMode::Require);
+    for (ca, expected) in [(&old, None), (&new, Some(config(1)))] {
+        let master = ca.open(&dir, "master/1", TlsMode::Require);
+        master.write(&config(1)).await.expect("written");
+        assert_eq!(newest(&node).await, expected);
+    }
+}
