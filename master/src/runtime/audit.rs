@@ -8,9 +8,11 @@ use tonic::{Request, Status};
 
 use super::clock;
 use super::context::MasterContext;
-use super::plan::OPERATOR_CAUSE;
 use crate::state::event::truncate;
 use crate::state::{Applied, Change, Command, Controller};
+
+/// The event cause of an operator's change, if the operator gives none.
+pub(crate) const OPERATOR_CAUSE: &str = "requested by an operator";
 
 /// The caller of an admin request: an authenticated identity, or anonymous.
 #[derive(Clone, Debug)]

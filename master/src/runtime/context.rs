@@ -9,7 +9,9 @@ use catena_security::Security;
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::access::Replication;
+use super::clock;
+use super::replication::Replication;
+use crate::leader::node_tables::NodeTables;
 use crate::raft::{ProposeError, RaftHandle};
 use crate::state::MasterState;
 
@@ -35,6 +37,16 @@ impl MasterContext {
     /// Returns true if this master is the leader and its state is up to date.
     pub(crate) fn is_leading(&self) -> bool {
         self.raft.leadership().borrow().is_some()
+    }
+
+    /// Calls `access` with the announcements of the current term. Returns `None` if this master
+    /// does not lead.
+    pub(super) fn node_tables<T>(&self, access: impl FnOnce(&mut NodeTables) -> T) -> Option<T> {
+        let mut nodes = self.access.nodes.lock();
+        let term = (*self.raft.leadership().borrow())?;
+        nodes.take_if(|(of, _)| *of != term);
+        let (_, tables) = nodes.get_or_insert_with(|| (term, NodeTables::new(clock::now())));
+        Some(access(tables))
     }
 
     /// Fails with a redirect to the leader, unless this master leads.

@@ -24,6 +24,7 @@ mod inbox;
 mod leader;
 mod limits;
 mod plan;
+mod replication;
 mod snapshots;
 mod subscriptions;
 mod view;
@@ -254,7 +255,7 @@ impl Master {
             me: config.master,
             raft,
             security: security.clone(),
-            access: access::Replication::default(),
+            access: replication::Replication::default(),
             cut_nodes: watch::Sender::new(false),
             stop: watch::Sender::new(false),
         });

@@ -14,50 +14,20 @@ mod service;
 mod sync;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use catena_proto::access::AccessTable;
 use catena_proto::wire;
-use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::{Notify, watch};
 
 pub(super) use self::service::AccessService;
 pub(super) use self::sync::SyncService;
 use super::clock;
 use super::context::MasterContext;
-use crate::leader::node_tables::NodeTables;
-use crate::raft::Term;
 
 /// The pause after an announcement, in which those of other nodes accumulate.
 const ANNOUNCEMENT_PAUSE: Duration = Duration::from_millis(10);
-
-/// The state of table replication that the tasks of a master share.
-#[derive(Default)]
-pub(crate) struct Replication {
-    /// The table in effect on this master; always `None` if TLS is off.
-    table: watch::Sender<Option<Arc<AccessTable>>>,
-    /// The encoded size of `table`.
-    table_bytes: AtomicUsize,
-    /// True while this master leads and [`NodeTables::is_settled`] holds.
-    is_settled: watch::Sender<bool>,
-    /// The announcements of the last term in which this master led.
-    nodes: Mutex<Option<(Term, NodeTables)>>,
-    nodes_changed: Notify,
-}
-
-impl MasterContext {
-    /// Calls `access` with the announcements of the current term. Returns `None` if this master
-    /// does not lead.
-    pub(super) fn node_tables<T>(&self, access: impl FnOnce(&mut NodeTables) -> T) -> Option<T> {
-        let mut nodes = self.access.nodes.lock();
-        let term = (*self.raft.leadership().borrow())?;
-        nodes.take_if(|(of, _)| *of != term);
-        let (_, tables) = nodes.get_or_insert_with(|| (term, NodeTables::new(clock::now())));
-        Some(access(tables))
-    }
-}
 
 /// Suspends users and installs the recovered table, so call it before any request is served.
 /// Returns the task that keeps both up to date until shutdown.

@@ -9,10 +9,9 @@ use tonic::Status;
 
 use crate::backup::Backup;
 use crate::raft::{MembershipChange, MembershipError};
-use crate::runtime::audit::Operator;
+use crate::runtime::audit::{OPERATOR_CAUSE, Operator};
 use crate::runtime::clock;
 use crate::runtime::context::MasterContext;
-use crate::runtime::plan::OPERATOR_CAUSE;
 use crate::state::{Change, Command, Controller};
 
 /// The size of one chunk of a backup stream.

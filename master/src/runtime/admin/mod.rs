@@ -17,11 +17,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::audit::Operator;
+use super::audit::{OPERATOR_CAUSE, Operator};
 use super::clock;
 use super::context::MasterContext;
 use super::inbox::{LEADER_RESPONSE_TIMEOUT, LeaderEvent, request_view};
-use super::plan::{ChangeRequest, OPERATOR_CAUSE, PendingRequest};
+use super::plan::{ChangeRequest, PendingRequest};
 use super::view::{self, LeaderView};
 use crate::control::{ParseTargetError, Target};
 use crate::state::{CONTROLLERS, Change, Command, Controller, Event};

@@ -5,10 +5,9 @@ use std::sync::Arc;
 use catena_proto::redirect::change_refused;
 use tonic::Status;
 
-use crate::runtime::audit::Operator;
+use crate::runtime::audit::{OPERATOR_CAUSE, Operator};
 use crate::runtime::clock;
 use crate::runtime::context::MasterContext;
-use crate::runtime::plan::OPERATOR_CAUSE;
 use crate::state::{Applied, Change, Command, Controller, MasterState};
 
 /// The maximum length of an operator's reason, at which the event log would truncate it.

@@ -8,9 +8,10 @@ use catena_proto::time::Mono;
 use catena_proto::wire;
 use tonic::Status;
 
-use super::{HasPosition, OPERATOR_CAUSE, Plan, PlannedChanges, moves};
+use super::{HasPosition, Plan, PlannedChanges, moves};
 use crate::control::recovery::{Recovery, RemainingData};
 use crate::control::{self, Observed};
+use crate::runtime::audit::OPERATOR_CAUSE;
 use crate::state::{Applied, ChainStep, Change, Command, Controller, MasterState, Removal, WallMs};
 
 impl HasPosition for wire::ChangeChainResponse {

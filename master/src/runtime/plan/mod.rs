@@ -15,9 +15,6 @@ use tonic::Status;
 use super::audit::Operator;
 use crate::state::{Change, Command};
 
-/// The event cause of an operator's change, if the operator gives none.
-pub(crate) const OPERATOR_CAUSE: &str = "requested by an operator";
-
 /// An operator's request, with the channel for its response.
 #[derive(Debug)]
 pub(crate) struct PendingRequest<Q, R> {

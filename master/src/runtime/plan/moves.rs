@@ -7,8 +7,9 @@ use catena_proto::time::Mono;
 use catena_proto::wire;
 use tonic::Status;
 
-use super::{OPERATOR_CAUSE, PlannedChanges};
+use super::PlannedChanges;
 use crate::control::Observed;
+use crate::runtime::audit::OPERATOR_CAUSE;
 use crate::state::{Change, MasterState, next_to_rejoin};
 
 /// Plans the replacement of a member by a node that joins first.

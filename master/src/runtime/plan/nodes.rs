@@ -7,8 +7,9 @@ use catena_proto::time::Mono;
 use catena_proto::wire::{self, NodeChange};
 use tonic::Status;
 
-use super::{HasPosition, OPERATOR_CAUSE, Plan};
+use super::{HasPosition, Plan};
 use crate::control::{self, Forecast, Observed};
+use crate::runtime::audit::OPERATOR_CAUSE;
 use crate::state::{Applied, Change, Command, Controller, DesiredNodeState, MasterState, WallMs};
 
 impl HasPosition for wire::ChangeNodeResponse {
