@@ -175,9 +175,30 @@ pub(super) fn explain(error: &io::Error) -> String {
                 SecurityFailure::ServerCertificateExpired,
                 "the server's certificate has expired or is not valid yet".into(),
             ),
-            Invalid::NotValidForName | Invalid::NotValidForNameContext { .. } => (
+            Invalid::NotValidForNameContext {
+                expected,
+                presented,
+            } => {
+                // rustls lists the names as `DnsName("a")`, along with the URI of the identity.
+                let hosts = presented.iter().filter_map(|name| {
+                    let host = name
+                        .strip_prefix("DnsName(")
+                        .or(name.strip_prefix("IpAddress("))?;
+                    Some(host.trim_matches(['"', ')']))
+                });
+                let hosts = hosts.collect::<Vec<_>>().join(", ");
+                let hosts = if hosts.is_empty() { "no host" } else { &hosts };
+                (
+                    SecurityFailure::WrongServerName,
+                    format!(
+                        "the server's certificate is not valid for {}: it names {hosts}",
+                        expected.to_str()
+                    ),
+                )
+            }
+            Invalid::NotValidForName => (
                 SecurityFailure::WrongServerName,
-                format!("the server's {why}"),
+                "the server's certificate does not name its address".into(),
             ),
             _ => (
                 SecurityFailure::UntrustedServer,
@@ -199,4 +220,56 @@ fn span(seconds: u64) -> String {
     let unit = units.into_iter().find(|(size, _)| seconds >= 2 * size);
     let (size, name) = unit.unwrap_or((1, "s"));
     format!("{} {name}", seconds / size)
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::pki_types::UnixTime;
+
+    use super::*;
+
+    #[test]
+    fn each_certificate_error_has_its_class_and_names_the_cause() {
+        let at = |days: u64| UnixTime::since_unix_epoch(Duration::from_secs(days * 86_400));
+        let (time, not_after, not_before) = (at(10), at(7), at(14));
+        let wrong_name = CertificateError::NotValidForNameContext {
+            expected: server_name("[::1]").expect("an address"),
+            presented: [
+                "UniformResourceIdentifier(\"u\")",
+                "DnsName(\"db\")",
+                "IpAddress(10.0.0.1)",
+            ]
+            .map(Into::into)
+            .into(),
+        };
+        let out_of_date = SecurityFailure::ServerCertificateExpired;
+        for (error, class, text) in [
+            (
+                CertificateError::UnknownIssuer,
+                SecurityFailure::UntrustedServer,
+                "not issued by a CA",
+            ),
+            (
+                CertificateError::ExpiredContext { time, not_after },
+                out_of_date,
+                "expired 3 days ago",
+            ),
+            (
+                CertificateError::NotValidYetContext { time, not_before },
+                out_of_date,
+                "starts in 4 days",
+            ),
+            (
+                wrong_name,
+                SecurityFailure::WrongServerName,
+                "for ::1: it names db, 10.0.0.1",
+            ),
+        ] {
+            let why = explain(&io::Error::other(rustls::Error::from(error)));
+            assert_eq!(SecurityFailure::of_message(&why), Some(class));
+            assert!(why.contains(text), "{why}");
+        }
+        let reset = explain(&io::ErrorKind::ConnectionReset.into());
+        assert_eq!(SecurityFailure::of_message(&reset), None);
+    }
 }
