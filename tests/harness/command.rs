@@ -51,7 +51,7 @@ fn parse(line: &str) -> Value {
     serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line:?}"))
 }
 
-/// Returns a command for the binary under test, without inherited `CATENA_*` variables.
+/// Returns a command for the binary under test, without inherited `CATENA_*` variables or profiles.
 pub(crate) fn catena() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_catena"));
     for (name, _) in std::env::vars_os() {
@@ -59,6 +59,8 @@ pub(crate) fn catena() -> Command {
             command.env_remove(name);
         }
     }
+    // The developer's default profile may name a real cluster.
+    command.env("CATENA_PROFILES_FILE", "/dev/null");
     command
 }
 
