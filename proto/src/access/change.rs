@@ -120,7 +120,9 @@ impl AccessTable {
                 let mut role = Role::default();
                 role.grant(&added.grants);
                 if *self.roles.entry(name.clone()).or_insert(role.clone()) != role {
-                    let why = format!("the role {name} already exists: use `catena role grant`");
+                    let why = format!(
+                        "the role {name} already exists: use `catena role grant {name} --read PREFIX`"
+                    );
                     return Err(AccessError::Refused(why));
                 }
             }
