@@ -28,7 +28,11 @@ fn catena(arguments: &[&str]) -> (i32, String, String) {
 
 /// Runs for 20 seconds on a small cluster and asserts success. Returns stderr and the summary.
 fn live(more: &[&str]) -> (String, Value) {
-    let small = "jepsen live --seconds 20 --nodes 3 --masters 1 --clients 3 --output json";
+    live_with("--seconds 20 --nodes 3", more)
+}
+
+fn live_with(size: &str, more: &[&str]) -> (String, Value) {
+    let small = format!("jepsen live {size} --masters 1 --clients 3 --output json");
     let args: Vec<&str> = small.split(' ').chain(more.iter().copied()).collect();
     let (status, stdout, stderr) = catena(&args);
     assert_eq!(status, 0, "{stdout}\n{stderr}");
@@ -131,26 +135,68 @@ fn without_masters_and_without_a_store_nodes_restart_and_everything_stays_linear
     );
 }
 
-/// All other runs use the default engine.
+/// Runs with kills and pauses on an engine other than the default. Returns the summary.
+fn through_kills(engine: &str, more: &[&str]) -> Value {
+    let dir = tempfile::tempdir().expect("a directory");
+    let history = dir.path().join("history.jsonl").display().to_string();
+    let flags = "--seed 11 --faults kill,stop --workload register,append".split(' ');
+    let flags: Vec<&str> = flags
+        .chain(["--engine", engine, "--history", &history])
+        .collect();
+    let (_, summary) = live(&[&flags, more].concat());
+    assert!(summary["faults"]["kill"].as_u64().is_some(), "{summary:#}");
+    summary
+}
+
+/// Returns true if the run made the final check `promise`, and passed it.
+fn has_kept(summary: &Value, promise: &str) -> bool {
+    let mut checks = summary["endings"].as_array().expect("a list").iter();
+    checks.any(|check| check["promise"] == promise && check["kept"] == true)
+}
+
 #[test]
-fn the_other_engines_stay_linearizable_through_kills() {
-    for engine in ["sled", "memory"] {
-        let dir = tempfile::tempdir().expect("a directory");
-        let history = dir.path().join("history.jsonl").display().to_string();
-        let (_, summary) = live(&[
-            "--engine",
-            engine,
-            "--seed",
-            "11",
-            "--faults",
-            "kill,stop",
-            "--workload",
-            "register,append",
-            "--history",
-            &history,
-        ]);
-        assert!(summary["faults"]["kill"].as_u64().is_some(), "{summary:#}");
+fn sled_stays_linearizable_through_kills() {
+    through_kills("sled", &[]);
+}
+
+/// Also the only run of the memory engine.
+#[test]
+fn a_secured_cluster_replaces_its_ca_and_revokes_tokens_through_kills() {
+    let summary = through_kills("memory", &["--secure"]);
+    for kind in ["ca-rotation", "revocation"] {
+        assert!(summary["faults"][kind].as_u64() > Some(0), "{summary:#}");
     }
+    assert!(has_kept(
+        &summary,
+        "no node accepted a token that it knew was revoked"
+    ));
+    assert!(has_kept(
+        &summary,
+        "access rules survive a restart without masters"
+    ));
+}
+
+#[test]
+fn a_plaintext_cluster_migrates_to_enforced_auth_without_a_failed_write() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let history = dir.path().join("history.jsonl").display().to_string();
+    let flags = [
+        "--secure=migrate",
+        "--workload",
+        "counter,watch",
+        "--history",
+        &history,
+    ];
+    let (_, summary) = live_with("--seconds 1 --nodes 2", &flags);
+    assert_eq!(summary["faults"]["migration-step"], 6, "{summary:#}");
+    assert!(has_kept(
+        &summary,
+        "no write failed or has an unknown outcome"
+    ));
+    assert!(has_kept(
+        &summary,
+        "access rules survive a restart without masters"
+    ));
 }
 
 /// Five phases of the run that `docs/internals/testing.md` describes, on the smallest disks.
@@ -176,13 +222,16 @@ fn ageing_keeps_the_contents_right_and_resources_bounded() {
 }
 
 #[test]
-fn flags_that_do_not_fit_the_ageing_workload_are_refused_by_name() {
+fn flags_that_do_not_fit_the_kind_of_run_are_refused_by_name() {
     for (flags, named) in [
         ("--workload ageing,bank", "another workload"),
         ("--workload ageing --faults kill", "--faults"),
         ("--workload ageing --engine memory", "--engine memory"),
         ("--workload ageing --disk-size 1MiB", "320.0 MiB"),
         ("--workload ageing --phases dance", "fill-delete"),
+        ("--workload ageing --secure", "--secure"),
+        ("--secure=migrate --faults kill", "--faults"),
+        ("--secure=migrate --without masters", "--without"),
         ("--phases queue", "--workload ageing"),
     ] {
         let line = format!("jepsen live {flags}");

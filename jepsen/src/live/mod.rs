@@ -7,6 +7,7 @@
 //! | `disks` | disk fault injection |
 //! | `nemesis` | the kinds of faults, their schedule and their execution |
 //! | `outage` | control-plane outages that last for a whole run |
+//! | `secure` | TLS and users: rotations and revocations beside the faults, or a migration |
 //! | `load` | client workloads and their histories |
 //! | `ageing` | a separate kind of run: deletes, expiry and full disks, with bounds on resources |
 //! | `run` | drives a run, and checks the cluster after all faults are healed |
@@ -23,6 +24,7 @@ pub mod outage;
 mod probe;
 pub mod report;
 pub mod run;
+pub mod secure;
 pub mod summary;
 pub mod testbed;
 pub mod timeline;

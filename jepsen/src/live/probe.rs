@@ -8,11 +8,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use catena_client::{ProcessStatus, status_at};
+use catena_client::{Connector, ProcessStatus};
 use catena_proto::wire::{MasterStatusResponse, NodeStatusResponse};
 use tokio::task::JoinSet;
 
-use super::testbed::Member;
+use super::testbed::{Member, Testbed};
 use super::timeline::{Availability, MemberState, Timeline};
 
 /// Interval between polls.
@@ -28,20 +28,25 @@ pub(super) struct ClusterStatus {
 }
 
 /// Polls and records the results in `timeline`, until the future is dropped.
-pub(super) async fn watch(members: &[(Member, String)], timeline: &Timeline) -> ! {
+pub(super) async fn watch(
+    testbed: &Testbed,
+    members: &[(Member, String)],
+    timeline: &Timeline,
+) -> ! {
     let all: Vec<Member> = members.iter().map(|(member, _)| *member).collect();
     loop {
-        let cluster = poll(members).await;
+        let cluster = poll(members, &testbed.connector()).await;
         timeline.record_probe(cluster.member_states(&all), cluster.roles());
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Requests every member's status once.
-pub(super) async fn poll(members: &[(Member, String)]) -> ClusterStatus {
+pub(super) async fn poll(members: &[(Member, String)], connector: &Connector) -> ClusterStatus {
     let mut requests = JoinSet::new();
     for (member, addr) in members.iter().cloned() {
-        requests.spawn(async move { (member, status_at(&addr, STATUS_TIMEOUT).await) });
+        let connector = connector.clone();
+        requests.spawn(async move { (member, connector.status_at(&addr, STATUS_TIMEOUT).await) });
     }
     let mut cluster = ClusterStatus::default();
     while let Some(response) = requests.join_next().await {

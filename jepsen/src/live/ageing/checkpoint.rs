@@ -42,7 +42,7 @@ pub(super) async fn complete_chains(
 
 async fn chains_now(cluster: &Cluster<'_>, replicas: usize) -> Result<Vec<Chain>, String> {
     let members = cluster.members();
-    let status = probe::poll(&members).await;
+    let status = probe::poll(&members, &cluster.testbed.connector()).await;
     if let Some(problem) = status.first_problem(&members, replicas) {
         return Err(problem);
     }

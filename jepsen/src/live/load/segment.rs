@@ -21,6 +21,7 @@ use super::recorder::Recorder;
 use super::worker::{SharedState, Worker};
 use super::{Workload, append, bank, counter, register, scan, ttl, watch};
 use crate::check::operation::{Op, Outcome, Response};
+use crate::live::testbed::Credentials;
 use crate::live::timeline::Timeline;
 
 /// The TTL of the final values in the TTL workload.
@@ -64,8 +65,18 @@ impl Segment {
     /// # Errors
     /// The history file cannot be created.
     pub fn begin(spec: &SegmentSpec, timeline: Arc<Timeline>) -> io::Result<Self> {
+        Self::begin_with(Credentials::default(), spec, timeline)
+    }
+
+    /// Starts the segment's clients, which follow changes of `credentials`.
+    pub(crate) fn begin_with(
+        credentials: Credentials,
+        spec: &SegmentSpec,
+        timeline: Arc<Timeline>,
+    ) -> io::Result<Self> {
         let shared = Arc::new(SharedState {
             endpoints: spec.endpoints.clone(),
+            credentials,
             recorder: Recorder::create(&spec.history, spec.began)?,
             timeline,
             uncertain: Mutex::default(),
@@ -74,9 +85,14 @@ impl Segment {
         let seed = spec.seed ^ spec.number.rotate_left(32);
         let (mut clients, mut watchers) = (JoinSet::new(), JoinSet::new());
         let mut processes = 0..;
-        let mut worker = || {
+        let mut worker = |workload| {
             let process = processes.next().unwrap_or(0);
-            Worker::new(Arc::clone(&shared), process, seed.wrapping_add(process))
+            Worker::new(
+                Arc::clone(&shared),
+                workload,
+                process,
+                seed.wrapping_add(process),
+            )
         };
         let mut all_keys = Vec::new();
         for workload in &spec.workloads {
@@ -92,7 +108,7 @@ impl Segment {
             let prefix = format!("{workload}/{:05}/", spec.number);
             let keys = Arc::new(Keys::new(prefix, slots, uses_max));
             for _ in 0..spec.clients {
-                let (worker, keys) = (worker(), Arc::clone(&keys));
+                let (worker, keys) = (worker(Some(*workload)), Arc::clone(&keys));
                 match workload {
                     Workload::Register => clients.spawn(register::run(worker, keys)),
                     Workload::Counter => clients.spawn(counter::run(worker, keys)),
@@ -104,7 +120,7 @@ impl Segment {
                 };
             }
             if *workload == Workload::Watch {
-                watchers.spawn(watch::follow(worker(), Arc::clone(&keys)));
+                watchers.spawn(watch::follow(worker(Some(*workload)), Arc::clone(&keys)));
             }
             all_keys.push((*workload, keys));
         }
@@ -113,7 +129,7 @@ impl Segment {
             keys: all_keys,
             clients,
             watchers,
-            finalizer: worker(),
+            finalizer: worker(None),
             shared,
         })
     }

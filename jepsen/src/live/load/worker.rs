@@ -15,11 +15,13 @@ use catena_client::{Client, Error, Expect as SdkExpect, Options, ReadFrom, Swap,
 use catena_proto::rng::Rng;
 use parking_lot::Mutex;
 
+use super::Workload;
 use super::recorder::Recorder;
 use crate::check::json_lines::{end_line, invoke_line};
 use crate::check::json_watch::watch_line;
 use crate::check::operation::{Expect, Op, Outcome, Process, Response};
 use crate::check::watch::WatchRecord;
+use crate::live::testbed::Credentials;
 use crate::live::timeline::{OpOutcome, Timeline};
 
 /// Total timeout of an operation. It is short so that faults produce operations with unknown
@@ -36,6 +38,7 @@ const RECONNECT_ONE_IN: u64 = 400;
 pub(super) struct SharedState {
     /// The addresses of any nodes of the cluster.
     pub(super) endpoints: Vec<String>,
+    pub(super) credentials: Credentials,
     pub(super) recorder: Recorder,
     pub(super) timeline: Arc<Timeline>,
     /// Keys that a write with an unknown outcome may change at any later time.
@@ -49,6 +52,10 @@ pub(super) struct Worker {
     pub(super) process: Process,
     pub(super) rng: Rng,
     shared: Arc<SharedState>,
+    /// The workload whose user the client is; `None` for the operator.
+    workload: Option<Workload>,
+    /// The revision of the credentials with which `client` connected.
+    credentials_revision: u64,
     /// The SDK client; `None` while the worker is disconnected.
     client: Option<Client>,
     /// The number of values generated so far. Each value includes it, and is therefore unique.
@@ -56,11 +63,18 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    pub(super) fn new(shared: Arc<SharedState>, process: u64, seed: u64) -> Self {
+    pub(super) fn new(
+        shared: Arc<SharedState>,
+        workload: Option<Workload>,
+        process: u64,
+        seed: u64,
+    ) -> Self {
         Self {
             process: Process::new(process),
             rng: Rng::new(seed),
             shared,
+            workload,
+            credentials_revision: 0,
             client: None,
             writes: 0,
         }
@@ -137,7 +151,14 @@ impl Worker {
 
     /// Returns the SDK client, connecting first if necessary, or `None` if that fails.
     pub(super) async fn client(&mut self) -> Option<Client> {
-        if self.client.is_none() {
+        let credentials = &self.shared.credentials;
+        let revision = credentials.revision();
+        if self.client.is_none() || self.credentials_revision != revision {
+            self.credentials_revision = revision;
+            let connector = match self.workload {
+                Some(workload) => credentials.user(workload.name()),
+                None => credentials.operator(),
+            };
             let options = Options {
                 timeout: OPERATION_TIMEOUT,
                 connect_timeout: OPERATION_TIMEOUT,
@@ -147,8 +168,8 @@ impl Worker {
                 },
                 ..Options::default()
             };
-            let found = Client::connect(self.shared.endpoints.clone(), options).await;
-            self.client = found.ok();
+            let builder = Client::builder(self.shared.endpoints.clone()).options(options);
+            self.client = builder.connector(connector).connect().await.ok();
         }
         self.client.clone()
     }

@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use catena_client::node_status_at;
 use catena_proto::wire;
 use futures::future::join_all;
 
@@ -37,9 +36,10 @@ impl ChainHealth {
     /// Requests the status of every node, and builds the chains' health from the responses.
     pub(super) async fn new(testbed: &Testbed) -> Self {
         let nodes = testbed.members().filter(|m| matches!(m, Member::Node(_)));
+        let connector = testbed.connector();
         let statuses = join_all(nodes.map(async |node| {
             let addr = testbed.address(node).grpc.to_string();
-            node_status_at(&addr, STATUS_TIMEOUT).await.ok()
+            connector.node_status_at(&addr, STATUS_TIMEOUT).await.ok()
         }));
         let statuses: Vec<_> = statuses.await.into_iter().flatten().collect();
         Self::of(&statuses)

@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use catena_client::Masters;
 use catena_proto::ids::ClusterId;
 use catena_proto::wire;
 use catena_proto::wire::change_chain_request::Change;
@@ -24,7 +23,7 @@ use crate::live::disks::FaultyDisk;
 use crate::live::testbed::{Member, NetFaultHandle, Testbed};
 
 /// Time that a node has for a graceful shutdown.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
+pub(in crate::live) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout of one request to the masters.
 const MASTERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that the cluster has to recover on its own. It is generous because the machine may be busy;
@@ -293,20 +292,14 @@ impl<T: Fn(Phase)> Execution<'_, T> {
         }
     }
 
-    fn masters(&self) -> Masters {
-        let members = self.context.lab.members();
-        let masters = members.filter(|m| matches!(m, Member::Master(_)));
-        let addrs = masters.map(|m| self.context.lab.address(m).grpc.to_string());
-        Masters::new(addrs.collect(), self.context.cluster)
-    }
-
     async fn change(&self, shard_id: u64, change: Change) -> Result<(), String> {
         let request = wire::ChangeChainRequest {
             shard_id,
             change: Some(change),
             ..Default::default()
         };
-        let changed = self.masters().change_chain(request, MASTERS_TIMEOUT).await;
+        let masters = self.context.lab.masters(self.context.cluster);
+        let changed = masters.change_chain(request, MASTERS_TIMEOUT).await;
         changed.map(|_| ()).map_err(error_text)
     }
 

@@ -16,6 +16,7 @@ mod fault;
 mod kind;
 mod plan;
 
+pub(super) use executor::SHUTDOWN_TIMEOUT;
 pub use executor::{FaultContext, FaultEvent, Phase, execute};
 pub use fault::{Fault, Topology};
 pub use kind::Kind;

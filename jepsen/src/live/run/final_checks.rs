@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use catena_client::{Client, Options, ScanRange};
+use catena_client::{Client, ScanRange};
 use catena_proto::ids::Seq;
 
 use super::{Run, RunError, check_history, failed};
@@ -45,7 +45,7 @@ impl Run<'_> {
         let healed = Instant::now();
         let mut problem = None;
         while healed.elapsed() < self.timeout_for(HEALTHY_TIMEOUT) {
-            let status = probe::poll(&self.members).await;
+            let status = probe::poll(&self.members, &self.context.lab.connector()).await;
             problem = status.first_problem(&self.members, self.plan.replicas);
             if problem.is_none() {
                 break;
@@ -159,7 +159,11 @@ impl Run<'_> {
                 Member::Node(_) => Some(addr.clone()),
                 Member::Master(_) => None,
             });
-        Client::connect(endpoints.collect::<Vec<_>>(), Options::default()).await
+        let builder = Client::builder(endpoints.collect::<Vec<_>>());
+        builder
+            .connector(self.context.lab.connector())
+            .connect()
+            .await
     }
 
     /// Checks that no process exited unexpectedly. In a run with disk faults, a node may exit with

@@ -23,6 +23,7 @@ use super::load::ledger::Ledger;
 use super::load::segment::{Segment, SegmentSpec};
 use super::nemesis::{self, FaultContext, FaultEvent, Kind, Phase, Topology};
 use super::probe;
+use super::secure::{Journal, Secured};
 use super::summary::{FaultRecord, Summary};
 use super::testbed::{Member, TestbedError};
 use super::timeline::Timeline;
@@ -85,6 +86,8 @@ pub enum Progress {
 struct Run<'a> {
     context: &'a FaultContext<'a>,
     plan: &'a Plan,
+    secured: Option<&'a Secured<'a>>,
+    journal: &'a Journal<'a>,
     report: &'a (dyn Fn(Progress) + Sync),
     began: Instant,
     members: Vec<(Member, String)>,
@@ -119,7 +122,22 @@ pub async fn run(
     stop_requested: impl Future<Output = ()>,
     report: &(dyn Fn(Progress) + Sync),
 ) -> Result<Summary, RunError> {
+    run_with(None, context, plan, stop_requested, report).await
+}
+
+/// Like [`run`], with the security operations and checks of `secured`.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_with(
+    secured: Option<&Secured<'_>>,
+    context: &FaultContext<'_>,
+    plan: &Plan,
+    stop_requested: impl Future<Output = ()>,
+    report: &(dyn Fn(Progress) + Sync),
+) -> Result<Summary, RunError> {
     let began = Instant::now();
+    let journal = Journal::new(began, report);
     let members: Vec<_> = context
         .lab
         .members()
@@ -129,6 +147,8 @@ pub async fn run(
     let run = Run {
         context,
         plan,
+        secured,
+        journal: &journal,
         report,
         began,
         members: members.clone(),
@@ -145,7 +165,7 @@ pub async fn run(
     };
     tokio::select! {
         summary = run.execute(stop_requested) => summary,
-        never = probe::watch(&members, &timeline) => never,
+        never = probe::watch(context.lab, &members, &timeline) => never,
     }
 }
 
@@ -167,7 +187,16 @@ impl Run<'_> {
         while let Some(checked) = self.checks.join_next().await {
             self.record_results(checked)?;
         }
+        if let Some(secured) = self.secured {
+            self.report_stage("checking the access rules");
+            let [_, writes] = self.timeline.snapshot().totals();
+            let checks = secured.final_checks(self.plan, self.journal, &writes, self.is_cut_short);
+            final_checks.extend(Box::pin(checks).await);
+        }
         final_checks.push(self.check_exits());
+        let mut faults: Vec<FaultRecord> = self.faults.into_values().collect();
+        faults.extend(self.journal.records());
+        faults.sort_by_key(|fault| fault.from);
         Ok(Summary {
             seed: self.plan.seed,
             length: self.began.elapsed(),
@@ -175,7 +204,7 @@ impl Run<'_> {
             is_cut_short: self.is_cut_short,
             members: self.members.iter().map(|(member, _)| *member).collect(),
             record: self.timeline.snapshot(),
-            faults: self.faults.into_values().collect(),
+            faults,
             standings: self.results,
             endings: final_checks,
             chapters: self.segments,
@@ -201,8 +230,8 @@ impl Run<'_> {
             self.plan.length,
         );
         let (sender, mut events) = mpsc::unbounded_channel();
-        let context = self.context;
-        let length = self.plan.length;
+        let (context, plan) = (self.context, self.plan);
+        let (secured, journal) = (self.secured, self.journal);
         let (stop_sender, stopping) = watch::channel(false);
         let stop = || {
             let mut stopping = stopping.clone();
@@ -214,11 +243,18 @@ impl Run<'_> {
             let all = nemesis::execute(&planned, context, stop(), report);
             let time = async {
                 tokio::select! {
-                    () = tokio::time::sleep(length) => {}
+                    () = tokio::time::sleep(plan.length) => {}
                     () = stop() => {}
                 }
             };
-            tokio::join!(all, time);
+            let security = async {
+                let Some(secured) = secured else { return };
+                tokio::select! {
+                    () = Box::pin(secured.operate(plan, journal)) => {}
+                    () = stop() => {}
+                }
+            };
+            tokio::join!(all, time, security);
         };
         let (mut faults, mut stop_requested) =
             (std::pin::pin!(faults), std::pin::pin!(stop_requested));
@@ -336,7 +372,8 @@ impl Run<'_> {
             history: history.clone(),
             began: self.began,
         };
-        let segment = Segment::begin(&spec, Arc::clone(&self.timeline))
+        let credentials = self.context.lab.credentials().clone();
+        let segment = Segment::begin_with(credentials, &spec, Arc::clone(&self.timeline))
             .map_err(|why| failed(history, why))?;
         segment.note(&format!(
             "seed {}, segment {}; {} processes and their clients",

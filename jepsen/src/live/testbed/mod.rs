@@ -21,6 +21,7 @@
 //! | `relay` | packet delays |
 //! | `process` | starts, signals and reaps one process |
 //! | `clock` | wall-clock skew |
+//! | `credentials` | the connectors of the harness's own clients |
 //! | `tool` | runs `ip`, `nft` and `tc` |
 
 #![allow(
@@ -29,6 +30,7 @@
 )]
 
 mod clock;
+mod credentials;
 mod hosts;
 mod member;
 mod net_faults;
@@ -41,11 +43,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use catena_client::{Connector, Masters};
+use catena_proto::ids::ClusterId;
 use parking_lot::Mutex;
 use rustix::process::Signal;
 
 use clock::Clocks;
 pub(crate) use clock::library as clock_library;
+pub(crate) use credentials::Credentials;
 use hosts::Hosts;
 pub use member::{Addresses, Member, Peer};
 use net_faults::NetFaultId;
@@ -106,6 +111,7 @@ pub struct Testbed {
     /// The members' network namespaces; `None` if the testbed runs on loopback.
     hosts: Option<tokio::sync::Mutex<Hosts>>,
     clocks: Option<Clocks>,
+    credentials: Credentials,
     spawner: process::Spawner,
     processes: Mutex<BTreeMap<Member, Process>>,
     /// Members that were removed permanently.
@@ -131,6 +137,7 @@ impl Testbed {
             addresses,
             hosts,
             clocks: None,
+            credentials: Credentials::default(),
             spawner: process::Spawner::start()?,
             processes: Mutex::default(),
             retired: Mutex::default(),
@@ -154,6 +161,23 @@ impl Testbed {
     #[must_use]
     pub const fn sandbox(&self) -> &Sandbox {
         &self.sandbox
+    }
+
+    /// Returns the connector with which the harness inspects and operates the cluster.
+    #[must_use]
+    pub fn connector(&self) -> Connector {
+        self.credentials.operator()
+    }
+
+    pub(crate) const fn credentials(&self) -> &Credentials {
+        &self.credentials
+    }
+
+    /// Returns a client for the masters of `cluster`.
+    pub(crate) fn masters(&self, cluster: ClusterId) -> Masters {
+        let masters = self.members().filter(|m| matches!(m, Member::Master(_)));
+        let addrs = masters.map(|master| self.address(master).grpc.to_string());
+        Masters::new_with(self.connector(), addrs.collect(), cluster)
     }
 
     /// Returns the members in order, except retired ones.
@@ -210,9 +234,13 @@ impl Testbed {
         if self.pid(member).is_some() {
             return Ok(());
         }
-        let launch = self.with(member, |process| process.launch().clone());
-        self.start(member, launch.ok_or(TestbedError::Nobody(member))?)
-            .await
+        let launch = self.launch(member).ok_or(TestbedError::Nobody(member))?;
+        self.start(member, launch).await
+    }
+
+    /// Returns the command for the member's next start, or `None` if it was never started.
+    pub(crate) fn launch(&self, member: Member) -> Option<Launch> {
+        self.with(member, |process| process.launch().clone())
     }
 
     /// Sets the command for the member's next start. A running process is not affected.
@@ -253,6 +281,11 @@ impl Testbed {
     /// Resumes a paused process with SIGCONT.
     pub fn resume(&self, member: Member) {
         self.with(member, |process| process.signal(Signal::CONT));
+    }
+
+    /// Makes a process reload its files with SIGHUP.
+    pub(crate) fn hang_up(&self, member: Member) {
+        self.with(member, |process| process.signal(Signal::HUP));
     }
 
     /// Returns the pid of a running or paused member.

@@ -69,6 +69,7 @@ pub(super) fn check_flags(args: &LiveArgs) -> Result<(), Failure> {
         let flags = vec![
             ("another workload", has_others),
             ("--faults", has_faults),
+            ("--secure", args.secure.is_some()),
             ("--history", args.history.is_some()),
             ("--report", args.report.is_some()),
             ("--engine memory", args.engine == EngineKind::Memory),
@@ -129,7 +130,7 @@ pub(super) async fn run(
         bootstrap.settings = true;
     }
     let budget = Some(plan.memory_budget_bytes.saturating_mul(args.nodes.into()));
-    super::start(args, seed, &layout, &description, &testbed, budget).await?;
+    super::start(args, seed, &layout, &description, &testbed, budget, None).await?;
 
     let progress = |line: &str| note(&format!("{line}\n"));
     let summary = ageing::run(&cluster, &plan, sandbox.stop_requested(), &progress).await;

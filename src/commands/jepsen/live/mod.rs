@@ -2,6 +2,7 @@
 //! history.
 
 mod ageing;
+mod secure;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,6 +17,7 @@ use catena_jepsen::live::nemesis::{FaultContext, Kind, Phase};
 use catena_jepsen::live::outage::Outage;
 use catena_jepsen::live::report;
 use catena_jepsen::live::run::{self, Plan, Progress};
+use catena_jepsen::live::secure::{Mode, Secured};
 use catena_jepsen::live::summary::Summary;
 use catena_jepsen::live::testbed::{self, Launch, Member, Sandbox, Testbed};
 
@@ -55,6 +57,8 @@ Examples:
   catena jepsen live --hours 10 --report night.html
   catena jepsen live --seed 7 --dir run7                 # repeat seed 7; keep data and logs
   catena jepsen live --without masters,store --faults kill,power-cut,rolling-restart
+  catena jepsen live --secure                            # with TLS, users and CA rotations
+  catena jepsen live --secure=migrate --seconds 1        # from plaintext, with no failed write
   catena jepsen live --workload ageing --seconds 1200    # deletes, expiry and full disks")]
 pub(crate) struct LiveArgs {
     /// Length of the fault phase in seconds; healing, final reads and checking follow it [default:
@@ -70,6 +74,11 @@ pub(crate) struct LiveArgs {
     /// Control plane components to remove for the whole run: `masters`, `store`, or both
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     without: Vec<Outage>,
+    /// Use TLS and users. `rotate` replaces certificates, CAs and tokens during the faults;
+    /// `migrate` secures a plaintext cluster by rolling restarts, without faults, and runs until
+    /// that is done [default without a value: rotate]
+    #[arg(long, value_name = "MODE", num_args = 0..=1, default_missing_value = "rotate", value_parser = secure::mode_parser())]
+    secure: Option<Mode>,
     /// List the faults, and whether this machine supports each
     #[arg(long)]
     list_faults: bool,
@@ -163,6 +172,7 @@ fn kinds(list: &str) -> Result<FaultKinds, String> {
 /// Runs the test and returns its verdict as the exit status.
 pub(crate) fn run(args: LiveArgs, output: &mut Output) -> Result<ExitCode, Failure> {
     ageing::check_flags(&args)?;
+    secure::check_flags(&args)?;
     // This may re-execute the program inside new namespaces, which end when that child exits.
     match testbed::enter().map_err(|why| testbed_failed(&why))? {
         testbed::Entered::Outside(status) => Ok(ExitCode::from(status)),
@@ -217,7 +227,9 @@ async fn live(args: LiveArgs, sandbox: Sandbox, output: &mut Output) -> Result<E
     }
     let disks = disks(&args, &kinds, &layout, seed)?;
     let cluster = cluster(&args, &testbed)?;
-    start(&args, seed, &layout, &cluster, &testbed, None).await?;
+    let secured = secure::create(&args, &layout, &cluster, &testbed)?;
+    let secured = secured.as_ref();
+    start(&args, seed, &layout, &cluster, &testbed, None, secured).await?;
     let tools = FaultContext {
         lab: &testbed,
         cluster: cluster.cluster_id,
@@ -237,7 +249,8 @@ async fn live(args: LiveArgs, sandbox: Sandbox, output: &mut Output) -> Result<E
         replicas: args.replicas(),
         history: args.history.clone().unwrap_or_else(|| HISTORY.into()),
     };
-    let summary = run::run(&tools, &plan, sandbox.stop_requested(), &print_progress).await;
+    let stop = sandbox.stop_requested();
+    let summary = run::run_with(secured, &tools, &plan, stop, &print_progress).await;
     let summary = summary.map_err(|why| {
         Failure::local(
             "jepsen live",
@@ -345,6 +358,7 @@ async fn start(
     cluster: &ClusterFile,
     testbed: &Testbed,
     memory_budget: Option<u64>,
+    secured: Option<&Secured<'_>>,
 ) -> Result<(), Failure> {
     store::create(layout)?;
     note(&format!(
@@ -352,7 +366,7 @@ async fn start(
         args.nodes, args.masters
     ));
     tokio::select! {
-        served = bring_up(layout, cluster, testbed, memory_budget) => served?,
+        served = bring_up(layout, cluster, testbed, memory_budget, secured) => served?,
         () = testbed.sandbox().stop_requested() => return Err(stopped()),
     }
     for outage in &args.without {
@@ -369,13 +383,22 @@ async fn bring_up(
     cluster: &ClusterFile,
     testbed: &Testbed,
     memory_budget: Option<u64>,
+    secured: Option<&Secured<'_>>,
 ) -> Result<(), Failure> {
-    for (member, launch) in launches(layout, cluster, memory_budget)? {
+    let launches = |cluster| {
+        let mut all = launches(layout, cluster, memory_budget)?;
+        for (member, launch) in &mut all {
+            let flags = secured.map(|secured| secured.initial_flags(*member));
+            launch.cmd.extend(flags.unwrap_or_default());
+        }
+        Ok::<_, Failure>(all)
+    };
+    for (member, launch) in launches(cluster)? {
         let started = testbed.start(member, launch).await;
         started.map_err(|why| testbed_failed(&why))?;
     }
-    let plaintext = catena_client::Connector::default();
-    let serving = bring_up::under_masters(cluster, &plaintext);
+    let connector = testbed.connector();
+    let serving = bring_up::under_masters(cluster, &connector);
     let serving = tokio::time::timeout(BRING_UP_TIMEOUT, serving);
     if serving.await.is_err() {
         let unexpected_exits = testbed.unexpected_exits();
@@ -398,10 +421,16 @@ async fn bring_up(
         to_bootstrap: None,
         ..cluster.clone()
     };
-    for (member, launch) in launches(layout, &restarted, memory_budget)? {
+    for (member, launch) in launches(&restarted)? {
         testbed.set_launch(member, launch);
     }
-    Ok(())
+    match secured {
+        Some(secured) => secured
+            .prepare()
+            .await
+            .map_err(|why| secure::setup_failed(&why)),
+        None => Ok(()),
+    }
 }
 
 /// Returns the command line and log file of each process of the cluster.
@@ -428,6 +457,9 @@ pub(super) fn launches(
 /// Returns the selected faults that this machine and cluster support, and prints which ones are
 /// skipped.
 fn available_faults(args: &LiveArgs, sandbox: &Sandbox) -> Result<Vec<Kind>, Failure> {
+    if args.secure == Some(Mode::Migrate) {
+        return Ok(Vec::new());
+    }
     let mut available_faults = Vec::new();
     let mut last = None;
     for kind in args.faults.as_ref().map_or(Kind::ALL, |kinds| &kinds.0) {
