@@ -36,8 +36,20 @@ pub(crate) struct Dial {
     pub(crate) seed: u64,
 }
 
+/// Ends a pipe's outgoing stream when it is dropped. The transport polls that stream in a task of
+/// its own, which would otherwise keep the connection open.
+struct CloseOnDrop<'a>(&'a Pipe);
+
+impl Drop for CloseOnDrop<'_> {
+    fn drop(&mut self) {
+        let why = Arc::from("the connection's task has ended");
+        self.0.disconnect(&why, &why);
+    }
+}
+
 /// Keeps the pipe connected until the task is aborted.
 pub(crate) async fn keep_connected(pipe: Arc<Pipe>, dial: Dial) {
+    let _close = CloseOnDrop(&pipe);
     let backoff = ExponentialBuilder::new()
         .with_min_delay(RECONNECT_MIN)
         .with_max_delay(RECONNECT_MAX)
