@@ -10,6 +10,7 @@
 #[path = "../harness/mod.rs"]
 mod harness;
 
+mod access_cli;
 mod admin_cli;
 mod blocked_reads;
 mod catch_up;
