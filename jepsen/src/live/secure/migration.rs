@@ -1,5 +1,9 @@
 //! Takes a plaintext cluster to required TLS and enforced authorization by rolling restarts.
 
+#![allow(clippy::disallowed_methods, reason = "runtime: waits for a heartbeat")]
+
+use std::time::Duration;
+
 use catena_security::{AuthMode, TlsMode};
 
 use super::{Journal, Secured, ensure, eventually, text};
@@ -9,6 +13,9 @@ use crate::live::testbed::{Launch, Member};
 
 /// The name of a step in the summary.
 pub(super) const MIGRATION_STEP: &str = "migration-step";
+/// Pause after the restart of a master, which exceeds the leader's heartbeat interval. A node that
+/// stops before its first heartbeat does not hand over its chains, and rejoins only after a backoff.
+const HEARTBEAT_WAIT: Duration = Duration::from_millis(1500);
 
 /// A step of the migration, which is complete on every process before the next begins.
 #[derive(Clone, Copy)]
@@ -80,6 +87,9 @@ impl Secured<'_> {
                 format!("{member} runs in the modes {modes:?}")
             })?;
             eventually(|| self.check_healthy(replicas)).await?;
+            if matches!(member, Member::Master(_)) {
+                tokio::time::sleep(HEARTBEAT_WAIT).await;
+            }
         }
         Ok(())
     }
