@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use catena_client::Masters;
+use catena_client::{Cause, Masters};
 use catena_proto::access::{AccessChange, AccessVersion};
 use catena_proto::wire::NodeAccessVersion;
 use serde::Serialize;
@@ -82,6 +82,10 @@ impl Request {
             Ok(version) => version,
             Err(error) => {
                 let mut failure = Failure::write(&self.what, &error);
+                if matches!(error.cause(), Cause::Refused(_)) && error.security().is_none() {
+                    // The SDK's help is about chains, and the masters' message names the fix.
+                    failure.help.clear();
+                }
                 match token {
                     Some(token) if error.is_unknown() => {
                         match output.is_json() {
