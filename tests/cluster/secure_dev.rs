@@ -57,7 +57,11 @@ fn a_secured_cluster_serves_its_admin_and_its_user_until_they_are_revoked() {
 
     // The cluster starts without the flag, and without the admin that it prints.
     let printed_admin = certs.join("admin-dev.pem");
-    as_bob(&cluster, &["cert", "revoke", text(&printed_admin)]).ended(0);
+    let own = run(&cluster, false, &["cert", "revoke", text(&printed_admin)]).ended(0);
+    assert!(own.stderr.contains("your own access"), "{}", own.stderr);
+    wait_until("the node has the revocation", || {
+        run(&cluster, false, &["get", "k"]).status == 7
+    });
     cluster.stop(Signal::TERM);
     let cluster = Cluster::start_with_masters(&["--dir", dir]);
     run(&cluster, false, &["get", "k"]).ended(7);

@@ -60,6 +60,8 @@ struct Spread {
     /// The nodes that have not stored the change; `None` if the leader never reported them.
     behind: Option<Vec<u64>>,
     is_timed_out: bool,
+    /// True if the masters no longer accept the caller, whose own access the change has ended.
+    is_caller_refused: bool,
 }
 
 impl Request {
@@ -167,13 +169,21 @@ impl Request {
             waited = masters.wait_for_access(version, self.wait.wait_timeout) => waited,
             never = show_progress => never,
         };
-        let lagging = match waited {
-            Ok(behind) if behind.is_empty() => Some(Vec::new()),
-            _ => lagging().await,
+        let (lagging, is_timed_out) = match waited {
+            Ok(behind) if behind.is_empty() => (Some(Vec::new()), false),
+            Err(error) if error.security().is_some() => (None, false),
+            _ => {
+                let nodes = lagging().await;
+                let is_awaited =
+                    |nodes: &Vec<NodeAccessVersion>| nodes.iter().any(|it| it.connected);
+                let is_timed_out = nodes.as_ref().is_none_or(is_awaited);
+                (nodes, is_timed_out)
+            }
         };
         Spread {
             behind: lagging.as_deref().map(ids),
-            is_timed_out: lagging.is_none_or(|nodes| nodes.iter().any(|node| node.connected)),
+            is_timed_out,
+            is_caller_refused: lagging.is_none() && !is_timed_out,
         }
     }
 
@@ -200,6 +210,12 @@ impl Request {
                 why,
                 help,
             ));
+        }
+        if spread.is_caller_refused {
+            note(
+                "warning: the change has ended your own access, so the nodes were not awaited\n\
+                 help: another admin can check them with `catena security status`\n",
+            );
         }
         if let Some(behind) = behind.map(nodes) {
             note(&format!(
