@@ -13,7 +13,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use catena_daemon::private_dir::FILE_MODE;
-use catena_input::{limits, text};
+use catena_input::{limits, pem, text};
 use catena_proto::access::Identity;
 use catena_proto::ids::ClusterId;
 use catena_security::issue::Issued;
@@ -112,7 +112,10 @@ impl CertDir {
         let text =
             text::read_file(&path, limits::CONFIG).map_err(|why| read_failed(&path, &why))?;
         let (mut blocks, mut open) = (Vec::new(), None::<String>);
-        for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
+        for line in pem::normalize(&text)
+            .lines()
+            .filter(|line| !line.is_empty())
+        {
             if line == BEGIN {
                 open = Some(String::new());
             }

@@ -20,9 +20,7 @@ impl PemFile {
         let text = text::read_file(path, limits::CONFIG).map_err(|why| {
             SecurityError::file(path, format!("cannot read it as a PEM file: {why}"))
         })?;
-        // The PEM reader needs its markers at the start of a line, but a pasted block is often
-        // indented.
-        let text = text.lines().flat_map(|line| [line.trim(), "\n"]).collect();
+        let text = catena_input::pem::normalize(&text);
         let path = path.to_owned();
         Ok(Self { path, text })
     }

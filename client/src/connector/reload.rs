@@ -49,9 +49,7 @@ impl Source {
         let text = text.map_err(|why| format!("cannot read {self:?}: {why}"))?;
         Ok(Input {
             source: self.clone(),
-            // The PEM reader needs its markers at the start of a line, but a pasted block is often
-            // indented.
-            text: text.lines().flat_map(|line| [line.trim(), "\n"]).collect(),
+            text: catena_input::pem::normalize(&text),
         })
     }
 }
