@@ -148,7 +148,7 @@ pub(super) async fn run(
             state: state.ok(),
         }
     };
-    let requests = futures::stream::iter(masters.chain(nodes)).map(|process| ask(process));
+    let requests = futures::stream::iter(masters.chain(nodes)).map(ask);
     let lines: Vec<ProcessLine> = requests.buffered(REQUESTS_IN_FLIGHT_MAX).collect().await;
     if output.is_json() {
         return lines.iter().try_for_each(|line| output.json(line));
