@@ -308,7 +308,12 @@ fn resolve_start_mode(
         Some(StartMode::Restore(file)) => file,
     };
     match read_backup(file, config.cluster, security) {
-        Ok(state) => Ok((Some(raft::InitMode::Restored(Arc::new(state))), None)),
+        Ok((state, format)) => {
+            if !raft::is_used(&config.dir) {
+                tracing::info!(file = %file.display(), format, "restoring");
+            }
+            Ok((Some(raft::InitMode::Restored(Arc::new(state))), None))
+        }
         // The backup is needed only for the first start, and may have been deleted since.
         Err(_) if raft::is_used(&config.dir) => Ok((None, None)),
         Err(why) => Err(StartError::Backup {
@@ -318,16 +323,27 @@ fn resolve_start_mode(
     }
 }
 
+/// Returns the state to restore, and the name of the file's format.
 fn read_backup(
     file: &Path,
     cluster: ClusterId,
     security: &Security,
-) -> Result<MasterState, String> {
+) -> Result<(MasterState, &'static str), String> {
     let bytes = catena_input::text::read_bytes(file, catena_input::limits::BACKUP);
     let bytes = Bytes::from(bytes.map_err(|error| error.to_string())?);
     let backup = Backup::read(&bytes).map_err(|error| error.to_string())?;
     // An object from the snapshot store is no more trustworthy here than it is to a node.
-    if snapshot::decode(&bytes, Some(cluster)).is_ok() {
+    let is_snapshot = snapshot::decode(&bytes, None).is_ok();
+    let name = file.file_name().and_then(|name| name.to_str());
+    let is_named_snapshot = name.and_then(snapshot::position).is_some();
+    if is_named_snapshot && !is_snapshot && security.tls() == TlsMode::Require {
+        return Err(
+            "it has the name of a snapshot, but holds an unsigned backup, which no master writes \
+             to the store: use another snapshot, or a file from `catena backup create`"
+                .to_owned(),
+        );
+    }
+    if is_snapshot && backup.cluster() == Some(cluster) {
         security.verify_snapshot(&bytes).map_err(|why| {
             format!(
                 "{why}: use a backup or a signed snapshot; if you trust this one, restore it with \
@@ -335,6 +351,11 @@ fn read_backup(
             )
         })?;
     }
+    let format = match is_snapshot {
+        true if security.tls() == TlsMode::Require => "signed snapshot",
+        true => "unverified snapshot",
+        false => "backup",
+    };
     match backup.cluster() {
         Some(theirs) if theirs != cluster => Err(format!(
             "it belongs to cluster {theirs}, but this master to cluster {cluster}: set \
@@ -343,6 +364,7 @@ fn read_backup(
         _ => backup
             .state
             .restored(clock::wall())
+            .map(|state| (state, format))
             .map_err(|error| error.to_string()),
     }
 }
