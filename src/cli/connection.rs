@@ -70,7 +70,7 @@ impl clap::Args for ConnectionArgs {
             of_key(Setting::Endpoints, "CATENA_ENDPOINTS", "LIST",
                 "Comma-separated HOST:PORT addresses of any nodes or masters; the others are discovered"),
             flag(PROFILE, "CATENA_PROFILE", "NAME",
-                "Named endpoints and credentials; see `catena profile`"),
+                "Named endpoints and credentials; as a flag, it hides the other connection variables"),
             of_key(Setting::CaFile, "CATENA_CA_FILE", "FILE",
                 "CA certificates that verify the servers; turns on TLS, as does an https:// endpoint"),
             of_key(Setting::CertFile, "CATENA_CERT_FILE", "FILE", "Client certificate to authenticate with"),
@@ -107,13 +107,11 @@ impl clap::FromArgMatches for ConnectionArgs {
             }
         };
         let token = std::env::var_os("CATENA_TOKEN").filter(|token| !token.is_empty());
-        Ok(Self {
-            flags: layer(ValueSource::CommandLine),
-            variables: Layer {
-                token: token.map(|token| token.to_string_lossy().into_owned()),
-                ..layer(ValueSource::EnvVariable)
-            },
-        })
+        let variables = Layer {
+            token: token.map(|token| token.to_string_lossy().into_owned()),
+            ..layer(ValueSource::EnvVariable)
+        };
+        Ok(Self::new(layer(ValueSource::CommandLine), variables))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -123,6 +121,15 @@ impl clap::FromArgMatches for ConnectionArgs {
 }
 
 impl ConnectionArgs {
+    /// Drops the variables if `--profile` is given, because they may describe another cluster.
+    fn new(flags: Layer, variables: Layer) -> Self {
+        let variables = match flags.profile {
+            Some(_) => Layer::default(),
+            None => variables,
+        };
+        Self { flags, variables }
+    }
+
     /// Returns the settings that are on the command line.
     pub(crate) const fn flags(&self) -> &Settings {
         &self.flags.settings
@@ -359,7 +366,7 @@ mod tests {
     fn resolve(flags: &str, variables: &str) -> Result<Connection, Failure> {
         let (flags, variables) = (layer(flags), layer(variables));
         let profiles = || Profiles::parse("/etc/profiles.toml".into(), FILE.into());
-        ConnectionArgs { flags, variables }.resolve(profiles)
+        ConnectionArgs::new(flags, variables).resolve(profiles)
     }
 
     #[test]
@@ -422,9 +429,16 @@ mod tests {
     }
 
     #[test]
+    fn the_profile_flag_hides_all_variables() {
+        let variables = "endpoints=e:1 ca-file=v cert-file=c key-file=k server-name=n token=t";
+        let found = resolve("profile=default", variables).expect("valid");
+        let expected = layer("endpoints=d:1 token-file=/etc/default.token");
+        assert_eq!((found.settings, found.token), (expected.settings, None));
+    }
+
+    #[test]
     fn credentials_of_a_profile_stay_with_its_endpoints() {
         for (flags, variables) in [
-            ("profile=prod", "endpoints=e:1"),
             ("endpoints=p:1,e:1", "profile=prod"),
             ("", "profile=prod endpoints=e:1"),
         ] {

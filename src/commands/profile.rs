@@ -16,7 +16,8 @@ use crate::cli::profiles::{Profiles, Setting, Settings};
 pub(super) const HELP: &str = "\
 Profiles are in the file CATENA_PROFILES_FILE, by default ~/.config/catena/profiles.toml. Select one
 with --profile or CATENA_PROFILE. The profile `default` applies if none is selected and no endpoints
-are given. Flags override variables, which override the profile.
+are given. Flags override variables, which override the profile; but with the flag --profile, all
+connection variables are ignored, including CATENA_TOKEN.
 
 Examples:
   catena profile set prod --endpoints db1:7401,db2:7401 --ca-file ca.pem --token-file alice.token
