@@ -5,6 +5,7 @@
 //! ca.key                      the key of the CA that signs
 //! ca-old-N.pem, ca-old-N.key  former versions of those two files; a CA key is never deleted
 //! node-1.pem, node-1.key      likewise master-ID, admin-NAME and user-NAME
+//! node-1-old-N.pem            a replaced certificate, without its key, so that it can be revoked
 //! ```
 
 use std::fs::{DirBuilder, File, Permissions};
@@ -26,6 +27,8 @@ use crate::cli::exit::Failure;
 pub(crate) const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// The mode of a new certificate file, which holds no secret.
 const PUBLIC_MODE: u32 = 0o644;
+/// The text between the name of a replaced certificate and its number.
+const OLD: &str = "-old-";
 
 /// A certificate directory, locked against other commands that write it.
 #[derive(Debug)]
@@ -94,6 +97,19 @@ impl CertDir {
         Ok(kept)
     }
 
+    /// Copies the certificate of `identity` to an unused name, and returns the copy.
+    pub(crate) fn keep_old_certificate(&self, identity: &Identity) -> Result<PathBuf, Failure> {
+        let (from, stem) = (self.files_of(identity).cert, stem_of(identity));
+        let mut names = (1..u32::MAX).map(|n| pair(&self.path, &format!("{stem}{OLD}{n}")));
+        let old = names.find(|old| existing(old).is_none());
+        let old = old.ok_or_else(|| write_failed(&from, &io::ErrorKind::AlreadyExists.into()))?;
+        let text =
+            text::read_file(&from, limits::CONFIG).map_err(|why| read_failed(&from, &why))?;
+        // The file may also hold the key.
+        write_public(&old.cert, certificate_blocks(&text).concat().as_bytes())?;
+        Ok(old.cert)
+    }
+
     /// Writes a new CA, which is trusted together with the PEM blocks `others`. The key comes last,
     /// so that after an interruption the old key still has its certificate in the bundle.
     pub(crate) fn write_ca(&self, ca: &Issued, others: &[String]) -> Result<(), Failure> {
@@ -105,31 +121,42 @@ impl CertDir {
 
     /// Returns the certificates in `ca.pem`, each with its PEM block.
     pub(crate) fn bundle(&self) -> Result<Vec<(CertificateInfo, String)>, Failure> {
-        const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-        const END: &str = "-----END CERTIFICATE-----";
         let path = self.ca().cert;
         let infos = read_certificates(&path)?;
         let text =
             text::read_file(&path, limits::CONFIG).map_err(|why| read_failed(&path, &why))?;
-        let (mut blocks, mut open) = (Vec::new(), None::<String>);
-        for line in pem::normalize(&text)
-            .lines()
-            .filter(|line| !line.is_empty())
-        {
-            if line == BEGIN {
-                open = Some(String::new());
-            }
-            if let Some(block) = &mut open {
-                block.extend([line, "\n"]);
-            }
-            blocks.extend(open.take_if(|_| line == END));
-        }
+        let blocks = certificate_blocks(&text);
         if blocks.len() != infos.len() {
             let why = text::invalid("each BEGIN and END marker needs a line of its own");
             return Err(read_failed(&path, &why));
         }
         Ok(infos.into_iter().zip(blocks).collect())
     }
+}
+
+/// Returns the PEM blocks of the certificates in `text`.
+fn certificate_blocks(text: &str) -> Vec<String> {
+    const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+    const END: &str = "-----END CERTIFICATE-----";
+    let (mut blocks, mut open) = (Vec::new(), None::<String>);
+    for line in pem::normalize(text).lines().filter(|line| !line.is_empty()) {
+        if line == BEGIN {
+            open = Some(String::new());
+        }
+        if let Some(block) = &mut open {
+            block.extend([line, "\n"]);
+        }
+        blocks.extend(open.take_if(|_| line == END));
+    }
+    blocks
+}
+
+/// Returns true for a file from [`CertDir::keep_old_certificate`]. A holder whose own name ends in
+/// that way has a key file.
+pub(crate) fn is_old_certificate(path: &Path) -> bool {
+    let stem = path.file_stem().and_then(|stem| stem.to_str());
+    let number = stem.and_then(|stem| stem.rsplit_once(OLD)?.1.parse::<u32>().ok());
+    number.is_some() && !path.with_extension("key").exists()
 }
 
 /// Returns the files of the CA in `dir`.
@@ -139,7 +166,11 @@ pub(crate) fn ca_files(dir: &Path) -> KeyPairFiles {
 
 /// Returns the files of an identity in `dir`.
 pub(crate) fn identity_files(dir: &Path, identity: &Identity) -> KeyPairFiles {
-    pair(dir, &identity.to_string().replace('/', "-"))
+    pair(dir, &stem_of(identity))
+}
+
+fn stem_of(identity: &Identity) -> String {
+    identity.to_string().replace('/', "-")
 }
 
 fn pair(dir: &Path, stem: &str) -> KeyPairFiles {

@@ -72,6 +72,14 @@ impl Global {
         self.resolved().ok()?.path(profiles::Setting::CaFile).ok()?
     }
 
+    /// Returns the file with the client certificate, if one is set.
+    pub(crate) fn cert_file(&self) -> Option<std::path::PathBuf> {
+        self.resolved()
+            .ok()?
+            .path(profiles::Setting::CertFile)
+            .ok()?
+    }
+
     /// Connects a client to the cluster.
     pub(crate) async fn connect(&self, options: Options) -> Result<Client, Failure> {
         let builder = Client::builder(self.endpoints()?).connector(self.connector()?);

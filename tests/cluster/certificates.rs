@@ -50,6 +50,15 @@ fn certificates_are_private_and_replaced_only_on_request() {
     assert_eq!(renewed["hosts"], node["hosts"]);
     assert_eq!(renewed["replaced_key"], node["key"]);
     assert_ne!(renewed["key"], node["key"]);
+    let kept = renewed["replaced_file"].as_str().expect("a path");
+    assert!(kept.ends_with("node-1-old-1.pem") && !certs.join("node-1-old-1.key").exists());
+    assert!(
+        run_in(dir, "cert node 1 --force")
+            .ended(0)
+            .text()
+            .contains("node-1-old-2.pem")
+    );
+    assert_eq!(cert(dir, "show certs/node-1-old-1.pem")["key"], node["key"]);
     assert_eq!(mode(&certs.join("node-1.key")), 0o600);
 
     let master = run_in(dir, "cert master 1").ended(0);

@@ -57,7 +57,17 @@ fn a_secured_cluster_serves_its_admin_and_its_user_until_they_are_revoked() {
 
     // The cluster starts without the flag, and without the admin that it prints.
     let printed_admin = certs.join("admin-dev.pem");
-    let own = run(&cluster, false, &["cert", "revoke", text(&printed_admin)]).ended(0);
+    for (file, holder) in [
+        (&printed_admin, "this command"),
+        (&certs.join("node-1.pem"), "node 1"),
+    ] {
+        let refusal = run(&cluster, false, &["cert", "revoke", text(file)])
+            .ended(1)
+            .stderr;
+        assert!(refusal.contains(&format!("{holder} uses")), "{refusal}");
+    }
+    let forced = ["cert", "revoke", text(&printed_admin), "--force"];
+    let own = run(&cluster, false, &forced).ended(0);
     assert!(own.stderr.contains("your own access"), "{}", own.stderr);
     wait_until("the node has the revocation", || {
         run(&cluster, false, &["get", "k"]).status == 7

@@ -6,6 +6,9 @@ use catena_client::admin::{ClusterMonitor, ClusterView};
 use crate::cli::Global;
 use crate::cli::exit::Failure;
 
+/// Maximum number of concurrent requests, which bounds the sockets used for a large cluster.
+pub(crate) const REQUESTS_IN_FLIGHT_MAX: usize = 64;
+
 /// Returns a monitor for the cluster that `--endpoints` names.
 pub(super) fn monitor(global: &Global) -> Result<ClusterMonitor, Failure> {
     let (endpoints, connector) = (global.endpoints()?, global.connector()?);

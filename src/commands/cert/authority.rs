@@ -10,7 +10,9 @@ use serde::Serialize;
 
 use super::DirFlag;
 use super::show::{CertificateLine, date};
-use crate::cert_dir::{CertDir, cluster_of, existing, first_certificate, write_public};
+use crate::cert_dir::{
+    CertDir, cluster_of, existing, first_certificate, is_old_certificate, write_public,
+};
 use crate::cli::arguments;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, shell_word};
@@ -259,6 +261,7 @@ fn issued_by(dir: &CertDir, cas: &[(CertificateInfo, String)]) -> Vec<String> {
         .flatten();
     let mut names: Vec<String> = entries
         .filter(|entry| entry.path().extension().is_some_and(|it| it == "pem"))
+        .filter(|entry| !is_old_certificate(&entry.path()))
         .filter(|entry| first_certificate(&entry.path()).is_some_and(depends))
         .map(|entry| entry.file_name().to_string_lossy().into_owned())
         .collect();

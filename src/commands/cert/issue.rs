@@ -30,7 +30,7 @@ pub(super) struct Flags {
     /// Cluster ID; needed only with a CA from another tool [default: that of the CA]
     #[arg(long, value_name = "ID", value_parser = schema::cluster_id)]
     cluster_id: Option<ClusterId>,
-    /// Replace an existing certificate and its key
+    /// Replace an existing certificate and its key; the certificate is kept as NAME-old-N.pem
     #[arg(long)]
     force: bool,
 }
@@ -67,6 +67,8 @@ struct IssuedLine {
     ca_file: PathBuf,
     /// The key digest of the certificate that this one replaced, which is not revoked.
     replaced_key: Option<String>,
+    /// The copy of that certificate.
+    replaced_file: Option<PathBuf>,
 }
 
 /// A certificate that is signed, but not written yet.
@@ -75,6 +77,8 @@ struct Draft {
     files: KeyPairFiles,
     issued: Issued,
     replaced: Option<CertificateInfo>,
+    /// The copy of the replaced certificate, once it is written.
+    replaced_file: Option<PathBuf>,
     /// The origin of the hosts, unless they were given.
     hosts_remark: &'static str,
 }
@@ -93,7 +97,7 @@ pub(super) fn run(
     let hosts: Vec<String> = hosts.filter(|host| seen.insert(*host)).cloned().collect();
     let drafts = identities.into_iter();
     let drafts = drafts.map(|identity| draft(&dir, &ca, identity, &hosts, flags));
-    let drafts: Vec<Draft> = drafts.collect::<Result<_, _>>()?;
+    let mut drafts: Vec<Draft> = drafts.collect::<Result<_, _>>()?;
     let ca_end = ca.info().not_after;
     if drafts.iter().any(|new| new.issued.info.not_after > ca_end) {
         note(&format!(
@@ -102,7 +106,10 @@ pub(super) fn run(
             date(ca_end)
         ));
     }
-    for new in &drafts {
+    for new in &mut drafts {
+        if new.replaced.is_some() {
+            new.replaced_file = Some(dir.keep_old_certificate(&new.identity)?);
+        }
         write_pair(&new.files, &new.issued)?;
     }
     let ca_file = dir.ca().cert;
@@ -113,6 +120,7 @@ pub(super) fn run(
                 key_file: new.files.key,
                 ca_file: ca_file.clone(),
                 replaced_key: new.replaced.map(|old| old.key.to_string()),
+                replaced_file: new.replaced_file,
             })?;
         } else {
             let gap = if at == 0 { "" } else { "\n" };
@@ -153,6 +161,7 @@ fn draft(
         identity,
         files,
         replaced,
+        replaced_file: None,
         hosts_remark,
     })
 }
@@ -169,14 +178,16 @@ impl Draft {
         if !info.hosts.is_empty() {
             text += &format!("\nhosts: {}{}", info.hosts.join(", "), self.hosts_remark);
         }
-        let replaced = self.replaced.as_ref();
-        if let Some(old) = replaced.filter(|old| old.not_after > SystemTime::now()) {
-            text += &format!(
-                "\nthe previous certificate stays valid until {}; once it is out of use, you can \
-                 revoke it:\n  catena cert revoke --key {}",
-                date(old.not_after),
-                old.key
-            );
+        if let (Some(old), Some(file)) = (&self.replaced, &self.replaced_file) {
+            text += &format!("\nkept the previous certificate as {}", file.display());
+            if old.not_after > SystemTime::now() {
+                text += &format!(
+                    "\nit stays valid until {}; once it is out of use, you can revoke that file, \
+                     or:\n  catena cert revoke --key {}",
+                    date(old.not_after),
+                    old.key
+                );
+            }
         }
         text
     }

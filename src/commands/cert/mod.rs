@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use catena_proto::access::{Identity, Name};
 use catena_proto::ids::{MasterId, NodeId};
 
+use self::revoke::Action;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 use crate::cli::runtime::run_single_threaded;
@@ -62,12 +63,20 @@ Examples:
     },
     /// Make the cluster refuse a certificate, and end the streams that use it
     #[command(after_help = "\
-Revokes every certificate with the same key. A renewed certificate has a new key.
+Revokes every certificate with the same key. A renewed certificate has a new key, and the one that
+it replaced is in NAME-old-N.pem.
 
 Examples:
   catena cert revoke certs/admin-alice.pem
+  catena cert revoke certs/node-1-old-1.pem    # after a renewal and a restart of the node
   catena cert revoke --key \"$DIGEST\"    # as `catena cert show` prints it")]
-    Revoke(revoke::Args),
+    Revoke {
+        #[command(flatten)]
+        args: revoke::Args,
+        /// Revoke the key even if a running process or this command uses it
+        #[arg(long)]
+        force: bool,
+    },
     /// Make the cluster accept a revoked certificate again
     #[command(after_help = "Examples:\n  catena cert unrevoke certs/admin-alice.pem")]
     Unrevoke(revoke::Args),
@@ -123,7 +132,11 @@ pub(crate) fn run(command: Command, global: &Global, output: &mut Output) -> Res
         Command::Admin(args) => for_client(args, Identity::Admin, output),
         Command::User(args) => for_client(args, Identity::User, output),
         Command::Show { files } => show::run(&files, global.output, output),
-        Command::Revoke(args) => run_single_threaded(revoke::run(args, true, global, output)),
-        Command::Unrevoke(args) => run_single_threaded(revoke::run(args, false, global, output)),
+        Command::Revoke { args, force } => {
+            run_single_threaded(revoke::run(args, Action::Revoke { force }, global, output))
+        }
+        Command::Unrevoke(args) => {
+            run_single_threaded(revoke::run(args, Action::Unrevoke, global, output))
+        }
     }
 }

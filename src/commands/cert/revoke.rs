@@ -2,14 +2,16 @@
 
 use std::path::PathBuf;
 
+use catena_client::admin::ClusterView;
 use catena_proto::access::{AccessChange, Digest};
+use futures::StreamExt;
 
-use crate::cert_dir::{cluster_of, read_certificates};
-use crate::cli::exit::Failure;
+use crate::cert_dir::{cluster_of, first_certificate, read_certificates};
+use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
 use crate::cli::{Global, arguments};
 use crate::commands::admin::access::change::{Request, WaitFlags};
-use crate::commands::admin::cluster;
+use crate::commands::admin::cluster::{self, REQUESTS_IN_FLIGHT_MAX};
 
 /// Arguments of `catena cert revoke` and `unrevoke`.
 #[derive(Debug, clap::Args)]
@@ -24,13 +26,21 @@ pub(crate) struct Args {
     wait: WaitFlags,
 }
 
+/// The change to make.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    Revoke { force: bool },
+    Unrevoke,
+}
+
 /// Revokes a key, or accepts it again.
 pub(super) async fn run(
     args: Args,
-    revokes: bool,
+    action: Action,
     global: &Global,
     output: &mut Output,
 ) -> Result<(), Failure> {
+    let revokes = action != Action::Unrevoke;
     let what = if revokes {
         "cert revoke"
     } else {
@@ -50,11 +60,22 @@ pub(super) async fn run(
              process's bundle with `catena cert ca --retire`",
         ));
     }
-    if let Some(named) = info.and_then(cluster_of).filter(|_| revokes) {
-        let actual = cluster::poll(global).await?.cluster;
-        if named != actual {
+    if let Action::Revoke { force } = action {
+        let view = cluster::poll(global).await?;
+        let actual = view.cluster;
+        if let Some(named) = info.and_then(cluster_of).filter(|named| *named != actual) {
             let why = format!("the certificate belongs to cluster {named}, not to {actual}");
             return Err(Failure::usage(what, why, "check the file and --endpoints"));
+        }
+        if !force && let Some(holder) = current_holder(key, &view, global).await? {
+            return Err(Failure::new(
+                Exit::Failed,
+                "in_use",
+                what,
+                format!("{holder} uses this key now, and would lose its access"),
+                "after a renewal, revoke the previous certificate, NAME-old-N.pem; to revoke this \
+                 one, pass --force",
+            ));
         }
     }
     let request = Request {
@@ -66,6 +87,36 @@ pub(super) async fn run(
         wait: args.wait,
     };
     request.run(global, output).await
+}
+
+/// Names this command or a process that responds, if `key` is that of its certificate.
+async fn current_holder(
+    key: Digest,
+    view: &ClusterView,
+    global: &Global,
+) -> Result<Option<String>, Failure> {
+    // A pipe cannot be read a second time.
+    let own = global.cert_file().filter(|file| file.is_file());
+    if own
+        .and_then(|file| first_certificate(&file))
+        .is_some_and(|own| own.key == key)
+    {
+        return Ok(Some("this command".to_owned()));
+    }
+    let connector = global.connector()?;
+    let masters = view.masters.iter().filter(|(_, it)| it.status.is_ok());
+    let masters = masters.map(|(id, it)| (format!("master {id}"), it.addr.clone()));
+    let nodes = view.nodes.iter().filter(|(_, it)| it.status.is_ok());
+    let nodes = nodes.map(|(id, it)| (format!("node {id}"), it.info.addr.clone()));
+    let ask = async |(process, addr): (String, String)| {
+        let status = connector.security_status_at(&addr, global.timeout).await;
+        let mut loaded = status.ok()?.certificates.into_iter();
+        let uses = loaded.any(|it| it.source == "tls_cert" && it.key[..] == key.to_bytes()[..]);
+        uses.then_some(process)
+    };
+    let requests = futures::stream::iter(masters.chain(nodes)).map(|process| ask(process));
+    let holders: Vec<_> = requests.buffered(REQUESTS_IN_FLIGHT_MAX).collect().await;
+    Ok(holders.into_iter().flatten().next())
 }
 
 /// Returns true if `key` belongs to a CA in this client's CA file.

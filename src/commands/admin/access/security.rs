@@ -12,11 +12,9 @@ use crate::cli::Global;
 use crate::cli::arguments::to_hex;
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, printable};
-use crate::commands::admin::cluster;
+use crate::commands::admin::cluster::{self, REQUESTS_IN_FLIGHT_MAX};
 use crate::commands::admin::timestamp::rfc3339;
 
-/// Maximum number of concurrent requests, which bounds the sockets used for a large cluster.
-const REQUESTS_IN_FLIGHT_MAX: usize = 64;
 /// The digits of a key's digest that the tables show.
 const KEY_DIGITS: usize = 12;
 const HEADERS: [&str; 10] = [
