@@ -59,6 +59,10 @@ fn users_get_rights_rotate_tokens_and_are_removed() {
     user(&new, "put orders/1 y").ended(7);
     user(&new, "get orders/1").ended(0);
 
+    // A line with a token is printed before the nodes are awaited.
+    let bob = admin("user add bob --output json").ended(0).json();
+    assert!(bob["token"].is_string() && bob["nodes_behind"].is_null());
+
     cluster.kill(2);
     let removed = run(&cluster, None, "user remove alice").ended(0).stderr;
     assert!(

@@ -46,7 +46,8 @@ struct ChangeLine<'a> {
     change: String,
     /// `null` if the outcome is unknown.
     access_version: Option<AccessVersion>,
-    /// The nodes that have not stored the change; `null` if that is unknown.
+    /// The nodes that have not stored the change; `null` if that is unknown, as it is in a line with
+    /// a `token`, which precedes the wait.
     nodes_behind: Option<&'a [u64]>,
     #[serde(skip_serializing_if = "Option::is_none")]
     token_id: Option<String>,
@@ -103,8 +104,11 @@ impl Request {
             }
         };
         // Before the wait, which the operator may interrupt.
-        if let Some(token) = token.filter(|_| !output.is_json()) {
-            token.print(output)?;
+        let shown = token.filter(|token| token.secret_to_print().is_some());
+        match shown {
+            Some(_) if output.is_json() => self.print_json(Some(version), None, token, output)?,
+            Some(token) => token.print(output)?,
+            None => {}
         }
         let spread = match self.wait.no_wait {
             true => Spread::default(),
@@ -112,6 +116,7 @@ impl Request {
         };
         let done = format!("done: {} (access table {version})", self.change);
         match token {
+            _ if output.is_json() && shown.is_some() => {}
             _ if output.is_json() => {
                 self.print_json(Some(version), spread.behind.as_deref(), token, output)?;
             }
