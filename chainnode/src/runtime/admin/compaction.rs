@@ -7,6 +7,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use catena_proto::wire::{self, CompactResponse};
+use catena_security::Caller;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use tokio::sync::{Semaphore, watch};
@@ -54,6 +55,7 @@ impl wire::maintenance_server::Maintenance for MaintenanceService {
         &self,
         request: Request<wire::CompactRequest>,
     ) -> Result<Response<Responses>, Status> {
+        let actor = Caller::of(&request).identity().map(ToString::to_string);
         let request = request.into_inner();
         check_cluster_id(self.identity.cluster, &request.cluster_id).map_err(|r| r.to_status())?;
         let (node, wanted) = (self.identity.node, request.node_id);
@@ -75,7 +77,10 @@ impl wire::maintenance_server::Maintenance for MaintenanceService {
             }
             result
         };
-        start(&self.slot, self.lifecycle.closed(), disk_bytes, compact).map(Response::new)
+        let responses = start(&self.slot, self.lifecycle.closed(), disk_bytes, compact)?;
+        let actor = actor.as_deref().unwrap_or("anonymous");
+        tracing::info!(actor, action = "compact", "admin action");
+        Ok(Response::new(responses))
     }
 }
 
