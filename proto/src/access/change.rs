@@ -89,9 +89,13 @@ impl AccessTable {
                  revoked keys"
             )));
         }
+        // A changed table under the same version would never reach the nodes.
+        let number = self.version.number.checked_add(1).ok_or_else(|| {
+            AccessError::Refused("the access table's version number cannot rise further".into())
+        })?;
         next.version = AccessVersion {
             generation: generation.max(self.version.generation),
-            number: self.version.number.saturating_add(1),
+            number,
         };
         Ok(Some(next))
     }
@@ -350,6 +354,35 @@ mod tests {
     }
 
     #[test]
+    fn the_last_version_number_refuses_changes() {
+        let mut table = sample();
+        table.version.number = u64::MAX;
+        let refused = table.changed(&RemoveUser(name("a")), 1);
+        assert!(matches!(refused, Err(AccessError::Refused(_))));
+    }
+
+    #[test]
+    fn json_takes_at_most_twice_the_counted_size() {
+        let json = |table: &AccessTable| serde_json::to_vec(table).expect("JSON").len();
+        let mut table = AccessTable::default();
+        (table.version.generation, table.version.number) = (u64::MAX, u64::MAX - 9);
+        assert!(json(&table) <= 2 * table.bytes());
+        for change in [
+            AddUser(name("a"), User::default()),
+            AddToUser(name("a"), user(&["admin"], &["t1", "t2"])),
+            AddRole(name("r"), Role::default()),
+            Grant(name("r"), role("", true, false)),
+            Grant(name("r"), role(&"z".repeat(4000), true, false)),
+            RevokeKey(Digest::of(b"key")),
+        ] {
+            let next = after(table.clone(), &change);
+            let counted = next.bytes() - table.bytes();
+            assert!(json(&next) - json(&table) <= 2 * counted, "{change}");
+            table = next;
+        }
+    }
+
+    #[test]
     fn a_full_table_refuses_growth_but_accepts_revocations() {
         let mut table = sample();
         let grow = |n: usize| Grant(name("app"), role(&format!("{n:04000}"), true, false));
@@ -358,7 +391,8 @@ mod tests {
             (table, grants) = (next.expect("a change"), grants + 1);
         }
         let encoded = wire::AccessTable::from(&table);
-        assert!((TABLE_BYTES_MAX - 8000..=TABLE_BYTES_MAX).contains(&encoded.encoded_len()));
+        assert!((TABLE_BYTES_MAX - 9000..=TABLE_BYTES_MAX).contains(&table.bytes()));
+        assert!(encoded.encoded_len() <= table.bytes());
         assert_eq!(AccessTable::try_from(encoded).as_ref(), Ok(&table));
         let keys = (0..200_u8).map(|n| RevokeKey(Digest::of(&[n])));
         let table = keys.fold(table, |table, change| after(table, &change));

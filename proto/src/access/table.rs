@@ -110,19 +110,21 @@ impl AccessTable {
         roles.flat_map(|role| &role.grants)
     }
 
-    /// Returns an upper bound of the table's encoded size.
+    /// Returns an upper bound of the table's encoded size, and of half its size as JSON. A table must
+    /// fit in one Raft command, where a byte of a prefix takes up to four.
     pub(super) fn bytes(&self) -> usize {
         /// Upper bound of the tag, length and flags of one element.
         const FRAMING: usize = 8;
         const DIGEST: usize = 32 + FRAMING;
         let name = |name: &Name| name.as_str().len() + FRAMING;
         let users = self.users.iter().map(|(key, user)| {
-            name(key) + user.roles.iter().map(name).sum::<usize>() + user.tokens.len() * DIGEST
+            let roles = user.roles.iter().map(name).sum::<usize>();
+            name(key) + FRAMING + roles + user.tokens.len() * DIGEST
         });
         let roles = self.roles.iter().map(|(key, role)| {
-            let grants = role.grants.iter().map(|g| g.prefix.len() + 2 * FRAMING);
+            let grants = role.grants.iter().map(|g| 2 * g.prefix.len() + 3 * FRAMING);
             name(key) + grants.sum::<usize>()
         });
-        4 * FRAMING + users.chain(roles).sum::<usize>() + self.revoked_keys.len() * DIGEST
+        8 * FRAMING + users.chain(roles).sum::<usize>() + self.revoked_keys.len() * DIGEST
     }
 }

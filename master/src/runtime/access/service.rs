@@ -52,13 +52,9 @@ impl wire::access_server::Access for AccessService {
         let change = AccessChange::try_from(request.change.ok_or_else(missing)?);
         let change = change.map_err(|error| Refusal::from(error).to_status())?;
         context.check_leading()?;
-        wait_until_changeable(context).await?;
-        match context.state().access_after(&change) {
-            Err(AccessError::NotFound(why)) => return Err(no_such(why)),
-            Err(AccessError::Refused(why)) => return Err(change_refused(why)),
-            // Propose even a change that seems to be in effect: this master may have been deposed.
-            Ok(_) => {}
-        }
+        wait_until_changeable(context, &change).await?;
+        // Propose even a change that seems to be in effect: this master may have been deposed.
+        context.state().access_after(&change).map_err(status_of)?;
         let command = Command {
             at: clock::wall(),
             by: Controller::Operator,
@@ -101,8 +97,18 @@ impl wire::access_server::Access for AccessService {
     }
 }
 
+fn status_of(error: AccessError) -> Status {
+    match error {
+        AccessError::NotFound(why) => no_such(why),
+        AccessError::Refused(why) => change_refused(why),
+    }
+}
+
 /// Waits until the table is known to be the newest, and briefly for a level that is about to rise.
-async fn wait_until_changeable(context: &MasterContext) -> Result<(), Status> {
+async fn wait_until_changeable(
+    context: &MasterContext,
+    change: &AccessChange,
+) -> Result<(), Status> {
     let deadline = Instant::now() + READY_TIMEOUT;
     if context.state().frozen().is_some() {
         return Err(change_refused(
@@ -124,13 +130,20 @@ async fn wait_until_changeable(context: &MasterContext) -> Result<(), Status> {
         return Err(refusal.to_status());
     }
     let masters = context.raft.level();
+    if masters < Level::RELEASE_0_3 {
+        return Ok(());
+    }
     if let Some(raise) = raise_level_without_nodes(&context.state(), masters, clock::wall()) {
+        // A raise cannot be undone, so an invalid change must not cause one.
+        context
+            .state()
+            .access()
+            .changed(change, 0)
+            .map_err(status_of)?;
         let raised = context.raft.propose(raise).await;
         raised.map_err(|error| context.propose_error_status(&error))?;
     }
-    if masters >= Level::RELEASE_0_3 {
-        let mut states = context.raft.states();
-        let _ = timeout_at(deadline, states.wait_for(|state| state.supports_access())).await;
-    }
+    let mut states = context.raft.states();
+    let _ = timeout_at(deadline, states.wait_for(|state| state.supports_access())).await;
     Ok(())
 }
