@@ -44,6 +44,9 @@ pub(crate) const RECONNECT_MIN: Duration = Duration::from_millis(20);
 pub(crate) const RECONNECT_MAX: Duration = Duration::from_secs(1);
 /// Timeout for establishing a connection.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Additional time for a TLS handshake, which takes more round trips and may wait in a busy
+/// server's queue.
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for which a node is not dialed again after it refused the handshake or the credentials.
 /// Requests fail with that refusal meanwhile.
 pub(crate) const REFUSED_RECONNECT_DELAY: Duration = Duration::from_millis(500);

@@ -140,6 +140,14 @@ impl SecureCluster {
     /// Returns the command of a process, with its options in variables so that a test can override
     /// them.
     pub(crate) fn serve_command(&self, process: &str) -> Command {
+        let mut command = self.serve_command_without_mode(process);
+        if process == MASTER {
+            command.args(["--bootstrap", "--split-keys", "b/m"]);
+        }
+        command
+    }
+
+    pub(crate) fn serve_command_without_mode(&self, process: &str) -> Command {
         let (kind, id) = process.split_once('/').expect("a process");
         let mut command = catena();
         command
@@ -162,9 +170,6 @@ impl SecureCluster {
             .env("CATENA_TLS_KEY", self.path(&format!("{process}.key")))
             .env("CATENA_TLS_CA", self.path("ca.pem"))
             .env("CATENA_TLS_USER_CA", self.path("user-ca.pem"));
-        if kind == "master" {
-            command.args(["--bootstrap", "--split-keys", "b/m"]);
-        }
         command
     }
 

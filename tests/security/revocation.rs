@@ -4,6 +4,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use catena_client::Client;
 use catena_proto::access::Token;
 use catena_proto::errors::Reason;
 use catena_proto::ids::ConfigVersion;
@@ -12,7 +13,7 @@ use tonic::Streaming;
 
 use crate::client::{Credentials, reason};
 use crate::cluster::{MASTER, NODES, SecureCluster};
-use crate::harness::{WAIT_TIMEOUT, wait_until};
+use crate::harness::{WAIT_TIMEOUT, finish, wait_until};
 
 type Watch = Streaming<wire::WatchResponse>;
 
@@ -90,6 +91,57 @@ async fn a_revocation_ends_exactly_the_streams_that_it_affects() {
         .iter()
         .find(|event| event.to_string().contains("remove user alice"));
     assert_eq!(removal.expect("an event")["actor"], "admin/root");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_rotation_fails_no_write_with_a_session() {
+    let cluster = SecureCluster::start();
+    let file = cluster.write("token", &cluster.add_user("alice", "--read-write a/"));
+    let client = Client::builder([cluster.addr(NODES[0])]).ca_file(cluster.path("ca.pem"));
+    let client = client.token_file(file).connect().await.expect("connected");
+    client.put("a/0", "opens the pipe").await.expect("put");
+    let (stop, stopped) = tokio::sync::watch::channel(false);
+    let writers = ["a/1", "a/2", "a/3", "a/4"].map(|key| {
+        let (client, stopped) = (client.clone(), stopped.clone());
+        tokio::spawn(async move {
+            for count in 1.. {
+                let is_last = *stopped.borrow();
+                assert_eq!(client.increment(key, 1).await.map(|it| it.value), Ok(count));
+                if is_last {
+                    break;
+                }
+            }
+        })
+    });
+    for _ in 0..3 {
+        cluster.write("token", &cluster.admin("user token add alice"));
+        cluster.admin("user token revoke alice --oldest");
+    }
+    stop.send_replace(true);
+    for writer in writers {
+        writer.await.expect("no write failed");
+    }
+}
+
+#[test]
+fn a_compaction_is_attributed_and_a_backup_cannot_pose_as_a_snapshot() {
+    let mut cluster = SecureCluster::start();
+    cluster.admin("node compact 1");
+    wait_until("the node has logged the actor", || {
+        let log = cluster.read("node/1.log");
+        log.lines()
+            .any(|line| line.contains("admin action") && line.contains("admin/root"))
+    });
+
+    let file = cluster.path(&format!("snapshot-{0:020}-{0:020}", 9));
+    cluster.admin(&format!("backup create {}", file.display()));
+    cluster.kill(MASTER);
+    std::fs::remove_dir_all(cluster.path(MASTER)).expect("removed");
+    let mut restore = cluster.serve_command_without_mode(MASTER);
+    let refusal = finish(restore.arg("--restore").arg(file), b"")
+        .ended(2)
+        .stderr;
+    assert!(refusal.contains("holds an unsigned backup"), "{refusal}");
 }
 
 fn files_below(dir: &Path) -> Vec<PathBuf> {

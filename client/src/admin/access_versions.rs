@@ -52,7 +52,7 @@ impl ClusterView {
         }
         let nodes = self.nodes.iter();
         let doubtful = nodes.filter(|(id, node)| node.status.is_ok() && versions.is_behind(**id));
-        let timeout = timeout.min(STATUS_TIMEOUT_MAX);
+        let timeout = timeout.min(self.connector.with_handshake(STATUS_TIMEOUT_MAX));
         let requests: Vec<_> = doubtful
             .map(|(id, node)| async move {
                 (

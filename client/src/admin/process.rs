@@ -125,7 +125,7 @@ impl Connector {
             within_ms: u32::try_from(within.as_millis()).unwrap_or(u32::MAX),
         };
         match tokio::time::timeout(
-            within + MASTER_ATTEMPT_TIMEOUT,
+            self.with_handshake(within + MASTER_ATTEMPT_TIMEOUT),
             admin.measure_replicas(request),
         )
         .await

@@ -65,7 +65,7 @@ impl Dialer {
             None => endpoint,
         };
         let endpoint = endpoint
-            .connect_timeout(CONNECT_TIMEOUT)
+            .connect_timeout(connector.with_handshake(CONNECT_TIMEOUT))
             .tcp_nodelay(true)
             .tcp_keepalive(Some(TCP_KEEPALIVE))
             .http2_keep_alive_interval(PROBE_INTERVAL)
@@ -91,6 +91,11 @@ impl Dialer {
             .uri()
             .authority()
             .map_or("?", |it| it.as_str())
+    }
+
+    /// Returns true if connections use TLS.
+    pub(crate) const fn is_tls(&self) -> bool {
+        self.connector.is_tls()
     }
 
     /// Returns a channel that connects when it is used.

@@ -8,6 +8,7 @@ mod tls;
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::pki_types::ServerName;
 use tonic::codegen::http::HeaderValue;
@@ -18,6 +19,7 @@ pub(crate) use self::dial::Dialer;
 use self::reload::Reloading;
 use self::tls::Tls;
 use crate::Error;
+use crate::limits::HANDSHAKE_TIMEOUT;
 
 /// The TLS settings and credentials with which to connect. The default is plaintext, without
 /// credentials.
@@ -82,6 +84,14 @@ impl Connector {
         };
         Self {
             secure: Some(Arc::new(secure)),
+        }
+    }
+
+    /// Extends a timeout that covers a new connection by the time for its handshake, if it has one.
+    pub(crate) const fn with_handshake(&self, timeout: Duration) -> Duration {
+        match self.is_tls() {
+            true => timeout.saturating_add(HANDSHAKE_TIMEOUT),
+            false => timeout,
         }
     }
 

@@ -20,7 +20,7 @@ use super::frames::Frames;
 use crate::SecurityFailure;
 use crate::connector::Dialer;
 use crate::error::located;
-use crate::limits::{RECONNECT_MAX, RECONNECT_MIN, REFUSED_RECONNECT_DELAY};
+use crate::limits::{CONNECT_TIMEOUT, RECONNECT_MAX, RECONNECT_MIN, REFUSED_RECONNECT_DELAY};
 use crate::plan::retry::describe;
 
 /// The parameters for connecting a pipe.
@@ -111,7 +111,18 @@ impl ConnectionEnd {
 
 async fn run(pipe: &Arc<Pipe>, dial: &Dial) -> ConnectionEnd {
     let addr = dial.dialer.addr();
-    let channel = match dial.dialer.dial().await {
+    let mut dialing = std::pin::pin!(dial.dialer.dial());
+    let dialed = tokio::select! {
+        biased;
+        dialed = &mut dialing => dialed,
+        // The node may be frozen, so requests go elsewhere while a slow handshake continues.
+        () = tokio::time::sleep(CONNECT_TIMEOUT), if dial.dialer.is_tls() => {
+            let why = format!("{addr}: no TLS connection within {CONNECT_TIMEOUT:?}").into();
+            pipe.disconnect(&why, &why);
+            dialing.await
+        }
+    };
+    let channel = match dialed {
         Ok(channel) => channel,
         Err(error) => {
             return ConnectionEnd::before_any_effect(located(addr, &root_cause(&error)));

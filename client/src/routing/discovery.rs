@@ -197,6 +197,8 @@ async fn nodes_known_to(
     }
 }
 
+/// The timeout does not abort a TLS handshake: the channel keeps it, and the next round continues it.
+/// A frozen endpoint therefore delays the others no longer than in plaintext.
 async fn fetch_first_page(channel: Channel, header: Header) -> Result<RoutesPage, Refusal> {
     match tokio::time::timeout(
         CONNECT_TIMEOUT,

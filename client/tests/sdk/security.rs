@@ -10,6 +10,7 @@ use catena_client::{
     Client, Connector, Error, Masters, Options, ScanRange, SecurityFailure, WatchRange,
 };
 use catena_proto::errors::Reason;
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::fake::{Cluster, Fault, eventually};
 
@@ -135,6 +136,36 @@ async fn tls_to_a_plaintext_port_is_reported_as_such() {
         error.security(),
         Some(SecurityFailure::TlsNotOffered),
         "{error}"
+    );
+}
+
+#[tokio::test]
+async fn a_handshake_may_take_longer_than_the_connect_timeout() {
+    let cluster = Cluster::start(1, &[]);
+    let proxy = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let (slow, node) = (
+        proxy.local_addr().expect("bound").to_string(),
+        cluster.addr(1),
+    );
+    tokio::spawn(async move {
+        while let Ok((mut near, _)) = proxy.accept().await {
+            let mut far = TcpStream::connect(&node).await.expect("the node");
+            tokio::spawn(async move {
+                tokio::time::sleep(Duration::from_millis(1300)).await;
+                tokio::io::copy_bidirectional(&mut near, &mut far).await
+            });
+        }
+    });
+    // Only the node's late response shows that it has no TLS.
+    let connector = Connector::builder().ca_pem(CA).build().expect("valid");
+    let monitor = ClusterMonitor::new_with(connector.clone(), [&slow], NEVER);
+    let client = Client::builder([slow])
+        .connector(connector)
+        .options(patient(true));
+    let errors = tokio::join!(error_of(monitor.poll()), error_of(client.connect()));
+    assert_eq!(
+        (errors.0.code(), errors.1.code()),
+        ("tls_not_offered", "tls_not_offered")
     );
 }
 

@@ -55,7 +55,8 @@ pub struct ClusterMonitor {
 impl ClusterMonitor {
     /// Creates a monitor from the `host:port` addresses of any nodes or masters.
     ///
-    /// `timeout` applies to each request. Status requests use at most one second of it.
+    /// `timeout` applies to each request. Status requests use at most one second of it, or four
+    /// with TLS.
     #[must_use]
     pub fn new(endpoints: impl IntoIterator<Item = impl Into<String>>, timeout: Duration) -> Self {
         Self::new_with(Connector::default(), endpoints, timeout)
@@ -94,7 +95,9 @@ impl ClusterMonitor {
     /// # Errors
     /// The same as [`ClusterView::from_responses`]. A single response is enough to succeed.
     pub async fn poll(&self) -> Result<ClusterView, Error> {
-        let timeout = self.timeout.min(STATUS_TIMEOUT_MAX);
+        let timeout = self
+            .timeout
+            .min(self.connector.with_handshake(STATUS_TIMEOUT_MAX));
         let mut responses = Responses::new();
         let mut next = self.endpoints.clone();
         // A process may name others that the first ones do not, so repeat until none is new.
