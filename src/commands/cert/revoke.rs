@@ -114,7 +114,7 @@ async fn current_holder(
         let uses = loaded.any(|it| it.source == "tls_cert" && it.key[..] == key.to_bytes()[..]);
         uses.then_some(process)
     };
-    let requests = futures::stream::iter(masters.chain(nodes)).map(|process| ask(process));
+    let requests = futures::stream::iter(masters.chain(nodes)).map(ask);
     let holders: Vec<_> = requests.buffered(REQUESTS_IN_FLIGHT_MAX).collect().await;
     Ok(holders.into_iter().flatten().next())
 }
