@@ -339,7 +339,7 @@ fn read_backup(
     if is_named_snapshot && !is_snapshot && security.tls() == TlsMode::Require {
         return Err(
             "it has the name of a snapshot, but holds an unsigned backup, which no master writes \
-             to the store: use another snapshot, or a file from `catena backup create`"
+             to the store: use another snapshot, or a backup file that you made"
                 .to_owned(),
         );
     }
