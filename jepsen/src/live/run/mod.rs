@@ -240,7 +240,12 @@ impl Run<'_> {
         let faults = async {
             // The receiver is dropped only when the run ends.
             let report = |event| drop(sender.send(event));
-            let all = nemesis::execute(&planned, context, stop(), report);
+            let all = async {
+                // Healing would start a process that a migration has just stopped.
+                if !planned.is_empty() {
+                    nemesis::execute(&planned, context, stop(), report).await;
+                }
+            };
             let time = async {
                 tokio::select! {
                     () = tokio::time::sleep(plan.length) => {}

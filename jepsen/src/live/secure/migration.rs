@@ -14,7 +14,7 @@ use crate::live::testbed::{Launch, Member};
 /// The name of a step in the summary.
 pub(super) const MIGRATION_STEP: &str = "migration-step";
 /// Pause after the restart of a master, which exceeds the leader's heartbeat interval. A node that
-/// stops before its first heartbeat does not hand over its chains, and rejoins only after a backoff.
+/// stops before its first heartbeat does not hand over its chains, and rejoins after a backoff.
 const HEARTBEAT_WAIT: Duration = Duration::from_millis(1500);
 
 /// A step of the migration, which is complete on every process before the next begins.
@@ -107,7 +107,7 @@ impl Secured<'_> {
         })
     }
 
-    /// Moves the operator and the workloads to TLS, and waits until no plaintext connection is left.
+    /// Moves all clients to TLS, and waits until no plaintext connection is left.
     async fn move_clients(&self) -> Result<(), String> {
         self.update_operator()?;
         self.add_users().await?;

@@ -16,8 +16,8 @@ use crate::cli::output::Output;
 pub(crate) enum Command {
     /// Create a user with a new token, and show the token once
     #[command(after_help = "\
-Only the token is written to stdout. The cluster stores its digest, and cannot show it again. If the
-outcome is unknown (status 6), the token is still printed or saved.
+Only the token is written to stdout. The cluster stores its digest, and cannot show it again.
+If the outcome is unknown (status 6), the token is still printed or saved.
 
 Examples:
   catena user add alice --role orders > alice.token
