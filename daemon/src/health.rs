@@ -62,7 +62,8 @@ impl Health {
     /// Returns the service `grpc.health.v1.Health`.
     #[must_use]
     pub fn grpc_service(&self) -> HealthServer<Self> {
-        HealthServer::new(self.clone())
+        // Anyone may call it, and tonic reserves the length that a message declares.
+        HealthServer::new(self.clone()).max_decoding_message_size(1 << 10)
     }
 
     /// Checks that the runtime runs tasks and timers, and that no essential task blocks it.

@@ -9206,6 +9206,10 @@ pub struct AccessFrame {
     /// The sender's table, if the receiver's is older.
     #[prost(message, optional, tag = "2")]
     pub table: ::core::option::Option<AccessTable>,
+    /// An encoded `MasterSignature` on the table of version `held`. It accompanies every `table`. The
+    /// leader also sends it alone, to replace the signature of a former certificate.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub signature: ::prost::bytes::Bytes,
 }
 impl ::prost::Name for AccessFrame {
     const NAME: &'static str = "AccessFrame";
@@ -9530,9 +9534,9 @@ impl ::prost::Name for ListNodesResponse {
         "/catena.v1.ListNodesResponse".into()
     }
 }
-/// A master's signature on a config snapshot.
+/// A master's signature on a config snapshot or an access table.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SnapshotSignature {
+pub struct MasterSignature {
     /// The signer's certificate chain in DER, leaf first.
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub certificates: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
@@ -9542,14 +9546,14 @@ pub struct SnapshotSignature {
     #[prost(bytes = "bytes", tag = "3")]
     pub signature: ::prost::bytes::Bytes,
 }
-impl ::prost::Name for SnapshotSignature {
-    const NAME: &'static str = "SnapshotSignature";
+impl ::prost::Name for MasterSignature {
+    const NAME: &'static str = "MasterSignature";
     const PACKAGE: &'static str = "catena.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.SnapshotSignature".into()
+        "catena.v1.MasterSignature".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.SnapshotSignature".into()
+        "/catena.v1.MasterSignature".into()
     }
 }
 /// Generated client implementations.

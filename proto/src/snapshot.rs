@@ -79,11 +79,11 @@ fn with_header(parts: &[&[u8]]) -> Bytes {
 
 /// Splits an encoded snapshot into its signature, if it has one, and the contents that are signed.
 #[must_use]
-pub fn split_signature(bytes: &Bytes) -> (Option<wire::SnapshotSignature>, Bytes) {
+pub fn split_signature(bytes: &Bytes) -> (Option<wire::MasterSignature>, Bytes) {
     let body = bytes.slice(HEADER_BYTES.min(bytes.len())..);
     if body.starts_with(&SIGNATURE_KEY) {
         let mut rest = body.slice(SIGNATURE_KEY.len()..);
-        if let Ok(signature) = wire::SnapshotSignature::decode_length_delimited(&mut rest) {
+        if let Ok(signature) = wire::MasterSignature::decode_length_delimited(&mut rest) {
             return (Some(signature), rest);
         }
     }
@@ -92,7 +92,7 @@ pub fn split_signature(bytes: &Bytes) -> (Option<wire::SnapshotSignature>, Bytes
 
 /// Encodes a signed snapshot from the parts that [`split_signature`] returns.
 #[must_use]
-pub fn with_signature(signature: &wire::SnapshotSignature, contents: &[u8]) -> Bytes {
+pub fn with_signature(signature: &wire::MasterSignature, contents: &[u8]) -> Bytes {
     let signature = signature.encode_length_delimited_to_vec();
     with_header(&[&SIGNATURE_KEY, &signature, contents])
 }

@@ -5,7 +5,8 @@
 use std::sync::{Arc, OnceLock};
 
 use catena_proto::access::{
-    AUTHORIZATION_HEADER, Action, FORWARDED_FOR_HEADER, Identity, Rule, SessionOwner, Token,
+    AUTHORIZATION_HEADER, Action, FORWARDED_FOR_HEADER, FORWARDED_KEY_HEADER, Identity, Rule,
+    SessionOwner, Token,
 };
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::range::KeyRange;
@@ -71,18 +72,12 @@ impl Security {
         Ok(caller)
     }
 
-    /// Returns true if a connection may use the server's resources before any of its calls is
-    /// admitted.
+    /// Returns true if a connection may use the server's resources without valid credentials.
     #[must_use]
     pub fn is_trusted(&self, presented: &Presented) -> bool {
         match presented {
             Presented::Plaintext => self.tls() != TlsMode::Require,
-            _ if self.auth() != AuthMode::Enforce => true,
-            Presented::Certificate(holder) => {
-                let proof = Proof::Certificate(holder.clone());
-                self.authenticate(&proof).is_ok()
-            }
-            Presented::NoCertificate | Presented::Rejected(_) => false,
+            _ => self.auth() != AuthMode::Enforce,
         }
     }
 }
@@ -115,6 +110,7 @@ fn proof(presented: &Presented, rule: Rule, headers: &HeaderMap) -> Proof {
                 Some(Ok(caller)) => Proof::Forwarded {
                     by: holder.clone(),
                     caller,
+                    key: text(FORWARDED_KEY_HEADER).and_then(|key| key.parse().ok()),
                 },
             }
         }
@@ -169,6 +165,26 @@ impl Caller {
         if let Some(Ok(value)) = self.identity().map(|caller| caller.to_string().parse()) {
             metadata.insert(FORWARDED_FOR_HEADER, value);
         }
+        if let Proof::Certificate(holder) = &self.0.proof
+            && let Ok(value) = holder.key.to_string().parse()
+        {
+            metadata.insert(FORWARDED_KEY_HEADER, value);
+        }
+    }
+
+    /// Returns true if authorization is enforced and no longer accepts the credentials of the
+    /// caller's connection. A forwarding node does not lose its connection with one of its callers.
+    #[must_use]
+    pub fn is_revoked(&self) -> bool {
+        let Call {
+            security, proof, ..
+        } = &*self.0;
+        let refusal = match proof {
+            Proof::Forwarded { by, .. } => security.check_not_revoked(by).err(),
+            _ => security.authenticate(proof).err(),
+        };
+        security.auth() == AuthMode::Enforce
+            && refusal.is_some_and(|why| why.reason == Reason::Unauthenticated)
     }
 
     /// Checks that a peer is the process which its message names as the sender. A peer that was

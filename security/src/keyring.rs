@@ -5,8 +5,10 @@
 
 use std::sync::Arc;
 
-use catena_proto::access::Identity;
+use bytes::Bytes;
+use catena_proto::access::{AccessVersion, Identity};
 use catena_proto::ids::ClusterId;
+use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::UnixTime;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
@@ -46,6 +48,8 @@ pub(crate) struct Keyring {
     pub(crate) own: Arc<CertifiedKey>,
     /// Every certificate in use, with the config key of its file.
     pub(crate) loaded: Vec<(&'static str, CertificateInfo)>,
+    /// The last signature of `own` on an access table, with the version of that table.
+    pub(crate) table_signature: Mutex<Option<(AccessVersion, Bytes)>>,
     pub(crate) accept_grpc: Arc<ServerConfig>,
     pub(crate) accept_http: Arc<ServerConfig>,
     pub(crate) dial_grpc: Arc<ClientConfig>,
@@ -135,6 +139,7 @@ impl Keyring {
             trust,
             own,
             loaded,
+            table_signature: Mutex::default(),
         })
     }
 }

@@ -24,8 +24,12 @@ pub(crate) enum Proof {
     Token(Digest),
     /// A verified certificate.
     Certificate(Holder),
-    /// The caller whom a forwarding node has authenticated.
-    Forwarded { by: Holder, caller: Identity },
+    /// The caller whom a forwarding node has authenticated, with the key of its certificate.
+    Forwarded {
+        by: Holder,
+        caller: Identity,
+        key: Option<Digest>,
+    },
 }
 
 /// An authenticated caller.
@@ -100,8 +104,12 @@ impl Policy {
                 self.check_not_revoked(holder)?;
                 holder.identity.clone()
             }
-            Proof::Forwarded { by, caller } => {
+            Proof::Forwarded { by, caller, key } => {
                 self.check_not_revoked(by)?;
+                if let Some(key) = *key {
+                    let identity = caller.clone();
+                    self.check_not_revoked(&Holder { identity, key })?;
+                }
                 caller.clone()
             }
         };

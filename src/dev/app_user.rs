@@ -144,6 +144,7 @@ async fn send(credentials: &Credentials, addr: &str, table: &AccessTable) -> Res
     let frame = AccessFrame {
         held: Some(table.version.into()),
         table: Some(table.into()),
+        signature: credentials.signer.sign_table(table)?,
     };
     let frames = stream::iter([frame]).chain(stream::pending());
     let mut client = AccessSyncClient::new(channel);

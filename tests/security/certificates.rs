@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use catena_client::Client;
+use catena_proto::snapshot;
 use catena_security::issue::Validity;
 use rustix::process::Signal;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 
 use crate::cluster::{CLUSTER, MASTER, NODES, SecureCluster, YEAR, new_ca};
 use crate::harness::{signal, wait_until};
@@ -60,6 +63,12 @@ async fn a_rotation_of_all_certificates_and_the_ca_fails_no_request() {
         cluster.install(holder, &cluster.issue(holder));
     }
     wait_reloads(&cluster, 2);
+    let signer = CertificateDer::from_pem_file(cluster.path("master/1.pem")).expect("readable");
+    wait_until("the master has signed the snapshot again", || {
+        let stored = std::fs::read(cluster.newest_snapshot()).unwrap_or_default();
+        let (signature, _) = snapshot::split_signature(&stored.into());
+        signature.is_some_and(|signature| signature.certificates[0] == *signer)
+    });
     cluster.write("ca.pem", &files.cert_pem);
     wait_reloads(&cluster, 3);
     stop.send_replace(true);

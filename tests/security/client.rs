@@ -23,6 +23,9 @@ use tonic::{Request, Status};
 
 use crate::harness::WAIT_TIMEOUT;
 
+/// The preface of an HTTP/2 client, and its empty SETTINGS frame.
+pub(crate) const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
 pub(crate) type Authenticated = InterceptedService<Channel, Credentials>;
 
 /// The TLS settings and headers of a client. The default is plaintext.

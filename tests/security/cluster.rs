@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use catena_proto::access::Identity;
 use catena_proto::ids::ClusterId;
+use catena_proto::snapshot;
 use catena_security::issue::{Authority, Issued, Validity};
 use serde_json::Value;
 
@@ -29,6 +30,13 @@ pub(crate) fn expired() -> Validity {
     let from = Validity::from_now(YEAR).from;
     let until = from + Duration::from_secs(86_400);
     Validity { from, until }
+}
+
+/// Returns `dir` and everything in it.
+pub(crate) fn files_below(dir: &Path) -> Vec<PathBuf> {
+    let entries = dir.read_dir().into_iter().flatten().flatten();
+    let below = entries.flat_map(|entry| files_below(&entry.path()));
+    below.chain([dir.to_owned()]).collect()
 }
 
 pub(crate) struct SecureCluster {
@@ -100,6 +108,12 @@ impl SecureCluster {
 
     pub(crate) fn read(&self, name: &str) -> String {
         std::fs::read_to_string(self.path(name)).unwrap_or_default()
+    }
+
+    pub(crate) fn newest_snapshot(&self) -> PathBuf {
+        let position = |path: &PathBuf| snapshot::position(path.file_name()?.to_str()?);
+        let files = files_below(&self.path("snapshots")).into_iter();
+        files.max_by_key(position).expect("a snapshot")
     }
 
     pub(crate) fn issue(&self, holder: &str) -> Issued {

@@ -1,18 +1,26 @@
 //! Revocation with and without the masters, the audit trail, and the places that no secret may
 //! reach.
 
+use std::future::poll_fn;
+use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use catena_client::Client;
 use catena_proto::access::Token;
 use catena_proto::errors::Reason;
 use catena_proto::ids::ConfigVersion;
+use catena_proto::wire::auth_client::AuthClient;
 use catena_proto::{snapshot, wire};
-use tonic::Streaming;
+use prost::Message;
+use tokio::sync::oneshot;
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
+use tonic::{Code, Status, Streaming};
 
-use crate::client::{Credentials, reason};
-use crate::cluster::{MASTER, NODES, SecureCluster};
+use crate::client::{Credentials, HTTP2_PREFACE, reason};
+use crate::cluster::{MASTER, NODES, SecureCluster, files_below};
 use crate::harness::{WAIT_TIMEOUT, finish, wait_until};
 
 type Watch = Streaming<wire::WatchResponse>;
@@ -144,10 +152,54 @@ fn a_compaction_is_attributed_and_a_backup_cannot_pose_as_a_snapshot() {
     assert!(refusal.contains("holds an unsigned backup"), "{refusal}");
 }
 
-fn files_below(dir: &Path) -> Vec<PathBuf> {
-    let entries = dir.read_dir().into_iter().flatten().flatten();
-    let below = entries.flat_map(|entry| files_below(&entry.path()));
-    below.chain([dir.to_owned()]).collect()
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revoked_admin_cannot_complete_an_open_call_or_keep_a_connection() {
+    let cluster = SecureCluster::start();
+    let certificate = cluster.issue("admin/thief");
+    let [file, _] = cluster.install("thief", &certificate);
+    let key = certificate.info.key.to_bytes().to_vec().into();
+    let thief = cluster.anonymous().certificate(certificate);
+    let mut idle = thief
+        .stream(&cluster.addr(NODES[0]), b"h2")
+        .expect("connected");
+    idle.write_all(HTTP2_PREFACE).expect("written");
+
+    // The headers go out now, and the message after the revocation.
+    let (message, held) = oneshot::channel::<Bytes>();
+    let body = axum::body::Body::from_stream(futures::stream::once(held));
+    let request = http::Request::post("/catena.v1.Access/ChangeAccess")
+        .header("content-type", "application/grpc");
+    let mut channel = thief.channel(&cluster.addr(MASTER));
+    poll_fn(|context| Service::<http::Request<Body>>::poll_ready(&mut channel, context))
+        .await
+        .expect("ready");
+    let response = channel.call(request.body(Body::new(body)).expect("a request"));
+    // A later call on the same connection shows that the headers have arrived.
+    AuthClient::new(channel)
+        .who_am_i(wire::WhoAmIRequest {})
+        .await
+        .expect("still an admin");
+    cluster.admin(&format!("cert revoke {file}"));
+    let change = Some(wire::change_access_request::Change::UnrevokeKey(key));
+    let undo = wire::ChangeAccessRequest {
+        change,
+        ..Default::default()
+    }
+    .encode_to_vec();
+    message
+        .send([&[0, 0, 0, 0, undo.len() as u8][..], &undo].concat().into())
+        .expect("the call is open");
+    let status = Status::from_header_map(response.await.expect("a response").headers());
+    assert_eq!(
+        status.map(|status| status.code()),
+        Some(Code::Unauthenticated)
+    );
+
+    // Any traffic, here an empty SETTINGS frame, puts the connection under its limits again.
+    idle.write_all(&HTTP2_PREFACE[24..]).expect("written");
+    wait_until("the connection is unauthenticated", || {
+        cluster.metric(NODES[0], "unauthenticated_connections") == Some(1)
+    });
 }
 
 fn contains(file: &Path, secret: &[u8]) -> bool {
@@ -173,11 +225,7 @@ async fn with_the_master_dead_restarted_nodes_keep_users_and_revocations() {
 
     // A newer config that no master signed.
     let store = cluster.path("snapshots");
-    let named = |path: &PathBuf| snapshot::position(path.file_name()?.to_str()?);
-    let newest = files_below(&store)
-        .into_iter()
-        .max_by_key(named)
-        .expect("a snapshot");
+    let newest = cluster.newest_snapshot();
     let genuine = std::fs::read(&newest).expect("readable").into();
     let mut config = snapshot::decode(&genuine, None).expect("a valid snapshot");
     config.position.version = ConfigVersion::new(1_000_000);

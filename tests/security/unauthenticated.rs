@@ -4,12 +4,11 @@ use std::io::{ErrorKind, Read, Write};
 
 use catena_proto::wire;
 
-use crate::client::socket;
+use crate::client::{HTTP2_PREFACE, socket};
 use crate::cluster::{MASTER, NODES, SecureCluster};
 use crate::harness::wait_until;
 
 const OPEN: &str = "unauthenticated_connections";
-const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 /// Reads until the server closes the connection.
 #[track_caller]

@@ -327,6 +327,7 @@ mod tests {
             activity: Arc::new(Activity::new()),
             is_overflow: true,
             presented: catena_security::Presented::Plaintext,
+            state: Arc::default(),
         };
         let admit = |callers| admission.admit(Some(&overflow), callers);
         assert!(admit(Callers::Clients).is_err() && admit(Callers::Pipes).is_err());

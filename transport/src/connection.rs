@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use catena_proto::access::Rule;
-use catena_proto::errors::Refusal;
+use catena_proto::errors::{Reason, Refusal};
 use catena_security::{Caller, Port, Presented, Security};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::codegen::http::HeaderMap;
 use tonic::transport::server::Connected;
@@ -15,12 +16,26 @@ use tonic::transport::server::Connected;
 use crate::socket::{Activity, Socket};
 use crate::stream::Stream;
 
+/// Maximum calls of an unauthenticated connection, which can only be health probes. Each call costs
+/// a task and buffers, but the caller only a few bytes.
+const ANONYMOUS_CALLS_MAX: usize = 32;
+
 /// The request extension through which a call finds its connection.
 #[derive(Clone, Debug)]
 pub struct ConnectionInfo {
     pub(crate) activity: Arc<Activity>,
     pub(crate) is_overflow: bool,
     pub(crate) presented: Presented,
+    pub(crate) state: Arc<Mutex<Authentication>>,
+}
+
+/// The authentication state that a connection shares with its calls.
+#[derive(Debug, Default)]
+pub(crate) struct Authentication {
+    /// The last caller with valid credentials, and the revision at which they were valid.
+    last: Option<(Caller, u64)>,
+    /// Number of calls that were admitted while the connection was unauthenticated.
+    anonymous_calls: usize,
 }
 
 impl ConnectionInfo {
@@ -32,9 +47,19 @@ impl ConnectionInfo {
         rule: Rule,
         headers: &HeaderMap,
     ) -> Result<Caller, Refusal> {
+        let revision = security.revision();
         let caller = security.admit(&self.presented, rule, headers)?;
         if caller.identity().is_some() {
+            let mut state = self.state.lock();
+            state.last = Some((caller.clone(), revision));
             self.activity.mark_authenticated();
+        } else if self.activity.is_on_probation() {
+            let mut state = self.state.lock();
+            state.anonymous_calls += 1;
+            if state.anonymous_calls > ANONYMOUS_CALLS_MAX {
+                let why = "too many calls without credentials: open a new connection";
+                return Err(Refusal::new(Reason::Overloaded, why));
+            }
         }
         Ok(caller)
     }
@@ -46,6 +71,7 @@ pub struct Connection {
     stream: Stream<Socket>,
     security: Security,
     presented: Presented,
+    state: Arc<Mutex<Authentication>>,
     is_link: bool,
     /// True if the connection counts toward the metric of plaintext connections.
     is_counted: bool,
@@ -66,12 +92,33 @@ impl Connection {
         if is_counted {
             security.metrics().plaintext_connections.inc();
         }
-        Self {
+        let connection = Self {
             stream,
             security,
             presented,
+            state: Arc::default(),
             is_link,
             is_counted,
+        };
+        if let Presented::Certificate(_) = connection.presented {
+            // A valid certificate authenticates the connection as a call would. The rule admits
+            // everyone, so there is no error.
+            let info = connection.connect_info();
+            let _ = info.admit(&connection.security, Rule::Open, &HeaderMap::new());
+        }
+        connection
+    }
+
+    /// Limits the connection like a new one if its last credentials have been revoked. It then has
+    /// time to deliver the refusals, and closes unless a call brings valid ones. An idle connection
+    /// is checked when it receives the response to a ping.
+    fn check_revocation(&mut self) {
+        let (mut state, revision) = (self.state.lock(), self.security.revision());
+        let is_revoked = |(caller, valid_at): &mut (Caller, u64)| {
+            std::mem::replace(valid_at, revision) != revision && caller.is_revoked()
+        };
+        if state.last.take_if(is_revoked).is_some() {
+            self.stream.socket_mut().mark_revoked(&self.security);
         }
     }
 
@@ -114,6 +161,7 @@ impl Connected for Connection {
             activity: Arc::clone(socket.activity()),
             is_overflow: socket.is_overflow(),
             presented: self.presented.clone(),
+            state: Arc::clone(&self.state),
         }
     }
 }
@@ -124,6 +172,9 @@ impl AsyncRead for Connection {
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if self.presented != Presented::Plaintext {
+            self.check_revocation();
+        }
         let before = into.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, into))?;
         let bytes = into.filled().len() - before;

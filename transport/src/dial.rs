@@ -3,18 +3,24 @@
 
 use std::io;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use catena_security::{ALPN_GRPC, ALPN_LINK, Peer, Security};
 use futures::future::BoxFuture;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 use tokio_rustls::{TlsConnector, rustls};
 use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint, Uri};
 
 use crate::dns::{self, Resolver};
 use crate::stream::{Stream, buffered};
+
+/// Time for the TLS handshake, on top of the connect timeout. A kernel accepts at once, but the
+/// handshake waits for the process, and for its backlog during a flood of connections.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Opens a connection to `peer` at `addr` (`host:port`) for the link protocol.
 ///
@@ -24,13 +30,18 @@ pub async fn connect_link(
     addr: &str,
     security: &Security,
     peer: Peer,
+    connect_timeout: Duration,
 ) -> io::Result<Stream<TcpStream>> {
-    let socket = dns::connect_tcp(addr).await?;
+    let silent = |_| io::Error::new(io::ErrorKind::TimedOut, "the peer is not responding");
+    let socket = timeout(connect_timeout, dns::connect_tcp(addr))
+        .await
+        .map_err(silent)??;
     socket.set_nodelay(true)?;
-    Box::pin(secure(socket, security, peer, ALPN_LINK)).await
+    let securing = Box::pin(secure(socket, security, peer, ALPN_LINK));
+    timeout(HANDSHAKE_TIMEOUT, securing).await.map_err(silent)?
 }
 
-/// Opens a gRPC connection to `peer`. The endpoint's connect timeout includes the TLS handshake.
+/// Opens a gRPC connection to `peer`.
 ///
 /// # Errors
 /// As [`connect_link`]. [`root_cause`] describes the error.
@@ -40,6 +51,7 @@ pub async fn connect(
     peer: Peer,
 ) -> Result<Channel, tonic::transport::Error> {
     let connector = Connector::new(endpoint, security, peer);
+    let endpoint = with_handshake_time(endpoint, security);
     endpoint.connect_with_connector(connector).await
 }
 
@@ -47,7 +59,18 @@ pub async fn connect(
 /// then in effect.
 #[must_use]
 pub fn lazy_channel(endpoint: &Endpoint, security: &Security, peer: Peer) -> Channel {
-    endpoint.connect_with_connector_lazy(Connector::new(endpoint, security, peer))
+    let connector = Connector::new(endpoint, security, peer);
+    with_handshake_time(endpoint, security).connect_with_connector_lazy(connector)
+}
+
+/// Extends tonic's limit on the whole connector. The TCP connector keeps the original timeout.
+fn with_handshake_time(endpoint: &Endpoint, security: &Security) -> Endpoint {
+    match endpoint.get_connect_timeout() {
+        Some(tcp) if security.dials_tls() => {
+            endpoint.clone().connect_timeout(tcp + HANDSHAKE_TIMEOUT)
+        }
+        _ => endpoint.clone(),
+    }
 }
 
 /// Returns the message of an error's innermost source. tonic's own message is "transport error".

@@ -53,7 +53,11 @@ struct Gate {
 impl Gate {
     /// Attaches the caller to an admitted request. Also returns it if the response is a stream that
     /// a revocation must end.
-    fn admit(&self, request: &mut http::Request<Body>) -> Result<Option<Caller>, Status> {
+    fn admit(
+        &self,
+        request: &mut http::Request<Body>,
+        revision: u64,
+    ) -> Result<Option<Caller>, Status> {
         let has_tls = self.security.tls() != TlsMode::Off;
         let Some(route) = access::grpc_route(request.uri().path()) else {
             return Err(Status::unimplemented("there is no such method"));
@@ -65,6 +69,22 @@ impl Gate {
         // No service needs the token, so none can log it.
         request.headers_mut().remove(access::AUTHORIZATION_HEADER);
         request.extensions_mut().insert(caller.clone());
+        // A data request is authorized again after parsing, and peers are cut off when revoked.
+        if has_tls
+            && matches!(
+                route.rule,
+                Rule::Admin | Rule::AccessAdmin | Rule::Monitor | Rule::Status
+            )
+        {
+            let (body, caller) = (std::mem::take(request.body_mut()), caller.clone());
+            let security = self.security.clone();
+            *request.body_mut() = Body::new(RecheckedRequest {
+                body,
+                security,
+                revision,
+                caller,
+            });
+        }
         Ok((has_tls && route.is_stream && route.rule != Rule::Open).then_some(caller))
     }
 }
@@ -84,7 +104,7 @@ impl Service<http::Request<Body>> for Gate {
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         // Read before the check, so that a change during the check is not missed.
         let revision = self.security.revision();
-        let caller = match self.admit(&mut request) {
+        let caller = match self.admit(&mut request, revision) {
             Ok(None) => return self.routes.call(request).left_future(),
             Ok(Some(caller)) => caller,
             Err(status) => return future::ready(Ok(status.into_http())).boxed().right_future(),
@@ -106,6 +126,32 @@ impl Service<http::Request<Body>> for Gate {
         let response = self.routes.call(request);
         let response = response.map(|response| Ok(response?.map(revocable)));
         response.boxed().right_future()
+    }
+}
+
+/// A request that fails if its caller is revoked before it has arrived. Otherwise an admin could
+/// hold a call open, and complete it to undo their own revocation.
+struct RecheckedRequest {
+    body: Body,
+    security: Security,
+    /// The revision at admission.
+    revision: u64,
+    caller: Caller,
+}
+
+impl http_body::Body for RecheckedRequest {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let polled = Pin::new(&mut self.body).poll_frame(context);
+        if polled.is_ready() && self.security.revision() != self.revision {
+            self.caller.recheck().map_err(|why| why.to_status())?;
+        }
+        polled
     }
 }
 

@@ -63,7 +63,9 @@ fn refuse(refusal: &Refusal) -> Response {
             let challenge = [(header::WWW_AUTHENTICATE, "Bearer")];
             (StatusCode::UNAUTHORIZED, challenge, text).into_response()
         }
-        Reason::NotReady => (StatusCode::SERVICE_UNAVAILABLE, text).into_response(),
+        Reason::NotReady | Reason::Overloaded => {
+            (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
+        }
         _ => (StatusCode::FORBIDDEN, text).into_response(),
     }
 }

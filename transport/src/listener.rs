@@ -18,8 +18,8 @@ use crate::socket::{Activity, Lifetime, Probation, Socket};
 /// Connections that the kernel queues for `accept`. Beyond it a handshake is dropped and repeated
 /// a second later, which is as long as a peer's connect timeout. `somaxconn` caps it.
 const BACKLOG: u32 = 4096;
-/// Maximum unauthenticated connections per port. The pool evicts one after a quarter of a second, so
-/// even a full backlog of them delays a new peer by only two seconds.
+/// Maximum unauthenticated connections per port. The pool evicts one within a quarter of a second,
+/// so a full backlog of them delays a peer by two seconds, which `HANDSHAKE_TIMEOUT` allows for.
 const UNAUTHENTICATED_MAX: usize = 512;
 /// Pause after a failed `accept`. The usual cause is a lack of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
@@ -94,7 +94,10 @@ impl Listener {
         let (stream, from) = accept(&self.listener).await;
         let activity = Arc::new(Activity::new());
         let probation = match &self.unauthenticated {
-            Some(pool) => Some(Probation::new(&self.security, pool.admit(&activity).await)),
+            Some(pool) => {
+                let slot = pool.admit(&activity).await;
+                Some(Probation::new(&self.security, &activity, Some(slot)))
+            }
             None => None,
         };
         let lifetime = match self.port {

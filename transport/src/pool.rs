@@ -16,6 +16,9 @@ use crate::socket::Activity;
 /// A connection is not evicted before it has been idle for this long. Its first request follows
 /// the handshake at once, and its next one a round trip after the response.
 const IDLE_MIN: Duration = Duration::from_millis(250);
+/// An unauthenticated connection that has sent nothing is not evicted before this age. A client's
+/// first bytes travel right behind the last packet of its TCP handshake.
+const SILENT_MIN: Duration = Duration::from_millis(25);
 /// A connection with a call in flight is not evicted before this age: most calls end sooner.
 const BUSY_MIN: Duration = Duration::from_secs(1);
 /// Pause before a full pool looks for a connection to evict again.
@@ -99,16 +102,24 @@ impl Pool {
         }
     }
 
-    /// Closes the oldest idle connection, or else the oldest busy one. Never closes a peer's.
+    /// Closes an unauthenticated connection, a silent one first. Only if there is none does it close
+    /// the oldest idle connection, or else the oldest busy one. Never closes a peer's.
     fn evict(&self) {
         let members = self.members.lock();
         let candidates = || {
             let all = members.by_age.values();
             all.filter(|one| !one.has_peer() && !one.is_evicted())
         };
-        let victim = candidates()
-            .find(|one| one.idle_for() >= IDLE_MIN)
-            .or_else(|| candidates().find(|one| one.age() >= BUSY_MIN));
+        let unauthenticated = || candidates().filter(|one| one.is_on_probation());
+        let victim = if unauthenticated().next().is_some() {
+            unauthenticated()
+                .find(|one| !one.has_sent() && one.age() >= SILENT_MIN)
+                .or_else(|| unauthenticated().find(|one| one.age() >= IDLE_MIN))
+        } else {
+            candidates()
+                .find(|one| one.idle_for() >= IDLE_MIN)
+                .or_else(|| candidates().find(|one| one.age() >= BUSY_MIN))
+        };
         if let Some(victim) = victim {
             victim.evict();
         }
@@ -153,5 +164,14 @@ mod tests {
         newer.activity.begin_call(false);
         let _newest = replace(&pool, busy, &[&peer, &newer]).await;
         assert_eq!(pool.members.lock().by_age.len(), 3);
+    }
+
+    #[tokio::test]
+    async fn an_unauthenticated_connection_is_evicted_before_an_older_idle_one() {
+        let pool = Pool::new(2);
+        let try_admit = || pool.try_admit(&Arc::new(Activity::new()));
+        let [idle, stranger] = [(); 2].map(|()| try_admit().expect("a permit"));
+        stranger.activity.mark_unauthenticated();
+        replace(&pool, stranger, &[&idle]).await;
     }
 }

@@ -48,7 +48,10 @@ pub(crate) struct Activity {
     /// End of the last call, in milliseconds since the connection got its permits.
     last_call_ms: AtomicU64,
     evicted: AtomicBool,
-    authenticated: AtomicBool,
+    /// True while a connection to a process with TLS has not authenticated.
+    on_probation: AtomicBool,
+    /// True once the first byte has arrived.
+    has_sent: AtomicBool,
     /// Wakes the connection's task on eviction and on authentication.
     waker: AtomicWaker,
 }
@@ -62,7 +65,8 @@ impl Activity {
             peer_calls: AtomicUsize::new(0),
             last_call_ms: AtomicU64::new(0),
             evicted: AtomicBool::new(false),
-            authenticated: AtomicBool::new(false),
+            on_probation: AtomicBool::new(false),
+            has_sent: AtomicBool::new(false),
             waker: AtomicWaker::new(),
         }
     }
@@ -118,13 +122,21 @@ impl Activity {
 
     /// Lifts the limits of an unauthenticated connection.
     pub(crate) fn mark_authenticated(&self) {
-        if !self.authenticated.swap(true, Ordering::AcqRel) {
+        if self.on_probation.swap(false, Ordering::AcqRel) {
             self.waker.wake();
         }
     }
 
-    pub(crate) fn is_authenticated(&self) -> bool {
-        self.authenticated.load(Ordering::Acquire)
+    pub(crate) fn mark_unauthenticated(&self) {
+        self.on_probation.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_on_probation(&self) -> bool {
+        self.on_probation.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn has_sent(&self) -> bool {
+        self.has_sent.load(Ordering::Relaxed)
     }
 
     pub(crate) fn is_evicted(&self) -> bool {
@@ -147,14 +159,15 @@ pub(crate) enum Lifetime {
 #[derive(Debug)]
 pub(crate) struct Probation {
     security: Security,
-    /// The permit of the pool of unauthenticated connections.
-    _slot: Slot,
+    /// The permit of the pool of unauthenticated connections. A revoked connection has none.
+    _slot: Option<Slot>,
     bytes_left: usize,
     deadline: Pin<Box<Sleep>>,
 }
 
 impl Probation {
-    pub(crate) fn new(security: &Security, slot: Slot) -> Self {
+    pub(crate) fn new(security: &Security, activity: &Activity, slot: Option<Slot>) -> Self {
+        activity.mark_unauthenticated();
         security.metrics().unauthenticated_connections.inc();
         Self {
             security: security.clone(),
@@ -244,6 +257,11 @@ impl Socket {
         self.probation = None;
     }
 
+    /// Puts a connection whose credentials were revoked under the limits of a new one.
+    pub(crate) fn mark_revoked(&mut self, security: &Security) {
+        self.probation = Some(Probation::new(security, &self.slot.activity, None));
+    }
+
     /// Counts decrypted bytes toward the HTTP/2 preface.
     pub(crate) fn count_opening_bytes(&mut self, bytes: usize) {
         if let Lifetime::Opening { bytes_read } = &mut self.lifetime {
@@ -266,7 +284,9 @@ impl Socket {
                 peeked => peeked,
             }
         });
-        (peeked.await.ok()? > 0).then_some((first[0], self))
+        let bytes = peeked.await.ok()?;
+        self.slot.activity.has_sent.store(true, Ordering::Relaxed);
+        (bytes > 0).then_some((first[0], self))
     }
 
     /// Exempts the connection from its deadline and from eviction: it carries a peer's stream,
@@ -283,7 +303,7 @@ impl Socket {
         if activity.is_evicted() {
             return true;
         }
-        self.probation.take_if(|_| activity.is_authenticated());
+        self.probation.take_if(|_| !activity.is_on_probation());
         if let Some(probation) = &mut self.probation
             && probation.deadline.as_mut().poll(context).is_ready()
         {

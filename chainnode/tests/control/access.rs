@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use catena_proto::access::{AccessTable, Grant, Name, Role, Token, User};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::wire;
+use catena_security::Security;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
@@ -72,10 +73,13 @@ impl Exchange {
         Self { outbound, inbound }
     }
 
-    async fn send(&self, table: &AccessTable) {
-        let (held, table) = (Some(table.version.into()), Some(table.into()));
-        let sent = self.outbound.send(wire::AccessFrame { held, table }).await;
-        sent.expect("sent");
+    async fn send(&self, table: &AccessTable, signer: &Security) {
+        let frame = wire::AccessFrame {
+            held: Some(table.version.into()),
+            table: Some(table.into()),
+            signature: signer.sign_table(table).expect("signed"),
+        };
+        self.outbound.send(frame).await.expect("sent");
     }
 
     /// Returns the next version that the node announces.
@@ -89,7 +93,9 @@ impl Exchange {
 /// Sends `table` to node `to`, and waits until all `receivers` have stored it.
 async fn spread(nodes: &Nodes, table: &AccessTable, to: u64, receivers: &[u64]) {
     let sender = Exchange::with(nodes, to).await;
-    sender.send(table).await;
+    // A node's own signature counts for nothing, however great the version.
+    sender.send(&empty(u64::MAX), &nodes.outsider).await;
+    sender.send(table, &nodes.signer).await;
     for n in receivers {
         let mut exchange = Exchange::with(nodes, *n).await;
         while exchange.announced().await != Some(table.version.number) {}
@@ -137,7 +143,7 @@ async fn table_applies_at_once_and_is_announced_only_when_stored() {
     let obstacle = nodes.dir(1).join("access.new");
     std::fs::create_dir(&obstacle).expect("created");
     let sender = Exchange::with(&nodes, 1).await;
-    sender.send(&with_alice(1)).await;
+    sender.send(&with_alice(1), &nodes.signer).await;
     eventually(async || token_refusal(&nodes, 1).await.is_none()).await;
     let mut exchange = Exchange::with(&nodes, 1).await;
     assert_eq!(exchange.announced().await, None);

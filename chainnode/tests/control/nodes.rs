@@ -46,6 +46,8 @@ pub(crate) struct Nodes {
     certificates: Option<Certificates>,
     /// The credentials of the test's own connections: those of node 99, or none.
     pub(crate) outsider: Security,
+    /// The key of a master, which signs access tables.
+    pub(crate) signer: Security,
 }
 
 impl Nodes {
@@ -65,6 +67,7 @@ impl Nodes {
             masters: Vec::new(),
             with_store: false,
             certificates: None,
+            signer: Security::default(),
             outsider: Security::default(),
         }
     }
@@ -76,6 +79,7 @@ impl Nodes {
         let mut nodes = Self {
             with_store: true,
             outsider: certificates.security(Identity::Node(NodeId::new(99))),
+            signer: certificates.security(Identity::Master(1.into())),
             certificates: Some(certificates),
             ..Self::new(count)
         };

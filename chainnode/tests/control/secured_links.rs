@@ -35,7 +35,7 @@ fn opening(nodes: &Nodes) -> LinkFrame {
 /// Opens a TCP link to node 1, and returns the reason for its refusal.
 async fn refusal_on_tcp(nodes: &Nodes, sender: &Security) -> String {
     let (addr, peer) = (nodes.addr(1).to_string(), Peer::Node(NodeId::new(1)));
-    let link = catena_transport::connect_link(&addr, sender, peer).await;
+    let link = catena_transport::connect_link(&addr, sender, peer, super::nodes::TIMEOUT).await;
     let (mut link, mut frame) = (link.expect("connected"), Frame::default());
     opening(nodes).put(&mut frame);
     let mut bytes = [GREETING, &(frame.bytes() as u32).to_be_bytes()].concat();

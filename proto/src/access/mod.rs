@@ -25,3 +25,6 @@ pub const AUTHORIZATION_HEADER: &str = "authorization";
 /// The metadata key in which a forwarding node names the caller. Only a node's certificate makes it
 /// valid.
 pub const FORWARDED_FOR_HEADER: &str = "catena-forwarded-for";
+/// The metadata key with the key digest of a forwarded caller's certificate, so that the receiver
+/// can apply a revocation that the forwarding node lacks.
+pub const FORWARDED_KEY_HEADER: &str = "catena-forwarded-key";

@@ -1,7 +1,8 @@
 //! The file that holds the access table. Every function here blocks.
 //!
 //! ```text
-//! MAGIC, FORMAT (1 byte), CRC-32 of the rest (little-endian), cluster id, the table as JSON
+//! MAGIC, FORMAT (1 byte), CRC-32 of the rest (little-endian), cluster id,
+//! length of the signature (4 bytes, little-endian), a master's signature, the table as JSON
 //! ```
 //!
 //! It lies at the top of the data directory, where no rebuild of the log or the state touches it,
@@ -11,7 +12,9 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use bytes::Bytes;
 use catena_daemon::atomic_file::{replace, temporary_path};
 use catena_daemon::data_dir::read_if_exists;
 use catena_proto::access::AccessTable;
@@ -20,6 +23,13 @@ use catena_proto::ids::ClusterId;
 const NAME: &str = "access";
 const MAGIC: &[u8] = b"CATACCS";
 const FORMAT: u8 = 1;
+
+/// A table, and the signature with which other processes accept it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct SignedTable {
+    pub(super) table: Arc<AccessTable>,
+    pub(super) signature: Bytes,
+}
 
 /// The table file of one data directory.
 #[derive(Clone, Debug)]
@@ -39,7 +49,7 @@ impl TableFile {
     }
 
     /// Returns the stored table, `None` if there is no file, or the reason why it is unusable.
-    pub(super) fn read_table(&self) -> Result<Option<AccessTable>, String> {
+    pub(super) fn read_table(&self) -> Result<Option<SignedTable>, String> {
         let Some(bytes) = read_if_exists(&self.dir, NAME).map_err(|why| why.to_string())? else {
             return Ok(None);
         };
@@ -49,15 +59,14 @@ impl TableFile {
             ));
         }
         let contents = verified_contents(&bytes).ok_or("it is corrupt")?;
-        let json = contents.strip_prefix(&self.cluster.to_bytes());
-        let json = json.ok_or("it belongs to another cluster")?;
-        // The parser's message could quote the table.
-        serde_json::from_slice(json).map_err(|_| "its contents are invalid".to_owned())
+        let contents = contents.strip_prefix(&self.cluster.to_bytes());
+        let contents = contents.ok_or("it belongs to another cluster")?;
+        Ok(Some(parse(contents).ok_or("its contents are invalid")?))
     }
 
     /// Replaces the file atomically and durably. A file of a newer release is kept under another
     /// name.
-    pub(super) fn write_table(&self, table: &AccessTable) -> io::Result<()> {
+    pub(super) fn write_table(&self, signed: &SignedTable) -> io::Result<()> {
         // An unreadable file must not keep a new table from being stored.
         let existing = read_if_exists(&self.dir, NAME).ok().flatten();
         if let Some(format) = existing.as_deref().and_then(newer_format) {
@@ -66,7 +75,10 @@ impl TableFile {
             tracing::warn!(aside = %aside.display(), "set the access table of a newer release aside");
         }
         let mut contents = self.cluster.to_bytes().to_vec();
-        serde_json::to_writer(&mut contents, table)?;
+        let length = u32::try_from(signed.signature.len()).map_err(io::Error::other)?;
+        contents.extend(length.to_le_bytes());
+        contents.extend(&signed.signature);
+        serde_json::to_writer(&mut contents, &*signed.table)?;
         let checksum = crc32fast::hash(&contents).to_le_bytes();
         // `replace` writes into this file, which keeps its mode.
         let mut private = File::options();
@@ -78,6 +90,17 @@ impl TableFile {
             &[MAGIC, &[FORMAT], &checksum, &contents].concat(),
         )
     }
+}
+
+/// Parses the bytes after the cluster id. The parser's error is dropped, because it could quote the
+/// table.
+fn parse(contents: &[u8]) -> Option<SignedTable> {
+    let (length, rest) = contents.split_first_chunk()?;
+    let (signature, json) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+    Some(SignedTable {
+        table: Arc::new(serde_json::from_slice(json).ok()?),
+        signature: Bytes::copy_from_slice(signature),
+    })
 }
 
 fn newer_format(bytes: &[u8]) -> Option<u8> {
@@ -98,12 +121,16 @@ mod tests {
 
     use super::*;
 
-    fn stored() -> (tempfile::TempDir, TableFile, AccessTable) {
+    fn stored() -> (tempfile::TempDir, TableFile, SignedTable) {
         let dir = tempfile::tempdir().expect("a directory");
         let file = TableFile::new(dir.path(), ClusterId::new(5));
         assert_eq!(file.read_table(), Ok(None));
         let mut table = AccessTable::default();
         table.version.number = 7;
+        let table = SignedTable {
+            table: Arc::new(table),
+            signature: "signature".into(),
+        };
         file.write_table(&table).expect("written");
         (dir, file, table)
     }

@@ -9,14 +9,16 @@ pub(crate) mod sync;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use catena_proto::access::AccessTable;
 use catena_proto::ids::ClusterId;
 use catena_security::exchange::TableStore;
 use catena_security::{Security, TlsMode};
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use self::file::TableFile;
+use self::file::{SignedTable, TableFile};
 use crate::runtime::base::reasons::LoggedReasons;
 use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::storage::Storage;
@@ -29,6 +31,10 @@ const RETRY_EVERY: Duration = Duration::from_secs(1);
 pub(crate) struct AccessStore {
     pub(crate) security: Security,
     file: TableFile,
+    /// The table in effect, with its newest signature.
+    newest: Mutex<Option<SignedTable>>,
+    /// The contents of the file. `stored` publishes their table.
+    written: Mutex<Option<SignedTable>>,
     stored: watch::Sender<Option<Arc<AccessTable>>>,
     adopted: Notify,
 }
@@ -50,7 +56,8 @@ impl AccessStore {
                 );
                 None
             });
-        let stored = stored.flatten().map(Arc::new);
+        let written = stored.flatten();
+        let stored = written.as_ref().map(|it| Arc::clone(&it.table));
         if let Some(table) = &stored {
             tracing::info!(version = %table.version, "loaded the access table");
             security.set_table(Arc::clone(table));
@@ -58,6 +65,8 @@ impl AccessStore {
         Self {
             security,
             file,
+            newest: Mutex::new(written.clone()),
+            written: Mutex::new(written),
             stored: watch::Sender::new(stored),
             adopted: Notify::new(),
         }
@@ -92,8 +101,8 @@ impl AccessStore {
     }
 
     async fn write_newest(&self, storage: &Arc<Storage>) -> Result<(), String> {
-        let stored = self.stored.borrow().as_ref().map(|table| table.version);
-        let Some(table) = self.security.table().filter(|it| Some(it.version) > stored) else {
+        let newest = self.newest.lock().clone();
+        let Some(table) = newest.filter(|it| self.written.lock().as_ref() != Some(it)) else {
             return Ok(());
         };
         let (file, storage) = (self.file.clone(), Arc::clone(storage));
@@ -104,7 +113,9 @@ impl AccessStore {
                 .map(|()| table)
         });
         let written = writing.await.map_err(|panicked| panicked.to_string())?;
-        let table = written.map_err(|why| why.to_string())?;
+        let written = written.map_err(|why| why.to_string())?;
+        let table = Arc::clone(&written.table);
+        *self.written.lock() = Some(written);
         self.stored.send_replace(Some(table));
         Ok(())
     }
@@ -115,10 +126,28 @@ impl TableStore for AccessStore {
         self.stored.subscribe()
     }
 
-    fn adopt(&self, table: AccessTable) -> BoxFuture<'_, ()> {
-        let version = table.version;
-        if self.security.set_table(Arc::new(table)) {
-            tracing::info!(%version, "access table accepted");
+    fn security(&self) -> &Security {
+        &self.security
+    }
+
+    fn signature(&self, table: &AccessTable) -> Option<Bytes> {
+        let written = self.written.lock().clone()?;
+        (written.table.version == table.version).then_some(written.signature)
+    }
+
+    fn adopt(&self, table: Arc<AccessTable>, signature: Bytes) -> BoxFuture<'_, ()> {
+        let mut newest = self.newest.lock();
+        let is_newer = self.security.set_table(Arc::clone(&table));
+        if is_newer {
+            tracing::info!(version = %table.version, "access table accepted");
+        }
+        // The same `Arc` is the stored table with a new signature.
+        if is_newer
+            || newest
+                .as_ref()
+                .is_some_and(|it| Arc::ptr_eq(&it.table, &table))
+        {
+            *newest = Some(SignedTable { table, signature });
             self.adopted.notify_one();
         }
         Box::pin(async {})

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use catena_proto::wire::AccessFrame;
 use catena_proto::wire::access_sync_client::AccessSyncClient;
 use catena_proto::wire::access_sync_server::{AccessSync, AccessSyncServer};
-use catena_security::exchange::{self, FRAME_BYTES_MAX};
+use catena_security::exchange::{self, FRAME_BYTES_MAX, Side};
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -21,11 +21,15 @@ use crate::runtime::state::lifecycle::Lifecycle;
 const FRAMES_MAX: usize = 1;
 
 /// Opens a stream on `channel`, and runs it until it ends.
-pub(crate) async fn exchange(store: &AccessStore, channel: Channel) -> Result<(), Status> {
+pub(crate) async fn exchange(
+    store: &AccessStore,
+    side: Side,
+    channel: Channel,
+) -> Result<(), Status> {
     let mut client = AccessSyncClient::new(channel).max_decoding_message_size(FRAME_BYTES_MAX);
     let (outbound, frames) = mpsc::channel(FRAMES_MAX);
     let inbound = client.exchange(ReceiverStream::new(frames)).await?;
-    exchange::run(store, inbound.into_inner().boxed(), outbound).await
+    exchange::run(store, side, inbound.into_inner().boxed(), outbound).await
 }
 
 /// The `AccessSync` service.
@@ -57,7 +61,7 @@ impl AccessSync for AccessSyncService {
         // The response drives the exchange, which therefore ends with it.
         let running = stream::once(async move {
             tokio::select! {
-                ended = exchange::run(&*store, inbound, outbound) => ended,
+                ended = exchange::run(&*store, Side::NodeToNode, inbound, outbound) => ended,
                 () = closed => Ok(()),
             }
         });

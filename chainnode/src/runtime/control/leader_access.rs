@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use catena_proto::errors::Refusal;
+use catena_security::exchange::Side;
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -21,7 +22,7 @@ pub(super) async fn run(store: &AccessStore, channel: Channel) -> Infallible {
     let (mut backoff, mut logged) = (BACKOFF_MIN, LoggedReasons::default());
     while store.security.dials_tls() {
         let mut retry_after = Duration::ZERO;
-        if let Err(status) = sync::exchange(store, channel.clone()).await {
+        if let Err(status) = sync::exchange(store, Side::NodeToLeader, channel.clone()).await {
             let why = status.message();
             if status.code() == Code::Unimplemented {
                 // An upgrade of the master starts a new subscription.

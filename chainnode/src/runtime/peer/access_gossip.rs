@@ -13,6 +13,7 @@ use std::time::Duration;
 use catena_proto::config::NodeInfo;
 use catena_proto::ids::NodeId;
 use catena_security::Peer;
+use catena_security::exchange::Side;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
@@ -90,7 +91,7 @@ fn choose(ctx: &PeerContext, streams: &Streams) -> Option<NodeInfo> {
 
 async fn exchange_with(partner: NodeInfo, store: Arc<AccessStore>) -> Result<(), String> {
     let channel = grpc::connect(&partner.addr, &store.security, Peer::Node(partner.node)).await?;
-    let ended = sync::exchange(&store, channel).await;
+    let ended = sync::exchange(&store, Side::NodeToNode, channel).await;
     ended.map_err(|status| status.message().to_owned())
 }
 

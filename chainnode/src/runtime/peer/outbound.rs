@@ -220,9 +220,8 @@ impl Connection {
     async fn to(node: NodeId, addr: &str, security: &Security) -> Result<Self, String> {
         let silent = |_| LinkError::Silent.to_string();
         let peer = Peer::Node(node);
-        let connecting = catena_transport::connect_link(addr, security, peer);
-        let socket = timeout(CONNECT_TIMEOUT, connecting).await.map_err(silent)?;
-        let mut socket = socket.map_err(|why| why.to_string())?;
+        let connecting = catena_transport::connect_link(addr, security, peer, CONNECT_TIMEOUT);
+        let mut socket = connecting.await.map_err(|why| why.to_string())?;
         if timeout(GREETING_TIMEOUT, tcp::greet(&mut socket))
             .await
             .map_err(silent)?

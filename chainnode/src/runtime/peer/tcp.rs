@@ -352,7 +352,8 @@ mod tests {
         let socket = catena_transport::bind(([127, 0, 0, 1], 0).into()).expect("a port");
         let addr = socket.local_addr().expect("an address").to_string();
         let mut incoming = Listener::new(socket, Port::Grpc, Pool::new(4), &security).incoming();
-        let connecting = catena_transport::connect_link(&addr, &security, Peer::Node(node));
+        let connecting =
+            catena_transport::connect_link(&addr, &security, Peer::Node(node), IDLE_TIMEOUT);
         let (near, far) = tokio::join!(connecting, incoming.next());
         let (mut near, mut far) = (near.expect("connected"), far.expect("accepted"));
         assert_eq!(

@@ -8,14 +8,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use catena_daemon::essential;
 use catena_proto::access::{AccessTable, AccessVersion, Identity};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::NodeId;
 use catena_proto::level::Level;
 use catena_proto::wire::{self, AccessFrame};
-use catena_security::Caller;
-use catena_security::exchange::{self, TableStore};
+use catena_security::exchange::{self, Side, TableStore};
+use catena_security::{Caller, Security};
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt};
@@ -149,7 +150,7 @@ impl NodeStream {
         };
         let inbound = stream::iter([Ok(first)]).chain(inbound).boxed();
         tokio::select! {
-            ended = exchange::run(self, inbound, outbound) => ended,
+            ended = exchange::run(self, Side::LeaderToNode, inbound, outbound) => ended,
             ended = pass_turn => ended,
         }
     }
@@ -191,8 +192,19 @@ impl TableStore for NodeStream {
         self.shared.context.access.table.subscribe()
     }
 
+    fn security(&self) -> &Security {
+        &self.shared.context.security
+    }
+
+    fn signature(&self, table: &AccessTable) -> Option<Bytes> {
+        let signed = self.security().sign_table(table);
+        signed
+            .inspect_err(|why| tracing::error!(why, "cannot sign the access table"))
+            .ok()
+    }
+
     /// Retries until the stream ends, because a node sends each version only once.
-    fn adopt(&self, table: AccessTable) -> BoxFuture<'_, ()> {
+    fn adopt(&self, table: Arc<AccessTable>, _signature: Bytes) -> BoxFuture<'_, ()> {
         async move {
             let mut failed = self.shared.adopting.lock().await;
             while let Err(why) = self.propose(&table).await {

@@ -15,6 +15,7 @@ use catena_proto::wire::admin_client::AdminClient;
 use catena_proto::wire::control_client::ControlClient;
 use catena_proto::wire::discovery_client::DiscoveryClient;
 use catena_proto::wire::{self, AccessFrame};
+use catena_security::Security;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -90,17 +91,26 @@ struct Exchange(mpsc::Sender<AccessFrame>, Streaming<AccessFrame>);
 impl Exchange {
     async fn open(leader: &Channel, held: Option<&AccessTable>) -> Option<Self> {
         let (frames, outbound) = mpsc::channel(4);
-        let (held, table) = (held.map(|table| table.version.into()), None);
-        frames.send(AccessFrame { held, table }).await.ok()?;
+        let held = held.map(|table| table.version.into());
+        frames
+            .send(AccessFrame {
+                held,
+                ..AccessFrame::default()
+            })
+            .await
+            .ok()?;
         let mut client = AccessSyncClient::new(leader.clone());
         let inbound = client.exchange(ReceiverStream::new(outbound)).await.ok()?;
         Some(Self(frames, inbound.into_inner()))
     }
 
-    async fn send(&self, table: &AccessTable) {
-        let (held, table) = (Some(table.version.into()), Some(table.into()));
-        let sent = self.0.send(AccessFrame { held, table }).await;
-        sent.expect("open");
+    async fn send(&self, table: &AccessTable, signer: &Security) {
+        let frame = AccessFrame {
+            held: Some(table.version.into()),
+            table: Some(table.into()),
+            signature: signer.sign_table(table).expect("signed"),
+        };
+        self.0.send(frame).await.expect("open");
     }
 
     async fn next_table(&mut self) -> Result<AccessTable, Status> {
@@ -140,7 +150,8 @@ async fn every_master_follows_the_table_and_distrusts_it_after_a_restart_without
     assert!(ended.message().contains("newer stream"), "{ended}");
 
     // The test has no admin certificate, so its first user arrives as a node's newer table.
-    node.send(&after(&empty, &add("alice"))).await;
+    node.send(&after(&empty, &add("alice")), &cluster.security("master/9"))
+        .await;
     wait_for(&leader, "alice", None).await;
     // No node has registered, so this change raises the level.
     let version = change(&leader, &add("bob")).await.expect("added");
@@ -231,7 +242,10 @@ async fn an_old_backup_revives_no_token() {
     assert_eq!(refusal(&leader, "bob").await, Some(Reason::NotReady));
 
     let node = Exchange::open(&leader, Some(&newest)).await.expect("open");
-    node.send(&newest).await;
+    // A table that the node has signed itself neither takes effect nor blocks the genuine one.
+    node.send(&after(&newest, &add("bob")), &cluster.security("node/9"))
+        .await;
+    node.send(&newest, &cluster.security("master/9")).await;
     wait_for(&leader, "alice", None).await;
     assert_eq!(refusal(&leader, "bob").await, Some(Reason::Unauthenticated));
     let events = events(&leader).await;
