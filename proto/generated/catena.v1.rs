@@ -9318,6 +9318,9 @@ pub struct LoadedCertificate {
     /// The end of its validity, as Unix time in seconds.
     #[prost(uint64, tag = "4")]
     pub expires_at_s: u64,
+    /// The subject of the CA that issued it.
+    #[prost(string, tag = "5")]
+    pub issuer: ::prost::alloc::string::String,
 }
 impl ::prost::Name for LoadedCertificate {
     const NAME: &'static str = "LoadedCertificate";

@@ -53,6 +53,7 @@ impl wire::auth_server::Auth for AuthService {
         let certificates = loaded.map(|(source, info)| wire::LoadedCertificate {
             source: (*source).to_owned(),
             subject: info.subject.clone(),
+            issuer: info.issuer.clone(),
             key: info.key.to_bytes().to_vec().into(),
             expires_at_s: unix_seconds(info.not_after),
         });

@@ -63,6 +63,14 @@ async fn a_rotation_of_all_certificates_and_the_ca_fails_no_request() {
         cluster.install(holder, &cluster.issue(holder));
     }
     wait_reloads(&cluster, 2);
+    let status = cluster
+        .as_admin(&["security", "status", "--output", "json"])
+        .lines();
+    let issuers: Vec<_> = status
+        .iter()
+        .map(|line| line["certificates"][0]["issuer"].as_str())
+        .collect();
+    assert_eq!(issuers, [Some(files.info.subject.as_str()); 4]);
     let signer = CertificateDer::from_pem_file(cluster.path("master/1.pem")).expect("readable");
     wait_until("the master has signed the snapshot again", || {
         let stored = std::fs::read(cluster.newest_snapshot()).unwrap_or_default();

@@ -17,13 +17,14 @@ use crate::commands::admin::timestamp::rfc3339;
 
 /// The digits of a key's digest that the tables show.
 const KEY_DIGITS: usize = 12;
-const HEADERS: [&str; 10] = [
+const HEADERS: [&str; 11] = [
     "process",
     "address",
     "tls",
     "auth",
     "table",
     "key",
+    "issuer",
     "trusts",
     "expires",
     "plaintext",
@@ -40,6 +41,7 @@ During a migration or a CA rotation, start a step only when every process shows 
 Columns:
   TABLE      version of the access table in effect
   KEY        key of the process's certificate; it changes when a reissued one is loaded
+  ISSUER     key of the CA that issued it, or the name of an intermediate CA
   TRUSTS     keys of the CAs in `tls_ca`; all trusted CAs are listed below the table
   EXPIRES    first expiry of any certificate that the process uses or trusts
   PLAINTEXT  open gRPC connections without TLS, including this command's if it uses none
@@ -81,6 +83,7 @@ struct Certificate {
     /// The config key of its file.
     source: String,
     subject: String,
+    issuer: String,
     /// The digest of its public key, in hex.
     key: String,
     expires_at: Option<String>,
@@ -98,6 +101,7 @@ impl From<SecurityStatusResponse> for State {
         let certificate = |loaded: LoadedCertificate| Certificate {
             source: loaded.source,
             subject: loaded.subject,
+            issuer: loaded.issuer,
             key: to_hex(&loaded.key),
             expires_at: time(loaded.expires_at_s),
         };
@@ -176,6 +180,7 @@ impl ProcessLine {
                 state.auth.clone(),
                 list_or_dash(state.access_version),
                 list_or_dash(keys("tls_cert").next()),
+                list_or_dash(state.issuer()),
                 list_or_dash(keys("tls_ca").collect::<BTreeSet<_>>()),
                 day(state.expires_at.as_deref()),
                 state.plaintext_connections.to_string(),
@@ -194,6 +199,23 @@ impl ProcessLine {
         let error = self.error.iter();
         let error = error.map(|why| format!("the state of {process} is unknown: {why}"));
         alarms.chain(error).collect()
+    }
+}
+
+impl State {
+    /// Names the issuer of the process's own certificate.
+    fn issuer(&self) -> Option<String> {
+        let of = |source| {
+            self.certificates
+                .iter()
+                .filter(move |it| it.source == source)
+        };
+        let issuer = &of("tls_cert").next()?.issuer;
+        let ca = of("tls_ca").find(|ca| ca.subject == *issuer);
+        Some(ca.map_or_else(
+            || printable(issuer.as_bytes()),
+            |ca| ca.short_key().to_owned(),
+        ))
     }
 }
 
