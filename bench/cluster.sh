@@ -2,7 +2,14 @@
 
 work="$(mktemp -d)"
 readonly work
-dev=""
+dev="" second_dev=""
+
+# Stops the second cluster of a goal that compares two.
+stop_second() {
+    [[ -z "$second_dev" ]] && return
+    kill -TERM "$second_dev" 2>/dev/null && wait "$second_dev" || true
+    second_dev=""
+}
 
 stop() {
     [[ -z "$dev" ]] && return
@@ -14,6 +21,7 @@ stop() {
 }
 
 finish() {
+    stop_second
     stop
     rm -rf -- "$work"
 }
