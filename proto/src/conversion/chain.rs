@@ -1,21 +1,19 @@
 //! Conversion of the replication messages between nodes (`chain.proto`).
 
-use bytes::{Bytes, BytesMut};
-
 use super::config::{address, protocol_range};
+use super::state_page::{page_in, page_out};
 use super::{ParseError, bounded, counted, id_bytes};
-use crate::access::SessionOwner;
 use crate::ids::{
-    ClusterId, DiskId, Epoch, Incarnation, LinkId, LogTime, NodeId, Origin, RequestNo, RoundNo,
-    Seq, SessionId, ShardId, SlotNo,
+    ClusterId, DiskId, Epoch, Incarnation, LinkId, NodeId, Origin, RoundNo, Seq, ShardId,
 };
 use crate::level::ProtocolRange;
 use crate::message::{
-    Body, CommitUp, Forward, Hello, Message, OriginSpan, PullPage, Round, SessionState, Shortage,
-    SlotState, StatePage, StateRow, Welcome,
+    Body, CommitUp, Forward, Hello, Message, OriginSpan, PullPage, Round, Shortage, Welcome,
 };
-use crate::record::{self, Group};
+use crate::record::Group;
 use crate::{limits, wire};
+
+pub use super::state_page::page_checksum;
 
 /// The first frame of a stream between nodes, which identifies both ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -226,14 +224,14 @@ const EVIDENCE_BYTES_MAX: usize = 4 << 10;
 /// The maximum number of origin spans in a `Hello`. A log has one per change of head.
 const ORIGINS_MAX: usize = 1 << 20;
 
-const fn link_ref(link: LinkId) -> wire::LinkRef {
+pub(super) const fn link_ref(link: LinkId) -> wire::LinkRef {
     wire::LinkRef {
         incarnation: link.incarnation.get(),
         no: link.no,
     }
 }
 
-fn link(from: Option<wire::LinkRef>) -> Result<LinkId, ParseError> {
+pub(super) fn link(from: Option<wire::LinkRef>) -> Result<LinkId, ParseError> {
     let from = from.ok_or(ParseError::Missing("link"))?;
     Ok(LinkId {
         incarnation: Incarnation::new(from.incarnation),
@@ -315,7 +313,7 @@ impl TryFrom<wire::Hello> for Hello {
     }
 }
 
-const fn origin(epoch: u64, incarnation: u64) -> Origin {
+pub(super) const fn origin(epoch: u64, incarnation: u64) -> Origin {
     Origin {
         epoch: Epoch::new(epoch),
         incarnation: Incarnation::new(incarnation),
@@ -352,170 +350,15 @@ pub(super) fn group(shard: ShardId, from: wire::Group) -> Result<Group, ParseErr
     Ok(group)
 }
 
-fn page_out(page: StatePage) -> wire::StatePage {
-    let mut out = wire::StatePage {
-        link: Some(link_ref(page.link)),
-        page_no: page.page_no,
-        applied_seq: page.applied.get(),
-        log_ms: page.log_time.get(),
-        rows: page.rows.into_iter().map(row_out).collect(),
-        last: page.last,
-        sessions: page.sessions.into_iter().map(session_out).collect(),
-        checksum: 0,
-        state_bytes: page.state_bytes,
-        applied_origin: Some(wire::Origin {
-            epoch: page.applied_origin.epoch.get(),
-            incarnation: page.applied_origin.incarnation.get(),
-        }),
-    };
-    out.checksum = page_checksum(&out);
-    out
-}
-
-fn page_in(from: wire::StatePage) -> Result<StatePage, ParseError> {
-    if page_checksum(&from) != from.checksum {
-        return Err(ParseError::Invalid {
-            field: "checksum",
-            why: format!(
-                "chunk {} of the state transfer was corrupted in transit",
-                from.page_no
-            ),
-        });
-    }
-    let applied_origin = from
-        .applied_origin
-        .ok_or(ParseError::Missing("applied_origin"))?;
-    Ok(StatePage {
-        link: link(from.link)?,
-        page_no: from.page_no,
-        applied: Seq::new(from.applied_seq),
-        applied_origin: origin(applied_origin.epoch, applied_origin.incarnation),
-        log_time: LogTime::new(from.log_ms),
-        rows: counted("rows", from.rows, limits::SCAN_PAGE_ROWS_MAX)?
-            .into_iter()
-            .map(row_in)
-            .collect::<Result<_, _>>()?,
-        last: from.last,
-        sessions: counted("sessions", from.sessions, limits::SESSIONS_PER_SHARD_MAX)?
-            .into_iter()
-            .map(session_in)
-            .collect::<Result<_, _>>()?,
-        state_bytes: from.state_bytes,
-    })
-}
-
-/// Returns the checksum of a state transfer chunk, which covers its position, rows and sessions.
-///
-/// Public so that tests can build invalid chunks with a valid checksum.
-#[must_use]
-pub fn page_checksum(page: &wire::StatePage) -> u32 {
-    let mut crc = crc32fast::Hasher::new();
-    for part in [
-        page.page_no,
-        page.applied_seq,
-        page.log_ms,
-        u64::from(page.last),
-    ] {
-        crc.update(&part.to_le_bytes());
-    }
-    for row in &page.rows {
-        crc.update(&(row.key.len() as u64).to_le_bytes());
-        crc.update(&row.key);
-        crc.update(&row.value);
-        crc.update(&row.version.to_le_bytes());
-        crc.update(&row.expires_log_ms.to_le_bytes());
-    }
-    for session in &page.sessions {
-        crc.update(&session.session_id.to_le_bytes());
-        crc.update(&session.owner);
-        for slot in &session.slots {
-            crc.update(&slot.slot.to_le_bytes());
-            crc.update(&slot.request_no.to_le_bytes());
-            crc.update(&slot.seq.to_le_bytes());
-            crc.update(&slot.outcome);
-        }
-    }
-    crc.finalize()
-}
-
-pub(super) fn row_out(row: StateRow) -> wire::StateRow {
-    wire::StateRow {
-        key: row.key,
-        value: row.value,
-        version: row.version.get(),
-        expires_log_ms: row.expires.unwrap_or(LogTime::ZERO).get(),
-    }
-}
-
-pub(super) fn row_in(from: wire::StateRow) -> Result<StateRow, ParseError> {
-    let expires = LogTime::new(from.expires_log_ms);
-    Ok(StateRow {
-        key: bounded("key", from.key, limits::KEY_BYTES_MAX)?,
-        value: bounded("value", from.value, limits::VALUE_BYTES_MAX)?,
-        version: Seq::new(from.version),
-        expires: (expires != LogTime::ZERO).then_some(expires),
-    })
-}
-
-fn session_out(session: SessionState) -> wire::SessionRow {
-    let slot = |s: SlotState| {
-        let mut outcome = BytesMut::new();
-        record::encode_outcome(&s.outcome, &mut outcome);
-        wire::SlotRow {
-            slot: s.slot.get().into(),
-            request_no: s.no.get(),
-            seq: s.seq.get(),
-            outcome: outcome.freeze(),
-        }
-    };
-    wire::SessionRow {
-        session_id: session.session.get(),
-        used_log_ms: session.used.get(),
-        slots: session.slots.into_iter().map(slot).collect(),
-        owner: session.owner.map_or_else(Bytes::new, |owner| {
-            Bytes::copy_from_slice(&owner.to_bytes())
-        }),
-    }
-}
-
-fn session_in(from: wire::SessionRow) -> Result<SessionState, ParseError> {
-    let slot = |s: wire::SlotRow| -> Result<SlotState, ParseError> {
-        let invalid = |why: String| ParseError::Invalid {
-            field: "slots",
-            why,
-        };
-        let mut outcome: Bytes = bounded("outcome", s.outcome, limits::RESULT_BYTES_MAX)?;
-        Ok(SlotState {
-            slot: SlotNo::new(
-                u16::try_from(s.slot).map_err(|_| invalid(format!("slot {}", s.slot)))?,
-            ),
-            no: RequestNo::new(s.request_no),
-            seq: Seq::new(s.seq),
-            outcome: record::decode_outcome(&mut outcome).map_err(|e| invalid(e.to_string()))?,
-        })
-    };
-    let slots = counted("slots", from.slots, limits::SESSION_SLOTS_MAX.into())?;
-    let owner = match from.owner[..].try_into() {
-        Ok(bytes) => Some(SessionOwner::from_bytes(bytes)),
-        Err(_) if from.owner.is_empty() => None,
-        Err(_) => {
-            return Err(ParseError::Invalid {
-                field: "owner",
-                why: format!("expected 16 bytes, found {}", from.owner.len()),
-            });
-        }
-    };
-    Ok(SessionState {
-        owner,
-        session: SessionId::new(from.session_id),
-        used: LogTime::new(from.used_log_ms),
-        slots: slots.into_iter().map(slot).collect::<Result<_, _>>()?,
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
+    use crate::access::SessionOwner;
+    use crate::conversion::state_page::session_in;
+    use crate::ids::{LogTime, RequestNo, SessionId, SlotNo};
+    use crate::message::{SessionState, SlotState, StatePage, StateRow};
 
     const LINK: LinkId = LinkId {
         incarnation: Incarnation::new(5),

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::chain::{row_in, row_out};
+use super::state_page::{row_in, row_out};
 use super::{ParseError, bounded, counted};
 use crate::config::KeyRange;
 use crate::ids::{ClusterId, Epoch, Seq, ShardId};
