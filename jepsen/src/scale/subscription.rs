@@ -95,6 +95,8 @@ async fn subscribe(
         Ok(Err(status)) => return ended_by(&status),
         Err(_) => return Ended::Lost,
     };
+    // Created once, so that a node that is busy with a frame does not miss the signal.
+    let mut disconnect = std::pin::pin!(shared.disconnect_all.notified());
     shared.meter.opened();
     let progress = usize::try_from(node.node().get() - 1).unwrap_or(usize::MAX);
     let progress = shared.progress.get(progress);
@@ -108,7 +110,7 @@ async fn subscribe(
                 report_at = Instant::now() + REPORT_INTERVAL;
                 continue;
             }
-            () = shared.disconnect_all.notified() => return Ended::Lost,
+            () = &mut disconnect => return Ended::Lost,
         };
         let frame = match frame {
             Ok(Ok(Some(frame))) => frame,
