@@ -25,7 +25,12 @@ const CLUSTER: ClusterId = ClusterId::new(0xca7e);
 const DIRECTORIES: [&str; 2] = ["master", "master-restored"];
 /// Variants that catena 0.2 did not have, as `Enum::Variant`. A master of 0.2 cannot read them, so
 /// each is proposed only at a later level and has a line in `catena_proto::level::LEVELS`.
-const ADDED_LATER: &[&str] = &["Change::Freeze"];
+const ADDED_LATER: &[&str] = &[
+    "Change::Freeze",
+    "Change::ChangeAccess",
+    "Change::AdoptAccess",
+    "Change::Audited",
+];
 
 /// Returns the state that catena 0.2 had when it closed the directory.
 fn recorded_state(name: &str) -> Value {
