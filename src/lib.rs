@@ -29,6 +29,7 @@ mod serve;
 
 use std::process::ExitCode;
 
+use catena_proto::access::Token;
 use clap::{CommandFactory, Parser};
 
 use cli::exit::{Exit, Failure};
@@ -66,12 +67,14 @@ impl Drop for FlushStderr {
 /// Prints clap's result: help goes to stdout with status 0, a usage error to stderr with status 2.
 fn report_usage(error: &clap::Error) -> ExitCode {
     let format = cli::requested_format(std::env::args_os());
-    if !error.use_stderr() || format == Format::Table {
+    let text = error.render().to_string();
+    // clap quotes an invalid argument, which may be a token in the wrong place.
+    let has_token = Token::redact(&text) != text;
+    if !error.use_stderr() || (format == Format::Table && !has_token) {
         // If the stream is closed, there is nowhere to report that.
         let _ = error.print();
         return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(Exit::Usage as u8));
     }
-    let text = error.render().to_string();
     let text = text.trim().trim_start_matches("error: ");
     let (why, help) = text.split_once("\n\n").unwrap_or((text, ""));
     let failure = Failure::usage("command line", why, help);

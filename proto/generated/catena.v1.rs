@@ -9293,6 +9293,10 @@ pub struct SecurityStatusResponse {
     /// Calls refused since the process started, including those that audit mode let pass.
     #[prost(uint64, tag = "7")]
     pub denied: u64,
+    /// The key digests of the certificates that `tls_cert` held earlier in this run of the process.
+    /// Established connections may still use them.
+    #[prost(bytes = "bytes", repeated, tag = "8")]
+    pub replaced_keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 impl ::prost::Name for SecurityStatusResponse {
     const NAME: &'static str = "SecurityStatusResponse";

@@ -46,7 +46,7 @@ pub(crate) struct Keyring {
     pub(crate) pem: TlsPem,
     pub(crate) trust: Arc<Trust>,
     pub(crate) own: Arc<CertifiedKey>,
-    /// Every certificate in use, with the config key of its file.
+    /// Every certificate in use, with the config key of its file. The first is that of `own`.
     pub(crate) loaded: Vec<(&'static str, CertificateInfo)>,
     /// The last signature of `own` on an access table, with the version of that table.
     pub(crate) table_signature: Mutex<Option<(AccessVersion, Bytes)>>,

@@ -129,7 +129,11 @@ impl Policy {
     pub(crate) fn check_not_revoked(&self, holder: &Holder) -> Result<(), Refusal> {
         let Holder { identity, key } = holder;
         let revoked = self.indexed.as_ref().map(|all| &all.table.revoked_keys);
-        if self.deny.keys.contains(key) || revoked.is_some_and(|keys| keys.contains(key)) {
+        if self.deny.keys.contains(key) {
+            let why = format!("the certificate of {identity} is revoked by the server's deny file");
+            return Err(unauthenticated(why));
+        }
+        if revoked.is_some_and(|keys| keys.contains(key)) {
             let why = format!("the certificate of {identity} is revoked: issue a new one");
             return Err(unauthenticated(why));
         }

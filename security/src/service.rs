@@ -64,6 +64,7 @@ impl wire::auth_server::Auth for AuthService {
                 name: alarm.name.to_owned(),
                 detail: alarm.detail,
             });
+        let replaced = security.replaced_keys().into_iter();
         Ok(Response::new(wire::SecurityStatusResponse {
             tls: security.tls().to_string(),
             auth: security.auth().to_string(),
@@ -72,6 +73,7 @@ impl wire::auth_server::Auth for AuthService {
             alarms: alarms.collect(),
             plaintext_connections: u64::try_from(metrics.plaintext_connections.get()).unwrap_or(0),
             denied: metrics.denied.get(),
+            replaced_keys: replaced.map(|key| key.to_bytes().to_vec().into()).collect(),
         }))
     }
 }

@@ -188,7 +188,8 @@ const fn security_help(failure: SecurityFailure) -> Option<&'static str> {
              servers' addresses"
         }
         SecurityFailure::TlsRequired => {
-            "pass the cluster's CA certificate with --ca-file, which turns on TLS"
+            "pass the cluster's CA certificate with --ca-file, which turns on TLS, or name a \
+             profile with --profile; `default` applies only when no endpoints are given"
         }
         SecurityFailure::TlsNotOffered => {
             "connect without --ca-file, CATENA_CA_FILE and https://, or start the server with --tls"

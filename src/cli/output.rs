@@ -229,7 +229,7 @@ pub(crate) fn report(format: Format, failure: &Failure) {
             format!("{error}\n")
         }
     };
-    note(&text);
+    note(&catena_proto::access::Token::redact(&text));
 }
 
 /// Writes to stderr, and ignores errors: the exit status still reports the outcome.

@@ -56,6 +56,7 @@ async fn a_rotation_of_all_certificates_and_the_ca_fails_no_request() {
         }
     };
     let (ca, files) = new_ca(CLUSTER);
+    let replaced = cluster.write("replaced.pem", &cluster.read("node/1.pem"));
     cluster.write("ca.pem", &(cluster.read("ca.pem") + &files.cert_pem));
     wait_reloads(&cluster, 1);
     cluster.ca = ca;
@@ -71,6 +72,9 @@ async fn a_rotation_of_all_certificates_and_the_ca_fails_no_request() {
         .map(|line| line["certificates"][0]["issuer"].as_str())
         .collect();
     assert_eq!(issuers, [Some(files.info.subject.as_str()); 4]);
+    // The node's links still use its former key.
+    let refused = cluster.as_admin(&["cert", "revoke", &replaced]).ended(1);
+    assert!(refused.stderr.contains("restart"), "{refused:?}");
     let signer = CertificateDer::from_pem_file(cluster.path("master/1.pem")).expect("readable");
     wait_until("the master has signed the snapshot again", || {
         let stored = std::fs::read(cluster.newest_snapshot()).unwrap_or_default();

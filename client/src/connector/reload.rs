@@ -65,7 +65,7 @@ impl fmt::Debug for Source {
         match is_token || path.contains("-----BEGIN") {
             true => write!(
                 f,
-                "the {} file, whose path is given as its contents",
+                "the {} file (the value is its contents; give the path of a file)",
                 self.kind
             ),
             false => write!(f, "the {} file {path}", self.kind),

@@ -93,11 +93,15 @@ impl Identity {
         format!("{URI_SCHEME}{cluster}/{self}")
     }
 
-    /// Parses the result of [`Self::uri`]. Returns `None` for any other URI.
+    /// Parses the result of [`Self::uri`]. The cluster may have the dashes of a UUID, as in a
+    /// config file. Returns `None` for any other URI.
     #[must_use]
     pub fn from_uri(uri: &str) -> Option<(ClusterId, Self)> {
         let (cluster, identity) = uri.strip_prefix(URI_SCHEME)?.split_once('/')?;
-        Some((cluster.parse().ok()?, identity.parse().ok()?))
+        Some((
+            cluster.replace('-', "").parse().ok()?,
+            identity.parse().ok()?,
+        ))
     }
 
     /// Returns true for a node or a master.
@@ -170,6 +174,8 @@ mod tests {
             assert_eq!(identity.to_string(), text);
             let parsed = Identity::from_uri(&identity.uri(cluster));
             assert_eq!(parsed, Some((cluster, identity)));
+            let dashed = format!("catena://00000000-0000-0000-0000-000000000007/{text}");
+            assert_eq!(Identity::from_uri(&dashed), parsed);
         }
     }
 

@@ -120,6 +120,23 @@ impl Token {
         Digest::of(self.0.as_bytes())
     }
 
+    /// Hides every token in a message that may quote what a user typed.
+    #[must_use]
+    pub fn redact(text: &str) -> String {
+        /// Fewer digits than this are an ordinary name and not a truncated token.
+        const DIGITS_MIN: usize = 32;
+        let mut parts = text.split(TOKEN_PREFIX);
+        let mut redacted = parts.next().unwrap_or_default().to_owned();
+        for part in parts {
+            let rest = part.trim_start_matches(|digit: char| digit.is_ascii_hexdigit());
+            match part.len() - rest.len() >= DIGITS_MIN {
+                true => redacted.extend(["<token>", rest]),
+                false => redacted.extend([TOKEN_PREFIX, part]),
+            }
+        }
+        redacted
+    }
+
     /// Returns the secret. It must not reach a log or an error.
     #[must_use]
     pub fn expose(&self) -> &str {
@@ -156,6 +173,13 @@ mod tests {
         assert_eq!(format!(" {}\n", token.expose()).parse(), Ok(token.clone()));
         assert!(!format!("{token:?}").contains("abab"));
         assert_eq!(token.expose()[1..].parse::<Token>(), Err(TokenError));
+    }
+
+    #[test]
+    fn redaction_hides_tokens_and_keeps_other_words() {
+        let token = Token::from_random([0xab; 32]);
+        let text = format!("catena_cafe '{0}', {0}", token.expose());
+        assert_eq!(Token::redact(&text), "catena_cafe '<token>', <token>");
     }
 
     #[test]

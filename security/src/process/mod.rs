@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
 
-use catena_proto::access::{AccessTable, Identity};
+use catena_proto::access::{AccessTable, Digest, Identity};
 use catena_proto::errors::Refusal;
 use catena_proto::ids::ClusterId;
 use parking_lot::{Mutex, RwLock};
@@ -22,6 +22,9 @@ use crate::keyring::{ALPN_LINK, Keyring, PEER_SERVER_NAME, Port};
 use crate::policy::{IndexedTable, Policy, Principal, Proof};
 use crate::{AuthMode, Holder, Metrics, Peer, Presented, SecurityConfig, SecurityError, TlsMode};
 
+/// Maximum remembered keys of a process: years of weekly renewals.
+const OWN_KEYS_MAX: usize = 256;
+
 /// The security state of a process. Clones share it. The default is plaintext without
 /// authorization.
 #[derive(Clone, Default)]
@@ -32,6 +35,8 @@ struct State {
     config: SecurityConfig,
     /// `None` exactly if TLS is off.
     keyring: RwLock<Option<Arc<Keyring>>>,
+    /// The keys that `tls_cert` has held since the start, oldest first and without repetition.
+    own_keys: Mutex<Vec<Digest>>,
     policy: RwLock<Policy>,
     /// Increases after every change of `policy`. Streams compare it on every poll.
     revision: AtomicU64,
@@ -246,7 +251,23 @@ impl Security {
         Err(refusal)
     }
 
+    /// Returns the keys that established connections may use although `tls_cert` has a new one.
+    pub(crate) fn replaced_keys(&self) -> Vec<Digest> {
+        let mut keys = self.0.own_keys.lock().clone();
+        keys.pop();
+        keys
+    }
+
     fn install(&self, keyring: Keyring) {
+        if let Some((_, own)) = keyring.loaded.first() {
+            let mut keys = self.0.own_keys.lock();
+            keys.retain(|key| *key != own.key);
+            keys.push(own.key);
+            if keys.len() > OWN_KEYS_MAX {
+                // The first key stays, because the oldest links use it.
+                keys.remove(1);
+            }
+        }
         self.0.metrics.set_expiry(&keyring.loaded);
         *self.0.keyring.write() = Some(Arc::new(keyring));
         self.0.changes.send_replace(());

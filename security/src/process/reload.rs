@@ -169,7 +169,7 @@ fn reload_deny_file(security: &Security) -> Result<(), String> {
     invalid_line.map_or(Ok(()), |line| {
         Err(format!(
             "{name}, line {line}: expected `user/NAME`, `admin/NAME`, `node/ID`, `master/ID` or \
-             `key/DIGEST`; the valid lines are in effect"
+             `key/DIGEST` with all 64 digits; the valid lines are in effect"
         ))
     })
 }

@@ -237,8 +237,8 @@ fn retire(args: &Args, dir: &CertDir) -> Result<Outcome, Failure> {
             "in_use",
             "retiring the old CA",
             format!("it issued {}", dependents.join(", ")),
-            "renew those first, as in `catena cert node 1 --force`, or pass --force to stop \
-             trusting them",
+            "renew those that are still needed, as in `catena cert node 1 --force`, and delete the \
+             files of the others; or pass --force to stop trusting them all",
         ));
     }
     outcome.kept = dir.keep_old_ca(false)?;

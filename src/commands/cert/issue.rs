@@ -182,8 +182,8 @@ impl Draft {
             text += &format!("\nkept the previous certificate as {}", file.display());
             if old.not_after > SystemTime::now() {
                 text += &format!(
-                    "\nit stays valid until {}; once it is out of use, you can revoke that file, \
-                     or:\n  catena cert revoke --key {}",
+                    "\nit stays valid until {}; once its holder has restarted, you can revoke that \
+                     file, or:\n  catena cert revoke --key {}",
                     date(old.not_after),
                     old.key
                 );

@@ -73,8 +73,8 @@ pub(super) async fn run(
                 "in_use",
                 what,
                 format!("{holder} uses this key now, and would lose its access"),
-                "after a renewal, revoke the previous certificate, NAME-old-N.pem; to revoke this \
-                 one, pass --force",
+                "after a renewal, restart the process and then revoke its previous certificate, \
+                 NAME-old-N.pem; to revoke this key anyway, pass --force",
             ));
         }
     }
@@ -89,7 +89,8 @@ pub(super) async fn run(
     request.run(global, output).await
 }
 
-/// Names this command or a process that responds, if `key` is that of its certificate.
+/// Names this command or a process that responds, if `key` is that of its certificate or may still
+/// be in use on its established connections.
 async fn current_holder(
     key: Digest,
     view: &ClusterView,
@@ -110,8 +111,13 @@ async fn current_holder(
     let nodes = nodes.map(|(id, it)| (format!("node {id}"), it.info.addr.clone()));
     let ask = async |(process, addr): (String, String)| {
         let status = connector.security_status_at(&addr, global.timeout).await;
-        let mut loaded = status.ok()?.certificates.into_iter();
-        let uses = loaded.any(|it| it.source == "tls_cert" && it.key[..] == key.to_bytes()[..]);
+        let status = status.ok()?;
+        let loaded = status
+            .certificates
+            .iter()
+            .filter(|it| it.source == "tls_cert");
+        let mut keys = loaded.map(|it| &it.key).chain(&status.replaced_keys);
+        let uses = keys.any(|used| used[..] == key.to_bytes()[..]);
         uses.then_some(process)
     };
     let requests = futures::stream::iter(masters.chain(nodes)).map(ask);

@@ -57,7 +57,7 @@ impl CertificateLine {
         let identity = match (&self.identity, self.is_ca) {
             (_, true) => "none: this is a CA",
             (Some(identity), _) => identity,
-            (None, _) => "none: it has no catena:// URI",
+            (None, _) => "none: it has no URI of the form catena://CLUSTER_ID/KIND/NAME",
         };
         let status = self.status.replace('_', " ");
         let dates = format!("{} to {} ({status})", self.not_before, self.not_after);

@@ -79,13 +79,16 @@ impl Request {
         global: &Global,
         output: &mut Output,
     ) -> Result<(), Failure> {
-        let masters = cluster::masters(global).await?;
+        let masters = cluster::masters(global).await;
+        let masters = masters.map_err(|failure| self.suggest_deny_file(failure))?;
         token.map_or(Ok(()), NewToken::save)?;
         let version = match masters.change_access(&self.change, global.timeout).await {
             Ok(version) => version,
             Err(error) => {
-                let mut failure = Failure::write(&self.what, &error);
-                if matches!(error.cause(), Cause::Refused(_)) && error.security().is_none() {
+                let mut failure = self.suggest_deny_file(Failure::write(&self.what, &error));
+                if matches!(error.cause(), Cause::Refused(_) | Cause::NoSuch(_))
+                    && error.security().is_none()
+                {
                     // The SDK's help is about chains, and the masters' message names the fix.
                     failure.help.clear();
                 }
@@ -125,6 +128,17 @@ impl Request {
             None => output.line(done.as_bytes()).and_then(|()| output.flush())?,
         }
         self.report(&spread)
+    }
+
+    /// Adds the way to revoke access without masters, if they are unavailable.
+    fn suggest_deny_file(&self, mut failure: Failure) -> Failure {
+        if let Some(line) = deny_line(&self.change).filter(|_| failure.retryable) {
+            failure.help = format!(
+                "start a majority of the masters; to revoke the access without them, add the line \
+                 `{line}` to the deny file of every process (deny.txt in its data directory)"
+            );
+        }
+        failure
     }
 
     fn print_json(

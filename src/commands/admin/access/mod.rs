@@ -50,7 +50,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Parses the name of a user or role. clap would quote an invalid one, which may be a token.
+/// Parses the name of a user or role.
 fn name(kind: &str, text: &str) -> Result<Name, Failure> {
     text.parse::<Name>().map_err(|why| {
         let help = "use a name such as `alice` or `orders-api`";
