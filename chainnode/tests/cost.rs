@@ -138,8 +138,8 @@ impl Chain {
             prior: None,
             deadline: Mono::from_nanos(u64::MAX),
         };
-        let requests = (0..requests).map(request).collect();
-        self.step(0, Input::Requests(requests));
+        let requests = (0..requests).map(|at| request(at).into()).collect();
+        self.step(0, Input::Submissions(requests));
         while let Some((from, to, message)) = self.in_flight.pop_front() {
             let at = self.members.iter().position(|m| m.node == to);
             self.step(at.expect("a member"), Input::Message { from, message });
