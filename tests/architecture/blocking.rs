@@ -63,6 +63,7 @@ const MAY_SPAWN: &[&str] = &[
     "chainnode/src/runtime/node/services.rs:serve_grpc",
     "chainnode/src/runtime/server/scans.rs",
     "chainnode/src/runtime/server/watch.rs",
+    "client/src/connector/reload.rs",
     "daemon/src/essential.rs",
     "master/src/runtime/admin/mod.rs",
     "master/src/runtime/subscriptions/mod.rs",

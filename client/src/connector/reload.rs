@@ -158,22 +158,25 @@ impl<T: Clone + Send + 'static> Reloading<T> {
             return self.latest.lock().value.clone();
         };
         let asked = Instant::now();
-        let is_fresh = || {
-            self.latest
+        let is_fresh = move |latest: &Mutex<Latest<T>>| {
+            latest
                 .lock()
                 .checked
                 .is_some_and(|at| at + age_max >= asked)
         };
-        if !is_fresh() {
-            let reload = async {
-                let mut reloader = Arc::clone(reloader).lock_owned().await;
+        if !is_fresh(&self.latest) {
+            let (reloader, latest) = (Arc::clone(reloader), Arc::clone(&self.latest));
+            let reload = async move {
+                let mut reloader = reloader.lock_owned().await;
                 // Callers that waited for the same reload share the next one.
-                if !is_fresh() {
-                    let latest = Arc::clone(&self.latest);
+                if !is_fresh(&latest) {
                     drop(tokio::task::spawn_blocking(move || reloader.reload(&latest)).await);
                 }
             };
-            if tokio::time::timeout(RELOAD_TIMEOUT, reload).await.is_err() {
+            // A task, because tonic stops polling a connection attempt that no request waits for.
+            // Such a caller would be handed the lock, and keep it.
+            let ended = tokio::spawn(tokio::time::timeout(RELOAD_TIMEOUT, reload)).await;
+            if !matches!(ended, Ok(Ok(()))) {
                 self.latest.lock().checked = Some(asked);
             }
         }
@@ -244,5 +247,19 @@ mod tests {
         }
         std::fs::remove_file(&path).expect("removed");
         assert_eq!(number.current(Duration::ZERO).await, 3);
+    }
+
+    #[tokio::test]
+    async fn a_caller_that_is_no_longer_polled_does_not_keep_the_lock() {
+        let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
+        let file = Reloading::load(vec![Source::file("any", manifest)], |_| Ok(())).expect("read");
+        let reloader = file.reloader.as_ref().expect("a file");
+        let held = reloader.lock().await;
+        let mut abandoned = Box::pin(file.current(Duration::ZERO));
+        assert!(futures::poll!(&mut abandoned).is_pending());
+        tokio::task::yield_now().await;
+        drop(held);
+        let locked = tokio::time::timeout(Duration::from_secs(60), reloader.lock()).await;
+        assert!(locked.is_ok());
     }
 }
