@@ -4,6 +4,8 @@
 //! whose clients compete for one slot, and checks each history for linearizability.
 #![allow(missing_docs, reason = "a test")]
 
+mod exhaustive;
+
 use catena_jepsen::sim::{AnyMutant, Trace};
 
 const SETUP: &str = "> nodes 1,2\n> chain 1,2\n> sessions 2 1\n> clients 2 2 100 5000\n\
@@ -20,14 +22,8 @@ const STEPS: [&str; 6] = [
 const LENGTH: u32 = 5;
 
 fn scripts() -> impl Iterator<Item = String> {
-    (0..STEPS.len().pow(LENGTH)).map(|number| {
-        let steps = (0..LENGTH).map(|at| {
-            let step = STEPS[number / STEPS.len().pow(at) % STEPS.len()];
-            step.replace('#', &at.to_string())
-        });
-        let steps: String = steps.collect();
-        format!("{SETUP}{steps}> run 1500\n> read 2 l\n")
-    })
+    exhaustive::sequences(&STEPS, LENGTH)
+        .map(|steps| format!("{SETUP}{steps}> run 1500\n> read 2 l\n"))
 }
 
 #[test]

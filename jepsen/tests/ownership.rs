@@ -5,6 +5,8 @@
 //! its session, replication, a restart and a failover.
 #![allow(missing_docs, reason = "a test")]
 
+mod exhaustive;
+
 use catena_jepsen::sim::{AnyMutant, Fault, Faults, Setup, Trace, simulate};
 
 const SETUP: &str = "> nodes 1,2\n> chain 1,2\n> clients 1 1 100 5000\n> users\n\
@@ -23,14 +25,8 @@ const STEPS: [&str; 7] = [
 const LENGTH: u32 = 4;
 
 fn scripts() -> impl Iterator<Item = String> {
-    (0..STEPS.len().pow(LENGTH)).map(|number| {
-        let steps = (0..LENGTH).map(|at| {
-            let step = STEPS[number / STEPS.len().pow(at) % STEPS.len()];
-            step.replace('#', &at.to_string())
-        });
-        let steps: String = steps.collect();
-        format!("{SETUP}{steps}> run 500\n> read 2 l\n")
-    })
+    exhaustive::sequences(&STEPS, LENGTH)
+        .map(|steps| format!("{SETUP}{steps}> run 500\n> read 2 l\n"))
 }
 
 fn mutant() -> Option<AnyMutant> {
