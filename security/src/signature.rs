@@ -1,6 +1,6 @@
 //! The masters' signatures, made with the key of the leader's certificate.
 //!
-//! On config snapshots, they keep whoever can write the snapshot store from handing nodes a config.
+//! On config snapshots, they keep a writer of the snapshot store from handing nodes a config.
 //! On access tables, they keep a node's key from creating an admin or undoing a revocation.
 
 use std::time::Duration;
