@@ -4,7 +4,7 @@
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: the generator uses the clock, tasks and /proc"
+    reason = "runtime: the generator uses the clock and tasks"
 )]
 
 mod connection;

@@ -1,6 +1,8 @@
-//! CPU time, memory and sockets of local processes, read from `/proc`.
+//! CPU time, memory and sockets of local processes.
 
 use std::time::Duration;
+
+use catena_platform::process::Process;
 
 /// The cumulative CPU time of this process and of the servers at one instant.
 #[derive(Clone, Debug)]
@@ -22,16 +24,12 @@ pub struct CpuUsage {
 impl CpuSample {
     /// Samples this process and `pids`.
     pub fn now(pids: &[u32]) -> Self {
-        let of = |process: &str| {
-            let line = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
-            let per_second = rustix::param::clock_ticks_per_second();
-            Some(Duration::from_nanos(
-                ticks(&line)? * 1_000_000_000 / per_second,
-            ))
-        };
         Self {
-            client: of("self"),
-            servers: pids.iter().map(|pid| of(&pid.to_string())).collect(),
+            client: Process::current().cpu_time(),
+            servers: pids
+                .iter()
+                .map(|pid| Process::with_id(*pid).cpu_time())
+                .collect(),
         }
     }
 
@@ -52,12 +50,7 @@ impl CpuSample {
 
 /// Returns a process's peak resident memory in bytes.
 pub fn peak_memory_bytes(pid: u32) -> Option<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmHWM:"))?;
-    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    Some(kib * 1024)
+    Process::with_id(pid).peak_memory_bytes()
 }
 
 /// Returns the largest peak resident memory among `pids`, in MiB.
@@ -68,34 +61,12 @@ pub fn largest_peak_memory_mib(pids: &[u32]) -> Option<u64> {
 
 /// Returns the number of sockets that a process has open, including listeners.
 pub fn open_sockets(pid: u32) -> Option<usize> {
-    let files = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?;
-    let targets = files
-        .flatten()
-        .filter_map(|file| std::fs::read_link(file.path()).ok());
-    let is_socket = |target: &std::path::PathBuf| target.to_string_lossy().starts_with("socket:");
-    Some(targets.filter(is_socket).count())
-}
-
-/// Parses the user plus system time, in clock ticks, from `/proc/PID/stat`.
-fn ticks(line: &str) -> Option<u64> {
-    // The second field is the program name in parentheses, and may contain spaces and parentheses.
-    let mut fields = line.get(line.rfind(')')? + 1..)?.split_ascii_whitespace();
-    let user: u64 = fields.nth(11)?.parse().ok()?;
-    let system: u64 = fields.next()?.parse().ok()?;
-    user.checked_add(system)
+    Process::with_id(pid).open_sockets()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn cpu_times_are_parsed_whatever_the_program_name() {
-        let line = "42 (a) b (c) S 1 1 1 0 -1 4194560 10 0 0 0 700 55 0 0 20 0 9 0 100";
-        assert_eq!(ticks(line), Some(755));
-        assert_eq!(ticks("42 (x) S 1"), None);
-        assert_eq!(ticks(""), None);
-    }
 
     #[test]
     fn total_is_unknown_if_a_server_started_or_exited() {

@@ -3,16 +3,12 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use catena_proto::time::Mono;
-use rustix::time::{ClockId, clock_gettime};
 
 /// Reads `CLOCK_BOOTTIME`. It is monotonic and, unlike [`std::time::Instant`], keeps counting
 /// during a suspend, which leases depend on (rule R2).
 #[must_use]
 pub fn now() -> Mono {
-    let time = clock_gettime(ClockId::Boottime);
-    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
-    let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);
-    Mono::from_nanos(seconds.saturating_mul(1_000_000_000).saturating_add(nanos))
+    Mono::from_nanos(catena_platform::clock::nanos_since_boot())
 }
 
 /// Reads the wall clock, in milliseconds since 1970. It can jump, so safety must not depend on it.

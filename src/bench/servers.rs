@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use catena_platform::process;
 use catena_proto::ids::ClusterId;
 use serde::Deserialize;
 
@@ -53,19 +54,12 @@ pub(crate) fn server_pids(
 
 /// Finds the cluster's local servers by their command lines.
 fn find_servers(cluster: ClusterId) -> Vec<u32> {
-    let Ok(entries) = std::fs::read_dir("/proc") else {
-        return Vec::new();
-    };
-    let pids = entries
-        .flatten()
-        .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    let serves = |pid: &u32| {
-        let Ok(line) = std::fs::read(format!("/proc/{pid}/cmdline")) else {
-            return false;
-        };
-        is_server_of(&line, cluster)
-    };
-    pids.filter(serves).collect()
+    let mut pids = process::all_ids().unwrap_or_default();
+    pids.retain(|pid| {
+        let line = process::Process::with_id(*pid).command_line();
+        line.is_some_and(|line| is_server_of(&line, cluster))
+    });
+    pids
 }
 
 /// Returns true if a NUL-separated command line is that of a server of `cluster`.

@@ -8,6 +8,7 @@ mod data;
 mod jepsen;
 #[cfg(not(feature = "harness"))]
 mod jepsen_disabled;
+mod man;
 mod profile;
 #[cfg(test)]
 mod suggestion_tests;
@@ -87,6 +88,8 @@ enum Command {
     Jepsen(jepsen::Args),
     /// Print a shell completion script
     Completions(completions::Args),
+    /// Write a man page for each command
+    Man(man::Args),
     /// Show the version, build features and storage engines
     #[command(after_help = "Examples:\n  catena version\n  catena version --output json")]
     Version,
@@ -109,6 +112,7 @@ pub(crate) fn run(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Bench(args) => bench::run(args, &global, &mut output)?,
         Command::Jepsen(args) => return jepsen::run(args, &mut output),
         Command::Completions(args) => completions::run(args, Cli::command(), &mut output)?,
+        Command::Man(args) => man::run(&args, Cli::command(), &mut output)?,
         Command::Version => version::run(&mut output)?,
     }
     output.flush()?;

@@ -18,9 +18,7 @@ const TRIES_MAX: u32 = 1_000;
 
 /// Returns `count` distinct, unused loopback addresses.
 pub(crate) fn free(count: usize) -> Result<Vec<SocketAddr>, Failure> {
-    let end = range_end(
-        &std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default(),
-    );
+    let end = range_end(catena_platform::machine::first_ephemeral_port());
     // Keep every port bound until all are chosen, so that none is chosen twice.
     let mut listeners = Vec::with_capacity(count);
     for _ in 0..count {
@@ -47,12 +45,8 @@ fn bind_random(end: u16) -> Result<TcpListener, Failure> {
     ))
 }
 
-/// Returns the start of the ephemeral range, given the contents of `ip_local_port_range`.
-fn range_end(kernel: &str) -> u16 {
-    let first = kernel
-        .split_whitespace()
-        .next()
-        .and_then(|word| word.parse().ok());
+/// Returns the end of the ports to choose from, given the first ephemeral port.
+fn range_end(first: Option<u16>) -> u16 {
     // If there is no room below the ephemeral range, no port is safe; use the default range.
     first
         .filter(|first| *first > PORT_MIN + 1_000)
@@ -86,9 +80,9 @@ mod tests {
 
     #[test]
     fn range_ends_where_the_ephemeral_ports_start() {
-        assert_eq!(range_end("32768\t60999\n"), 32_768);
-        assert_eq!(range_end("20000 60999"), 20_000);
-        assert_eq!(range_end("1024 65535"), EPHEMERAL_MIN);
-        assert_eq!(range_end(""), EPHEMERAL_MIN);
+        assert_eq!(range_end(Some(32_768)), 32_768);
+        assert_eq!(range_end(Some(20_000)), 20_000);
+        assert_eq!(range_end(Some(1_024)), EPHEMERAL_MIN);
+        assert_eq!(range_end(None), EPHEMERAL_MIN);
     }
 }

@@ -131,6 +131,8 @@ impl Process {
         for variable in CLIENT_VARIABLES.into_iter().chain(DAEMON_VARIABLES) {
             command.env_remove(variable);
         }
+        // The service manager of `dev` does not supervise its children.
+        command.env_remove(catena_platform::service::SOCKET_VARIABLE);
         let child = command
             .args(args)
             // Not part of `cmd`, which the user may run by hand under another parent.

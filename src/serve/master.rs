@@ -2,9 +2,11 @@
 
 use catena_master::raft::Fatal;
 use catena_master::runtime::{Master, MasterConfig, MasterOptions};
+use catena_platform::service::Stage;
 use catena_security::Security;
 
 use super::config::master::MasterStartup;
+use super::service_manager::notify;
 use super::signals::StopSignals;
 use super::start_failure::start_failure;
 use crate::cli::exit::{DaemonExit, Failure};
@@ -15,6 +17,10 @@ pub(crate) async fn run(start: MasterStartup, security: Security) -> Result<(), 
     let mut stop = StopSignals::of_daemon(security.clone())?;
     let what = format!("master {}", start.master);
     tracing::info!(advertise = start.advertise, dir = %start.common.dir.display(), "starting {what}");
+    notify(
+        Stage::Starting,
+        &format!("{what} is reading its data directory"),
+    );
     let config = MasterConfig {
         cluster: start.common.cluster,
         master: start.master,
@@ -36,6 +42,10 @@ pub(crate) async fn run(start: MasterStartup, security: Security) -> Result<(), 
         () = stop.next() => return Ok(()),
     };
     tracing::info!(addr = %master.addr, http = %master.http, "{what} is listening");
+    notify(
+        Stage::Ready,
+        &format!("{what} is listening on {}", master.addr),
+    );
     tokio::select! {
         biased;
         task = catena_daemon::essential::panicked() => return Err(panicked(&what, task)),
@@ -43,6 +53,7 @@ pub(crate) async fn run(start: MasterStartup, security: Security) -> Result<(), 
         () = stop.next() => {}
     }
     tracing::info!("{what} is shutting down");
+    notify(Stage::Stopping, &format!("{what} is shutting down"));
     master.shutdown().await;
     Ok(())
 }

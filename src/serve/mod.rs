@@ -6,6 +6,7 @@ mod master;
 mod node;
 mod parent;
 mod security;
+mod service_manager;
 mod signals;
 mod start_failure;
 mod umask;

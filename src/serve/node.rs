@@ -1,9 +1,11 @@
 //! The node process: startup, graceful shutdown, and the exit status of each fatal error.
 
 use catena_chainnode::runtime::{Fatal, Node, NodeConfig, NodeOptions, RunningNode};
+use catena_platform::service::Stage;
 use catena_security::Security;
 
 use super::config::node::NodeStartup;
+use super::service_manager::notify;
 use super::signals::StopSignals;
 use super::start_failure::{DUPLICATE_HELP, start_failure};
 use super::umask::PrivateUmask;
@@ -15,6 +17,10 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     let mut stop = StopSignals::of_daemon(security.clone())?;
     let what = format!("node {}", start.node);
     tracing::info!(advertise = start.advertise, zone = start.zone, dir = %start.common.dir.display(), "starting {what}");
+    notify(
+        Stage::Starting,
+        &format!("{what} is reading its data directory"),
+    );
     let umask = PrivateUmask::set(&start.common.dir);
     let mut options = NodeOptions::default();
     options.memory_budget_bytes = start.memory_budget;
@@ -40,6 +46,10 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
         () = stop.next() => return Ok(()),
     };
     tracing::info!(addr = %node.addr, http = %node.http, "{what} is listening");
+    notify(
+        Stage::Ready,
+        &format!("{what} is listening on {}", node.addr),
+    );
     tokio::select! {
         why = node.failed() => {
             if node.restart_rebuilds_state() {
@@ -52,6 +62,7 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
         () = stop.next() => {}
     }
     tracing::info!("{what} is leaving its chains and shutting down");
+    notify(Stage::Stopping, &format!("{what} is leaving its chains"));
     tokio::select! {
         () = node.leave() => {}
         why = node.failed() => return Err(fatal_failure(&what, &node, why)),

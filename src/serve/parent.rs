@@ -1,7 +1,7 @@
 //! Ties a process's lifetime to its parent's, so that a killed `catena dev` leaves no children
 //! behind.
 
-use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+use rustix::process::{Pid, getppid};
 
 use crate::cli::exit::Failure;
 
@@ -11,7 +11,7 @@ use crate::cli::exit::Failure;
 /// servers must survive a crash at any point.
 pub(crate) fn exit_with(parent: u32) -> Result<(), Failure> {
     let what = "binding this process to its parent";
-    set_parent_process_death_signal(Some(Signal::KILL))
+    catena_platform::process::kill_when_parent_exits()
         .map_err(|why| Failure::local(what, why, "start the process without --parent-pid"))?;
     // The parent may have exited before the signal was requested.
     let now = getppid().map(Pid::as_raw_pid);

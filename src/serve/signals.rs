@@ -2,6 +2,7 @@
 
 use std::task::Poll;
 
+use catena_platform::process::Process;
 use catena_security::Security;
 use rustix::process::Signal as Number;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -32,7 +33,7 @@ impl StopSignals {
     /// Installs the signal handlers of `catena dev`: SIGTERM, SIGINT and SIGHUP stop it. SIGHUP
     /// stays ignored under `nohup`.
     pub(crate) fn of_dev() -> Result<Self, Failure> {
-        if is_ignored(Number::HUP) {
+        if Process::current().ignores(Number::HUP) == Some(true) {
             return Self::new(&[Number::TERM, Number::INT]);
         }
         Self::new(&[Number::TERM, Number::INT, Number::HUP])
@@ -62,12 +63,4 @@ impl StopSignals {
 fn listen(number: Number) -> Result<Signal, Failure> {
     signal(SignalKind::from_raw(number.as_raw()))
         .map_err(|why| Failure::local("listening for signals", why, "try again"))
-}
-
-/// Returns true if this process inherited the disposition "ignore" for a signal.
-fn is_ignored(number: Number) -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    mask.is_some_and(|mask| mask & (1 << (number.as_raw() - 1)) != 0)
 }

@@ -31,6 +31,8 @@ const BLOCKING_PATHS: &[&str] = &[
     "std::io::stdin",
     "object_store::local::",
     "catena_wal::RealDisk::",
+    "catena_platform::file::",
+    "catena_platform::service::notify",
     "catena_daemon::atomic_file::",
     "catena_daemon::data_dir::",
     "catena_daemon::private_dir::",

@@ -4,13 +4,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{assert_none, repository};
+use crate::{assert_none, repository, sdk};
 
 /// Each package, its directory, and the workspace packages that it may depend on.
 const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
     ("catena-input", "input", &[]),
     ("catena-proto", "proto", &[]),
-    ("catena-wal", "wal", &["catena-proto"]),
+    ("catena-platform", "platform", &[]),
+    ("catena-wal", "wal", &["catena-platform", "catena-proto"]),
     (
         "catena-security",
         "security",
@@ -19,7 +20,12 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
     (
         "catena-daemon",
         "daemon",
-        &["catena-proto", "catena-security", "catena-transport"],
+        &[
+            "catena-platform",
+            "catena-proto",
+            "catena-security",
+            "catena-transport",
+        ],
     ),
     (
         "catena-snapshots",
@@ -48,6 +54,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
         "catena-chainnode",
         "chainnode",
         &[
+            "catena-platform",
             "catena-proto",
             "catena-wal",
             "catena-security",
@@ -74,12 +81,17 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
             "catena-client",
         ],
     ),
-    ("catena-bench", "bench", &["catena-proto", "catena-client"]),
+    (
+        "catena-bench",
+        "bench",
+        &["catena-platform", "catena-proto", "catena-client"],
+    ),
     (
         "catena",
         ".",
         &[
             "catena-input",
+            "catena-platform",
             "catena-proto",
             "catena-wal",
             "catena-security",
@@ -178,7 +190,8 @@ fn workspace_overrides(name: &str, manifest: &toml::Table) -> Vec<String> {
         violations.push(format!("{name}: no `[lints] workspace = true`"));
     }
     for field in ["edition", "license", "publish", "rust-version", "version"] {
-        if !inherits(manifest["package"].get(field)) {
+        let is_published = field == "publish" && sdk::PACKAGES.contains(&name);
+        if !is_published && !inherits(manifest["package"].get(field)) {
             violations.push(format!("{name}: no `{field}.workspace = true`"));
         }
     }

@@ -16,10 +16,12 @@ mod cycles;
 mod dependencies;
 mod documents;
 mod links;
+mod platform;
 mod profiles;
 mod pure_modules;
 mod purity;
 mod repository;
+mod sdk;
 mod source;
 
 /// Fails the test with the complete list of violations, if there are any.

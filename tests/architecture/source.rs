@@ -19,6 +19,8 @@ pub(crate) struct Source {
     pub(crate) paths: Vec<Named>,
     /// The first line of each identifier, including keywords (`async`, `await`, `BuildHasher`).
     pub(crate) idents: BTreeMap<String, usize>,
+    /// The first line of each literal, as it is written.
+    pub(crate) literals: BTreeMap<String, usize>,
     /// Modules that the source declares for tests only (`#[cfg(test)] mod name;`).
     pub(crate) test_modules: BTreeSet<String>,
     /// The names imported by `use`, each with its full path. Scopes are ignored: a name is assumed
@@ -98,7 +100,12 @@ impl Reader {
                 at + 2
             }
             TokenTree::Ident(ident) => self.read_path(tokens, at, ident, module),
-            _ => at + 1,
+            TokenTree::Literal(literal) => {
+                let entry = self.source.literals.entry(literal.to_string());
+                entry.or_insert(literal.span().start().line);
+                at + 1
+            }
+            TokenTree::Punct(_) => at + 1,
         }
     }
 

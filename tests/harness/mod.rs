@@ -468,7 +468,7 @@ impl Drop for Cluster {
 /// Returns the command of a process from the ready file, with changed flag values. Its output is
 /// appended to the process's log.
 #[track_caller]
-fn recorded_command(process: &Process, changes: &[(&str, &str)]) -> Command {
+pub(crate) fn recorded_command(process: &Process, changes: &[(&str, &str)]) -> Command {
     let mut args = process.cmd[1..].to_vec();
     for (flag, value) in changes {
         let at = args.iter().position(|arg| arg == flag);

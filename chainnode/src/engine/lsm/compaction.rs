@@ -18,8 +18,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use catena_daemon::essential::spawn_thread;
 use parking_lot::{FairMutex, Mutex};
-use rustix::process::setpriority_process;
-use rustix::thread::gettid;
 
 use super::super::CompactionProgress;
 use super::error::Error;
@@ -391,7 +389,7 @@ impl Drop for CompactionThread {
 }
 
 fn run(compactor: &Compactor) {
-    if let Err(why) = setpriority_process(Some(gettid()), NICENESS) {
+    if let Err(why) = catena_platform::process::set_thread_niceness(NICENESS) {
         tracing::warn!(%why, "cannot lower the priority of the compaction thread");
     }
     while !compactor.is_stopping.load(Ordering::Relaxed) {

@@ -38,7 +38,8 @@ impl SettingsStore {
     /// node's config.
     pub(crate) fn start(dir: &Path, reserve: Arc<Reserve>, configured: &Settings) -> Self {
         let mut guard = read(dir);
-        guard.start(clock::now(), &boot_id(), configured);
+        let boot_id = catena_platform::machine::boot_id().unwrap_or_default();
+        guard.start(clock::now(), &boot_id, configured);
         let report = guard.report(clock::now());
         if let Some((version, why)) = report.refused {
             tracing::error!(%version, why, "not using the configured settings");
@@ -150,10 +151,4 @@ fn read(dir: &Path) -> CrashLoopGuard {
 fn write(dir: &Path, guard: &CrashLoopGuard) -> std::io::Result<()> {
     let text = serde_json::to_vec_pretty(guard).map_err(std::io::Error::other)?;
     replace(dir, FILE, &text)
-}
-
-/// Returns the kernel's boot id, which changes with each reboot.
-fn boot_id() -> String {
-    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
-    id.map(|id| id.trim().to_owned()).unwrap_or_default()
 }

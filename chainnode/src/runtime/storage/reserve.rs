@@ -9,8 +9,6 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
-use rustix::fs::{FallocateFlags, fallocate};
-use rustix::io::Errno;
 
 use crate::engine::EngineError;
 use crate::space::RESERVE_FLOOR_BYTES;
@@ -147,16 +145,13 @@ impl Reserve {
 
 /// Backs the first `len` bytes of a file with blocks.
 fn allocate(file: &File, len: u64) -> io::Result<()> {
-    match fallocate(file, FallocateFlags::empty(), 0, len) {
-        Err(Errno::OPNOTSUPP | Errno::NOSYS) => {
-            let zeros = vec![0; ZEROS_BYTES];
-            for at in (file.metadata()?.len()..len).step_by(ZEROS_BYTES) {
-                file.write_all_at(&zeros[..ZEROS_BYTES.min((len - at) as usize)], at)?;
-            }
-            Ok(())
+    if !catena_platform::file::preallocate(file, len)? {
+        let zeros = vec![0; ZEROS_BYTES];
+        for at in (file.metadata()?.len()..len).step_by(ZEROS_BYTES) {
+            file.write_all_at(&zeros[..ZEROS_BYTES.min((len - at) as usize)], at)?;
         }
-        done => Ok(done?),
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -9,8 +9,6 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use rustix::fs::{Mode, OFlags};
-
 /// Alignment of buffers, offsets and lengths: the largest sector size of common disks.
 const BLOCK_BYTES: usize = 4 << 10;
 /// Maximum size of one write.
@@ -33,8 +31,7 @@ impl Appender {
     /// [`io::ErrorKind::InvalidInput`], here or from [`Appender::append`], if the file does not
     /// support direct I/O.
     pub(super) fn open(path: &Path, end: u64) -> io::Result<Self> {
-        let flags = OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC;
-        let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+        let file = catena_platform::file::open_direct(path)?;
         if !file.metadata()?.len().is_multiple_of(BLOCK_BYTES as u64) {
             // Writing the last block would extend the file.
             return Err(io::ErrorKind::InvalidInput.into());

@@ -14,9 +14,6 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use rustix::fs::{FallocateFlags, fallocate};
-use rustix::io::Errno;
-
 use self::direct::Appender;
 use super::{Disk, DiskError};
 
@@ -105,12 +102,11 @@ impl RealDisk {
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true);
         let handle = options.mode(FILE_MODE).open(self.dir.join(file))?;
-        let is_reserved = match fallocate(&handle, FallocateFlags::empty(), 0, len) {
-            // Not every file system supports `fallocate`. Writing zeros below also detects a full
-            // disk, only later.
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) => handle.set_len(len).map(|()| false)?,
-            done => done.map(|()| true)?,
-        };
+        let is_reserved = catena_platform::file::preallocate(&handle, len)?;
+        if !is_reserved {
+            // Writing zeros below also detects a full disk, only later.
+            handle.set_len(len)?;
+        }
         let mut at = if is_reserved && !self.zero_fill {
             len
         } else {

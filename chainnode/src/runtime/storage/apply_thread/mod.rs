@@ -18,8 +18,6 @@ use catena_proto::ids::{LogTime, Seq, ShardId};
 use catena_proto::message::{SessionState, StateRow};
 use catena_proto::record::{AppendDelta, Group, NewValue};
 use newest_rows::NewestRows;
-use rustix::process::setpriority_process;
-use rustix::thread::gettid;
 use session_rows::SessionRows;
 
 use super::Storage;
@@ -145,7 +143,7 @@ impl BatchBuilder {
 impl ApplyThread {
     /// Runs until the queue is closed or the engine fails.
     pub(crate) fn run(mut self) {
-        if let Err(why) = setpriority_process(Some(gettid()), NICENESS) {
+        if let Err(why) = catena_platform::process::set_thread_niceness(NICENESS) {
             tracing::warn!(%why, "cannot lower the priority of the apply thread");
         }
         let mut taken = Vec::new();
