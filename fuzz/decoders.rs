@@ -23,6 +23,7 @@ use catena_proto::limits::PIPE_FRAME_REQUESTS_MAX;
 use catena_proto::message::{Body, Message as ChainMessage};
 use catena_proto::record::{Group, decode_outcome};
 use catena_proto::report::NodeFrame;
+use catena_proto::restore::{LoadRowsCall, RaiseVersionsCall};
 use catena_proto::settings::SETTINGS;
 use catena_proto::watch::{WatchBatch, WatchCall};
 use catena_proto::{snapshot, wire};
@@ -196,6 +197,8 @@ pub fn unary(data: &[u8]) {
     write::<wire::AppendRequest>(data);
     write::<wire::BatchRequest>(data);
     read::<BatchCall, wire::BatchRequest>(data);
+    read::<LoadRowsCall, wire::LoadRowsRequest>(data);
+    read::<RaiseVersionsCall, wire::RaiseVersionsRequest>(data);
     read::<GetCall, wire::GetRequest>(data);
     read::<GetResponse, wire::GetResponse>(data);
     read::<ScanCall, wire::ScanRequest>(data);
@@ -228,6 +231,17 @@ pub fn records(data: &[u8]) {
     let Ok(decoded) = group.decode() else {
         return;
     };
+    assert_eq!(group.views().count(), decoded.len());
+    group.views().for_each(|view| _ = view.wall_ms());
+    if group.is_skip() {
+        // Any part of a skip has the same record, at its own end.
+        let parts = [group.prefix_to(first), group.suffix_after(first)];
+        for part in parts.into_iter().flat_map(|part| part.expect("whole")) {
+            let record = decoded[0].1.clone();
+            assert_eq!(part.decode().expect("whole"), [(part.last, record)]);
+        }
+        return;
+    }
     assert_eq!(decoded.len() as u64, group.count());
     // Splitting the group at any seq preserves its records.
     for (seq, _) in &decoded {

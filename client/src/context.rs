@@ -124,6 +124,12 @@ impl ClientContext {
         self.begin_within(kind, Instant::now(), self.topology.env().options.timeout)
     }
 
+    /// Starts an operation that may take `timeout`, or the client's timeout if that is longer.
+    pub(crate) fn begin_long(&self, kind: Kind, timeout: Duration) -> Operation {
+        let timeout = timeout.max(self.topology.env().options.timeout);
+        self.begin_within(kind, Instant::now(), timeout)
+    }
+
     /// Starts a sub-operation, such as opening a session, with the deadline of its parent `of`.
     pub(crate) fn begin_nested(&self, kind: Kind, of: &Operation) -> Operation {
         Operation {

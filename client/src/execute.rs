@@ -184,7 +184,7 @@ impl ClientContext {
     }
 
     /// Allocates a request ID for a write, opening a session first if there is none.
-    async fn request_id(
+    pub(crate) async fn request_id(
         &self,
         op: &Operation,
         key: &Bytes,
@@ -298,7 +298,7 @@ impl ClientContext {
     }
 
     /// Handles an attempt for which no node is known: refreshes the route and backs off.
-    fn handle_missing_route<'a>(
+    pub(crate) fn handle_missing_route<'a>(
         &'a self,
         op: &'a mut Operation,
         key: &'a Bytes,
@@ -311,7 +311,7 @@ impl ClientContext {
     }
 
     /// Handles a failed attempt. The future is boxed to keep the future of the fast path small.
-    fn handle_failure<'a>(
+    pub(crate) fn handle_failure<'a>(
         &'a self,
         op: &'a mut Operation,
         failure: AttemptError,
@@ -374,6 +374,9 @@ fn check_command(command: &Command) -> Result<(&Bytes, usize), Error> {
         }
         Command::OpenSession | Command::CloseSession(_) => Err(Error::Failed(Cause::Internal(
             "a session command has no routing key".into(),
+        ))),
+        Command::RaiseVersions(_) | Command::LoadRows(_) => Err(Error::Failed(Cause::Internal(
+            "a restore command is not a write".into(),
         ))),
     }
 }

@@ -69,6 +69,9 @@ pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The keepalive ping timeout of a compaction's connection. Closing the connection stops the
 /// compaction, so the timeout must outlast the stalls of a busy disk.
 pub(crate) const COMPACTION_PROBE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which one request of a restore is retried. It outlasts a failover on a busy cluster, so
+/// that a restore of hours does not fail there.
+pub(crate) const RESTORE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which reads avoid a member that was not ready. One read then probes it.
 pub(crate) const AVOID_DURATION: Duration = Duration::from_millis(200);
 /// Time limit for connecting to a master, and for a request that changes nothing; then the next

@@ -93,6 +93,9 @@ impl ClientContext {
                     "sessions are opened and closed on the pipe",
                 ));
             }
+            Command::RaiseVersions(_) | Command::LoadRows(_) => {
+                return Err(invalid_response("a restore has its own service"));
+            }
         };
         let response = match UnaryWrite::from(call) {
             UnaryWrite::Put(w) => unary_call(node, until, kv.put(timed(w, until))).await,
@@ -115,7 +118,7 @@ fn outcome(response: wire::WriteResponse) -> Result<(CallResponse, Found), Attem
 }
 
 /// Waits for a permit for a unary call, and then for its response.
-async fn unary_call<T>(
+pub(crate) async fn unary_call<T>(
     node: &Node,
     until: Instant,
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
@@ -146,7 +149,7 @@ pub(crate) fn from_status(node: &Node, status: &tonic::Status) -> AttemptError {
 }
 
 /// Wraps a message in a request that carries the client's deadline.
-fn timed<T>(message: T, until: Instant) -> tonic::Request<T> {
+pub(crate) fn timed<T>(message: T, until: Instant) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(until.saturating_duration_since(Instant::now()));
     request

@@ -108,7 +108,8 @@ impl WatchRange {
 pub struct WatchEvent {
     /// The shard that holds the key.
     pub shard: ShardId,
-    /// The log position of the change. Unless the key was removed, this is its new version.
+    /// The log position of the change. Unless the key was removed or restored from a backup, this
+    /// is its new version.
     pub seq: Seq,
     /// The key.
     pub key: Bytes,

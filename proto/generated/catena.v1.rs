@@ -2356,7 +2356,8 @@ impl ::prost::Name for WatchResponse {
 pub struct WatchChange {
     #[prost(enumeration = "WatchChangeKind", tag = "1")]
     pub kind: i32,
-    /// The log position of the change. Unless the key was removed, this is its new version.
+    /// The log position of the change. Unless the key was removed or restored from a backup, this is
+    /// its new version.
     #[prost(uint64, tag = "2")]
     pub seq: u64,
     #[prost(bytes = "bytes", tag = "3")]
@@ -2801,6 +2802,73 @@ impl ::prost::Name for PipeError {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.PipeError".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RaiseVersionsRequest {
+    /// Optional.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<RequestHeader>,
+    /// From `Routes`.
+    #[prost(uint64, tag = "2")]
+    pub shard_id: u64,
+    /// The position, at most 2^52.
+    #[prost(uint64, tag = "3")]
+    pub floor: u64,
+}
+impl ::prost::Name for RaiseVersionsRequest {
+    const NAME: &'static str = "RaiseVersionsRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.RaiseVersionsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.RaiseVersionsRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LoadRowsRequest {
+    /// Optional.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<RequestHeader>,
+    /// Optional. Without it, a retry writes a key again that a client has deleted meanwhile.
+    #[prost(message, optional, tag = "2")]
+    pub session: ::core::option::Option<SessionRef>,
+    /// 1 to 1,024 rows in ascending key order, with at most 8 MiB of keys and values.
+    #[prost(message, repeated, tag = "3")]
+    pub rows: ::prost::alloc::vec::Vec<RestoredRow>,
+}
+impl ::prost::Name for LoadRowsRequest {
+    const NAME: &'static str = "LoadRowsRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.LoadRowsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.LoadRowsRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoredRow {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: ::prost::bytes::Bytes,
+    /// At least 1.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    /// The remaining TTL, or 0 for none.
+    #[prost(uint64, tag = "4")]
+    pub ttl_ms: u64,
+}
+impl ::prost::Name for RestoredRow {
+    const NAME: &'static str = "RestoredRow";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.RestoredRow".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.RestoredRow".into()
     }
 }
 /// The kind of an `Outcome`, which determines the meaning of its other fields.
@@ -4559,6 +4627,370 @@ pub mod kv_stream_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "catena.v1.KvStream";
     impl<T> tonic::server::NamedService for KvStreamServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod restore_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Loads rows from a backup into a running cluster at protocol level 3. Only an admin may call it.
+    /// A shard's head serves it, and any other node returns WRONG_CHAIN with the route. Both methods
+    /// return the outcome WRITTEN once the change is committed. Nodes before 0.3 return UNIMPLEMENTED.
+    #[derive(Debug, Clone)]
+    pub struct RestoreClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> RestoreClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> RestoreClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            RestoreClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Skips a shard's log to a position, so that all later versions are higher. It changes nothing if
+        /// the log has reached that position.
+        pub async fn raise_versions(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RaiseVersionsRequest>,
+        ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Restore/RaiseVersions",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Restore", "RaiseVersions"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Writes rows of one shard atomically, with their original versions. A row whose key exists is
+        /// left out. Call `RaiseVersions` first: a version beyond the shard's log is refused.
+        pub async fn load_rows(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LoadRowsRequest>,
+        ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Restore/LoadRows",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Restore", "LoadRows"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod restore_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with RestoreServer.
+    #[async_trait]
+    pub trait Restore: std::marker::Send + std::marker::Sync + 'static {
+        /// Skips a shard's log to a position, so that all later versions are higher. It changes nothing if
+        /// the log has reached that position.
+        async fn raise_versions(
+            &self,
+            request: tonic::Request<super::RaiseVersionsRequest>,
+        ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status>;
+        /// Writes rows of one shard atomically, with their original versions. A row whose key exists is
+        /// left out. Call `RaiseVersions` first: a version beyond the shard's log is refused.
+        async fn load_rows(
+            &self,
+            request: tonic::Request<super::LoadRowsRequest>,
+        ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status>;
+    }
+    /// Loads rows from a backup into a running cluster at protocol level 3. Only an admin may call it.
+    /// A shard's head serves it, and any other node returns WRONG_CHAIN with the route. Both methods
+    /// return the outcome WRITTEN once the change is committed. Nodes before 0.3 return UNIMPLEMENTED.
+    #[derive(Debug)]
+    pub struct RestoreServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> RestoreServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for RestoreServer<T>
+    where
+        T: Restore,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Restore/RaiseVersions" => {
+                    #[allow(non_camel_case_types)]
+                    struct RaiseVersionsSvc<T: Restore>(pub Arc<T>);
+                    impl<
+                        T: Restore,
+                    > tonic::server::UnaryService<super::RaiseVersionsRequest>
+                    for RaiseVersionsSvc<T> {
+                        type Response = super::WriteResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RaiseVersionsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Restore>::raise_versions(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RaiseVersionsSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Restore/LoadRows" => {
+                    #[allow(non_camel_case_types)]
+                    struct LoadRowsSvc<T: Restore>(pub Arc<T>);
+                    impl<T: Restore> tonic::server::UnaryService<super::LoadRowsRequest>
+                    for LoadRowsSvc<T> {
+                        type Response = super::WriteResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::LoadRowsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Restore>::load_rows(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = LoadRowsSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for RestoreServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Restore";
+    impl<T> tonic::server::NamedService for RestoreServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

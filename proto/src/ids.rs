@@ -72,7 +72,8 @@ number! {
 }
 number! {
     /// A position in a shard's log, which also serves as a key's version. The head assigns
-    /// positions consecutively from 1; `Seq::ZERO` precedes the first record.
+    /// positions consecutively from 1, unless a restore skips some; `Seq::ZERO` precedes the first
+    /// record.
     Seq
 }
 number! {

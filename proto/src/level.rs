@@ -91,6 +91,8 @@ pub const LEVELS: &[(Level, &[&str])] = &[
             "`AdoptAccess` in the log of masters that were restored or rolled back, once every master \
              supports this level",
             "the owner of a session, in its opening record, the engine and state transfers",
+            "wall-clock stamps in records, skips over log positions, and restored rows that keep \
+             their version",
         ],
     ),
 ];

@@ -24,6 +24,7 @@ pub mod record;
 pub mod redirect;
 pub mod repair;
 pub mod report;
+pub mod restore;
 pub mod rng;
 pub mod settings;
 pub mod shared_map;

@@ -33,6 +33,9 @@ pub const EXPIRY_BATCH_KEYS_MAX: usize = 1000;
 /// head then writes an empty record. This bounds both the error of a reported `ttl_ms` and the
 /// unlogged time that a failover adds to a key's lifetime.
 pub const LOG_TIME_TICK_MS: u64 = 1000;
+/// The highest position to which a restore may raise a shard's log. Versions then stay below 2^53,
+/// which JSON readers hold exactly, for 140 years at a million writes per second.
+pub const VERSION_FLOOR_MAX: u64 = 1 << 52;
 /// Maximum encoding overhead of one record in bytes: headers, lengths and a session's result.
 pub const RECORD_OVERHEAD_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of an encoded record in bytes. Any batch fits in one record.
@@ -208,8 +211,9 @@ pub const RESTORE_FENCE_DURATION: Duration = Duration::from_secs(10);
 pub const CONFIG_BYTES_MAX: usize = 64 << 20;
 
 const _: () = assert!(RECORD_BYTES_MAX > KEY_BYTES_MAX + VALUE_BYTES_MAX);
-/// Maximum encoding overhead per changed key in a record: flags, two lengths and an expiry time.
-const EFFECT_OVERHEAD_BYTES_MAX: usize = 1 + 2 + 4 + 10;
+/// Maximum encoding overhead per changed key in a record: flags, two lengths, an expiry time, and
+/// a restored version or the base of an append.
+const EFFECT_OVERHEAD_BYTES_MAX: usize = 1 + 2 + 4 + 10 + 14;
 const _: () = assert!(BATCH_OPS_MAX * EFFECT_OVERHEAD_BYTES_MAX + 128 < RECORD_OVERHEAD_BYTES_MAX);
 const _: () = assert!(EXPIRY_BATCH_KEYS_MAX <= BATCH_OPS_MAX && BATCH_OPS_MAX <= u16::MAX as usize);
 const _: () = assert!(EXPIRY_BATCH_KEYS_MAX * KEY_BYTES_MAX <= BATCH_BYTES_MAX);

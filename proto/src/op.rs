@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use crate::batch::Batch;
 use crate::ids::{RequestNo, Seq, SessionId, SlotNo};
+use crate::restore::RestoredRow;
 
 /// A condition on a key, in a compare-and-swap or a batch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -84,6 +85,12 @@ pub enum Command {
     OpenSession,
     /// Closes a session and discards its results.
     CloseSession(SessionId),
+    /// Skips the log to this position unless it has reached it, so that all later versions are
+    /// higher (rule V1).
+    RaiseVersions(Seq),
+    /// Writes those of the rows whose keys do not exist, with their own versions (rule V2). The
+    /// keys strictly ascend.
+    LoadRows(Vec<RestoredRow>),
 }
 
 impl Command {
@@ -93,7 +100,8 @@ impl Command {
         match self {
             Self::Write { op, .. } => op.needs_prior(),
             Self::Batch(batch) => batch.keys_read().next().is_some(),
-            Self::OpenSession | Self::CloseSession(_) => false,
+            Self::LoadRows(_) => true,
+            Self::OpenSession | Self::CloseSession(_) | Self::RaiseVersions(_) => false,
         }
     }
 }
@@ -182,7 +190,8 @@ pub type Found = Option<Box<[Option<Row>]>>;
 pub struct Row {
     /// The value.
     pub value: Bytes,
-    /// The row's version: the log position of the record that wrote it.
+    /// The row's version: the log position of the record that wrote it, or the version that a
+    /// restore gave it.
     pub version: Seq,
     /// The remaining TTL in whole milliseconds, or `None` if the key never expires.
     pub ttl: Option<Duration>,

@@ -3,6 +3,9 @@
 //! A record stores the *effects* of a request, not the request, so applying it needs no clock and
 //! no read. The head encodes records once, in groups; the same bytes are then logged, forwarded and
 //! resent.
+//!
+//! A group has one record per position, except for a *skip* (rule V1): its only record has no
+//! effects and stands at the group's last position.
 
 mod outcome;
 mod read;
@@ -26,7 +29,7 @@ pub use crate::compat::record::*;
 pub struct Group {
     /// The head that created the group (rule L1).
     pub origin: Origin,
-    /// The first record's `seq`.
+    /// The first position, which is the first record's `seq` unless the group is a skip.
     pub first: Seq,
     /// The last record's `seq`; `first <= last`.
     pub last: Seq,
@@ -73,6 +76,14 @@ pub enum NewValue {
     Whole(Bytes),
     /// The previous value with bytes appended.
     Longer(AppendDelta),
+    /// The complete value of a row from a backup, which keeps its version (rule V2). Written only
+    /// at level 3.
+    Restored {
+        /// The value.
+        value: Bytes,
+        /// The row's version, which is above zero and below the record's `seq`.
+        version: Seq,
+    },
 }
 
 /// An append to a large value, logged as a delta instead of the complete value.
@@ -101,12 +112,21 @@ impl NewValue {
         matches!(self, Self::Gone)
     }
 
+    /// Returns the version that the key has after this effect of the record at `seq`.
+    #[must_use]
+    pub const fn version(&self, seq: Seq) -> Seq {
+        match self {
+            Self::Restored { version, .. } => *version,
+            Self::Gone | Self::Whole(_) | Self::Longer(_) => seq,
+        }
+    }
+
     /// Returns the number of value bytes stored in the record.
     #[must_use]
     pub fn logged_bytes(&self) -> usize {
         match self {
             Self::Gone => 0,
-            Self::Whole(value) => value.len(),
+            Self::Whole(value) | Self::Restored { value, .. } => value.len(),
             Self::Longer(delta) => delta.suffix.len(),
         }
     }
@@ -196,7 +216,7 @@ pub enum RecordError {
 }
 
 impl Group {
-    /// Returns the number of records.
+    /// Returns the number of positions, which is the number of records unless the group is a skip.
     #[must_use]
     pub const fn count(&self) -> u64 {
         self.last.since(self.first) + 1
@@ -225,7 +245,8 @@ impl Group {
         crc.finalize()
     }
 
-    /// Returns the records after `seq`, or `None` if there are none.
+    /// Returns the records after `seq`, or `None` if there are none. A part of a skip is a shorter
+    /// skip, here and in [`Self::prefix_to`].
     ///
     /// # Errors
     /// The group does not consist of complete records.
@@ -264,6 +285,9 @@ impl Group {
     }
 
     fn split_after(&self, seq: Seq) -> Result<(Bytes, Bytes), RecordError> {
+        if self.is_skip() {
+            return Ok((self.records.clone(), self.records.clone()));
+        }
         let mut rest = &self.records[..];
         for _ in 0..=seq.since(self.first) {
             read::get_record(&mut rest)?;
@@ -280,6 +304,7 @@ pub struct GroupBuilder {
     first: Seq,
     next: Seq,
     bytes: Vec<u8>,
+    wall_ms: Option<u64>,
 }
 
 impl GroupBuilder {
@@ -291,7 +316,13 @@ impl GroupBuilder {
             first,
             next: first,
             bytes: Vec::new(),
+            wall_ms: None,
         }
+    }
+
+    /// Stamps all further records with a Unix time in milliseconds, or none. Stamps need level 3.
+    pub const fn set_wall_ms(&mut self, wall_ms: Option<u64>) {
+        self.wall_ms = wall_ms;
     }
 
     /// Reserves capacity for `bytes` more bytes, to avoid reallocation.
@@ -301,11 +332,35 @@ impl GroupBuilder {
 
     /// Appends a record and returns its `seq`.
     pub fn push(&mut self, record: &Record) -> Seq {
+        self.push_with_flags(record, 0)
+    }
+
+    /// Returns a skip from the next position to `last`, and continues after it. Skips need level 3.
+    ///
+    /// # Panics
+    /// If the current group has not been taken, or `last` is not a new position.
+    pub fn skip_to(&mut self, last: Seq, at: LogTime) -> Group {
+        assert!(self.is_empty(), "V1: a skip is a group of its own");
+        assert!(last >= self.next, "V1: a skip covers at least one position");
+        let record = Record {
+            at,
+            request: None,
+            outcome: Outcome::Written { version: last },
+            effects: Effects::new(),
+            session: SessionChange::None,
+        };
+        self.push_with_flags(&record, SKIPS);
+        self.next = last.next();
+        self.finish_group()
+    }
+
+    #[inline]
+    fn push_with_flags(&mut self, record: &Record, flags: u8) -> Seq {
         // Reserve two bytes for the length prefix, the common case. Any other size moves the
         // record.
         let reserved = self.bytes.len()..self.bytes.len() + 2;
         self.bytes.resize(reserved.end, 0);
-        record.encode(&mut self.bytes);
+        record.encode(flags, self.wall_ms, &mut self.bytes);
         let (len, mut prefix) = (self.bytes.len() - reserved.end, [0; 10]);
         let mut unused = &mut prefix[..];
         put_varint(&mut unused, len as u64);
@@ -335,9 +390,10 @@ impl GroupBuilder {
 
     /// Returns the current group, or `None` if it is empty, and starts the next one.
     pub fn take(&mut self) -> Option<Group> {
-        if self.is_empty() {
-            return None;
-        }
+        (!self.is_empty()).then(|| self.finish_group())
+    }
+
+    fn finish_group(&mut self) -> Group {
         // Groups are long-lived and accounted by length, so release excess capacity.
         if self.bytes.capacity() > 2 * self.bytes.len() {
             self.bytes.shrink_to_fit();
@@ -349,7 +405,7 @@ impl GroupBuilder {
             records: std::mem::take(&mut self.bytes).into(),
         };
         self.first = self.next;
-        Some(group)
+        group
     }
 }
 
@@ -360,13 +416,21 @@ const OPENS_SESSION: u8 = 2;
 const CLOSES_SESSION: u8 = 4;
 // Replaces `OPENS_SESSION` if the session has an owner, whose 16 bytes precede the outcome.
 const OPENS_OWNED_SESSION: u8 = 8;
+// The Unix time in milliseconds follows the log time.
+const HAS_WALL_MS: u8 = 16;
+// The record is the only one of its group, and stands at the group's last position.
+const SKIPS: u8 = 32;
 const EFFECT_VALUE: u8 = 1;
 const EFFECT_EXPIRES: u8 = 2;
 const EFFECT_APPEND: u8 = 4;
+// Replaces `EFFECT_VALUE` for a restored row, whose version precedes the value.
+const EFFECT_RESTORED: u8 = 8;
 
 impl Record {
-    fn encode(&self, out: &mut impl BufMut) {
-        let mut flags = 0;
+    fn encode(&self, mut flags: u8, wall_ms: Option<u64>, out: &mut impl BufMut) {
+        if wall_ms.is_some() {
+            flags |= HAS_WALL_MS;
+        }
         if self.request.is_some() {
             flags |= HAS_REQUEST;
         }
@@ -378,6 +442,9 @@ impl Record {
         }
         out.put_u8(flags);
         put_varint(out, self.at.get());
+        if let Some(wall_ms) = wall_ms {
+            put_varint(out, wall_ms);
+        }
         if let Some(request) = self.request {
             put_varint(out, request.session.get());
             put_varint(out, u64::from(request.slot.get()));
@@ -395,6 +462,7 @@ impl Record {
                 NewValue::Gone => 0,
                 NewValue::Whole(_) => EFFECT_VALUE,
                 NewValue::Longer(_) => EFFECT_APPEND,
+                NewValue::Restored { .. } => EFFECT_RESTORED,
             };
             if effect.expires.is_some() {
                 flags |= EFFECT_EXPIRES;
@@ -408,6 +476,10 @@ impl Record {
                     put_varint(out, delta.base.get());
                     put_varint(out, delta.base_bytes.into());
                     put_bytes(out, &delta.suffix);
+                }
+                NewValue::Restored { value, version } => {
+                    put_varint(out, version.get());
+                    put_bytes(out, value);
                 }
             }
             if let Some(at) = effect.expires {

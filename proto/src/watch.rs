@@ -52,7 +52,8 @@ pub struct WatchCall {
 /// One record's change to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct WatchChange {
-    /// The record's position. Unless the key was removed, this is its new version.
+    /// The record's position. Unless the key was removed or restored from a backup, this is its
+    /// new version.
     pub seq: Seq,
     /// The key.
     pub key: Bytes,

@@ -60,7 +60,11 @@ fn record() -> impl Strategy<Value = Record> {
     let value = prop_oneof![
         Just(NewValue::Gone),
         bytes(200).prop_map(NewValue::Whole),
-        append
+        append,
+        (bytes(200), 1..10_u64).prop_map(|(value, version)| NewValue::Restored {
+            value,
+            version: Seq::new(version),
+        }),
     ];
     let effect =
         (bytes(40), value, prop::option::of(any::<u64>())).prop_map(|(key, value, at)| Effect {
@@ -104,7 +108,45 @@ fn group(records: &[Record]) -> Group {
     builder.take().expect("some records")
 }
 
+fn skip(first: u64, last: u64) -> Group {
+    GroupBuilder::new(ORIGIN, Seq::new(first)).skip_to(Seq::new(last), LogTime::new(5))
+}
+
 proptest! {
+    #[test]
+    fn stamps_round_trip_and_leave_the_records_unchanged(
+        stamped in prop::collection::vec((record(), any::<Option<u64>>()), 1..8),
+    ) {
+        let mut builder = GroupBuilder::new(ORIGIN, Seq::new(10));
+        for (record, wall_ms) in &stamped {
+            builder.set_wall_ms(*wall_ms);
+            builder.push(record);
+        }
+        let group = builder.take().expect("some records");
+        let records = group.decode().expect("whole").into_iter().map(|(_, record)| record);
+        let back: Vec<_> = records.zip(group.views().map(|view| view.wall_ms())).collect();
+        prop_assert_eq!(back, stamped);
+    }
+
+    #[test]
+    fn each_part_of_a_skip_is_a_skip_with_one_record_at_its_end(
+        first in 1..100_u64,
+        head in prop_oneof![1..4_u64, 1..1_u64 << 50],
+        tail in prop_oneof![1..4_u64, 1..1_u64 << 50],
+    ) {
+        let (cut, last) = (first + head - 1, first + head + tail - 1);
+        let whole = skip(first, last);
+        let prefix = whole.prefix_to(Seq::new(cut)).expect("whole").expect("a prefix");
+        let suffix = whole.suffix_after(Seq::new(cut)).expect("whole").expect("a suffix");
+        for (part, first, last) in [(whole, first, last), (prefix, first, cut), (suffix, cut + 1, last)] {
+            prop_assert!(part.is_skip());
+            prop_assert_eq!((part.first.get(), part.last.get()), (first, last));
+            let records = part.decode().expect("whole");
+            let found: Vec<_> = records.iter().map(|(seq, r)| (seq.get(), r.effects.len())).collect();
+            prop_assert_eq!(found, [(last, 0)]);
+        }
+    }
+
     #[test]
     fn groups_round_trip(records in prop::collection::vec(record(), 1..8)) {
         let decoded = group(&records).decode().expect("whole");
@@ -183,6 +225,56 @@ fn an_opening_record_keeps_its_encoding_with_and_without_an_owner() {
         ..owned
     };
     assert!(truncated.check().is_err());
+}
+
+fn restored(version: u64) -> Group {
+    let effect = Effect {
+        key: "k".into(),
+        value: NewValue::Restored {
+            value: "v".into(),
+            version: Seq::new(version),
+        },
+        expires: None,
+    };
+    group(&[Record {
+        at: LogTime::new(5),
+        request: None,
+        outcome: Outcome::NotANumber,
+        effects: Effects::from_vec(vec![effect]),
+        session: SessionChange::None,
+    }])
+}
+
+#[test]
+fn stamps_skips_and_restored_rows_keep_their_encoding() {
+    let mut builder = GroupBuilder::new(ORIGIN, Seq::new(10));
+    builder.set_wall_ms(Some(77));
+    let stamped = builder.skip_to(Seq::new(100), LogTime::new(5));
+    assert_eq!(stamped.records[..], [6, 48, 5, 77, 1, 100, 0]);
+    assert_eq!(
+        restored(9).records[..],
+        *b"\x0a\0\x05\x06\x01\x08\x01k\x09\x01v".as_slice()
+    );
+}
+
+#[test]
+fn a_restored_version_lies_between_zero_and_its_record() {
+    let accepted = [0, 1, 9, 10, 11].map(|version| restored(version).check().is_ok());
+    assert_eq!(accepted, [false, true, true, false, false]);
+}
+
+#[test]
+fn a_skip_stands_alone_changes_nothing_and_stays_below_the_highest_floor() {
+    assert_eq!(skip(1, limits::VERSION_FLOOR_MAX).check(), Ok(()));
+    assert!(skip(1, limits::VERSION_FLOOR_MAX + 1).check().is_err());
+    let (skip, plain) = (&skip(1, 2).records[..], &[4, 0, 5, 6, 0][..]);
+    assert_eq!(claimed(2, [plain, plain].concat()).check(), Ok(()));
+    let with_tombstone = vec![7, 32, 5, 6, 1, 0, 1, b'k'];
+    let opening = vec![4, 34, 5, 6, 0];
+    let (before, after) = ([skip, plain].concat(), [plain, skip].concat());
+    for records in [before, after, with_tombstone, opening] {
+        assert!(claimed(2, records.clone()).check().is_err(), "{records:?}");
+    }
 }
 
 #[test]

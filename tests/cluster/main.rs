@@ -40,6 +40,7 @@ mod probes;
 mod real_file;
 mod recovery;
 mod restore;
+mod restored_rows;
 mod retention;
 mod rollouts;
 mod scale;

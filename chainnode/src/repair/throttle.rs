@@ -51,10 +51,10 @@ impl Volume {
     /// Returns the volume of the records `first..=last`, which take `bytes`.
     #[must_use]
     pub const fn of_records(first: Seq, last: Seq, bytes: usize) -> Self {
-        Self {
-            rows: last.get().saturating_sub(first.get()) + 1,
-            bytes: bytes as u64,
-        }
+        let (positions, bytes) = (last.since(first) + 1, bytes as u64);
+        // A skip is a single record, however many positions it covers.
+        let rows = if positions > bytes { 1 } else { positions };
+        Self { rows, bytes }
     }
 
     const fn plus(self, other: Self) -> Self {
@@ -275,5 +275,11 @@ mod tests {
             bytes: 100,
         };
         assert!(small.cost() > 1000 * ROW_COST_BYTES);
+    }
+
+    #[test]
+    fn a_skip_counts_as_one_record() {
+        let rows = |last, bytes| Volume::of_records(Seq::new(1), Seq::new(last), bytes).rows;
+        assert_eq!((rows(20, 600), rows(2_000_000_000_000, 12)), (20, 1));
     }
 }

@@ -53,8 +53,8 @@ impl AppendDeltas {
     }
 
     /// Sets the full value that the oldest delta extends.
-    pub(super) fn set_base(&mut self, seq: Seq, value: Bytes) {
-        self.start = Some((seq, value));
+    pub(super) fn set_base(&mut self, version: Seq, value: Bytes) {
+        self.start = Some((version, value));
     }
 
     /// Returns true if the engine's row is needed as the base.

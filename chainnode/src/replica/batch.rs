@@ -395,7 +395,7 @@ mod tests {
                     match value {
                         NewValue::Whole(value) => state.insert(key, (value, SEQ, expires)),
                         NewValue::Gone => state.remove(&key),
-                        NewValue::Longer(_) => panic!("short values are logged in full"),
+                        other => panic!("short values are logged in full: {other:?}"),
                     };
                 }
             };

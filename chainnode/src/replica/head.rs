@@ -1,4 +1,4 @@
-//! The head's write path: admission, deduplication of retries, evaluation, log time and replies.
+//! The head's write path: admission, deduplication of retries, evaluation and replies.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -33,51 +33,6 @@ pub(super) struct Waiter {
 
 /// An evaluated request: its record's position, its outcome and the rows it read.
 type Decision = (Seq, Outcome, Found);
-
-/// The replicated log time at this replica: the newest record's time, and the local time from which
-/// it advances.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct LogClock {
-    newest: LogTime,
-    since: Mono,
-}
-
-impl LogClock {
-    pub(super) const fn new(newest: LogTime, since: Mono) -> Self {
-        Self { newest, since }
-    }
-
-    /// Advances the clock to the time of an appended record.
-    pub(super) fn observe(&mut self, at: LogTime) {
-        self.newest = self.newest.max(at);
-    }
-
-    /// Resumes from `now` after a restart or a change of head. The gap does not count as log time.
-    pub(super) const fn restart(&mut self, now: Mono) {
-        self.since = now;
-    }
-
-    pub(super) const fn newest(&self) -> LogTime {
-        self.newest
-    }
-
-    /// Returns the log time that a record created now would have.
-    pub(super) fn at(&self, now: Mono) -> LogTime {
-        let passed = now.since(self.since).as_millis();
-        self.newest
-            .plus_ms(u64::try_from(passed).unwrap_or(u64::MAX))
-    }
-
-    /// Advances log time by the head's monotonic clock, and returns it for a new record.
-    pub(super) fn tick(&mut self, now: Mono) -> LogTime {
-        let passed = now.since(self.since);
-        let ms = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
-        // Advance by whole milliseconds, and keep the remainder for the next record.
-        self.since = self.since.plus(std::time::Duration::from_millis(ms));
-        self.newest = self.newest.plus_ms(ms);
-        self.newest
-    }
-}
 
 impl Replica {
     /// Evaluates requests in order and appends them as one group, which `advance` forwards in the
@@ -144,7 +99,8 @@ impl Replica {
             epoch: self.epoch(),
             incarnation: self.id.incarnation,
         };
-        let builder = GroupBuilder::new(origin, self.log.last().next());
+        let mut builder = GroupBuilder::new(origin, self.log.last().next());
+        builder.set_wall_ms(self.wall_ms.filter(|_| self.level() >= Level::RELEASE_0_3));
         Batch {
             at,
             next: self.log.last().next(),
@@ -196,7 +152,7 @@ impl Replica {
                 self.write_record(batch.at, request.id, key, &op, request.prior.as_ref(), seq)?
             }
             Command::Batch(changes) => {
-                self.check_shard_of(&changes)?;
+                self.check_shard_of(changes.keys())?;
                 if !changes.reads.is_empty() && self.found_bytes > self.memory.pending {
                     // Rows that batches read are held until the commit too, and are not counted in
                     // the log.
@@ -244,6 +200,14 @@ impl Replica {
                     Outcome::SessionClosed,
                     SessionChange::Close(session),
                 )
+            }
+            Command::RaiseVersions(floor) => {
+                let committed_at = self.raise_versions(batch, floor)?;
+                let outcome = Outcome::Written { version: floor };
+                return Ok(Some((committed_at, outcome, None)));
+            }
+            Command::LoadRows(rows) => {
+                self.load_record(batch, request.id, rows, request.prior.as_ref())?
             }
         };
         let outcome = record.outcome;
@@ -321,7 +285,7 @@ impl Replica {
 
     /// Returns a key's row as of the end of the log: its newest effect in the overlay, or else the
     /// preread row.
-    fn current<'a>(
+    pub(super) fn current<'a>(
         &'a self,
         key: &Bytes,
         prior: Option<&'a PrereadRows>,
@@ -330,9 +294,12 @@ impl Replica {
         // has dropped.
         let prior = prior.filter(|p| p.as_of >= self.overlay.floor());
         if let Some(entry) = self.overlay.newest(key) {
+            let version = entry.value.version(entry.seq);
             let value = match entry.value {
                 NewValue::Gone => return Ok(None),
-                NewValue::Whole(value) => ValueRef::Full(Cow::Owned(value)),
+                NewValue::Whole(value) | NewValue::Restored { value, .. } => {
+                    ValueRef::Full(Cow::Owned(value))
+                }
                 NewValue::Longer(end) => ValueRef::Deltas {
                     bytes: end.bytes(),
                     overlay: &self.overlay,
@@ -342,7 +309,7 @@ impl Replica {
             };
             return Ok(Some(CurrentRow {
                 value,
-                version: entry.seq,
+                version,
                 expires: entry.expires,
             }));
         }
@@ -355,15 +322,22 @@ impl Replica {
     }
 
     /// Checks that all keys of a batch are in this shard.
-    fn check_shard_of(&self, changes: &catena_proto::batch::Batch) -> Result<(), Refusal> {
+    pub(super) fn check_shard_of<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a Bytes>,
+    ) -> Result<(), Refusal> {
         let shard = self.id.shard;
-        let here = |key: &Bytes| self.chain.as_ref().is_some_and(|c| c.range.contains(key));
-        if changes.keys().all(here) {
-            Ok(())
-        } else if changes.keys().any(here) {
-            Err(Refusal::CrossShard { shard })
-        } else {
-            Err(Refusal::OutOfRange { shard })
+        let (mut inside, mut outside) = (false, false);
+        for key in keys {
+            match self.chain.as_ref().is_some_and(|c| c.range.contains(key)) {
+                true => inside = true,
+                false => outside = true,
+            }
+        }
+        match (inside, outside) {
+            (_, false) => Ok(()),
+            (true, true) => Err(Refusal::CrossShard { shard }),
+            (false, true) => Err(Refusal::OutOfRange { shard }),
         }
     }
 
@@ -498,6 +472,15 @@ pub(super) struct Batch {
     pub(super) next: Seq,
     builder: GroupBuilder,
     groups: Vec<Group>,
+}
+
+impl Batch {
+    /// Adds a skip that ends at `last`, which must be a new position (V1).
+    pub(super) fn skip_to(&mut self, last: Seq) {
+        self.groups.extend(self.builder.take());
+        self.groups.push(self.builder.skip_to(last, self.at));
+        self.next = last.next();
+    }
 }
 
 /// Estimates the size of a request's record before it is evaluated.

@@ -12,7 +12,8 @@
 //! | `lease`, `lease_wait` | read leases, and waiting for old ones to expire (R) |
 //! | `head`, `decide`, `batch`, `preread` | the write path at the head |
 //! | `sessions`, `eviction`, `ownership` | deduplication of retries; session eviction and owners (E) |
-//! | `expiry` | TTL expiry |
+//! | `expiry`, `log_clock` | TTL expiry and log time |
+//! | `restore` | skips, and rows that keep their version (V) |
 //! | `shortage` | admission of writes while a disk is full (D1) |
 //! | `uplink`, `downlink` | the receiving and sending ends of a link (L) |
 //! | `state_transfer`, `log_pins`, `catch_up` | bringing a follower up to date (M4) |
@@ -41,6 +42,7 @@ mod key_index;
 mod lease;
 mod lease_wait;
 mod log;
+mod log_clock;
 mod log_pins;
 mod meta;
 mod mutant;
@@ -50,6 +52,7 @@ mod preread;
 mod read;
 mod recover;
 mod refusal;
+mod restore;
 mod scan_page;
 mod sessions;
 mod shortage;
@@ -73,10 +76,11 @@ use self::deletion::Deletion;
 use self::downlink::DownLink;
 pub(crate) use self::eviction::SessionLimits;
 use self::expiry::Expiry;
-use self::head::{LogClock, Waiter};
+use self::head::Waiter;
 use self::lease::Lease;
 use self::lease_wait::{LeaseWaits, Promise};
 use self::log::LogWindow;
+use self::log_clock::LogClock;
 use self::log_pins::LogPins;
 use self::overlay::Overlay;
 use self::sessions::Sessions;
@@ -175,6 +179,8 @@ pub struct Replica {
     refused: BTreeMap<NodeId, (Epoch, Mono)>,
 
     clock: LogClock,
+    /// The Unix time of the current step in milliseconds, if its records are to be stamped.
+    wall_ms: Option<u64>,
     expiry: Expiry,
     waiters: VecDeque<Waiter>,
     /// Size of the rows in the waiters' pending replies, in bytes.
@@ -228,6 +234,20 @@ impl Replica {
         if cfg!(debug_assertions) {
             self.check_invariants();
         }
+    }
+
+    /// Like [`Replica::step`]. At level 3, the records that the step creates are stamped with
+    /// `wall_ms`, the current Unix time in milliseconds, which affects nothing else.
+    pub fn step_stamped(
+        &mut self,
+        now: Mono,
+        wall_ms: Option<u64>,
+        input: Input,
+        out: &mut Outputs,
+    ) {
+        self.wall_ms = wall_ms;
+        self.step(now, input, out);
+        self.wall_ms = None;
     }
 
     fn on_message(&mut self, now: Mono, from: NodeId, message: Message, out: &mut Outputs) {

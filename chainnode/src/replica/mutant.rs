@@ -77,5 +77,9 @@ catena_proto::named! {
         EvictedSessionWrites = "evicted-session-writes",
         /// E2: a caller can use and close the session of another owner.
         OwnerIgnored = "owner-ignored",
+        /// V1: a raise is acknowledged at once if an uncommitted skip has reached its floor.
+        RaiseTrustsUncommitted = "raise-trusts-uncommitted",
+        /// V2: a restored row replaces an existing one.
+        RestoreOverwrites = "restore-overwrites",
     }
 }

@@ -155,22 +155,24 @@ impl Overlay {
         let Some(newest) = entries.next() else {
             return KeyState::InEngine;
         };
+        let version = newest.value.version(newest.seq);
         let mut deltas = match newest.value {
             NewValue::Gone => return KeyState::Committed(None),
-            NewValue::Whole(value) => {
+            NewValue::Whole(value) | NewValue::Restored { value, .. } => {
                 return KeyState::Committed(Some(Row {
                     value,
-                    version: newest.seq,
+                    version,
                     ttl: newest.expires.map(|at| at.since(now)),
                 }));
             }
             NewValue::Longer(end) => AppendDeltas::new(newest.seq, end, newest.expires, now),
         };
         for entry in entries {
+            let version = entry.value.version(entry.seq);
             match entry.value {
                 NewValue::Longer(end) => deltas.prepend(entry.seq, end),
-                NewValue::Whole(value) => {
-                    deltas.set_base(entry.seq, value);
+                NewValue::Whole(value) | NewValue::Restored { value, .. } => {
+                    deltas.set_base(version, value);
                     break;
                 }
                 // No valid delta follows a tombstone. Resolving the deltas reports the missing

@@ -144,7 +144,8 @@ fn required_keys(command: &Command, full_value_max: usize) -> BTreeMap<&Bytes, u
                 need(key, limits::VALUE_BYTES_MAX);
             }
         }
-        Command::OpenSession | Command::CloseSession(_) => {}
+        Command::LoadRows(rows) => rows.iter().for_each(|row| need(&row.key, 0)),
+        Command::OpenSession | Command::CloseSession(_) | Command::RaiseVersions(_) => {}
     }
     keys
 }

@@ -12,10 +12,10 @@ use catena_proto::time::Mono;
 use super::catch_up::CatchUp;
 use super::deletion::Deletion;
 use super::expiry::Expiry;
-use super::head::LogClock;
 use super::lease::Lease;
 use super::lease_wait::LeaseWaits;
 use super::log::{self, LogWindow, Origins};
+use super::log_clock::LogClock;
 use super::log_pins::LogPins;
 use super::overlay::Overlay;
 use super::sessions::Sessions;
@@ -109,6 +109,7 @@ impl Replica {
             announce_until: Mono::ZERO,
             refused: BTreeMap::new(),
             clock: LogClock::new(state.log_time, now),
+            wall_ms: None,
             expiry: Expiry::default(),
             state,
             waiters: VecDeque::new(),

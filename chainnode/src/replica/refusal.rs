@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use catena_proto::errors::{self, Reason};
-use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::ids::{NodeId, Seq, ShardId};
 
 /// The retry delay suggested to a client after an overload: a few group commits.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -110,6 +110,29 @@ pub enum Refusal {
     /// The session to close belongs to another owner (rule E2). It stays open.
     #[error("the session belongs to another user: close it with the credentials that opened it")]
     ForeignSession,
+    /// The floor of a raise exceeds its limit (rule V1). The request was not executed.
+    #[error(
+        "cannot raise versions to {floor}: the highest floor is {}",
+        catena_proto::limits::VERSION_FLOOR_MAX
+    )]
+    FloorTooHigh {
+        /// The requested floor.
+        floor: Seq,
+    },
+    /// The version of a restored row is not a position of the log (rule V2). The request was not
+    /// executed.
+    #[error(
+        "cannot restore a row with version {version} into shard {shard}, whose log ends at {last}: \
+         raise the shard's versions first"
+    )]
+    VersionOutOfRange {
+        /// The row's version.
+        version: Seq,
+        /// The shard that refused the request.
+        shard: ShardId,
+        /// The end of the log.
+        last: Seq,
+    },
 }
 
 impl From<Refusal> for errors::Refusal {
@@ -134,7 +157,9 @@ impl Refusal {
             }
             Self::DeadlinePassed => Reason::Deadline,
             Self::CrossShard { .. } => Reason::CrossShard,
-            Self::ReadsTooLarge => Reason::Invalid,
+            Self::ReadsTooLarge | Self::FloorTooHigh { .. } | Self::VersionOutOfRange { .. } => {
+                Reason::Invalid
+            }
             Self::ReadOnly { .. } => Reason::ReadOnly,
             Self::Interrupted => Reason::Interrupted,
         };

@@ -84,6 +84,7 @@ fn adds_data(command: &Command) -> bool {
             let mut changes = batch.changes.iter().chain(&batch.otherwise);
             changes.any(|change| change.op != ChangeOp::Delete)
         }
-        Command::OpenSession | Command::CloseSession(_) => false,
+        Command::LoadRows(_) => true,
+        Command::OpenSession | Command::CloseSession(_) | Command::RaiseVersions(_) => false,
     }
 }

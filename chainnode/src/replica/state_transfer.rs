@@ -156,7 +156,7 @@ impl Replica {
         self.applying = page.applied;
         self.flushed = Seq::ZERO;
         self.sessions = Sessions::new(page.sessions.clone());
-        self.clock = super::head::LogClock::new(page.log_time, now);
+        self.clock = super::log_clock::LogClock::new(page.log_time, now);
         self.state = StateProgress {
             applied: page.applied,
             applied_origin: Some(page.applied_origin),

@@ -227,13 +227,11 @@ impl Watch {
         let (mut changes, mut bytes) = (Vec::new(), 0);
         for group in groups {
             let records = group.decode().map_err(|why| unreadable(why.to_string()))?;
+            if group.first != at.seq.next() {
+                let why = format!("record {} does not follow {}", group.first, at.seq);
+                return Err(unreadable(why));
+            }
             for (seq, record) in records {
-                if seq != at.seq.next() {
-                    return Err(unreadable(format!(
-                        "record {seq} does not follow {}",
-                        at.seq
-                    )));
-                }
                 let (more, weight) = self.changes(seq, record);
                 // The changes of one record stay in one batch.
                 if !changes.is_empty() && bytes + weight > limits::WATCH_BATCH_BYTES_TARGET {
@@ -294,7 +292,9 @@ impl Watch {
                 now: match (effect.is_expiration(), effect.value) {
                     (true, _) => KeyChange::Expired,
                     (false, NewValue::Gone) => KeyChange::Deleted,
-                    (false, NewValue::Whole(value)) => KeyChange::Put(value),
+                    (false, NewValue::Whole(value) | NewValue::Restored { value, .. }) => {
+                        KeyChange::Put(value)
+                    }
                     (false, NewValue::Longer(AppendDelta { base, suffix, .. })) => {
                         KeyChange::Longer { base, suffix }
                     }

@@ -74,10 +74,12 @@ impl ExpectedLog {
         self.groups.last().map(|g| g.origin)
     }
 
+    /// Returns the record at `seq`, or the skip that covers it.
     pub(super) fn record(&self, seq: Seq) -> Option<Record> {
         let at = self.groups.partition_point(|g| g.last < seq);
-        let records = self.groups.get(at)?.decode().ok()?;
-        records.into_iter().find(|(s, _)| *s == seq).map(|(_, r)| r)
+        let group = self.groups.get(at).filter(|g| g.first <= seq)?;
+        let records = group.decode().ok()?;
+        records.into_iter().find(|(s, _)| *s >= seq).map(|(_, r)| r)
     }
 
     /// Returns a short description for error messages.

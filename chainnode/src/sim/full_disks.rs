@@ -37,6 +37,7 @@ impl World {
                 .into_iter()
                 .flatten()
                 .any(|change| !matches!(change.op, ChangeOp::Delete)),
+            Some(Command::LoadRows(_)) => true,
             _ => false,
         };
         let response = self.replies.iter().rev().find(|(to, _)| *to == request);

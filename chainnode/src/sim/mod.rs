@@ -21,6 +21,7 @@ mod read_checks;
 mod reads;
 mod request_syntax;
 mod requests;
+mod restore_checks;
 mod script;
 mod shards;
 mod state;

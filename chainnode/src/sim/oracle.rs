@@ -47,11 +47,11 @@ pub(super) struct Committed {
 pub struct Oracle {
     /// The committed record at each position.
     pub(super) committed: BTreeMap<Seq, Committed>,
-    /// The value of each key after each record that changed it.
-    values: BTreeMap<(Bytes, Seq), Option<Bytes>>,
+    /// The value and version of each key after each record that changed it.
+    values: BTreeMap<(Bytes, Seq), Option<(Bytes, Seq)>>,
     /// The position at which each request was executed, to check exactly-once.
     executed: BTreeMap<RequestId, Seq>,
-    /// The newest version of each key that a client has seen.
+    /// The position of the newest change of each key that a client has seen.
     pub(super) acknowledged: BTreeMap<Bytes, Seq>,
     /// The time at which each write was acknowledged.
     pub(super) acknowledged_at: BTreeMap<Seq, Mono>,
@@ -142,6 +142,13 @@ impl Oracle {
             let value = match &effect.value {
                 NewValue::Gone => None,
                 NewValue::Whole(value) => Some(value.clone()),
+                NewValue::Restored { value, version } => {
+                    if let Some(before) = self.value(&effect.key, seq.prev()) {
+                        let what = format!("seq {seq} restores version {version} over {before:?}");
+                        self.add_violation("V2: a restored row replaces no row", what);
+                    }
+                    Some(value.clone())
+                }
                 NewValue::Longer(end) => {
                     let before = self.value(&effect.key, seq.prev());
                     let full = before
@@ -154,7 +161,8 @@ impl Oracle {
                     full
                 }
             };
-            self.values.insert((effect.key.clone(), seq), value);
+            let row = value.map(|value| (value, effect.value.version(seq)));
+            self.values.insert((effect.key.clone(), seq), row);
         }
     }
 
@@ -162,8 +170,16 @@ impl Oracle {
     #[must_use]
     pub fn value(&self, key: &Bytes, at: Seq) -> Option<(Bytes, Seq)> {
         let changes = (key.clone(), Seq::ZERO)..=(key.clone(), at);
-        let ((_, version), value) = self.values.range(changes).next_back()?;
-        Some((value.clone()?, *version))
+        self.values.range(changes).next_back()?.1.clone()
+    }
+
+    /// Returns the position of the newest record that gave `key` this version. The two differ for a
+    /// restored row.
+    fn position_of(&self, key: &Bytes, version: Seq) -> Seq {
+        let changes = (key.clone(), version)..=(key.clone(), Seq::new(u64::MAX));
+        let mut changes = self.values.range(changes).rev();
+        let found = changes.find(|(_, row)| row.as_ref().is_some_and(|(_, v)| *v == version));
+        found.map_or(version, |((_, seq), _)| *seq)
     }
 
     /// Checks an acknowledged write of `key`. `durable_on` returns the durable record at a position
@@ -214,6 +230,7 @@ impl Oracle {
     /// Checks a linearizable read. `min_version` is the newest version acknowledged before it
     /// began.
     pub fn on_read(&mut self, node: NodeId, key: &Bytes, version: Seq, min_version: Seq) {
+        let version = self.position_of(key, version);
         // An absent key has version zero, which is correct if a delete was committed since.
         let tombstone = |record: &Record| {
             record

@@ -49,7 +49,7 @@ impl Oracle {
                 let (key, returned) = (&effect.key, wanted.get(&effect.key).copied());
                 wrong -= usize::from(live.get(key).copied() != returned);
                 match effect.value.is_gone() {
-                    false => live.insert(key.clone(), *seq),
+                    false => live.insert(key.clone(), effect.value.version(*seq)),
                     true => live.remove(key),
                 };
                 wrong += usize::from(live.get(key).copied() != returned);

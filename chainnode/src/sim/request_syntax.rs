@@ -6,6 +6,7 @@ use bytes::Bytes;
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
 use catena_proto::ids::{RequestNo, Seq, SessionId, SlotNo};
 use catena_proto::op::{Command, Expect, RequestId, WriteOp};
+use catena_proto::restore::RestoredRow;
 
 use super::script::number;
 
@@ -31,6 +32,8 @@ pub fn parse_request(words: &[&str]) -> Option<(Option<RequestId>, Command)> {
     let bytes = |word: &str| Bytes::copy_from_slice(word.as_bytes());
     let (key, op) = match words {
         ["batch", ops @ ..] => return Some((id, Command::Batch(parse_batch(ops)?))),
+        ["raise", floor] => return Some((id, Command::RaiseVersions(Seq::new(number(floor)?)))),
+        ["load", rows @ ..] => return Some((id, Command::LoadRows(parse_rows(rows)?))),
         ["open"] => return Some((id, Command::OpenSession)),
         ["close", session] => {
             return Some((id, Command::CloseSession(SessionId::new(number(session)?))));
@@ -80,6 +83,26 @@ pub fn parse_request(words: &[&str]) -> Option<(Option<RequestId>, Command)> {
             op,
         },
     ))
+}
+
+/// Parses `KEY VALUE VERSION [TTL_MS] + …`, with ascending keys.
+fn parse_rows(words: &[&str]) -> Option<Vec<RestoredRow>> {
+    let row = |words: &[&str]| {
+        let (&[key, value, version], ttl) = words.split_first_chunk()?;
+        Some(RestoredRow {
+            key: Bytes::copy_from_slice(key.as_bytes()),
+            value: Bytes::copy_from_slice(value.as_bytes()),
+            version: Seq::new(number(version)?),
+            ttl: match ttl {
+                [] => None,
+                [ms] => Some(Duration::from_millis(number(ms)?)),
+                _ => return None,
+            },
+        })
+    };
+    let rows = words.split(|word| *word == "+").map(row);
+    let rows: Vec<RestoredRow> = rows.collect::<Option<_>>()?;
+    rows.is_sorted_by(|a, b| a.key < b.key).then_some(rows)
 }
 
 fn parse_batch(words: &[&str]) -> Option<Batch> {

@@ -17,6 +17,8 @@
 //! | `at 1 put k v [@session/slot/no]` | submits a request: `put del incr append cas open close` |
 //! | `at 1 open by=alice` | submits any request as a user instead of anonymously (E2) |
 //! | `at 1 batch put a v + incr n 1 + …` | submits an atomic batch (see below) |
+//! | `at 1 raise FLOOR` | raises the shard's versions (V1) |
+//! | `at 1 load a v VERSION [TTL_MS] + …` | loads rows with their versions (V2) |
 //! | `deliver 1->2 [N\|all]` | delivers messages |
 //! | `break 1->2` | breaks a stream and drops its messages |
 //! | `persist 1`, `hold 1`, `release 1` | syncs the log; syncs without the completion; delivers it |
@@ -163,7 +165,13 @@ pub fn address<'a>(world: &World, command: &'a str) -> Option<(ShardId, Vec<&'a 
         return world.shards().contains(&shard).then_some((shard, words));
     }
     let shard = match words[..] {
-        ["at", _, "put" | "del" | "incr" | "append" | "cas", key, ..]
+        [
+            "at",
+            _,
+            "put" | "del" | "incr" | "append" | "cas" | "load",
+            key,
+            ..,
+        ]
         | ["at", _, "batch", _, key, ..]
         | ["admit" | "read" | "stale", _, key, ..] => world.shard_of(key.as_bytes()),
         ["answer", n] => {

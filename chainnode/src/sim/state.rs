@@ -36,16 +36,17 @@ impl State {
             if merging && there.is_some_and(|(_, version)| *version >= seq) {
                 continue;
             }
+            let version = value.version(seq);
             let value = match value {
                 NewValue::Gone => None,
-                NewValue::Whole(value) => Some(value),
+                NewValue::Whole(value) | NewValue::Restored { value, .. } => Some(value),
                 NewValue::Longer(end) => match apply_delta(seq, &end, there.cloned(), merging) {
                     Ok(None) => continue,
                     Ok(value) => value,
                     Err(why) => panic!("the engine would stop the node: {why}"),
                 },
             };
-            self.set(key, value, seq, expires);
+            self.set(key, value, version, expires);
         }
         if let Some(request) = record.request
             && let Some(session) = self.sessions.get_mut(&request.session)

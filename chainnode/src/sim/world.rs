@@ -304,6 +304,10 @@ impl World {
             if let (Some(Command::Batch(batch)), Ok(outcome)) = (command, &reply.result) {
                 self.oracle.on_batch(batch, *outcome, &reply.found);
             }
+            if let (Some(Command::LoadRows(rows)), Ok(outcome)) = (command, &reply.result) {
+                let seq = outcome.version().unwrap_or_default();
+                self.oracle.on_load(rows, seq);
+            }
             let key = command.and_then(|command| match command {
                 Command::Write { key, .. } => Some(key.clone()),
                 _ => None,

@@ -6,6 +6,7 @@
 //! | Change chains, nodes, masters or settings | [`ClusterView::masters_client`], then [`Masters`] |
 //! | Wait until a change has taken effect | [`ClusterMonitor::wait_for_chain`] and its siblings |
 //! | Manage users and roles | [`Masters::change_access`], [`generate_token`] |
+//! | Load rows from a backup with their versions | [`restore`] |
 //! | Query or compact a single process | [`status_at`], [`compact_at`] |
 //!
 //! For TLS and credentials, use the constructors named `new_with`, and the methods of
@@ -18,6 +19,7 @@ mod leader;
 mod masters;
 mod monitor;
 mod process;
+pub mod restore;
 mod sizes;
 mod status;
 mod wait;

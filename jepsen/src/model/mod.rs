@@ -28,6 +28,7 @@
 //!
 //! - Multiple keys, sessions, log time, scans and state transfer (M4); the simulation covers these.
 //!   Records have only an identity.
+//! - Skips (V1). A skip is a run of records without effects from one origin, sent and synced as one.
 //! - The master's reports and evidence: it knows which members are in sync at the time of a removal
 //!   (M2), and its changes form one sequence (C2).
 //! - Clock drift beyond ρ, and liveness.

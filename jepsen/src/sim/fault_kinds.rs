@@ -97,6 +97,8 @@ catena_proto::named! {
         SessionLimit = "session-limit",
         /// Clients own their sessions, and another user tries to write in them and to close them.
         ForeignSession = "foreign-session",
+        /// A restore skips log positions and loads rows with their own versions.
+        LoadedRows = "loaded-rows",
     }
 }
 

@@ -32,12 +32,17 @@ impl Intruder {
     }
 }
 
-fn request(world: &Cluster, rng: &mut Rng) -> Option<String> {
+/// Draws a node that considers itself the head of the current shard.
+pub(super) fn presumed_head(world: &Cluster, rng: &mut Rng) -> Option<u64> {
     let heads = world.nodes.iter().filter_map(|(n, node)| {
         let head = node.replica.as_ref()?.chain()?.head()?;
         (head.node.get() == *n).then_some(*n)
     });
-    let n = rng.pick(&heads.collect::<Vec<_>>())?;
+    rng.pick(&heads.collect::<Vec<_>>())
+}
+
+fn request(world: &Cluster, rng: &mut Rng) -> Option<String> {
+    let n = presumed_head(world, rng)?;
     let node = world.nodes.get(&n)?;
     let stored: Vec<_> = node.disk.state.sessions.values().collect();
     let (session, no) = match rng.pick(&stored).filter(|_| !rng.one_in(4)) {

@@ -36,6 +36,7 @@ mod faults;
 mod final_checks;
 mod goal;
 mod intruder;
+mod loader;
 mod master_faults;
 mod masters;
 mod mutants;

@@ -15,6 +15,7 @@ use super::failure::Failure;
 use super::fault_kinds::{Fault, Faults};
 use super::faults::{self, Rates};
 use super::intruder::Intruder;
+use super::loader::Loader;
 use super::master_faults;
 use super::mutants::AnyMutant;
 use super::trace::Trace;
@@ -115,6 +116,7 @@ struct Sim {
     /// A separate generator for watchers, so that they do not affect the rest of the run.
     watchers: Rng,
     intruder: Option<Intruder>,
+    loader: Option<Loader>,
     rates: Rates,
     /// The fault kinds drawn for this run.
     faults: Faults,
@@ -200,6 +202,7 @@ impl Sim {
             rng,
             watchers: Rng::new(!seed),
             intruder: Intruder::draw(seed, &faults),
+            loader: Loader::draw(seed, &faults),
             rates,
             faults,
             injected: BTreeMap::new(),
@@ -233,6 +236,10 @@ impl Sim {
                 .and_then(|i| i.request(&mut self.world))
             {
                 self.inject_fault(Fault::ForeignSession, vec![request])?;
+            }
+            let loader = self.loader.as_mut();
+            if let Some(request) = loader.and_then(|loader| loader.request(&mut self.world)) {
+                self.inject_fault(Fault::LoadedRows, vec![request])?;
             }
         }
         self.play("end".to_owned())
@@ -439,8 +446,8 @@ impl Sim {
         let mut digest = self.digest;
         digest.update(self.trace.to_script().as_bytes());
         let shards = self.world.shards();
-        let last = |world: &Cluster| world.oracle.committed().last().map(|(seq, _)| seq.get());
-        let committed = shards.iter().filter_map(|s| self.world.at(*s, last)).sum();
+        let count = |world: &Cluster| world.oracle.committed().count() as u64;
+        let committed = shards.iter().map(|s| self.world.at(*s, count)).sum();
         Outcome {
             simulated_ms: self.world.now.as_millis(),
             nodes: self.world.nodes.len() as u64,

@@ -124,6 +124,12 @@ pub const SCHEDULES: &[Schedule] = &[
     ),
     schedule!(OwnerIgnored, "owner-ignored", "E2"),
     schedule!(
+        RaiseTrustsUncommitted,
+        "raise-trusts-uncommitted",
+        "acknowledged means durable"
+    ),
+    schedule!(RestoreOverwrites, "restore-overwrites", "V2"),
+    schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",
         "a peer must confirm"

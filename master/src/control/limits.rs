@@ -105,6 +105,9 @@ pub const DELETED_AFTER: Duration = Duration::from_secs(5);
 pub const DELETIONS_PER_FRAME_MAX: usize = 16;
 /// The minimum interval between two reports from which a commit rate is computed.
 pub const RATE_SPAN_MIN: Duration = Duration::from_millis(250);
+/// A commit rate that no chain reaches. A higher one comes from a skip (V1), and would make any
+/// learner seem to have caught up.
+pub const COMMITS_PER_SECOND_MAX: u64 = 20_000_000;
 
 const _: () = assert!(SILENT_AFTER.as_millis() > 1_000 + LINK_SILENCE_MS_DEFAULT as u128);
 const _: () = assert!(ALARM_AFTER.as_millis() > 2 * LINK_SILENCE_MS_DEFAULT as u128);

@@ -132,6 +132,10 @@ impl Rights {
                 self.check_write(key, reads)
             }
             Action::Command(Command::Batch(batch)) => self.check_batch(batch),
+            Action::Command(Command::RaiseVersions(_) | Command::LoadRows(_)) => match self.admin {
+                true => Ok(()),
+                false => Err(Denied("restore rows".to_owned())),
+            },
             // A batch that only reads also runs in a session. The replica checks the owner.
             Action::Command(Command::OpenSession | Command::CloseSession(_)) => {
                 if self.read.ranges.is_empty() && self.write.ranges.is_empty() {

@@ -129,6 +129,8 @@ routes! {
     "/catena.v1.Admin/Backup" Admin stream;
     "/catena.v1.Admin/ChangeRollout" Admin;
     "/catena.v1.Maintenance/Compact" Admin stream;
+    "/catena.v1.Restore/RaiseVersions" Admin;
+    "/catena.v1.Restore/LoadRows" Admin;
     "/catena.v1.Access/AccessVersions" Monitor;
     "/catena.v1.Access/GetAccess" AccessAdmin;
     "/catena.v1.Access/ChangeAccess" AccessAdmin;

@@ -13,6 +13,7 @@ pub mod frames;
 pub mod kv;
 pub mod pipe;
 pub mod repair;
+mod restore;
 mod state_page;
 pub mod watch;
 pub mod write;

@@ -38,6 +38,8 @@ impl From<Call> for wire::Request {
                     Command::Batch(batch) => Op::Batch(Box::new(batch.into())),
                     Command::OpenSession => Op::OpenSession(wire::PipeOpenSession {}),
                     Command::CloseSession(id) => Op::CloseSession(id.get()),
+                    // A pipe has no such operations, and a node refuses a request without one.
+                    Command::RaiseVersions(_) | Command::LoadRows(_) => return Self::default(),
                 }
             }
         };

@@ -9,8 +9,8 @@ use super::{
     AppendDelta, Effect, Group, NewValue, Record, RecordError, SessionChange, decode_outcome,
 };
 use super::{
-    CLOSES_SESSION, EFFECT_APPEND, EFFECT_EXPIRES, EFFECT_VALUE, HAS_REQUEST, OPENS_OWNED_SESSION,
-    OPENS_SESSION,
+    CLOSES_SESSION, EFFECT_APPEND, EFFECT_EXPIRES, EFFECT_RESTORED, EFFECT_VALUE, HAS_REQUEST,
+    HAS_WALL_MS, OPENS_OWNED_SESSION, OPENS_SESSION, SKIPS,
 };
 use crate::access::SessionOwner;
 use crate::ids::{LogTime, RequestNo, Seq, SessionId, SlotNo};
@@ -37,6 +37,8 @@ pub struct RecordView<'a> {
     pub seq: Seq,
     /// The record without its effects.
     pub header: Header,
+    /// The complete record, without its length prefix.
+    bytes: &'a [u8],
     group: &'a Group,
     effects: &'a [u8],
     /// The offset of the record's end in the group's bytes.
@@ -48,7 +50,15 @@ pub struct RecordView<'a> {
 pub struct EffectAt(u32);
 
 impl Group {
-    /// Checks that the group consists of exactly `count()` valid records within their limits.
+    /// Returns true if the group is a skip: one record without effects covers all its positions.
+    #[inline]
+    #[must_use]
+    pub fn is_skip(&self) -> bool {
+        get_record(&mut &self.records[..]).is_ok_and(has_skip_flag)
+    }
+
+    /// Checks that the group is a valid skip, or consists of exactly `count()` valid records within
+    /// their limits.
     ///
     /// # Errors
     /// Returns the first problem found.
@@ -60,19 +70,44 @@ impl Group {
         if bytes > max {
             return Err(RecordError::TooLarge { bytes, max });
         }
+        if self.is_skip() {
+            return self.check_skip();
+        }
         // Every record takes at least one byte, so a larger count is invalid.
         if self.count() > bytes as u64 {
             return Err(RecordError::Malformed("missing"));
         }
         let mut rest = &self.records[..];
-        for _ in 0..self.count() {
+        for seq in self.first.get()..=self.last.get() {
             let mut record = get_record(&mut rest)?;
+            if has_skip_flag(record) {
+                return Err(RecordError::Malformed("a skip among other records"));
+            }
             get_header(&mut record)?;
             for _ in 0..get_varint(&mut record)? {
-                get_effect(&mut record)?;
+                if let Kind::Restored(version) = get_effect(&mut record)?.kind
+                    && !(1..seq).contains(&version.get())
+                {
+                    return Err(RecordError::Malformed("restored version out of range"));
+                }
             }
             check_end(record)?;
         }
+        check_end(rest)
+    }
+
+    fn check_skip(&self) -> Result<(), RecordError> {
+        if self.last.get() > limits::VERSION_FLOOR_MAX {
+            return Err(RecordError::Malformed("a skip beyond the highest floor"));
+        }
+        let mut rest = &self.records[..];
+        let mut record = get_record(&mut rest)?;
+        let header = get_header(&mut record)?;
+        let effects = get_varint(&mut record)?;
+        if effects > 0 || header.request.is_some() || header.session != SessionChange::None {
+            return Err(RecordError::Malformed("a skip with effects"));
+        }
+        check_end(record)?;
         check_end(rest)
     }
 
@@ -81,13 +116,20 @@ impl Group {
     #[inline]
     pub fn views(&self) -> impl Iterator<Item = RecordView<'_>> {
         let mut rest = &self.records[..];
-        (self.first.get()..=self.last.get()).map_while(move |seq| {
-            let mut record = get_record(&mut rest).ok()?;
+        let first = if self.is_skip() {
+            self.last
+        } else {
+            self.first
+        };
+        (first.get()..=self.last.get()).map_while(move |seq| {
+            let bytes = get_record(&mut rest).ok()?;
+            let mut record = bytes;
             let header = get_header(&mut record).ok()?;
             get_varint(&mut record).ok()?;
             Some(RecordView {
                 seq: Seq::new(seq),
                 header,
+                bytes,
                 group: self,
                 effects: record,
                 end: self.records.len() - rest.len(),
@@ -127,6 +169,15 @@ impl Group {
 }
 
 impl<'a> RecordView<'a> {
+    /// Returns the Unix time in milliseconds at which the head executed the record, if the head
+    /// stamped it. Clocks differ and can step back, so no protocol decision may use this time.
+    #[must_use]
+    pub fn wall_ms(&self) -> Option<u64> {
+        let mut from = self.bytes;
+        let flags = get_u8(&mut from).ok()?;
+        get_times(&mut from, flags).ok()?.1
+    }
+
     /// Returns the changed keys, each with the offset of its effect.
     #[inline]
     pub fn keys(&self) -> impl Iterator<Item = (&'a [u8], EffectAt)> + use<'a> {
@@ -159,24 +210,38 @@ impl From<&Record> for Header {
 /// An [`Effect`] borrowed from its group.
 struct EffectView<'a> {
     key: &'a [u8],
-    /// The value or the appended suffix; `None` for a tombstone.
-    bytes: Option<&'a [u8]>,
-    /// The version and length of an append's base value.
-    base: Option<(Seq, u32)>,
+    kind: Kind,
+    /// The value or the appended suffix; empty for a tombstone.
+    bytes: &'a [u8],
     expires: Option<LogTime>,
+}
+
+/// A [`NewValue`] without its bytes.
+#[derive(Clone, Copy)]
+enum Kind {
+    Gone,
+    Whole,
+    /// The version and length of the base value.
+    Longer(Seq, u32),
+    Restored(Seq),
 }
 
 impl EffectView<'_> {
     #[inline]
     fn shared_with(self, group: &Group) -> Effect {
-        let bytes = self.bytes.map(|bytes| group.records.slice_ref(bytes));
-        let value = match (bytes, self.base) {
-            (Some(suffix), Some((base, base_bytes))) => NewValue::Longer(AppendDelta {
+        let bytes = group.records.slice_ref(self.bytes);
+        let value = match self.kind {
+            Kind::Gone => NewValue::Gone,
+            Kind::Whole => NewValue::Whole(bytes),
+            Kind::Longer(base, base_bytes) => NewValue::Longer(AppendDelta {
                 base,
                 base_bytes,
-                suffix,
+                suffix: bytes,
             }),
-            (whole, _) => whole.into(),
+            Kind::Restored(version) => NewValue::Restored {
+                value: bytes,
+                version,
+            },
         };
         Effect {
             key: group.records.slice_ref(self.key),
@@ -196,10 +261,10 @@ pub(super) fn get_record<'a>(from: &mut &'a [u8]) -> Result<&'a [u8], RecordErro
 fn get_header(from: &mut &[u8]) -> Result<Header, RecordError> {
     const SESSION_FLAGS: u8 = OPENS_SESSION | CLOSES_SESSION | OPENS_OWNED_SESSION;
     let flags = get_u8(from)?;
-    if flags & !(HAS_REQUEST | SESSION_FLAGS) != 0 {
+    if flags & !(HAS_REQUEST | SESSION_FLAGS | HAS_WALL_MS | SKIPS) != 0 {
         return Err(RecordError::Malformed("unknown record flags"));
     }
-    let at = LogTime::new(get_varint(from)?);
+    let (at, _) = get_times(from, flags)?;
     let request = if flags & HAS_REQUEST != 0 {
         Some(RequestId {
             session: SessionId::new(get_varint(from)?),
@@ -229,6 +294,21 @@ fn get_header(from: &mut &[u8]) -> Result<Header, RecordError> {
     })
 }
 
+/// Returns a record's log time and its wall-clock stamp.
+#[inline(always)]
+fn get_times(from: &mut &[u8], flags: u8) -> Result<(LogTime, Option<u64>), RecordError> {
+    let at = LogTime::new(get_varint(from)?);
+    match flags & HAS_WALL_MS {
+        0 => Ok((at, None)),
+        _ => Ok((at, Some(get_varint(from)?))),
+    }
+}
+
+#[inline]
+fn has_skip_flag(record: &[u8]) -> bool {
+    record.first().is_some_and(|flags| flags & SKIPS != 0)
+}
+
 fn get_owner(from: &mut &[u8]) -> Result<SessionOwner, RecordError> {
     let (owner, rest) = from
         .split_first_chunk()
@@ -240,26 +320,27 @@ fn get_owner(from: &mut &[u8]) -> Result<SessionOwner, RecordError> {
 #[inline(always)]
 fn get_effect<'a>(from: &mut &'a [u8]) -> Result<EffectView<'a>, RecordError> {
     let flags = get_u8(from)?;
-    if flags & !(EFFECT_VALUE | EFFECT_EXPIRES | EFFECT_APPEND) != 0 {
+    const KIND_FLAGS: u8 = EFFECT_VALUE | EFFECT_APPEND | EFFECT_RESTORED;
+    if flags & !(KIND_FLAGS | EFFECT_EXPIRES) != 0 {
         return Err(RecordError::Malformed("unknown effect flags"));
     }
     let key = get_bytes(from, limits::KEY_BYTES_MAX)?;
-    let (bytes, base) = match flags & (EFFECT_VALUE | EFFECT_APPEND) {
-        0 => (None, None),
-        EFFECT_VALUE => (Some(get_bytes(from, limits::VALUE_BYTES_MAX)?), None),
+    let (kind, bytes) = match flags & KIND_FLAGS {
+        0 => (Kind::Gone, &[][..]),
+        EFFECT_VALUE => (Kind::Whole, get_bytes(from, limits::VALUE_BYTES_MAX)?),
         EFFECT_APPEND => {
             let (base, base_bytes) = (Seq::new(get_varint(from)?), get_varint(from)?);
             let suffix = get_bytes(from, limits::VALUE_BYTES_MAX)?;
             (
-                Some(suffix),
-                Some((base, check_append(base_bytes, suffix)?)),
+                Kind::Longer(base, check_append(base_bytes, suffix)?),
+                suffix,
             )
         }
-        _ => {
-            return Err(RecordError::Malformed(
-                "effect is both a value and an append",
-            ));
+        EFFECT_RESTORED => {
+            let kind = Kind::Restored(Seq::new(get_varint(from)?));
+            (kind, get_bytes(from, limits::VALUE_BYTES_MAX)?)
         }
+        _ => return Err(RecordError::Malformed("effect has several kinds of value")),
     };
     let expires = match flags & EFFECT_EXPIRES {
         0 => None,
@@ -267,8 +348,8 @@ fn get_effect<'a>(from: &mut &'a [u8]) -> Result<EffectView<'a>, RecordError> {
     };
     Ok(EffectView {
         key,
+        kind,
         bytes,
-        base,
         expires,
     })
 }

@@ -62,6 +62,8 @@ pub(crate) struct DriverContext {
     pub(crate) peers: Arc<Peers>,
     pub(crate) transfer_sender: Arc<TransferSender>,
     pub(crate) expiry: Arc<ExpiryContext>,
+    /// True if heads stamp their records with the wall clock, for point-in-time restores.
+    pub(crate) stamps_records: bool,
 }
 
 /// The driver task and the state that only it uses.
@@ -302,7 +304,8 @@ impl Driver {
             }
             let mark = |r: &Replica| (r.commit(), r.chain().map(|c| c.epoch));
             let (before, last) = (mark(&replica), replica.last());
-            replica.step(clock::now(), input, &mut self.round.out);
+            let wall_ms = self.ctx.stamps_records.then(clock::wall_ms);
+            replica.step_stamped(clock::now(), wall_ms, input, &mut self.round.out);
             // After a truncation, the record that a read waits for may never commit.
             let moved = mark(&replica) != before || replica.last() < last;
             (moved, replica.commit())

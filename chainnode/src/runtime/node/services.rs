@@ -98,7 +98,10 @@ pub(super) fn serve_grpc(
         parts.security.clone(),
         Arc::clone(&parts.topology),
     );
-    let kv = wire::kv_server::KvServer::new(KvService { ctx, forwarder })
+    let kv = KvService { ctx, forwarder };
+    let restore = wire::restore_server::RestoreServer::new(kv.clone())
+        .max_decoding_message_size(limits::UNARY_BYTES_MAX);
+    let kv = wire::kv_server::KvServer::new(kv)
         .max_decoding_message_size(limits::UNARY_BYTES_MAX)
         .max_encoding_message_size(limits::UNARY_BYTES_MAX);
     let links = ChainService::new(
@@ -136,6 +139,7 @@ pub(super) fn serve_grpc(
         .max_concurrent_streams(STREAMS_MAX);
     let routes = Routes::new(health.grpc_service())
         .add_service(admission.guard(kv, Callers::Clients))
+        .add_service(admission.guard(restore, Callers::Clients))
         .add_service(admission.guard(pipe, Callers::Pipes))
         .add_service(admission.guard(chain, Callers::Peers))
         .add_service(admission.guard(access, Callers::Peers))

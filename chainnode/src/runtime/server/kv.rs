@@ -53,15 +53,23 @@ pub(crate) fn invalid(why: impl std::fmt::Display) -> Status {
 }
 
 impl KvService {
-    fn check(&self, cluster: Option<ClusterId>) -> Result<(), Status> {
+    pub(super) fn check(&self, cluster: Option<ClusterId>) -> Result<(), Status> {
         check_cluster(self.ctx.identity.cluster, cluster).map_err(|r| r.to_status())
     }
 
-    fn chain_of(&self, key: &[u8]) -> Result<ChainConfig, Status> {
+    pub(super) fn chain_of(&self, key: &[u8]) -> Result<ChainConfig, Status> {
         self.ctx.topology.chain_of(key).ok_or_else(|| {
             let why = "no chain holds this key yet";
             Refusal::new(Reason::NotReady, why).to_status()
         })
+    }
+
+    pub(super) fn chain_of_shard(&self, shard: ShardId) -> Result<ChainConfig, Status> {
+        let Some(chain) = self.ctx.topology.config().chains.get(&shard).cloned() else {
+            let why = format!("there is no shard {shard}");
+            return Err(Refusal::new(Reason::WrongChain, why).to_status());
+        };
+        Ok(self.ctx.topology.newest_chain(chain))
     }
 
     /// Submits a write to the driver and waits for its outcome.
@@ -185,7 +193,7 @@ impl KvService {
         }
     }
 
-    async fn decide(
+    pub(super) async fn decide(
         &self,
         shard: ShardId,
         request: Option<RequestId>,
@@ -300,11 +308,7 @@ impl KvService {
         by: &Requester,
     ) -> Result<Result<Outcome, catena_proto::ids::NodeId>, Status> {
         by.caller.authorize(Action::Command(&command))?;
-        let Some(chain) = self.ctx.topology.config().chains.get(&shard).cloned() else {
-            let why = format!("there is no shard {shard}");
-            return Err(Refusal::new(Reason::WrongChain, why).to_status());
-        };
-        if let Err(head) = self.route_to_head(&self.ctx.topology.newest_chain(chain), forwarded)? {
+        if let Err(head) = self.route_to_head(&self.chain_of_shard(shard)?, forwarded)? {
             return Ok(Err(head));
         }
         let done = self.execute(shard, None, command, by).await;

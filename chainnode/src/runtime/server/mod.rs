@@ -11,6 +11,7 @@ pub(crate) mod kv;
 pub(crate) mod listener;
 pub(crate) mod pipe;
 mod requester;
+mod restore;
 pub(crate) mod scans;
 pub(crate) mod watch;
 

@@ -7,6 +7,7 @@ use catena_proto::batch::Change;
 use catena_proto::config::ClusterConfig;
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::op::{Command, WriteOp};
+use catena_proto::restore::RestoredRow;
 use tokio::sync::oneshot;
 
 use crate::replica::{Input, PrereadRows, Submission};
@@ -74,6 +75,9 @@ pub(crate) fn request_bytes(Submission { request, .. }: &Submission) -> usize {
             fixed + key.len() + value
         }
         Command::Batch(batch) => fixed + batch.count() * size_of::<Change>() + batch.bytes(),
-        Command::OpenSession | Command::CloseSession(_) => fixed,
+        Command::LoadRows(rows) => {
+            fixed + size_of_val(&rows[..]) + rows.iter().map(RestoredRow::bytes).sum::<usize>()
+        }
+        Command::OpenSession | Command::CloseSession(_) | Command::RaiseVersions(_) => fixed,
     }
 }

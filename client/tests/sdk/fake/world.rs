@@ -253,6 +253,9 @@ impl World {
             }
             Command::Write { key, op } => self.change(key, op),
             Command::Batch(batch) => self.batch(batch),
+            Command::RaiseVersions(_) | Command::LoadRows(_) => {
+                unreachable!("the fake has no `Restore` service")
+            }
         };
         if let Some(before) = before {
             self.log_changes(&before);

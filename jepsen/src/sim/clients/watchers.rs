@@ -181,7 +181,9 @@ fn changes(seq: Seq, record: &Record) -> impl Iterator<Item = WatchChange> {
         key: effect.key.clone(),
         previous: None,
         now: match &effect.value {
-            NewValue::Whole(value) => KeyChange::Put(value.clone()),
+            NewValue::Whole(value) | NewValue::Restored { value, .. } => {
+                KeyChange::Put(value.clone())
+            }
             NewValue::Longer(end) => KeyChange::Longer {
                 base: end.base,
                 suffix: end.suffix.clone(),

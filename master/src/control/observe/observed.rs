@@ -16,7 +16,9 @@ use catena_proto::report::{
 use catena_proto::time::Mono;
 
 use super::held_configs::HeldConfigs;
-use crate::control::limits::{PUSH_RETRY_AFTER, RATE_SPAN_MIN, SILENT_AFTER};
+use crate::control::limits::{
+    COMMITS_PER_SECOND_MAX, PUSH_RETRY_AFTER, RATE_SPAN_MIN, SILENT_AFTER,
+};
 
 /// The leader's observations of all nodes in its term; bounded by [`NODES_MAX`].
 #[derive(Clone, Debug)]
@@ -192,7 +194,7 @@ impl ObservedNode {
     }
 
     /// Returns the commit rate of `shard` in records per second, from two recent reports. Returns 0
-    /// if it is unknown.
+    /// if it is unknown, or if the log has skipped positions meanwhile (V1).
     #[must_use]
     pub fn commits_per_second(&self, shard: ShardId) -> u64 {
         let (Some(last), Some((at, before))) = (&self.last, &self.commits_before) else {
@@ -206,7 +208,12 @@ impl ObservedNode {
             return 0;
         }
         let millis = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
-        to.commit.since(*from).saturating_mul(1_000) / millis.max(1)
+        let rate = to.commit.since(*from).saturating_mul(1_000) / millis.max(1);
+        if rate > COMMITS_PER_SECOND_MAX {
+            0
+        } else {
+            rate
+        }
     }
 }
 

@@ -71,6 +71,8 @@ fn keys_of(command: &Command) -> impl Iterator<Item = &Bytes> {
         Command::Write { key, .. } => (Some(key), None),
         Command::Batch(batch) => (None, Some(batch)),
         Command::OpenSession | Command::CloseSession(_) => (None, None),
+        // These never arrive on a pipe.
+        Command::RaiseVersions(_) | Command::LoadRows(_) => (None, None),
     };
     key.into_iter()
         .chain(batch.into_iter().flat_map(|batch| batch.keys()))

@@ -256,9 +256,10 @@ impl ApplyThread {
                         prev_values.keep(shard, seq, effect.key.clone(), row);
                     }
                 }
+                let version = effect.value.version(seq);
                 let value = match effect.value {
                     NewValue::Gone => None,
-                    NewValue::Whole(value) => Some(value),
+                    NewValue::Whole(value) | NewValue::Restored { value, .. } => Some(value),
                     NewValue::Longer(delta) => {
                         match self.apply_delta(&effect.key, seq, &delta, into)? {
                             Some(value) => Some(value),
@@ -268,7 +269,7 @@ impl ApplyThread {
                 };
                 let row = value.map(|value| StoredRow {
                     value,
-                    version: seq,
+                    version,
                     expires: effect.expires,
                 });
                 into.unknown.remove(&effect.key);

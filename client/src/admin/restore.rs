@@ -1,0 +1,166 @@
+//! Loading of rows from a backup, with their original versions.
+//!
+//! Call [`raise_versions`] once, and then [`load`] from as many tasks as needed. Both need an admin,
+//! and a cluster at protocol level 3. Each request is retried through failovers and overload for
+//! 30 s, or for the client's timeout if that is longer.
+
+#![allow(clippy::disallowed_methods, reason = "runtime: timeouts")]
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::{Seq, ShardId};
+use catena_proto::limits::{BATCH_OPS_MAX, GROUP_BYTES_TARGET, UNARY_BYTES_MAX};
+use catena_proto::op::RequestId;
+use catena_proto::restore::{LoadRowsCall, RaiseVersionsCall, check_rows};
+use catena_proto::wire::restore_client::RestoreClient;
+use futures::TryFutureExt;
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+pub use catena_proto::restore::RestoredRow;
+
+use crate::context::{ClientContext, Step};
+use crate::limits::RESTORE_TIMEOUT;
+use crate::node::Node;
+use crate::plan::retry::{AttemptError, Kind};
+use crate::routing::topology::ChainHandle;
+use crate::session::RequestIdGuard;
+use crate::unary::{timed, unary_call};
+use crate::{Cause, Client, Error, KeyRange};
+
+/// Raises the log of every shard to at least `floor`, so that each later write gets a higher
+/// version. It cannot be undone, and is safe to repeat.
+///
+/// # Errors
+/// [`Cause::Invalid`] if `floor` exceeds 2^52. After other errors, some shards may be raised.
+pub async fn raise_versions(client: &Client, floor: Seq) -> Result<(), Error> {
+    let mut next = Some(Bytes::new());
+    while let Some(key) = next {
+        let chain = send(client.shared(), &key, Request::Raise(floor)).await?;
+        next = chain.range.end.clone();
+    }
+    Ok(())
+}
+
+/// Writes rows with their own versions and TTLs, and returns the number of rows sent. The keys must
+/// strictly ascend, and may belong to any shards.
+///
+/// A row whose key exists is left out, so a client's write is never replaced and the call is safe to
+/// repeat. Watches report each row as a put whose `seq` is higher than the row's version.
+///
+/// # Errors
+/// [`Cause::Invalid`] if a row exceeds a limit or is out of order, in which case nothing is written,
+/// or if a version exceeds the floor of [`raise_versions`]. After other errors, a part of the rows
+/// may be written.
+pub async fn load(client: &Client, rows: Vec<RestoredRow>) -> Result<u64, Error> {
+    check_rows(&rows).map_err(|why| Error::Failed(Cause::Invalid(why.to_string())))?;
+    let mut rest = &rows[..];
+    while let Some(first) = rest.first() {
+        let chain = send(client.shared(), &first.key, Request::Load(rest)).await?;
+        rest = &rest[first_record(rest, &chain.range).len()..];
+    }
+    Ok(rows.len() as u64)
+}
+
+#[derive(Clone, Copy)]
+enum Request<'a> {
+    Raise(Seq),
+    /// Loads the [`first_record`] of the rows.
+    Load(&'a [RestoredRow]),
+}
+
+/// Returns the first rows that belong to `range` and form one record of moderate size. A larger
+/// first row forms a record of its own.
+fn first_record<'a>(rows: &'a [RestoredRow], range: &KeyRange) -> &'a [RestoredRow] {
+    let mut bytes = 0;
+    let fitting = rows.iter().take(BATCH_OPS_MAX).take_while(|row| {
+        bytes += row.bytes();
+        bytes <= GROUP_BYTES_TARGET && range.contains(&row.key)
+    });
+    &rows[..fitting.count().max(1).min(rows.len())]
+}
+
+/// Executes a request at the head of the chain that holds `key`, and returns that chain.
+async fn send(
+    ctx: &ClientContext,
+    key: &Bytes,
+    request: Request<'_>,
+) -> Result<Arc<ChainHandle>, Error> {
+    let mut op = ctx.begin_long(Kind::Session, RESTORE_TIMEOUT);
+    let mut guard: Option<RequestIdGuard> = None;
+    loop {
+        let chain = ctx.topology.chain_for(key);
+        let head = chain.as_deref().and_then(ChainHandle::head);
+        let (Some(chain), Some(head)) = (&chain, head) else {
+            ctx.handle_missing_route(&mut op, key, chain.as_deref())
+                .await?;
+            continue;
+        };
+        // Outside a session, a retry would bring back a key that a client has deleted meanwhile.
+        if matches!(request, Request::Load(_)) && guard.is_none() {
+            guard = Some(ctx.request_id(&op, key, chain).await?);
+        }
+        let id = guard.as_ref().map(|guard| guard.request);
+        let request = match request {
+            Request::Raise(_) => request,
+            Request::Load(rows) => Request::Load(first_record(rows, &chain.range)),
+        };
+        let until = op.attempt_deadline(Instant::now());
+        let Err(failure) = attempt(ctx, head, chain.shard, request, id, until).await else {
+            return Ok(Arc::clone(chain));
+        };
+        let step = ctx.handle_failure(&mut op, failure, key, chain, head.id());
+        if step.await? == Step::NewSession
+            && let Some(guard) = guard.take()
+        {
+            chain.sessions.lost(guard.request.session);
+        }
+    }
+}
+
+async fn attempt(
+    ctx: &ClientContext,
+    head: &Node,
+    shard: ShardId,
+    request: Request<'_>,
+    id: Option<RequestId>,
+    until: Instant,
+) -> Result<(), AttemptError> {
+    let header = ctx.header();
+    let mut service = RestoreClient::new(head.channel()).max_encoding_message_size(UNARY_BYTES_MAX);
+    let call = async {
+        match request {
+            Request::Raise(floor) => {
+                let call = RaiseVersionsCall {
+                    header,
+                    shard,
+                    floor,
+                };
+                service.raise_versions(timed(call.into(), until)).await
+            }
+            Request::Load(rows) => {
+                let call = LoadRowsCall {
+                    header,
+                    request: id,
+                    rows: rows.to_vec(),
+                };
+                service.load_rows(timed(call.into(), until)).await
+            }
+        }
+    };
+    let call = call.map_err(|status| explain_unimplemented(head, status));
+    unary_call(head, until, call).await.map(drop)
+}
+
+fn explain_unimplemented(node: &Node, status: Status) -> Status {
+    if status.code() != Code::Unimplemented {
+        return status;
+    }
+    let why = format!(
+        "node {} cannot restore rows: upgrade every node and master to catena 0.3",
+        node.id()
+    );
+    Refusal::new(Reason::Invalid, why).to_status()
+}
