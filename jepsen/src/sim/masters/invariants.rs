@@ -106,8 +106,7 @@ fn check_append(world: &mut World, proposed: &Proposed<'_>) {
     }
     let lag = world.within(*shard, |world| {
         let durable = world.nodes.get(&n).map_or(Seq::ZERO, |o| o.disk.durable());
-        let committed = world.oracle.committed().last();
-        committed.map_or(Seq::ZERO, |(s, _)| *s).since(durable)
+        world.oracle.committed_after(durable).count() as u64
     });
     // Allow twice the control loop's limit: reports are up to a second old, and commits can be
     // slow.
