@@ -29,6 +29,8 @@ pub const CERT_RELOAD_FAILED: &str = "CERT_RELOAD_FAILED";
 pub const DENY_FILE_INVALID: &str = "DENY_FILE_INVALID";
 /// Name of the alarm that the leader raises for a master that does not respond to it.
 pub const MASTER_UNREACHABLE: &str = "MASTER_UNREACHABLE";
+/// Name of the alarm of a master that waits for other masters, or for nodes, to create the cluster.
+pub const BOOTSTRAP_INCOMPLETE: &str = "BOOTSTRAP_INCOMPLETE";
 /// The [`ReplicaReport::why`] of a replica that has no usable data, whatever its log positions,
 /// because its state transfer or its deletion is unfinished. Recovering a chain on such a replica
 /// starts the shard empty (M3). Masters compare this text, so it must not change.

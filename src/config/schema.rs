@@ -102,7 +102,7 @@ server_files! {
         nodes: Scalar,
         shards: Scalar,
         split_keys: List,
-        settings: PathBuf,
+        settings: SettingsKey,
     }
 }
 
@@ -148,6 +148,17 @@ impl List {
     }
 }
 
+/// The `settings` key of a master: the path of a settings file, or the settings themselves.
+#[derive(Debug, Deserialize)]
+#[serde(
+    untagged,
+    expecting = "expected the path of a file, or a table of settings"
+)]
+pub(crate) enum SettingsKey {
+    File(PathBuf),
+    Table(BTreeMap<String, Scalar>),
+}
+
 /// Parses a cluster id: 32 hex digits, or a UUID.
 pub(crate) fn cluster_id(text: &str) -> Result<ClusterId, String> {
     text.trim().replace('-', "").parse().map_err(|_| {
@@ -172,9 +183,13 @@ pub(crate) fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
 
 /// Parses a settings file. Settings that it omits keep their defaults.
 pub(crate) fn settings(text: &str) -> Result<Settings, String> {
-    let file: BTreeMap<String, Scalar> = parse_toml(text)?;
+    settings_table(&parse_toml(text)?)
+}
+
+/// Validates a table of settings. Settings that it omits keep their defaults.
+pub(crate) fn settings_table(table: &BTreeMap<String, Scalar>) -> Result<Settings, String> {
     let mut values = Vec::new();
-    for (name, value) in &file {
+    for (name, value) in table {
         let setting = Setting::named(name).ok_or_else(|| format!("unknown setting `{name}`"))?;
         let value = setting_value(setting.unit, &value.to_string());
         values.push((

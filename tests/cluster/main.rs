@@ -13,6 +13,7 @@ mod harness;
 mod access_cli;
 mod admin_cli;
 mod blocked_reads;
+mod bootstrap;
 mod catch_up;
 mod certificates;
 mod cli;

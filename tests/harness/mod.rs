@@ -13,6 +13,7 @@
 
 mod command;
 pub(crate) mod contents;
+pub(crate) mod daemon;
 pub(crate) mod load;
 mod masters;
 pub(crate) mod nodes;

@@ -71,7 +71,7 @@ impl Rollback {
                         at: input.wall,
                         by: Controller::System,
                         cause: format!(
-                            "{evidence}: the masters were started from old copies of their directories"
+                            "{evidence}: the masters were started from empty directories or old copies"
                         ),
                         change: Change::Freeze {
                             expected: config.position,

@@ -20,6 +20,7 @@
     reason = "runtime: Raft's clocks, tasks, files and sockets are here"
 )]
 
+mod bootstrap_options;
 mod command_batch;
 mod error;
 mod fatal;
@@ -71,6 +72,7 @@ pub use self::types::{
     SNAPSHOT_BYTES_MAX, SnapshotMeta, StorageError, Term, Vote,
 };
 
+pub(crate) use self::bootstrap_options::BootstrapOptions;
 use self::membership::bootstrap::BootstrapTask;
 use self::proposals::{Proposal, ProposalFailure};
 use self::storage::data_dir::DataDir;
@@ -128,6 +130,7 @@ pub struct RaftHandle {
     timing: Timing,
     heartbeats_paused: Arc<AtomicBool>,
     local: LocalMaster,
+    bootstrap_obstacle: watch::Receiver<String>,
     raft: Raft<MasterRaft>,
     states: watch::Receiver<Arc<MasterState>>,
     leadership: watch::Receiver<Option<Term>>,
@@ -167,24 +170,26 @@ impl RaftHandle {
         timing: Timing,
         security: Security,
     ) -> Result<Self, StartError> {
-        Self::boot_boxed(config, timing, security).await
+        Self::boot_boxed(config, timing, security, BootstrapOptions::default()).await
     }
 
     /// An `async fn` is compiled in each crate that awaits it. The box makes this crate compile
     /// openraft's generic code, once.
     #[inline(never)]
-    fn boot_boxed(
+    pub(crate) fn boot_boxed(
         config: RaftConfig,
         timing: Timing,
         security: Security,
+        options: BootstrapOptions,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(Self::boot(config, timing, security))
+        Box::pin(Self::boot(config, timing, security, options))
     }
 
     async fn boot(
         config: RaftConfig,
         timing: Timing,
         security: Security,
+        options: BootstrapOptions,
     ) -> Result<Self, StartError> {
         let RaftConfig {
             cluster,
@@ -248,11 +253,14 @@ impl RaftHandle {
             raft: raft.clone(),
             states: states.clone(),
             speaks: speaks.clone(),
+            bootstrap: Arc::new(options),
             leader_commit: watch::Sender::new(None),
         };
         let leadership = watch::Sender::new(None);
         let led = leadership.subscribe();
+        let (obstacle, bootstrap_obstacle) = watch::channel(String::new());
         let bootstrap = BootstrapTask {
+            obstacle,
             cluster,
             local: local.clone(),
             book: book.clone(),
@@ -300,6 +308,7 @@ impl RaftHandle {
             timing,
             heartbeats_paused,
             local,
+            bootstrap_obstacle,
             raft,
             states,
             leadership: led,
@@ -412,6 +421,13 @@ impl RaftHandle {
             applied: metrics.last_applied.map_or(0, |id| id.index),
             leader,
         }
+    }
+
+    /// Describes what keeps this master from entering a Raft group, if it is in none.
+    pub(crate) fn bootstrap_obstacle(&self) -> Option<String> {
+        let metrics = self.raft.metrics();
+        let is_new = metrics.borrow().membership_config.nodes().next().is_none();
+        Some(self.bootstrap_obstacle.borrow().clone()).filter(|it| is_new && !it.is_empty())
     }
 
     /// Returns the masters that do not respond to this leader, each with the length of its silence.

@@ -59,7 +59,7 @@ use self::leader::LeaderTask;
 use self::limits::ConnectionLimits;
 use self::subscriptions::ControlService;
 use crate::backup::Backup;
-use crate::raft::{self, Fatal, RaftConfig, RaftHandle, Timing};
+use crate::raft::{self, BootstrapOptions, Fatal, RaftConfig, RaftHandle, Timing};
 use crate::state::MasterState;
 
 #[doc(hidden)]
@@ -236,6 +236,7 @@ impl Master {
             local(&grpc, config.listen)?,
             local(&http_socket, config.http)?,
         );
+        let options = bootstrap_options(&config);
         let raft = RaftConfig {
             cluster: config.cluster,
             me: config.master,
@@ -246,7 +247,7 @@ impl Master {
             beginning,
             speaks: config.speaks.clone(),
         };
-        let raft = RaftHandle::start_with_security(raft, timing, security.clone()).await?;
+        let raft = RaftHandle::boot_boxed(raft, timing, security.clone(), options).await?;
         let store_dir = config.snapshot_store.as_deref().and_then(directory_of);
         catena_daemon::private_dir::make_private(&config.dir, store_dir.as_deref());
         tracing::info!(master = %config.master, %addr, %http, "starting");
@@ -292,6 +293,22 @@ impl Master {
             server,
             leader,
         })
+    }
+}
+
+/// Returns the options on which the masters of a new or restored cluster must agree.
+fn bootstrap_options(config: &MasterConfig) -> BootstrapOptions {
+    let masters = config.masters.len();
+    match &config.beginning {
+        None | Some(StartMode::Join) => BootstrapOptions::default(),
+        Some(StartMode::Restore(_)) => BootstrapOptions::restore(masters),
+        Some(StartMode::New(new)) => BootstrapOptions::create(
+            masters,
+            &new.split_keys,
+            new.replicas,
+            new.nodes,
+            &new.settings,
+        ),
     }
 }
 

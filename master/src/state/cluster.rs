@@ -164,6 +164,11 @@ impl MasterState {
         Ok(Applied::Changed(delta))
     }
 
+    /// Returns the number of nodes that must register before the chains are created.
+    pub(crate) fn nodes_awaited(&self) -> usize {
+        self.plan.replicas.max(self.plan.nodes)
+    }
+
     /// C4: returns all chains, `creating` in epoch 1, if `last` is the last node that the cluster
     /// waits for. Otherwise returns none.
     fn first_chains(&self, last: &NodeInfo) -> Result<Vec<ChainConfig>, Refused> {
@@ -173,8 +178,7 @@ impl MasterState {
         }
         let mut nodes = config.nodes.clone();
         nodes.insert(last.node, last.clone());
-        let waited_for = self.plan.replicas.max(self.plan.nodes);
-        if nodes.len() < waited_for {
+        if nodes.len() < self.nodes_awaited() {
             return Ok(Vec::new());
         }
         let first = bootstrap::initial_config(bootstrap::Plan {

@@ -12,17 +12,18 @@ use catena_master::raft::Timing;
 use catena_master::runtime::{Bootstrap, StartMode};
 use catena_master::state::bootstrap::even_split_keys;
 use catena_proto::ids::MasterId;
-use catena_proto::limits::MASTERS_MAX;
+use catena_proto::limits::{KEY_BYTES_MAX, MASTERS_MAX};
+use catena_proto::settings::{Settings, names};
 
 use super::common::{CommonConfig, CommonFlags, bad_config, expand_path, key, process_id};
 use crate::cli::exit::Failure;
-use crate::config::schema::{List, MasterFile};
+use crate::config::schema::{self, List, MasterFile, SettingsKey};
 use crate::config::settings_file;
 
 /// The default gRPC port of a master.
-const DEFAULT_PORT: u16 = 7501;
+pub(crate) const DEFAULT_PORT: u16 = 7501;
 /// The default number of replicas per shard in a new cluster.
-const REPLICAS_DEFAULT: u32 = 3;
+pub(crate) const REPLICAS_DEFAULT: u32 = 3;
 
 /// Arguments of `catena serve master`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -64,7 +65,8 @@ pub(crate) struct MasterFlags {
     /// With --bootstrap: comma-separated shard boundaries in ascending order, instead of --shards
     #[arg(long, value_name = "KEYS", value_delimiter = ',')]
     split_keys: Option<Vec<String>>,
-    /// With --bootstrap: TOML file with the initial cluster settings
+    /// With --bootstrap: TOML file with the initial cluster settings; the config key also takes a
+    /// table of settings
     #[arg(long, value_name = "FILE")]
     settings: Option<PathBuf>,
 }
@@ -124,7 +126,7 @@ fn merge(flags: MasterFlags, file: &str) -> Result<MasterStartup, Failure> {
 }
 
 /// Parses a number from 1 to `MAX`.
-fn count<const MAX: u32>(text: &str) -> Result<u32, String> {
+pub(crate) fn count<const MAX: u32>(text: &str) -> Result<u32, String> {
     let count = u32::try_from(quantity::number(text)?).ok();
     count
         .filter(|count| (1..=MAX).contains(count))
@@ -177,12 +179,14 @@ fn beginning(
     match (flags.bootstrap, flags.join, flags.restore.take()) {
         (false, false, None) => Ok(None),
         (true, false, None) => {
-            flags.settings = expand_path(
-                "settings",
-                flags.settings.or(file.settings.take()),
-                warnings,
-            )?;
-            Ok(Some(StartMode::New(new_cluster(&flags)?)))
+            let settings = flags.settings.map(SettingsKey::File);
+            let replicas = flags.replicas.unwrap_or(REPLICAS_DEFAULT);
+            Ok(Some(StartMode::New(Bootstrap {
+                split_keys: split_keys(flags.shards, flags.split_keys.as_deref())?,
+                replicas: usize::try_from(replicas).unwrap_or(usize::MAX),
+                nodes: usize::try_from(flags.nodes.unwrap_or(0)).unwrap_or(usize::MAX),
+                settings: initial_settings(settings.or(file.settings.take()), warnings)?,
+            })))
         }
         (false, true, None) => Ok(Some(StartMode::Join)),
         (false, false, backup) => {
@@ -253,15 +257,18 @@ fn listed_address(
     Ok(listed)
 }
 
-/// Returns the bootstrap parameters of a new cluster.
-fn new_cluster(flags: &MasterFlags) -> Result<Bootstrap, Failure> {
-    let split_keys = match &flags.split_keys {
+/// Returns the shard boundaries of a new cluster: `keys`, or else those of `shards` even shards.
+pub(crate) fn split_keys(
+    shards: Option<u32>,
+    keys: Option<&[String]>,
+) -> Result<Vec<Bytes>, Failure> {
+    let split_keys: Vec<Bytes> = match keys {
         Some(keys) => keys
             .iter()
             .map(|key| Bytes::copy_from_slice(key.as_bytes()))
             .collect(),
         None => {
-            let shards = usize::try_from(flags.shards.unwrap_or(1)).unwrap_or(usize::MAX);
+            let shards = usize::try_from(shards.unwrap_or(1)).unwrap_or(usize::MAX);
             even_split_keys(shards)
                 .map_err(|why| bad_config("shards", why.to_string(), "use fewer shards"))?
         }
@@ -274,13 +281,25 @@ fn new_cluster(flags: &MasterFlags) -> Result<Bootstrap, Failure> {
             "list distinct keys in ascending order",
         ));
     }
-    let replicas = flags.replicas.unwrap_or(REPLICAS_DEFAULT);
-    Ok(Bootstrap {
-        split_keys,
-        replicas: usize::try_from(replicas).unwrap_or(usize::MAX),
-        nodes: usize::try_from(flags.nodes.unwrap_or(0)).unwrap_or(usize::MAX),
-        settings: settings_file::read(flags.settings.as_deref())?,
-    })
+    if split_keys.iter().any(|key| key.len() > KEY_BYTES_MAX) {
+        let why = format!("a key is longer than {KEY_BYTES_MAX} bytes");
+        return Err(bad_config("split_keys", why, "use a prefix of that key"));
+    }
+    Ok(split_keys)
+}
+
+fn initial_settings(
+    given: Option<SettingsKey>,
+    warnings: &mut Vec<String>,
+) -> Result<Settings, Failure> {
+    match given {
+        None => Ok(Settings::default()),
+        Some(SettingsKey::File(path)) => {
+            settings_file::read(expand_path("settings", Some(path), warnings)?.as_deref())
+        }
+        Some(SettingsKey::Table(table)) => schema::settings_table(&table)
+            .map_err(|why| bad_config("settings", why, &format!("the settings are {}", names()))),
+    }
 }
 
 #[cfg(test)]
@@ -413,6 +432,25 @@ mod tests {
         ));
         assert!(begin(|_| (), &format!("{file}\njoin = true")).is_err());
         assert!(begin(|f| f.shards = Some(2), FILE).is_err());
+    }
+
+    #[test]
+    fn the_file_may_hold_the_initial_settings() {
+        let begin = |keys: &str| {
+            let file = format!("{FILE}\nbootstrap = true\n{keys}");
+            merge(MasterFlags::default(), &file).map(|start| start.beginning)
+        };
+        for keys in [
+            "settings = { lease_ms = 800 }",
+            "[settings]\nlease_ms = '0.8s'",
+        ] {
+            let Ok(Some(StartMode::New(new))) = begin(keys) else {
+                panic!("{keys} is refused");
+            };
+            assert_eq!(new.settings.lease_ms, 800);
+        }
+        let failure = begin("settings.leese_ms = 800").expect_err("unknown");
+        assert!(failure.why.contains("leese_ms"), "{failure:?}");
     }
 
     #[test]

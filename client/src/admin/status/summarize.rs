@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use catena_proto::ids::MasterId;
 use catena_proto::report::{
-    DISK_FULL, MASTER_UNREACHABLE, is_disk_alarm, is_security_alarm, master_unreachable_detail,
+    BOOTSTRAP_INCOMPLETE, DISK_FULL, MASTER_UNREACHABLE, is_disk_alarm, is_security_alarm,
+    master_unreachable_detail,
 };
 use catena_proto::wire;
 
@@ -63,10 +64,16 @@ fn alarms(view: &ClusterView) -> Vec<Alarm> {
     let leader_id = view.leader().map(|leader| leader.master_id);
     let others = view.masters.values().flat_map(|master| &master.status);
     let others = others.filter(|status| Some(status.master_id) != leader_id);
-    let of_others = others
-        .flat_map(|status| &status.alarms)
-        .filter(|alarm| is_security_alarm(&alarm.name));
-    alarms.extend(of_others.map(|alarm| convert(alarm, alarm.detail.clone())));
+    let of_others = others.flat_map(|status| &status.alarms).filter(|alarm| {
+        // Until there is a leader, each master reports what the bootstrap waits for.
+        let is_waiting = leader_id.is_none() && alarm.name == BOOTSTRAP_INCOMPLETE;
+        is_waiting || is_security_alarm(&alarm.name)
+    });
+    for alarm in of_others.map(|alarm| convert(alarm, alarm.detail.clone())) {
+        if !alarms.contains(&alarm) {
+            alarms.push(alarm);
+        }
+    }
     for (id, node) in &view.nodes {
         let of_node = node.status.iter().flat_map(|status| &status.alarms);
         alarms.extend(of_node.map(|alarm| convert(alarm, format!("node {id}: {}", alarm.detail))));

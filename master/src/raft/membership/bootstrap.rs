@@ -1,9 +1,10 @@
 //! Bootstraps a new or restored Raft group, or waits to be added to an existing one.
 //!
 //! A group is initialized only when every listed master responds and none belongs to a group yet,
-//! so that none can have lost its votes. The first master of the list initializes it, and Raft
-//! replicates it to the others. Afterward, a master without a leader exchanges handshakes with its
-//! peers, and so learns if it was removed or its ID belongs to another data directory.
+//! so that none can have lost its votes, and when their bootstrap options agree. The first master
+//! of the list initializes it, and Raft replicates it to the others. Afterward, a master without a
+//! leader exchanges handshakes with its peers, and so learns if it was removed or its ID belongs to
+//! another data directory.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -13,7 +14,9 @@ use catena_proto::ids::{ClusterId, MasterId};
 use futures::future::join_all;
 use openraft::error::{InitializeError, RaftError};
 use openraft::{Raft, Snapshot};
+use tokio::sync::watch;
 
+use crate::raft::bootstrap_options::disagreement;
 use crate::raft::fatal::{Fatal, FatalSignal};
 use crate::raft::storage::snapshot;
 use crate::raft::timing::{BOOTSTRAP_HANDSHAKE_INTERVAL, HANDSHAKE_INTERVAL};
@@ -47,12 +50,13 @@ pub(crate) struct BootstrapTask {
     pub(crate) beginning: Option<InitMode>,
     pub(crate) caller: PeerClient,
     pub(crate) fatal_signal: FatalSignal,
+    /// The reason why this master is in no group yet; empty if there is none.
+    pub(crate) obstacle: watch::Sender<String>,
 }
 
 impl BootstrapTask {
     /// Runs until Raft stops, or until this master turns out not to be a member.
     pub(crate) async fn run(self) {
-        let mut logged = String::new();
         while let Some(me) = self.local.handshake().await {
             let may_initialize = me.is_new() && self.mode_to_initialize(&me).is_some();
             let pause = if may_initialize {
@@ -74,11 +78,11 @@ impl BootstrapTask {
                         return;
                     }
                 };
-                if logged != waits_for {
+                if *self.obstacle.borrow() != waits_for {
                     if !waits_for.is_empty() {
-                        tracing::info!(master = %me.master, "{waits_for}");
+                        tracing::warn!(master = %me.master, "{waits_for}");
                     }
-                    logged = waits_for;
+                    self.obstacle.send_replace(waits_for);
                 }
             }
             tokio::time::sleep(pause).await;
@@ -130,17 +134,28 @@ impl BootstrapTask {
         me: &Handshake,
         handshakes: &BTreeMap<String, Result<Handshake, String>>,
     ) -> Result<(), String> {
-        let Some(beginning) = self.mode_to_initialize(me) else {
-            let cluster_exists = handshakes.values().flatten().any(|other| !other.is_new());
-            return Err(match cluster_exists {
-                true => format!(
-                    "waiting to be added: run `catena master add {} {}`",
-                    me.master, me.node.addr
-                ),
-                false => "waiting for the other masters".to_owned(),
-            });
-        };
+        let responses = || handshakes.values().flatten();
+        if responses().any(|other| !other.is_new()) {
+            return Err(format!(
+                "master {0} is waiting to be added to the existing cluster: run `catena master add \
+                 {0} {1}`; to restore the masters instead, empty all their data directories",
+                me.master, me.node.addr
+            ));
+        }
+        if matches!(self.beginning, None | Some(InitMode::Join)) {
+            return Err(format!(
+                "master {} has neither --bootstrap nor --restore, and finds no cluster to join",
+                me.master
+            ));
+        }
+        let options = responses().chain([me]);
+        let options = options.map(|one| (one.master, &one.bootstrap)).collect();
+        disagreement(&options).map_or(Ok(()), Err)?;
         let members = initial_members(me, &self.listed, handshakes)?;
+        let Some(beginning) = self.mode_to_initialize(me) else {
+            // The first master initializes the group, or reports its own obstacle.
+            return Ok(());
+        };
         match beginning {
             InitMode::Restored(state) => restore(self.cluster, &self.local.raft, members, state)
                 .await
@@ -153,8 +168,7 @@ impl BootstrapTask {
     }
 }
 
-/// Returns all listed masters if each has responded and none belongs to a group. Otherwise
-/// describes the obstacle.
+/// Returns all listed masters if each has responded. Otherwise describes the obstacle.
 fn initial_members(
     me: &Handshake,
     listed: &BTreeMap<MasterId, String>,
@@ -180,12 +194,6 @@ fn initial_members(
                 "{addr} is listed for master {id}, but master {} responds there: check the \
                  order of `masters`",
                 other.master
-            ));
-        }
-        if !other.is_new() {
-            return Err(format!(
-                "master {id} already belongs to a cluster: start this master with --join, or \
-                 empty the data directory of master {id}"
             ));
         }
         members.insert(*id, other.node.clone());

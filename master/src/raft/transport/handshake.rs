@@ -13,6 +13,7 @@ use openraft::Raft;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use crate::raft::bootstrap_options::BootstrapOptions;
 use crate::raft::types::{LogId, MasterNode, MasterRaft, Membership};
 use crate::state::MasterState;
 
@@ -27,6 +28,9 @@ pub(crate) struct Handshake {
     pub(crate) generation: Generation,
     /// The newest committed membership that the master knows; empty if it has not joined a cluster.
     pub(crate) members: Membership,
+    /// The options with which the master would create a cluster; empty once it has joined one.
+    #[serde(default)]
+    pub(crate) bootstrap: BootstrapOptions,
 }
 
 impl Handshake {
@@ -75,6 +79,7 @@ pub(crate) struct LocalMaster {
     pub(crate) raft: Raft<MasterRaft>,
     pub(crate) states: watch::Receiver<Arc<MasterState>>,
     pub(crate) speaks: ProtocolRange,
+    pub(crate) bootstrap: Arc<BootstrapOptions>,
     /// The commit point of the first leader that has replicated to this master since its start.
     pub(crate) leader_commit: watch::Sender<Option<LogId>>,
 }
@@ -86,12 +91,17 @@ impl LocalMaster {
             let members = state.membership_state.committed();
             Membership::new(*members.log_id(), members.membership().clone())
         });
-        Some(Handshake {
+        let mut handshake = Handshake {
             master: self.master,
             node: self.node.clone(),
             members: agreed.await.ok()?,
             generation: self.states.borrow().position().generation,
-        })
+            bootstrap: BootstrapOptions::default(),
+        };
+        if handshake.is_new() {
+            handshake.bootstrap.clone_from(&self.bootstrap);
+        }
+        Some(handshake)
     }
 }
 
@@ -132,6 +142,7 @@ mod tests {
             node: node(folder),
             generation: Generation::new(generation),
             members: Membership::new(log_id, nodes.into()),
+            bootstrap: BootstrapOptions::default(),
         }
     }
 

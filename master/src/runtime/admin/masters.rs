@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use catena_proto::ids::MasterId;
 use catena_proto::redirect::{change_refused, no_such};
-use catena_proto::report::{MASTER_UNREACHABLE, master_unreachable_detail};
+use catena_proto::report::{BOOTSTRAP_INCOMPLETE, MASTER_UNREACHABLE, master_unreachable_detail};
 use catena_proto::wire;
 use tonic::Status;
 
@@ -16,6 +16,30 @@ use crate::state::{Change, Command, Controller};
 
 /// The size of one chunk of a backup stream.
 const CHUNK_BYTES: usize = 1 << 20;
+
+/// Returns the alarm that describes what a new cluster waits for before it has chains.
+pub(crate) fn bootstrap_alarm(context: &MasterContext) -> Option<wire::Alarm> {
+    let state = context.state();
+    let detail = match state.config() {
+        _ if !context.is_leading() => context.raft.bootstrap_obstacle()?,
+        None => format!(
+            "the leader, master {}, has not created the cluster: it needs --bootstrap",
+            context.me
+        ),
+        Some(config) if config.chains.is_empty() && state.frozen().is_none() => format!(
+            "{} of {} nodes have registered, and the chains are created once all have: start the \
+             others, or check their logs",
+            config.nodes.len(),
+            state.nodes_awaited()
+        ),
+        Some(_) => return None,
+    };
+    Some(wire::Alarm {
+        name: BOOTSTRAP_INCOMPLETE.to_owned(),
+        detail,
+        ..wire::Alarm::default()
+    })
+}
 
 /// Returns an alarm for each master that does not respond to this leader.
 pub(crate) fn unreachable_alarms(context: &MasterContext) -> Vec<wire::Alarm> {

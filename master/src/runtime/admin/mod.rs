@@ -75,6 +75,7 @@ impl wire::admin_server::Admin for AdminService {
                 .chain(view.rollout_hold)
                 .chain(masters::unreachable_alarms(context))
                 .chain(masters::security_alarms(context))
+                .chain(masters::bootstrap_alarm(context))
                 .collect(),
             paused_controllers: CONTROLLERS
                 .iter()

@@ -18,6 +18,9 @@ pub(crate) struct StatusLine<'a> {
     config_version: u64,
     level: u32,
     control_plane: &'static str,
+    /// The obstacles to the bootstrap of a new cluster; absent once it has chains.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    waiting_for: Vec<&'a str>,
     masters: Vec<MasterLine<'a>>,
     nodes: Vec<NodeLine<'a>>,
     chains: Vec<ChainLine<'a>>,
@@ -120,6 +123,7 @@ impl<'a> From<&'a ClusterStatus> for StatusLine<'a> {
             config_version: status.config_version,
             level: status.level,
             control_plane: status.control_plane.as_str(),
+            waiting_for: super::bootstrap::waiting_for(status),
             masters: status.masters.iter().map(Into::into).collect(),
             nodes: status.nodes.iter().map(Into::into).collect(),
             chains: status.chains.iter().map(Into::into).collect(),

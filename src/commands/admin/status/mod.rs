@@ -1,5 +1,6 @@
 //! `catena status`: prints the health of the whole cluster.
 
+mod bootstrap;
 pub(super) mod json;
 pub(super) mod table;
 #[cfg(test)]
@@ -21,6 +22,8 @@ Control plane states (reads and writes continue in all three):
   degraded     there is a leader, but a master is down or partitioned
   unreachable  no leader with a majority responds; there is no failover
 
+Until a new cluster has chains it serves nothing, and the output says what it waits for.
+
 Chain members are shown as NODE@COMMIT_SEQ, head first; `!` marks a member that is not in sync.
 
 Examples:
@@ -34,9 +37,14 @@ pub(crate) async fn run(_args: Args, global: &Global, output: &mut Output) -> Re
     if output.is_json() {
         return output.json(&json::StatusLine::from(&status));
     }
-    output.line(table::headline(&status).as_bytes())?;
-    if let Some(warning) = table::control_plane_warning(&status) {
-        output.line(warning.as_bytes())?;
+    let waiting_for = bootstrap::waiting_for(&status);
+    if waiting_for.is_empty() {
+        output.line(table::headline(&status).as_bytes())?;
+        if let Some(warning) = table::control_plane_warning(&status) {
+            output.line(warning.as_bytes())?;
+        }
+    } else {
+        output.line(bootstrap::headline(&status, &waiting_for).as_bytes())?;
     }
     for name in &status.paused_controllers {
         let line = format!(
@@ -48,11 +56,16 @@ pub(crate) async fn run(_args: Args, global: &Global, output: &mut Output) -> Re
         output.line(b"")?;
         table::print_masters(&status.masters, output)?;
     }
-    output.line(b"")?;
-    table::print_nodes(&status.nodes, output)?;
-    output.line(b"")?;
-    table::print_chains(&status.chains, output)?;
-    for alarm in &status.alarms {
+    if !status.nodes.is_empty() {
+        output.line(b"")?;
+        table::print_nodes(&status.nodes, output)?;
+    }
+    if !status.chains.is_empty() {
+        output.line(b"")?;
+        table::print_chains(&status.chains, output)?;
+    }
+    let alarms = status.alarms.iter();
+    for alarm in alarms.filter(|alarm| !waiting_for.contains(&alarm.detail.as_str())) {
         let since = alarm.since_ms.and_then(rfc3339);
         let since = since.map_or_else(String::new, |at| format!(" since {at}"));
         let line = format!("\nalarm {}{since}: {}", alarm.name, alarm.detail);

@@ -1,0 +1,49 @@
+//! A process that a test starts without `catena dev`.
+
+use std::fs::File;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+
+use super::wait_until;
+
+/// A running process with a log file. Dropping it kills the process, and prints the log if the test
+/// is failing.
+#[derive(Debug)]
+pub(crate) struct Daemon {
+    child: Child,
+    log: PathBuf,
+}
+
+impl Daemon {
+    /// Starts `command`, and appends its output to `log`.
+    pub(crate) fn start(command: &mut Command, log: PathBuf) -> Self {
+        let file = File::options().create(true).append(true).open(&log);
+        let command = command.stdin(Stdio::null()).stdout(Stdio::null());
+        let child = command.stderr(file.expect("a log file")).spawn();
+        let child = child.expect("the process starts");
+        Self { child, log }
+    }
+
+    pub(crate) fn log(&self) -> String {
+        std::fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
+    /// Waits until the process exits by itself, and returns its exit code.
+    #[track_caller]
+    pub(crate) fn wait_exit(&mut self) -> Option<i32> {
+        wait_until("the process exits", || {
+            self.child.try_wait().is_ok_and(|status| status.is_some())
+        });
+        self.child.wait().ok()?.code()
+    }
+}
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        if std::thread::panicking() {
+            eprintln!("--- {}\n{}", self.log.display(), self.log());
+        }
+    }
+}
