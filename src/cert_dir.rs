@@ -1,4 +1,4 @@
-//! A directory with a CA and the certificates that it issued, for `catena cert` and `catena dev`.
+//! A directory with a CA and the certificates that it issued, for `catena cert`, `init` and `dev`.
 //!
 //! ```text
 //! ca.pem                      the trusted CAs: one, or several during a rotation
@@ -10,6 +10,7 @@
 
 use std::fs::{DirBuilder, File, Permissions};
 use std::io::{self, Write};
+use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
@@ -131,6 +132,23 @@ impl CertDir {
             return Err(read_failed(&path, &why));
         }
         Ok(infos.into_iter().zip(blocks).collect())
+    }
+}
+
+/// Returns a host as a certificate names it: an IP address without brackets, or a name in lower
+/// case. The syntax of a name is not checked.
+pub(crate) fn normalize_host(word: &str) -> Result<String, String> {
+    let bare = word.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+    match bare
+        .unwrap_or(word)
+        .parse::<IpAddr>()
+        .map(|ip| ip.to_canonical())
+    {
+        Ok(ip) if ip.is_unspecified() => Err(format!(
+            "clients cannot connect to {ip}: give the address that the process advertises"
+        )),
+        Ok(ip) => Ok(ip.to_string()),
+        Err(_) => Ok(word.strip_suffix('.').unwrap_or(word).to_ascii_lowercase()),
     }
 }
 

@@ -4,6 +4,7 @@ mod admin;
 mod cert;
 mod completions;
 mod data;
+mod init;
 #[cfg(feature = "harness")]
 mod jepsen;
 #[cfg(not(feature = "harness"))]
@@ -66,6 +67,8 @@ Exit status:
 enum Command {
     /// Run a local cluster in the foreground
     Dev(dev::Args),
+    /// Write the config files and certificates of a new cluster
+    Init(init::Args),
     /// Run a storage node or a master
     #[command(
         subcommand,
@@ -104,6 +107,7 @@ pub(crate) fn run(cli: Cli) -> Result<ExitCode, Failure> {
             // Skips the flush: a thread of `dev` may be blocked on stdout and hold its lock.
             return dev::run(args, global.output).map(|()| ExitCode::SUCCESS);
         }
+        Command::Init(args) => init::run(&args, &mut output)?,
         Command::Serve(command) => serve::run(command)?,
         Command::Data(command) => run_single_threaded(data::run(command, &global, &mut output))?,
         Command::Admin(command) => admin::run(command, &global, &mut output)?,

@@ -25,6 +25,7 @@ mod costs;
 mod crashes;
 mod data;
 mod deletion;
+mod deployment;
 mod dev;
 mod duplicates;
 mod identity;

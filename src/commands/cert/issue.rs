@@ -1,7 +1,6 @@
 //! `catena cert node`, `master`, `admin` and `user`: issues and renews certificates.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -13,7 +12,9 @@ use serde::Serialize;
 
 use super::show::{CertificateLine, date};
 use super::{DirFlag, authority};
-use crate::cert_dir::{CertDir, LOCAL_HOSTS, existing, first_certificate, write_pair};
+use crate::cert_dir::{
+    CertDir, LOCAL_HOSTS, existing, first_certificate, normalize_host, write_pair,
+};
 use crate::cli::arguments;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, export_line, note};
@@ -41,17 +42,7 @@ pub(super) struct Hosts(Vec<String>);
 
 /// Parses a list of hosts, and normalizes each. The CA checks the syntax of names.
 pub(super) fn hosts(list: &str) -> Result<Hosts, String> {
-    let host = |word: &str| {
-        let bare = word.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
-        match bare.unwrap_or(word).parse::<IpAddr>() {
-            Ok(ip) if ip.is_unspecified() => Err(format!(
-                "clients cannot connect to {ip}: give the address that the process advertises"
-            )),
-            Ok(ip) => Ok(ip.to_string()),
-            Err(_) => Ok(word.strip_suffix('.').unwrap_or(word).to_ascii_lowercase()),
-        }
-    };
-    let hosts = catena_input::address::split_list(list).map(host);
+    let hosts = catena_input::address::split_list(list).map(normalize_host);
     match hosts.collect::<Result<Vec<_>, _>>()? {
         hosts if hosts.is_empty() => Err("expected a DNS name or an IP address".into()),
         hosts => Ok(Hosts(hosts)),

@@ -12,7 +12,7 @@ use crate::cli::exit::Failure;
 use crate::config::schema::NodeFile;
 
 /// The default gRPC port of a node.
-const DEFAULT_PORT: u16 = 7401;
+pub(crate) const DEFAULT_PORT: u16 = 7401;
 
 /// Parses an engine's name, and lists the names in help and completions.
 pub(crate) fn engine_parser() -> impl TypedValueParser<Value = EngineKind> {

@@ -1,0 +1,191 @@
+//! The steps from the output of `catena init` to a running, monitored cluster.
+
+use std::path::Path;
+
+use serde::Serialize;
+
+use super::files::{ADMIN_ENV, CERTS, CONFIG_DIR, PROMETHEUS, PROMETHEUS_CONFIG, PROMETHEUS_TOKEN};
+use super::plan::{Machine, Plan};
+use crate::cli::output::{shell_word, table};
+use crate::serve::NODE_PORT;
+
+/// The directory in the operator's home on a host that its files pass through.
+const UPLOAD_DIR: &str = "catena-config";
+/// The number of hosts that a step's text names. The table has all of them.
+const HOSTS_NAMED_MAX: usize = 7;
+
+/// One step for the operator.
+#[derive(Debug, Serialize)]
+pub(super) struct Step {
+    /// The stable name: `copy`, `stores`, `start`, `check`, `monitor` or `backup`.
+    name: &'static str,
+    text: String,
+    /// The hosts on which to run the commands; empty for this machine.
+    hosts: Vec<String>,
+    commands: Vec<String>,
+}
+
+/// Returns a path in the output directory as a shell word, relative to the working directory if it
+/// is below that.
+fn path(plan: &Plan, name: &str) -> String {
+    let (path, here) = (
+        plan.dir.join(name),
+        std::env::current_dir().unwrap_or_default(),
+    );
+    let short = path.strip_prefix(&here).map(|it| Path::new(".").join(it));
+    shell_word(&short.unwrap_or(path.clone()).to_string_lossy())
+}
+
+/// Returns the steps in order.
+pub(super) fn of(plan: &Plan) -> Vec<Step> {
+    let here = |name, text: &str, commands| Step {
+        name,
+        text: text.to_owned(),
+        hosts: Vec::new(),
+        commands,
+    };
+    let copy = |machine: &Machine| {
+        // An address with the port left out has the brackets that `scp` needs for IPv6.
+        let address = machine.host.address(0);
+        let target = format!("{}{UPLOAD_DIR}", address.trim_end_matches('0'));
+        format!(
+            "scp -r {} {}",
+            path(plan, &machine.dir()),
+            shell_word(&target)
+        )
+    };
+    let text = "Install the catena package on each host, and copy its directory to it:";
+    let mut steps = vec![here("copy", text, plan.machines.iter().map(copy).collect())];
+    steps.extend(store_step(plan));
+    steps.extend(start_steps(plan));
+    steps.push(here(
+        "check",
+        "Connect. The cluster serves once all its masters and nodes have started:",
+        vec![
+            format!(". {}", path(plan, ADMIN_ENV)),
+            "catena status".into(),
+            "catena put greeting hello".into(),
+        ],
+    ));
+    let token = path(plan, &format!("{PROMETHEUS}/{PROMETHEUS_TOKEN}"));
+    let add_user = format!("catena user add prometheus --role monitor --save-token {token}");
+    let (scheme, first) = match plan.is_secure() {
+        true => ("https", "Create a token with the command below. Then copy"),
+        false => ("http", "Copy"),
+    };
+    let text = format!(
+        "{first} the files in\n{} to /etc/prometheus, and add the jobs in {PROMETHEUS_CONFIG}\n\
+         to prometheus.yml. The web console is at {scheme}://{}/",
+        path(plan, PROMETHEUS),
+        plan.nodes(NODE_PORT + 1).swap_remove(0),
+    );
+    let commands = plan.is_secure().then_some(add_user).into_iter().collect();
+    steps.push(here("monitor", &text, commands));
+    if let Some(store) = &plan.backup_store {
+        let text = "Check the backup:";
+        let list = format!("catena backup list {}", shell_word(store));
+        steps.push(here("backup", text, vec![list]));
+    }
+    steps
+}
+
+/// Returns the step that gives the daemons access to the stores, if there are any.
+fn store_step(plan: &Plan) -> Option<Step> {
+    let mut text = String::new();
+    for (store, daemons) in [
+        (&plan.backup_store, &["node"][..]),
+        (&plan.snapshot_store, &["master", "node"]),
+    ] {
+        let Some(store) = store else { continue };
+        let each = |form: &str| {
+            let names = daemons.iter().map(|daemon| form.replace('*', daemon));
+            names.collect::<Vec<_>>().join(" and ")
+        };
+        text += &match catena_snapshots::directory_of(store) {
+            Some(dir) => format!(
+                "\nMount the same directory at {0}, writable by the user catena, and add\n\
+                 ReadWritePaths={0} to the [Service] section of {1} with `systemctl edit`.",
+                dir.display(),
+                each("catena-*")
+            ),
+            None => format!(
+                "\nPut the region and credentials for {store} in {}.",
+                each(&format!("{CONFIG_DIR}/*.env"))
+            ),
+        };
+    }
+    let hosts = plan.machines.iter().map(|it| it.host.as_str().to_owned());
+    (!text.is_empty()).then(|| Step {
+        name: "stores",
+        text: format!("On each host:{text}"),
+        hosts: hosts.collect(),
+        commands: Vec::new(),
+    })
+}
+
+/// Returns a step for each combination of processes that a host runs.
+fn start_steps(plan: &Plan) -> Vec<Step> {
+    let mut steps = Vec::new();
+    for (roles, units) in [
+        ((true, true), "catena-master catena-node"),
+        ((true, false), "catena-master"),
+        ((false, true), "catena-node"),
+    ] {
+        let machines = plan.machines.iter();
+        let machines = machines.filter(|it| (it.master.is_some(), it.node.is_some()) == roles);
+        let hosts: Vec<String> = machines.map(|it| it.host.as_str().to_owned()).collect();
+        let named = match hosts.len() {
+            0 => continue,
+            1..=HOSTS_NAMED_MAX => hosts.join(", "),
+            count => format!("the other {count} hosts"),
+        };
+        steps.push(Step {
+            name: "start",
+            text: format!("On {named}:"),
+            hosts,
+            commands: vec![
+                format!("sudo install -g catena -m 640 {UPLOAD_DIR}/* {CONFIG_DIR}/ && rm -r {UPLOAD_DIR}"),
+                format!("sudo systemctl enable --now {units}"),
+            ],
+        });
+    }
+    steps
+}
+
+/// Returns the text that is printed, and kept as `README.txt`.
+pub(super) fn describe(plan: &Plan, steps: &[Step]) -> String {
+    let security = match plan.is_secure() {
+        true => "TLS and credentials required",
+        false => "none",
+    };
+    let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
+    let rows = plan.machines.iter().map(|machine| {
+        vec![
+            machine.host.as_str().to_owned(),
+            or_dash(machine.master.map(|id| id.to_string())),
+            or_dash(machine.node.map(|id| id.to_string())),
+            or_dash(machine.zone.clone()),
+        ]
+    });
+    let mut text = format!(
+        "cluster {}   shards: {}   replicas: {}   security: {security}\nfiles in {}\n\n{}\n",
+        plan.cluster,
+        plan.shards,
+        plan.replicas,
+        plan.dir.display(),
+        table(&["host", "master", "node", "zone"], rows.collect()).trim_end(),
+    );
+    for (number, step) in (1..).zip(steps) {
+        text += &format!("\n{number}. {}\n", step.text.replace('\n', "\n   "));
+        text.extend(step.commands.iter().map(|it| format!("     {it}\n")));
+    }
+    if let Some(valid_for) = plan.valid_for {
+        text += &format!(
+            "\nKeep {} safe and off the hosts: its ca.key can issue any identity.\n\
+             The certificates expire in {} days. `catena cert` renews them from that directory.\n",
+            path(plan, CERTS),
+            valid_for.as_secs() / 86_400
+        );
+    }
+    text
+}

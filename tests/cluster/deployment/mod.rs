@@ -1,0 +1,7 @@
+//! `catena init`, and the two ways to deploy its output: on hosts and in containers.
+
+mod compose;
+mod containers;
+mod files;
+mod hosts;
+mod network;
