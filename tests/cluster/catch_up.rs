@@ -75,6 +75,9 @@ fn a_state_transfer_is_rate_limited_and_resumes_after_a_crash_of_either_side() {
     wait_until("the killed node is removed", || members(&cluster) == 2);
     write(&cluster, "big/", VALUES, 4 * MIB);
     let source = cluster.with_role(1, "tail");
+    wait_until("the source's log is too short for a catch-up", || {
+        cluster.log_bytes(source) <= 96 * MIB
+    });
 
     cluster.restart(learner);
     let mut seen = Value::Null;

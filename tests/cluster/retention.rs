@@ -4,14 +4,6 @@ use crate::harness::{self, Cluster, wait_until};
 
 const MIB: u64 = 1 << 20;
 
-fn log_bytes(cluster: &Cluster) -> u64 {
-    let metrics = cluster.http_get(1, "/metrics");
-    let mut values = metrics
-        .lines()
-        .filter_map(|line| line.strip_prefix("catena_log_bytes ")?.parse().ok());
-    values.next().expect("the node reports the size of its log")
-}
-
 /// Writes 130 MiB.
 fn fill(cluster: &Cluster) {
     let fill = "bench --workload get --seconds 1 --clients 2 --keys 130 --value-size 1048576";
@@ -28,7 +20,7 @@ fn the_retention_applies_from_the_first_start_and_can_be_raised_and_lowered() {
     let cluster = Cluster::start(&[&ONE_NODE[..], &["--settings", &settings]].concat());
     let set = |value| cluster.run(&["settings", "set", "log_retained_bytes", value, "--at-once"]);
     fill(&cluster);
-    wait_until("the log is trimmed", || log_bytes(&cluster) <= 96 * MIB);
+    wait_until("the log is trimmed", || cluster.log_bytes(1) <= 96 * MIB);
 
     let version = || cluster.node_status(1).map(|status| status.settings_version);
     let before = version();
@@ -36,11 +28,11 @@ fn the_retention_applies_from_the_first_start_and_can_be_raised_and_lowered() {
     wait_until("the node has the setting", || version() > before);
     fill(&cluster);
     wait_until("the log keeps all writes", || {
-        log_bytes(&cluster) > 128 * MIB
+        cluster.log_bytes(1) > 128 * MIB
     });
 
     set("64MiB").ended(0);
     wait_until("the log is trimmed again", || {
-        log_bytes(&cluster) <= 96 * MIB
+        cluster.log_bytes(1) <= 96 * MIB
     });
 }

@@ -28,6 +28,21 @@ impl Cluster {
         http_get(&self.node(id).http, path)
     }
 
+    /// Returns the value of a node's metric that has no labels.
+    #[track_caller]
+    pub(crate) fn gauge(&self, id: u64, name: &str) -> f64 {
+        let (metrics, prefix) = (self.http_get(id, "/metrics"), format!("{name} "));
+        let mut values = metrics.lines().filter_map(|it| it.strip_prefix(&prefix));
+        let value = values.next().and_then(|it| it.parse().ok());
+        value.unwrap_or_else(|| panic!("node {id} does not export {name}"))
+    }
+
+    /// Returns the size of a node's write-ahead log.
+    #[track_caller]
+    pub(crate) fn log_bytes(&self, id: u64) -> u64 {
+        self.gauge(id, "catena_log_bytes") as u64
+    }
+
     /// Returns a node's log so far, across all its restarts.
     pub(crate) fn log(&self, id: u64) -> String {
         std::fs::read_to_string(self.node(id).dir.with_extension("log")).unwrap_or_default()
