@@ -21,6 +21,8 @@ pub use crate::compat::report::*;
 pub const DISK_FULL: &str = "DISK_FULL";
 /// Name of the alarm of a node whose free disk space is below the warning threshold.
 pub const DISK_LOW: &str = "DISK_LOW";
+/// Name of the alarm of a node whose backup of a shard is too old.
+pub const BACKUP_STALE: &str = "BACKUP_STALE";
 /// Name of the alarm of a process with a certificate that expires soon or has expired.
 pub const CERT_EXPIRING: &str = "CERT_EXPIRING";
 /// Name of the alarm of a process whose certificate files have become unusable.

@@ -17,9 +17,22 @@ use crate::directory::create_directory;
 use crate::error::with_causes;
 use crate::isolation::Threads;
 
-/// The storage behind a snapshot store.
+/// A directory or bucket: the storage behind a snapshot store or a backup store.
 #[derive(Clone)]
-pub(crate) enum Backend {
+pub struct Backend {
+    kind: Kind,
+    syncs: bool,
+}
+
+/// Shows nothing, because a bucket holds credentials.
+impl std::fmt::Debug for Backend {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Backend").finish_non_exhaustive()
+    }
+}
+
+#[derive(Clone)]
+enum Kind {
     /// A cloud bucket. Its existence is checked by each request.
     Bucket(Arc<dyn ObjectStore>),
     /// A local directory. It is opened for each operation, because it may be missing at startup and
@@ -27,9 +40,67 @@ pub(crate) enum Backend {
     Directory(Arc<std::path::Path>, Threads),
 }
 
+/// Returns the environment's variables. Those that are not UTF-8 cannot be meant for a store.
+pub(crate) fn environment() -> Vec<(String, String)> {
+    let variables = std::env::vars_os();
+    let variables = variables
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    variables.collect()
+}
+
 impl Backend {
-    /// Parses an address. The error is a message that explains why it is invalid.
+    /// Parses an address, with a bucket's credentials from the environment. Accesses nothing.
+    ///
+    /// # Errors
+    /// A message that explains why the address is invalid.
+    pub fn from_environment(address: &str) -> Result<Self, String> {
+        Self::parse(address, &environment())
+    }
+
     pub(crate) fn parse(address: &str, variables: &[(String, String)]) -> Result<Self, String> {
+        let kind = Kind::parse(address, variables)?;
+        Ok(Self { kind, syncs: false })
+    }
+
+    /// Makes a write to a directory durable before it returns, as one to a bucket is.
+    #[must_use]
+    pub fn with_fsync(self) -> Self {
+        Self {
+            syncs: true,
+            ..self
+        }
+    }
+
+    pub(crate) const fn is_bucket(&self) -> bool {
+        matches!(self.kind, Kind::Bucket(_))
+    }
+
+    /// Runs an operation on the store without blocking the caller's thread.
+    ///
+    /// # Errors
+    /// Those of the operation, or the directory cannot be opened.
+    pub async fn run<T, F>(
+        &self,
+        operation: impl FnOnce(Arc<dyn ObjectStore>) -> F + Send + 'static,
+    ) -> object_store::Result<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = object_store::Result<T>> + Send,
+    {
+        match &self.kind {
+            Kind::Bucket(store) => operation(Arc::clone(store)).await,
+            Kind::Directory(path, threads) => {
+                let (path, syncs) = (Arc::clone(path), self.syncs);
+                let done =
+                    threads.run(async move { operation(open_directory(&path, syncs)?).await });
+                done.await.map_err(directory_error)?
+            }
+        }
+    }
+}
+
+impl Kind {
+    fn parse(address: &str, variables: &[(String, String)]) -> Result<Self, String> {
         let mut url = Url::parse(address).map_err(|why| why.to_string())?;
         // No store uses these parts, but the builders quote the address in their errors. The user
         // of an Azure address is its container.
@@ -73,30 +144,12 @@ impl Backend {
         };
         bucket.map(Self::Bucket)
     }
-
-    /// Runs an operation on the store without blocking the caller's thread.
-    pub(crate) async fn run<T, F>(
-        &self,
-        operation: impl FnOnce(Arc<dyn ObjectStore>) -> F + Send + 'static,
-    ) -> object_store::Result<T>
-    where
-        T: Send + 'static,
-        F: Future<Output = object_store::Result<T>> + Send,
-    {
-        match self {
-            Self::Bucket(store) => operation(Arc::clone(store)).await,
-            Self::Directory(path, threads) => {
-                let path = Arc::clone(path);
-                let done = threads.run(async move { operation(open_directory(&path)?).await });
-                done.await.map_err(directory_error)?
-            }
-        }
-    }
 }
 
 /// Hides the parts of an address that may hold a secret: the user, password and query. It works on
 /// the text, because the address may be invalid.
-pub(crate) fn without_credentials(address: &str) -> String {
+#[must_use]
+pub fn without_credentials(address: &str) -> String {
     let (scheme, rest) = address.split_at(address.find("://").map_or(0, |at| at + 3));
     let (rest, query) = match rest.split_once(['?', '#']) {
         // The separator may be a part of the password.
@@ -111,9 +164,14 @@ pub(crate) fn without_credentials(address: &str) -> String {
 }
 
 /// Opens a directory as a store, and creates it if it is missing. Blocks.
-fn open_directory(path: &std::path::Path) -> object_store::Result<Arc<dyn ObjectStore>> {
+fn open_directory(
+    path: &std::path::Path,
+    syncs: bool,
+) -> object_store::Result<Arc<dyn ObjectStore>> {
     create_directory(path).map_err(directory_error)?;
-    Ok(Arc::new(LocalFileSystem::new_with_prefix(path)?))
+    Ok(Arc::new(
+        LocalFileSystem::new_with_prefix(path)?.with_fsync(syncs),
+    ))
 }
 
 fn directory_error(why: std::io::Error) -> object_store::Error {
@@ -183,7 +241,7 @@ mod tests {
             ("file://host/folder", "absolute path"),
             ("az://container/prefix", "Account"),
         ] {
-            let refused = Backend::parse(address, &[]).err().expect("refused");
+            let refused = Backend::parse(address, &[]).expect_err("refused");
             assert!(refused.contains(hint), "{address}: {refused}");
         }
     }

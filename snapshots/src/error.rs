@@ -24,7 +24,8 @@ pub enum StoreError {
 
 /// Formats an error with its chain of sources. Details such as "connection refused" appear only in
 /// the innermost one.
-pub(crate) fn with_causes(error: &dyn Error) -> String {
+#[must_use]
+pub fn with_causes(error: &dyn Error) -> String {
     let mut message = error.to_string();
     let mut cause = error.source();
     while let Some(next) = cause {

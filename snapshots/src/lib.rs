@@ -35,11 +35,11 @@ use futures::StreamExt;
 use object_store::path::Path;
 use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutOptions};
 
-use self::address::{Backend, without_credentials};
 use self::refused::RefusedObjects;
 
+pub use self::address::{Backend, without_credentials};
 pub use self::directory::{directory_of, keep_directory_umask};
-pub use self::error::StoreError;
+pub use self::error::{StoreError, with_causes};
 
 /// Timeout of a read. A slower store is treated as unavailable.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -91,11 +91,7 @@ impl SnapshotStore {
     /// # Errors
     /// [`StoreError::Url`].
     pub fn open(address: &str) -> Result<Self, StoreError> {
-        // Variables that are not UTF-8 cannot be meant for the store.
-        let variables = std::env::vars_os().filter_map(|(name, value)| {
-            Some((name.into_string().ok()?, value.into_string().ok()?))
-        });
-        Self::open_with(address, &variables.collect::<Vec<_>>())
+        Self::open_with(address, &address::environment())
     }
 
     /// Like [`Self::open`], but reads `variables` instead of the environment.
@@ -130,9 +126,9 @@ impl SnapshotStore {
     /// Returns the minimum interval between polls: zero for a directory, which is free to read.
     #[must_use]
     pub const fn poll_every_min(&self) -> Duration {
-        match self.backend {
-            Backend::Bucket(_) => BUCKET_POLL_INTERVAL,
-            Backend::Directory(..) => Duration::ZERO,
+        match self.backend.is_bucket() {
+            true => BUCKET_POLL_INTERVAL,
+            false => Duration::ZERO,
         }
     }
 
@@ -140,9 +136,9 @@ impl SnapshotStore {
     /// from a master.
     #[must_use]
     pub const fn head_start(&self) -> Duration {
-        match self.backend {
-            Backend::Bucket(_) => HEAD_START_BUCKET,
-            Backend::Directory(..) => HEAD_START_DIRECTORY,
+        match self.backend.is_bucket() {
+            true => HEAD_START_BUCKET,
+            false => HEAD_START_DIRECTORY,
         }
     }
 

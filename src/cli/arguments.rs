@@ -1,6 +1,6 @@
 //! Parsers of command-line values: durations, TTLs, paths, hex and consistency levels.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,13 +23,25 @@ pub(crate) fn ttl(text: &str) -> Result<Ttl, String> {
 
 /// Parses a path, and expands `~` and variables in it.
 pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
-    PathBufValueParser::new().try_map(|path| {
-        let resolved = catena_input::path::resolve(&path)?;
-        if let Some(warning) = resolved.warning {
-            crate::cli::output::note(&format!("warning: {warning}\n"));
-        }
-        Ok::<_, String>(resolved.path)
-    })
+    PathBufValueParser::new().try_map(|path| resolve_path(&path))
+}
+
+/// Expands `~` and variables in a path.
+pub(crate) fn resolve_path(path: &Path) -> Result<PathBuf, String> {
+    let resolved = catena_input::path::resolve(path)?;
+    if let Some(warning) = resolved.warning {
+        crate::cli::output::note(&format!("warning: {warning}\n"));
+    }
+    Ok(resolved.path)
+}
+
+/// Parses the URL or the directory of a store, and returns a URL. The directory may be relative.
+pub(crate) fn store(text: &str) -> Result<String, String> {
+    if text.contains("://") {
+        return catena_input::path::store_url(text);
+    }
+    let dir = std::path::absolute(resolve_path(Path::new(text))?);
+    catena_input::path::store_url(&dir.map_err(|why| why.to_string())?.to_string_lossy())
 }
 
 /// Parses `linearizable`, `stale[=MAX_LAG_MS]` or `seen=VERSION`.

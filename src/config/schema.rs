@@ -89,6 +89,12 @@ server_files! {
         engine: Scalar,
         memory_budget: Scalar,
         disk_warn: Scalar,
+        backup_store: String,
+        backup_interval: Scalar,
+        backup_full_interval: Scalar,
+        backup_retention: Scalar,
+        backup_rate: Scalar,
+        backup_max_age: Scalar,
     }
     /// The file of `catena serve master --config`.
     MasterFile {

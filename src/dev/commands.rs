@@ -58,6 +58,13 @@ pub(crate) fn update_command_lines(
     Ok(())
 }
 
+/// Appends arguments to the command line of every node.
+pub(super) fn add_to_nodes(cluster: &ClusterFile, args: &[String], processes: &mut [Process]) {
+    for node in processes.iter_mut().skip(cluster.masters.len()) {
+        node.cmd.extend_from_slice(args);
+    }
+}
+
 fn program() -> Result<String, Failure> {
     let program = std::env::current_exe().map_err(|why| {
         Failure::local(

@@ -22,7 +22,7 @@ use catena_chainnode::engine::EngineKind;
 
 use crate::cli::exit::Failure;
 use crate::cli::output::{Format, Output, note};
-use crate::serve::{StopSignals, engine_parser, memory_budget, prepare_process};
+use crate::serve::{BackupFlags, StopSignals, engine_parser, memory_budget, prepare_process};
 use create::LocalCluster;
 use layout::Layout;
 use process::{ChildExit, Event, Process};
@@ -44,6 +44,7 @@ Examples:
   catena dev --dir /srv/catena        # the same, but the data is kept
   catena dev --shards 3 --supervise   # 3 shards; restart processes that exit
   catena dev --secure                 # TLS and users; prints the variables for clients
+  catena dev --backup-store backup    # back up continuously to ./backup
   catena dev --nodes 5 --masters 1    # 2 spare nodes, and a single master
   catena dev --nodes 6 --zones a,b,c  # 2 nodes in each of 3 failure domains
   catena dev --masters 0              # no masters, and therefore no failover")]
@@ -94,11 +95,15 @@ pub(crate) struct Args {
     /// Exit when this parent process exits
     #[arg(long, hide = true, value_name = "PID")]
     parent_pid: Option<u32>,
+    #[command(flatten)]
+    backup: BackupFlags,
 }
 
 /// Runs a cluster until a signal stops it.
 pub(crate) fn run(args: Args, format: Format) -> Result<(), Failure> {
     prepare_process(args.parent_pid)?;
+    // Fail before a cluster is created.
+    args.backup.to_args()?;
     let layout = Layout::open(args.dir.as_deref())?;
     // Children must be started on this thread: their parent-death signal is tied to it.
     crate::cli::runtime::run_multi_threaded(serve(args, &layout, format))
@@ -117,6 +122,7 @@ async fn serve(args: Args, layout: &Layout, format: Format) -> Result<(), Failur
         ));
     }
     let mut processes = commands::processes(layout, &local.cluster, args.memory_budget)?;
+    commands::add_to_nodes(&local.cluster, &args.backup.to_args()?, &mut processes);
     let result = tokio::select! {
         result = supervise(&args, layout, &mut local, &mut processes, format) => result,
         () = stop.next() => Ok(()),
@@ -138,6 +144,7 @@ async fn supervise(
     if cluster.to_bootstrap.take().is_some() {
         layout.write_cluster(cluster)?;
         commands::update_command_lines(layout, cluster, args.memory_budget, processes)?;
+        commands::add_to_nodes(cluster, &args.backup.to_args()?, processes);
     }
     let cluster = &*cluster;
     let announce = |processes: &[Process]| {

@@ -24,6 +24,7 @@ use config::common::CommonConfig;
 use config::master::MasterFlags;
 use config::node::NodeFlags;
 
+pub(crate) use config::backup::BackupFlags;
 pub(crate) use config::master::{DEFAULT_PORT as MASTER_PORT, REPLICAS_DEFAULT, count, split_keys};
 pub(crate) use config::node::{DEFAULT_PORT as NODE_PORT, engine_parser, memory_budget};
 pub(crate) use signals::StopSignals;

@@ -4,6 +4,7 @@ use catena_chainnode::runtime::{Fatal, Node, NodeConfig, NodeOptions, RunningNod
 use catena_platform::service::Stage;
 use catena_security::Security;
 
+use super::config::backup::BackupConfig;
 use super::config::node::NodeStartup;
 use super::service_manager::notify;
 use super::signals::StopSignals;
@@ -26,6 +27,7 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     options.memory_budget_bytes = start.memory_budget;
     options.disk_warn_bytes = start.disk_warn;
     options.security = security;
+    options.backup = start.backup.map(BackupConfig::open).transpose()?;
     let config = NodeConfig {
         cluster: start.common.cluster,
         node: start.node,

@@ -33,6 +33,11 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
         &["catena-proto", "catena-security"],
     ),
     (
+        "catena-backup",
+        "backup",
+        &["catena-proto", "catena-snapshots"],
+    ),
+    (
         "catena-transport",
         "transport",
         &["catena-proto", "catena-security"],
@@ -54,6 +59,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
         "catena-chainnode",
         "chainnode",
         &[
+            "catena-backup",
             "catena-platform",
             "catena-proto",
             "catena-wal",
@@ -90,6 +96,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
         "catena",
         ".",
         &[
+            "catena-backup",
             "catena-input",
             "catena-platform",
             "catena-proto",

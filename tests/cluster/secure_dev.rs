@@ -7,18 +7,8 @@ use catena_security::KeyPairFiles;
 use catena_security::issue::{Authority, Validity};
 use rustix::process::Signal;
 
-use crate::harness::{self, Cluster, Finished, catena, finish, signal, wait_until};
+use crate::harness::{self, Cluster, catena, signal, wait_until};
 use crate::permissions::mode;
-
-/// Runs a command as the admin, or as the application user.
-fn run(cluster: &Cluster, as_user: bool, args: &[&str]) -> Finished {
-    let printed = cluster.dev_output();
-    let lines = printed
-        .lines()
-        .map(|it| if as_user { it.trim() } else { it });
-    let variables = lines.filter_map(|line| line.strip_prefix("export ")?.split_once('='));
-    finish(catena().envs(variables).args(args), b"")
-}
 
 fn text(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
@@ -37,9 +27,9 @@ fn a_secured_cluster_serves_its_admin_and_its_user_until_they_are_revoked() {
     let printed = cluster.dev_output();
     assert!(printed.contains("unset CATENA_CA_FILE CATENA_TOKEN"));
     assert!(!printed.contains(token.trim()));
-    run(&cluster, true, &["put", "k", "v"]).ended(0);
-    run(&cluster, true, &["user", "list"]).ended(7);
-    run(&cluster, false, &["user", "list"]).ended(0);
+    cluster.run_as_printed(true, &["put", "k", "v"]).ended(0);
+    cluster.run_as_printed(true, &["user", "list"]).ended(7);
+    cluster.run_as_printed(false, &["user", "list"]).ended(0);
     assert_ne!(cluster.run(&["get", "k"]).status, 0);
 
     signal(cluster.pid(1), Signal::HUP);
@@ -48,12 +38,19 @@ fn a_secured_cluster_serves_its_admin_and_its_user_until_they_are_revoked() {
     harness::run(&["cert", "admin", "bob", "--dir", text(&certs)]).ended(0);
     let (cert, key) = (certs.join("admin-bob.pem"), certs.join("admin-bob.key"));
     let bob = ["--cert-file", text(&cert), "--key-file", text(&key)];
-    let as_bob = |cluster: &Cluster, args: &[&str]| run(cluster, false, &[args, &bob].concat());
-    run(&cluster, false, &["cert", "revoke", text(&cert)]).ended(0);
+    let as_bob =
+        |cluster: &Cluster, args: &[&str]| cluster.run_as_printed(false, &[args, &bob].concat());
+    cluster
+        .run_as_printed(false, &["cert", "revoke", text(&cert)])
+        .ended(0);
     let refusal = as_bob(&cluster, &["get", "k"]).ended(7).stderr;
     assert!(refusal.contains("revoked"), "{refusal}");
-    run(&cluster, false, &["cert", "unrevoke", text(&cert)]).ended(0);
-    run(&cluster, false, &["cert", "unrevoke", text(&cert)]).ended(3);
+    cluster
+        .run_as_printed(false, &["cert", "unrevoke", text(&cert)])
+        .ended(0);
+    cluster
+        .run_as_printed(false, &["cert", "unrevoke", text(&cert)])
+        .ended(3);
 
     // The cluster starts without the flag, and without the admin that it prints.
     let printed_admin = certs.join("admin-dev.pem");
@@ -61,22 +58,23 @@ fn a_secured_cluster_serves_its_admin_and_its_user_until_they_are_revoked() {
         (&printed_admin, "this command"),
         (&certs.join("node-1.pem"), "node 1"),
     ] {
-        let refusal = run(&cluster, false, &["cert", "revoke", text(file)])
+        let refusal = cluster
+            .run_as_printed(false, &["cert", "revoke", text(file)])
             .ended(1)
             .stderr;
         assert!(refusal.contains(&format!("{holder} uses")), "{refusal}");
     }
     let forced = ["cert", "revoke", text(&printed_admin), "--force"];
-    let own = run(&cluster, false, &forced).ended(0);
+    let own = cluster.run_as_printed(false, &forced).ended(0);
     assert!(own.stderr.contains("your own access"), "{}", own.stderr);
     wait_until("the node has the revocation", || {
-        run(&cluster, false, &["get", "k"]).status == 7
+        cluster.run_as_printed(false, &["get", "k"]).status == 7
     });
     cluster.stop(Signal::TERM);
     let cluster = Cluster::start_with_masters(&["--dir", dir]);
-    run(&cluster, false, &["get", "k"]).ended(7);
+    cluster.run_as_printed(false, &["get", "k"]).ended(7);
     as_bob(&cluster, &["get", "k"]).ended(0);
-    run(&cluster, true, &["get", "k"]).ended(0);
+    cluster.run_as_printed(true, &["get", "k"]).ended(0);
 }
 
 #[test]
@@ -85,7 +83,7 @@ fn without_masters_expired_certificates_are_renewed_and_the_deny_file_applies() 
     let certs = scratch.path().join("certs");
     let flags = ["--secure", "--nodes", "1", "--dir", text(scratch.path())];
     let mut cluster = Cluster::start(&flags);
-    run(&cluster, true, &["put", "k", "v"]).ended(0);
+    cluster.run_as_printed(true, &["put", "k", "v"]).ended(0);
     let id = cluster.ready().cluster_id.parse().expect("a cluster ID");
     cluster.stop(Signal::TERM);
 
@@ -104,14 +102,14 @@ fn without_masters_expired_certificates_are_renewed_and_the_deny_file_applies() 
         harness::write(&certs, &format!("{name}.pem"), &issued.cert_pem);
         harness::write(&certs, &format!("{name}.key"), &issued.key_pem);
         let cluster = Cluster::start(&flags);
-        run(&cluster, true, &["get", "k"]).ended(0);
+        cluster.run_as_printed(true, &["get", "k"]).ended(0);
     }
 
     let node_dir = scratch.path().join("node-1");
     let mut cluster = Cluster::start(&flags);
     harness::write(&node_dir, "deny.txt", "user/app\n");
     wait_until("the user is refused", || {
-        let refusal = run(&cluster, true, &["get", "k"]).stderr;
+        let refusal = cluster.run_as_printed(true, &["get", "k"]).stderr;
         refusal.contains("deny file")
     });
 
@@ -120,6 +118,6 @@ fn without_masters_expired_certificates_are_renewed_and_the_deny_file_applies() 
     std::fs::remove_dir_all(node_dir.join("config")).expect("removed");
     cluster.restart(1);
     wait_until("the node serves with the config from the store", || {
-        run(&cluster, false, &["get", "k"]).status == 0
+        cluster.run_as_printed(false, &["get", "k"]).status == 0
     });
 }

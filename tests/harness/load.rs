@@ -194,25 +194,55 @@ impl Load {
 
     #[track_caller]
     fn end(self) -> (u64, usize) {
+        let history = self.stop();
+        history.check_with(&history.client);
+        let unknown = history.ledgers.iter().map(Ledger::unknown).sum();
+        (history.acknowledged, unknown)
+    }
+
+    /// Stops the writers, and returns what they recorded.
+    #[track_caller]
+    pub(crate) fn stop(self) -> History {
         let acknowledged = self.counts().iter().sum();
         self.stop.store(true, Ordering::Relaxed);
-        let (wrong, unknown) = self.runtime.block_on(async {
-            let mut ledgers = Vec::new();
-            for writer in self.writers {
-                ledgers.push(writer.await.expect("the writer completes"));
-            }
-            let found = read_all(&self.client)
-                .await
-                .expect("everything is read back");
-            let unknown: usize = ledgers.iter().map(Ledger::unknown).sum();
-            (verdict(&ledgers, &found), unknown)
-        });
+        let ledgers = self
+            .runtime
+            .block_on(futures::future::try_join_all(self.writers));
+        History {
+            ledgers: ledgers.expect("the writers complete"),
+            acknowledged,
+            client: self.client,
+            runtime: self.runtime,
+        }
+    }
+}
+
+/// The outcomes that a stopped workload recorded.
+pub(crate) struct History {
+    ledgers: Vec<Ledger>,
+    acknowledged: u64,
+    client: Client,
+    runtime: Runtime,
+}
+
+impl History {
+    /// Fails if the data of the cluster at `endpoints` contradicts the outcomes.
+    #[track_caller]
+    pub(crate) fn check(&self, endpoints: &[String]) {
+        let client = Client::connect(endpoints.to_vec(), Options::default());
+        self.check_with(&self.runtime.block_on(client).expect("a cluster"));
+    }
+
+    #[track_caller]
+    fn check_with(&self, client: &Client) {
+        let found = self.runtime.block_on(read_all(client));
+        let wrong = verdict(&self.ledgers, &found.expect("everything is read back"));
         assert!(
             wrong.is_empty(),
-            "{} violations in {acknowledged} acknowledged writes: {wrong:#?}",
-            wrong.len()
+            "{} violations in {} acknowledged writes: {wrong:#?}",
+            wrong.len(),
+            self.acknowledged
         );
-        (acknowledged, unknown)
     }
 }
 

@@ -37,6 +37,17 @@ impl Cluster {
         value.unwrap_or_else(|| panic!("node {id} does not export {name}"))
     }
 
+    /// Runs a command with the variables that `dev --secure` printed for the admin, or for the
+    /// application user.
+    pub(crate) fn run_as_printed(&self, as_user: bool, args: &[&str]) -> super::Finished {
+        let printed = self.dev_output();
+        let lines = printed
+            .lines()
+            .map(|it| if as_user { it.trim() } else { it });
+        let variables = lines.filter_map(|line| line.strip_prefix("export ")?.split_once('='));
+        super::finish(super::catena().envs(variables).args(args), b"")
+    }
+
     /// Returns the size of a node's write-ahead log.
     #[track_caller]
     pub(crate) fn log_bytes(&self, id: u64) -> u64 {

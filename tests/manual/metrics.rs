@@ -84,7 +84,9 @@ fn provoke_refusal(addr: &str) {
 
 #[test]
 fn the_metrics_reference_matches_a_running_cluster() {
-    let cluster = Cluster::start(&["--masters", "1"]);
+    let backup = tempfile::tempdir().expect("a directory");
+    let backup = backup.path().to_str().expect("UTF-8");
+    let cluster = Cluster::start(&["--masters", "1", "--backup-store", backup]);
     let tail = cluster.node(cluster.with_role(1, "tail"));
     provoke_refusal(&tail.addr);
     let node = scrape(&tail.http, "catena_refusals_total");

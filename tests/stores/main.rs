@@ -1,9 +1,10 @@
-//! The snapshot store on every supported backend.
+//! The snapshot store and the backup store on every supported backend.
 //!
 //! - `contract`: the checks that every backend must pass;
 //! - `directory`, `s3`, `azure`: the contract on a local directory, an in-process S3 server, and
 //!   Azure's emulator (`CATENA_REQUIRE=azurite`);
-//! - `cluster`: daemons that use a bucket.
+//! - `cluster`: daemons that use a bucket;
+//! - `drill`: continuous backup and restore, on a directory and on S3.
 
 #![allow(
     clippy::disallowed_methods,
@@ -17,4 +18,5 @@ mod azure;
 mod cluster;
 mod contract;
 mod directory;
+mod drill;
 mod s3;

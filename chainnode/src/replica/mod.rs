@@ -29,6 +29,7 @@ mod advance;
 mod append_delta;
 mod batch;
 mod catch_up;
+mod committed;
 mod decide;
 mod deletion;
 mod downlink;
@@ -89,6 +90,7 @@ use self::uplink::UpLink;
 
 pub use self::append_delta::{AppendDeltas, MissingBase, apply_delta};
 pub use self::catch_up::{CatchUpBytes, CatchUpProgress};
+pub(crate) use self::committed::records_between;
 #[cfg(test)]
 pub(crate) use self::expiry::Schedule as ExpirySchedule;
 pub use self::expiry::{

@@ -15,7 +15,7 @@ use catena_proto::record::{AppendDelta, Group, NewValue, Record};
 use catena_proto::time::Mono;
 use catena_proto::watch::{KeyChange, WatchBatch, WatchChange, WatchPosition};
 
-use super::{Mutant, Replica, log};
+use super::{Mutant, Replica, records_between};
 
 /// Bytes of records that a watch reads at once, but at least one group. Small, because writers may
 /// wait for a disk read.
@@ -273,8 +273,7 @@ impl Watch {
         now: Mono,
     ) -> Result<Vec<WatchBatch>, WatchEnd> {
         let after = self.at.map_or(Seq::ZERO, |at| at.seq);
-        let committed = groups.iter().filter_map(|g| log::slice(g, after, commit));
-        let committed: Vec<Group> = committed.collect();
+        let committed = records_between(groups, after, commit);
         if committed.is_empty() {
             let why = format!("no record is stored after {after}");
             return Err(WatchEnd::Unreadable(why));

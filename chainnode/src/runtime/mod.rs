@@ -14,10 +14,11 @@
 //!
 //! | layer | group | purpose |
 //! |--:|---|---|
-//! | 7 | `node` | startup and shutdown; the only group that knows all others |
-//! | 6 | `admin` | status, compaction, metrics and readiness for operators |
-//! | 5 | `driver` | the task that steps the replicas; write batching; TTL expiry |
-//! | 5 | `control` | the subscription to the masters; reports and alarms |
+//! | 9 | `node` | startup and shutdown; the only group that knows all others |
+//! | 8 | `admin` | status, compaction, metrics and readiness for operators |
+//! | 7 | `driver` | the task that steps the replicas; write batching; TTL expiry |
+//! | 7 | `control` | the subscription to the masters; reports and alarms |
+//! | 6 | `backup` | the continuous backup's access to replicas, log and engine |
 //! | 5 | `server` | client services and admission control |
 //! | 4 | `peer` | links between nodes; failure detection; state transfer |
 //! | 4 | `read` | the read path |
@@ -34,6 +35,7 @@
 
 mod access;
 mod admin;
+mod backup;
 mod base;
 mod config;
 mod control;

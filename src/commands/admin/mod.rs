@@ -46,11 +46,8 @@ pub(crate) enum Command {
         after_help = "Examples:\n  catena master list\n  catena master transfer"
     )]
     Master(master::Command),
-    /// Create and verify backups of the masters' state
-    #[command(
-        subcommand,
-        after_help = "Examples:\n  catena backup create catena.json\n  catena backup verify catena.json"
-    )]
+    /// List, verify and restore backups
+    #[command(subcommand, after_help = backup::HELP)]
     Backup(backup::Command),
     /// Inspect the propagation of the cluster config to the nodes
     #[command(subcommand, after_help = "Examples:\n  catena config versions")]

@@ -7,6 +7,7 @@ use catena_proto::ids::NodeId;
 use catena_proto::limits::ZONE_BYTES_MAX;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 
+use super::backup::{BackupConfig, BackupFlags};
 use super::common::{CommonConfig, CommonFlags, bad_config, key, process_id};
 use crate::cli::exit::Failure;
 use crate::config::schema::NodeFile;
@@ -53,6 +54,8 @@ pub(crate) struct NodeFlags {
     /// a fifth of the disk, at most 2GiB]
     #[arg(long, env = "CATENA_DISK_WARN", value_parser = size, value_name = "SIZE")]
     disk_warn: Option<u64>,
+    #[command(flatten)]
+    backup: BackupFlags,
 }
 
 /// The resolved configuration of a node.
@@ -69,6 +72,7 @@ pub(crate) struct NodeStartup {
     pub(crate) memory_budget: Option<u64>,
     /// The warning threshold for free disk space in bytes; `None` for the default.
     pub(crate) disk_warn: Option<u64>,
+    pub(crate) backup: Option<BackupConfig>,
 }
 
 /// Reads the `--config` file, if there is one, and merges the flags and variables over it.
@@ -84,6 +88,7 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStartup, Failure> {
         engine.map_err(|why| why.to_string())
     })?;
     let mut common = CommonConfig::resolve(flags.common, file.take_common(), DEFAULT_PORT)?;
+    let backup = flags.backup.resolve(&mut file, &mut common.warnings)?;
     let node = NodeId::new(process_id("node_id", flags.node_id, file.node_id)?);
     let zone = flags.zone.or(file.zone.map(|zone| zone.to_string()));
     let zone = zone.unwrap_or_default();
@@ -118,6 +123,7 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStartup, Failure> {
             memory_budget,
         )?,
         disk_warn: key("disk_warn", flags.disk_warn, file.disk_warn, size)?,
+        backup,
     })
 }
 

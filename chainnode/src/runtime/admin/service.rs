@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use catena_backup::ship::Shipper;
 use catena_proto::wire;
 use catena_security::Security;
 use tonic::{Request, Response, Status};
@@ -31,6 +32,7 @@ pub(crate) struct AdminContext {
     pub(crate) storage: Arc<Storage>,
     pub(crate) space: Arc<SpaceState>,
     pub(crate) corruption: Arc<CorruptRows>,
+    pub(crate) backup: Option<Arc<Shipper>>,
     pub(crate) duplicates: Arc<Duplicates>,
 }
 
@@ -62,7 +64,13 @@ impl wire::admin_server::Admin for AdminService {
                 detail: format!("fenced: {evidence}"),
             })
         });
-        let others = alarms::node_alarms(&ctx.space, &ctx.security, &ctx.corruption).into_iter();
+        let others = alarms::node_alarms(
+            &ctx.space,
+            &ctx.security,
+            ctx.backup.as_deref(),
+            &ctx.corruption,
+        )
+        .into_iter();
         let others = others.map(|alarm| wire::Alarm {
             name: alarm.name.to_owned(),
             since_ms: alarm.since_ms,

@@ -265,6 +265,14 @@ impl Metrics {
         text
     }
 
+    /// Adds metrics that are computed at each scrape.
+    pub(crate) fn register_collector(
+        &self,
+        metrics: Box<dyn prometheus_client::collector::Collector>,
+    ) {
+        self.registry.lock().register_collector(metrics);
+    }
+
     /// Adds the metrics about TLS and access checks.
     pub(crate) fn register_security(&self, security: &Security) {
         security.metrics().register(&mut self.registry.lock());

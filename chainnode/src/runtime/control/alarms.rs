@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use catena_backup::ship::Shipper;
 use catena_proto::report::{DISK_FULL, DISK_LOW};
 use catena_security::Security;
 
@@ -10,11 +11,12 @@ use crate::runtime::storage::disk_space::{SpaceLevel, SpaceState};
 
 /// Returns the alarms that are not about a single replica's protocol state.
 ///
-/// The disk and security alarms come first, so that the limit on alarms in a report never drops
-/// them.
+/// The disk, security and backup alarms come first, so that the limit on alarms in a report never
+/// drops them.
 pub(crate) fn node_alarms(
     space: &SpaceState,
     security: &Security,
+    backup: Option<&Shipper>,
     corruption: &CorruptRows,
 ) -> Vec<Alarm> {
     let disk = disk(space).into_iter();
@@ -23,7 +25,11 @@ pub(crate) fn node_alarms(
         since_ms: alarm.since_ms,
         detail: alarm.detail,
     });
-    disk.chain(security).chain(corruption.alarms()).collect()
+    let backup = backup.and_then(crate::runtime::backup::alarm);
+    disk.chain(security)
+        .chain(backup)
+        .chain(corruption.alarms())
+        .collect()
 }
 
 fn disk(state: &SpaceState) -> Option<Alarm> {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use catena_backup::ship::Shipper;
 use catena_proto::ids::Seq;
 use catena_proto::limits;
 use catena_proto::report::{LinkReport, PeerLatency, ReplicaReport, Report, is_disk_alarm};
@@ -38,6 +39,7 @@ pub(crate) struct ReportContext {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) space: Arc<SpaceState>,
     pub(crate) corruption: Arc<CorruptRows>,
+    pub(crate) backup: Option<Arc<Shipper>>,
     pub(crate) peers: Arc<Peers>,
 }
 
@@ -106,12 +108,17 @@ impl Reporter {
             let why = truncate(format!("shard {}: {}", r.shard, r.why));
             (FENCED.to_owned(), why)
         });
-        let alarms = alarms::node_alarms(&ctx.space, &ctx.security, &ctx.corruption)
-            .into_iter()
-            .map(|alarm| (alarm.name.to_owned(), truncate(alarm.detail)))
-            .chain(fenced)
-            .take(limits::REPORT_ALARMS_MAX)
-            .collect();
+        let alarms = alarms::node_alarms(
+            &ctx.space,
+            &ctx.security,
+            ctx.backup.as_deref(),
+            &ctx.corruption,
+        )
+        .into_iter()
+        .map(|alarm| (alarm.name.to_owned(), truncate(alarm.detail)))
+        .chain(fenced)
+        .take(limits::REPORT_ALARMS_MAX)
+        .collect();
         Report {
             no: self.no,
             acked: ctx.topology.config().position,

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use catena_backup::BackupStore;
+use catena_backup::ship::{Options, Shipper};
 use catena_proto::time::Mono;
 use catena_security::Security;
 use parking_lot::Mutex;
@@ -12,6 +14,7 @@ use parking_lot::Mutex;
 use super::shutdown::ShutdownContext;
 use crate::control::restore_fence::RestoreFence;
 use crate::runtime::access::AccessStore;
+use crate::runtime::backup::BackupSource;
 use crate::runtime::base::identity::{AdvertisedInfo, NodeIdentity};
 use crate::runtime::base::limits::INBOX_BYTES_MAX;
 use crate::runtime::base::metrics::Metrics;
@@ -74,6 +77,7 @@ pub(super) struct Components {
     pub(super) peers: Arc<Peers>,
     pub(super) duplicates: Arc<Duplicates>,
     pub(super) watches: Arc<Watches>,
+    pub(super) backup: Option<Arc<Shipper>>,
 }
 
 impl Components {
@@ -124,7 +128,25 @@ impl Components {
             peers: Arc::default(),
             duplicates: Arc::default(),
             watches: Arc::new(watches),
+            backup: None,
         }
+    }
+
+    /// Creates the node's backup, before any task starts.
+    pub(super) fn add_backup(&mut self, store: &BackupStore, options: Options) {
+        let NodeIdentity { cluster, node, .. } = self.identity;
+        let source = Arc::new(BackupSource {
+            node,
+            security: self.security.clone(),
+            topology: Arc::clone(&self.topology),
+            peers: Arc::clone(&self.peers),
+            watches: Arc::clone(&self.watches),
+            storage: Arc::clone(&self.storage),
+            corruption: Arc::clone(&self.corruption),
+        });
+        let backup = Arc::new(Shipper::new(store, cluster, node, source, options));
+        self.metrics.register_collector(backup.metrics());
+        self.backup = Some(backup);
     }
 
     /// Creates the config store. A node has exactly one, because it serializes config changes.
@@ -219,6 +241,7 @@ impl Components {
             settings: Arc::clone(&self.settings_store),
             storage: Arc::clone(&self.storage),
             duplicates: Arc::clone(&self.duplicates),
+            backup: self.backup.clone(),
         }
     }
 

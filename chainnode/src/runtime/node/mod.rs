@@ -81,6 +81,8 @@ pub struct NodeOptions {
     pub disk_warn_bytes: Option<u64>,
     /// The certificates and access checks; the default is plaintext without authorization.
     pub security: catena_security::Security,
+    /// The store and schedule of the continuous backup; the default is none.
+    pub backup: Option<(catena_backup::BackupStore, catena_backup::ship::Options)>,
 }
 
 /// The reason why a node did not start.
@@ -235,7 +237,10 @@ impl Node {
             access,
         };
         let storage = Storage::new(engine, data_dir, alive.clone());
-        let parts = Components::new(me, advertised, started, loaded, storage, alive);
+        let mut parts = Components::new(me, advertised, started, loaded, storage, alive);
+        if let Some((store, options)) = limits.backup {
+            parts.add_backup(&store, options);
+        }
         let mut threads = tasks::start_data_path(
             &parts,
             log,

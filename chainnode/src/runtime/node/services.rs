@@ -129,6 +129,7 @@ pub(super) fn serve_grpc(
         storage: Arc::clone(&parts.storage),
         space: Arc::clone(&parts.space),
         corruption: Arc::clone(&parts.corruption),
+        backup: parts.backup.clone(),
         duplicates: Arc::clone(&parts.duplicates),
     });
     let admin = wire::admin_server::AdminServer::new(AdminService { ctx, masters });

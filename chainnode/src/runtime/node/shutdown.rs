@@ -7,14 +7,16 @@
 //!    retry there at once, so they wait only for the reconfiguration.
 //! 4. Links and connections stay open for one more lease. Peers may rely on this node's promises
 //!    until then (R3), and clients with an old route learn the new one.
+//! 5. The backup uploads the last writes.
 //!
-//! Without a master, or without another member, only the first step happens. Held writes then fail
+//! Without a master, or without another member, steps 2 to 4 do not happen. Held writes then fail
 //! definitely, so a shutdown causes no unknown outcomes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use catena_backup::ship::Shipper;
 use catena_proto::level::Level;
 use tokio::sync::oneshot;
 
@@ -32,6 +34,8 @@ use crate::runtime::storage::Storage;
 /// with a thousand chains needs longer, and the masters handle the rest as failures. Clients time
 /// out after two seconds, and a write held for longer would have an unknown outcome.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The longest wait for the backup of the last writes. Another member or the next start continues it.
+const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between checks whether the handover is complete.
 const POLL_EVERY: Duration = Duration::from_millis(2);
 
@@ -45,6 +49,7 @@ pub(crate) struct ShutdownContext {
     pub(crate) settings: Arc<SettingsStore>,
     pub(crate) storage: Arc<Storage>,
     pub(crate) duplicates: Arc<Duplicates>,
+    pub(crate) backup: Option<Arc<Shipper>>,
 }
 
 impl ShutdownContext {
@@ -83,6 +88,15 @@ pub(crate) async fn leave(ctx: &ShutdownContext) {
         }
     }
     set_write_mode(ctx, WriteMode::Refuse).await;
+    if let Some(backup) = &ctx.backup {
+        let upload = async { while backup.ship_logs().await {} };
+        if tokio::time::timeout(LAST_UPLOAD_TIMEOUT, upload)
+            .await
+            .is_err()
+        {
+            tracing::warn!("stopping before the last writes are in the backup");
+        }
+    }
 }
 
 /// Sets the driver's write mode, and waits until earlier writes have their replies.

@@ -157,14 +157,14 @@ fn new_driver(parts: &Components, apply_queue: Arc<ApplyQueue>) -> Driver {
         peers: Arc::clone(&parts.peers),
         transfer_sender: Arc::new(transfer_sender),
         expiry: parts.expiry_context(),
-        stamps_records: false,
+        stamps_records: parts.backup.is_some(),
     };
     let links = Links::new(parts.peer_context());
     Driver::new(ctx, links, Arc::clone(&parts.log), apply_queue)
 }
 
-/// Starts the tasks that follow the masters, check for duplicates, probe, scrub and collect
-/// garbage.
+/// Starts the tasks that follow the masters, check for duplicates, probe, scrub, back up and
+/// collect garbage.
 pub(super) fn start_background(
     parts: &Components,
     configs: &Arc<ConfigStore>,
@@ -195,6 +195,15 @@ pub(super) fn start_background(
         expiry::collect_garbage(parts.expiry_context()),
     );
     essential::spawn("scrub", scrub::run(parts.repair_context()));
+    if let Some(backup) = parts.backup.clone() {
+        let closed = parts.lifecycle.closed();
+        essential::spawn("backup", async move {
+            tokio::select! {
+                () = backup.run() => {}
+                () = closed => {}
+            }
+        });
+    }
     let lifecycle = Arc::clone(&parts.lifecycle);
     let (peers, disk) = (Arc::clone(&parts.peers), Arc::clone(&parts.disk));
     essential::spawn("peer liveness", async move {
@@ -251,6 +260,7 @@ fn new_control(
         metrics: Arc::clone(&parts.metrics),
         space: Arc::clone(&parts.space),
         corruption: Arc::clone(&parts.corruption),
+        backup: parts.backup.clone(),
         peers: Arc::clone(&parts.peers),
     });
     Control {

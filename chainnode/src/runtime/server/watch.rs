@@ -65,6 +65,27 @@ impl Watches {
         }
     }
 
+    /// Reads records that are no longer in memory, through the log thread.
+    pub(crate) async fn read_from_log(
+        &self,
+        shard: ShardId,
+        after: Seq,
+    ) -> Result<Vec<Group>, WatchEnd> {
+        let stopping = || WatchEnd::Unreadable("the node is stopping".into());
+        let permit = self.reading.acquire().await;
+        let _permit = permit.map_err(|_| stopping())?;
+        let (response, read) = oneshot::channel();
+        let work = WatchRead {
+            shard,
+            after,
+            bytes_max: WATCH_READ_BYTES,
+            response,
+        };
+        self.log.push(vec![LogWork::WatchRead(work)]);
+        // The log may have been trimmed since the replica was polled.
+        Ok(read.await.map_err(|_| stopping())??)
+    }
+
     /// Returns the number of active watches, counted once per shard.
     pub(crate) fn count(&self) -> usize {
         limits::WATCHES_PER_NODE_MAX.saturating_sub(self.permits.available_permits())
@@ -268,7 +289,7 @@ impl KvService {
             let made = match step {
                 WatchStep::Records(groups) => watch.consume(&groups, clock::now()),
                 WatchStep::Stored { after, commit } => {
-                    match self.read_from_log(shard.id, after).await {
+                    match self.ctx.watches.read_from_log(shard.id, after).await {
                         Ok(groups) => watch.consume_stored(&groups, commit, clock::now()),
                         Err(end) => Err(end),
                     }
@@ -337,23 +358,6 @@ impl KvService {
             let row = prev_values.row(shard.id, change.seq, &change.key);
             row.map(|row| row.map(|row| row.into_row(log_time)))
         })
-    }
-
-    /// Reads records that are no longer in memory, through the log thread.
-    async fn read_from_log(&self, shard: ShardId, after: Seq) -> Result<Vec<Group>, WatchEnd> {
-        let stopping = || WatchEnd::Unreadable("the node is stopping".into());
-        let permit = self.ctx.watches.reading.acquire().await;
-        let _permit = permit.map_err(|_| stopping())?;
-        let (response, read) = oneshot::channel();
-        let work = WatchRead {
-            shard,
-            after,
-            bytes_max: WATCH_READ_BYTES,
-            response,
-        };
-        self.ctx.watches.log.push(vec![LogWork::WatchRead(work)]);
-        // The log may have been trimmed since the replica was polled.
-        Ok(read.await.map_err(|_| stopping())??)
     }
 
     /// Relays a watch from another member.

@@ -1,42 +1,16 @@
-//! `catena backup`: creates and verifies backups of the masters' state.
+//! Creates and verifies files with the masters' state.
 
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use catena_master::backup::Backup;
-use clap::Subcommand;
 use serde::Serialize;
 
-use super::cluster;
 use crate::cli::Global;
 use crate::cli::atomic_file::AtomicFile;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
-
-/// Subcommands of `catena backup`.
-#[derive(Debug, Subcommand)]
-pub(crate) enum Command {
-    /// Write the masters' state to a file
-    #[command(after_help = "\
-The backup contains chains, nodes, settings and the event log. It contains no keys or values; use
-`catena export` for those.
-
-Examples:
-  catena backup create /srv/backup/catena.json
-  catena serve master --config /etc/catena/master.toml --restore /srv/backup/catena.json")]
-    Create {
-        /// Output file; an existing file is replaced atomically
-        #[arg(value_parser = crate::cli::arguments::path())]
-        file: PathBuf,
-    },
-    /// Check a backup's integrity and summarize its contents; needs no cluster
-    #[command(after_help = "Examples:\n  catena backup verify /srv/backup/catena.json")]
-    Verify {
-        /// Backup file, or a copy of an object from the snapshot store
-        #[arg(value_parser = crate::cli::arguments::path())]
-        file: PathBuf,
-    },
-}
+use crate::commands::admin::cluster;
 
 /// The JSON output of `catena backup create` and `verify`.
 #[derive(Clone, Debug, Serialize)]
@@ -52,49 +26,39 @@ struct BackupLine {
     chains: usize,
 }
 
-/// Runs a `catena backup` command.
-pub(crate) async fn run(
-    command: Command,
+/// Runs `catena backup create`.
+pub(super) async fn create(
+    file: &Path,
     global: &Global,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let (file, line) = match command {
-        Command::Create { file } => {
-            let what = format!("backup create {}", file.display());
-            let view = cluster::poll(global).await?;
-            let bytes = view.masters_client().backup(global.timeout).await;
-            let bytes = bytes.map_err(|error| Failure::read(what.clone(), &error))?;
-            // Verify first, so that an unreadable backup never replaces a good one.
-            let line = verify(&what, &file, &bytes)?;
-            write(&file, &bytes).map_err(|why| {
-                Failure::local(
-                    what,
-                    why,
-                    "check that the directory exists and has free space",
-                )
-            })?;
-            (file, line)
-        }
-        Command::Verify { file } => {
-            let what = format!("backup verify {}", file.display());
-            let bytes = catena_input::text::read_bytes(&file, catena_input::limits::BACKUP)
-                .map_err(|why| {
-                    Failure::local(
-                        what.clone(),
-                        why,
-                        "pass a file that `catena backup create` wrote",
-                    )
-                })?;
-            let line = verify(&what, &file, &bytes)?;
-            (file, line)
-        }
-    };
+    let what = format!("backup create {}", file.display());
+    let view = cluster::poll(global).await?;
+    let bytes = view.masters_client().backup(global.timeout).await;
+    let bytes = bytes.map_err(|error| Failure::read(what.clone(), &error))?;
+    // Check first, so that an unreadable backup never replaces a good one.
+    let line = check(&what, file, &bytes)?;
+    let help = "check that the directory exists and has free space";
+    write(file, &bytes).map_err(|why| Failure::local(what, why, help))?;
+    print(&line, output)
+}
+
+/// Runs `catena backup verify` on a file.
+pub(super) fn verify(file: &Path, output: &mut Output) -> Result<(), Failure> {
+    let what = format!("backup verify {}", file.display());
+    let help = "pass a backup store, or a file that `catena backup create` wrote";
+    let bytes = catena_input::text::read_bytes(file, catena_input::limits::BACKUP)
+        .map_err(|why| Failure::local(what.clone(), why, help))?;
+    print(&check(&what, file, &bytes)?, output)
+}
+
+fn print(line: &BackupLine, output: &mut Output) -> Result<(), Failure> {
     if output.is_json() {
-        return output.json(&line);
+        return output.json(line);
     }
     let text = format!(
         "{}: intact, {} bytes\ncluster {}, generation {}, config version {}: {} nodes, {} chains",
-        file.display(),
+        line.file,
         line.bytes,
         line.cluster_id,
         line.generation,
@@ -105,7 +69,7 @@ pub(crate) async fn run(
     output.line(text.as_bytes())
 }
 
-fn verify(what: &str, file: &Path, bytes: &[u8]) -> Result<BackupLine, Failure> {
+fn check(what: &str, file: &Path, bytes: &[u8]) -> Result<BackupLine, Failure> {
     let corrupt = |why: String| {
         let help = "use another backup, or the newest object in the snapshot store";
         Failure::new(Exit::Failed, "damaged", what, why, help)

@@ -1,0 +1,239 @@
+//! The contents of a backup's objects: Protocol Buffers in a checksummed envelope.
+//!
+//! This is a stored format. Field numbers must not change.
+
+use bytes::{BufMut, Bytes};
+use catena_proto::ids::{LogTime, Seq};
+use catena_proto::message::StateRow;
+use catena_proto::record::{Group, ORIGIN_NONE};
+use catena_proto::wire;
+use prost::Message;
+
+const MAGIC: &[u8; 7] = b"CATBKUP";
+/// The format version: the protocol level that introduced it.
+const FORMAT: u8 = 3;
+/// The magic bytes, the format version and the checksum.
+const HEADER_BYTES: usize = MAGIC.len() + 1 + 4;
+/// The size above which an object is not downloaded. The manifest of a 4 TiB shard comes close.
+pub(crate) const OBJECT_BYTES_MAX: u64 = 64 << 20;
+
+/// The checksum covers the path too, so that an object under another name is corrupt.
+fn checksum(path: &str, payload: &[u8]) -> [u8; 4] {
+    let mut crc = crc32fast::Hasher::new();
+    crc.update(path.as_bytes());
+    crc.update(payload);
+    crc.finalize().to_le_bytes()
+}
+
+/// Wraps `payload` in the envelope for `path`.
+pub(crate) fn seal(path: &str, payload: &[u8]) -> Bytes {
+    let mut out = Vec::with_capacity(HEADER_BYTES + payload.len());
+    out.put_slice(MAGIC);
+    out.put_u8(FORMAT);
+    out.put_slice(&checksum(path, payload));
+    out.put_slice(payload);
+    out.into()
+}
+
+/// Checks the envelope and decodes its payload. The error describes the corruption.
+pub(crate) fn open<M: Message + Default>(path: &str, bytes: &Bytes) -> Result<M, String> {
+    if bytes.len() < HEADER_BYTES || !bytes.starts_with(MAGIC) {
+        return Err("it does not start like a backup object".into());
+    }
+    let format = bytes[MAGIC.len()];
+    if format != FORMAT {
+        return Err(format!(
+            "it has format {format}, and this release reads format {FORMAT}"
+        ));
+    }
+    let payload = bytes.slice(HEADER_BYTES..);
+    if bytes[MAGIC.len() + 1..HEADER_BYTES] != checksum(path, &payload) {
+        return Err("its checksum does not match".into());
+    }
+    M::decode(payload).map_err(|why| why.to_string())
+}
+
+/// A log segment.
+#[derive(Message)]
+pub(crate) struct Segment {
+    /// The name of the segment that this one continues; empty at the start of a log.
+    #[prost(string, tag = "1")]
+    pub(crate) previous: String,
+    /// The node that wrote the segment.
+    #[prost(uint64, tag = "2")]
+    pub(crate) node: u64,
+    /// A Unix time by which all of the records were committed.
+    #[prost(uint64, tag = "3")]
+    pub(crate) read_ms: u64,
+    #[prost(message, repeated, tag = "4")]
+    pub(crate) groups: Vec<Records>,
+}
+
+/// A group of records, encoded as in a node's log.
+#[derive(Message)]
+pub(crate) struct Records {
+    #[prost(uint64, tag = "1")]
+    first: u64,
+    #[prost(uint64, tag = "2")]
+    last: u64,
+    #[prost(bytes = "bytes", tag = "3")]
+    records: Bytes,
+}
+
+impl From<Group> for Records {
+    fn from(group: Group) -> Self {
+        Self {
+            first: group.first.get(),
+            last: group.last.get(),
+            records: group.records,
+        }
+    }
+}
+
+impl From<Records> for Group {
+    fn from(stored: Records) -> Self {
+        Self {
+            origin: ORIGIN_NONE,
+            first: Seq::new(stored.first),
+            last: Seq::new(stored.last),
+            records: stored.records,
+        }
+    }
+}
+
+/// A part of a full copy. It covers the keys after the previous part's last row, up to its own last
+/// row, or to the end of the shard if it is the last part.
+#[derive(Message)]
+pub(crate) struct Part {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) rows: Vec<Row>,
+    #[prost(bool, tag = "2")]
+    pub(crate) is_last: bool,
+    /// The shard's log time at the part's position.
+    #[prost(uint64, tag = "3")]
+    pub(crate) log_time: u64,
+}
+
+#[derive(Message)]
+pub(crate) struct Row {
+    #[prost(bytes = "bytes", tag = "1")]
+    key: Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    value: Bytes,
+    #[prost(uint64, tag = "3")]
+    version: u64,
+    /// The deadline in log time.
+    #[prost(uint64, optional, tag = "4")]
+    expires: Option<u64>,
+}
+
+impl Row {
+    pub(crate) const fn key(&self) -> &Bytes {
+        &self.key
+    }
+}
+
+impl From<StateRow> for Row {
+    fn from(row: StateRow) -> Self {
+        Self {
+            key: row.key,
+            value: row.value,
+            version: row.version.get(),
+            expires: row.expires.map(LogTime::get),
+        }
+    }
+}
+
+impl From<Row> for StateRow {
+    fn from(row: Row) -> Self {
+        Self {
+            key: row.key,
+            value: row.value,
+            version: Seq::new(row.version),
+            expires: row.expires.map(LogTime::new),
+        }
+    }
+}
+
+/// The manifest of a full copy. It is written last, once the log has reached the copy's ceiling.
+#[derive(Clone, Message)]
+pub(crate) struct Manifest {
+    /// The names of the parts, in key order.
+    #[prost(string, repeated, tag = "1")]
+    pub(crate) parts: Vec<String>,
+    /// The node that finished the copy.
+    #[prost(uint64, tag = "2")]
+    pub(crate) node: u64,
+    /// The name of the newest copy that the node knew; empty in the first.
+    #[prost(string, tag = "3")]
+    pub(crate) previous: String,
+}
+
+/// A node's progress, replaced after every round. It shows how current the backup of an idle shard
+/// is, and reveals the loss of the newest objects.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Checkpoint {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) shards: Vec<ShardCheckpoint>,
+    /// The name of the newest config object that the node knows.
+    #[prost(string, tag = "2")]
+    pub(crate) config: String,
+    /// The node may have deleted the objects that only times before this one need.
+    #[prost(uint64, tag = "3")]
+    pub(crate) cutoff_ms: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct ShardCheckpoint {
+    #[prost(uint64, tag = "1")]
+    pub(crate) shard: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) recovered: u64,
+    /// The end of the log in the backup.
+    #[prost(uint64, tag = "3")]
+    pub(crate) position: u64,
+    /// Every write that was acknowledged before this Unix time is at or before `position`.
+    #[prost(uint64, tag = "4")]
+    pub(crate) complete_ms: u64,
+    /// The name of the segment that ends at `position`, if there is one.
+    #[prost(string, tag = "5")]
+    pub(crate) segment: String,
+    /// The name of the newest finished copy, if there is one.
+    #[prost(string, tag = "6")]
+    pub(crate) copy: String,
+}
+
+/// One version of the cluster's shards, settings and users.
+#[derive(Message)]
+pub(crate) struct Config {
+    /// The name of the newest config object that the writer found; empty in the first.
+    #[prost(string, tag = "1")]
+    pub(crate) previous: String,
+    #[prost(message, optional, tag = "2")]
+    pub(crate) cluster: Option<wire::ClusterConfig>,
+    #[prost(message, optional, tag = "3")]
+    pub(crate) access: Option<wire::AccessTable>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_changed_byte_truncation_or_other_path_is_corrupt() {
+        let manifest = Manifest {
+            parts: vec!["a".into()],
+            node: 2,
+            previous: String::new(),
+        };
+        let sealed = seal("x", &manifest.encode_to_vec());
+        assert_eq!(open::<Manifest>("x", &sealed).expect("intact").node, 2);
+        assert!(open::<Manifest>("y", &sealed).is_err());
+        for at in 0..sealed.len() {
+            let mut changed = sealed.to_vec();
+            changed[at] ^= 1;
+            assert!(open::<Manifest>("x", &changed.into()).is_err(), "{at}");
+            assert!(open::<Manifest>("x", &sealed.slice(..at)).is_err(), "{at}");
+        }
+    }
+}

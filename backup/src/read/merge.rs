@@ -1,0 +1,239 @@
+//! Computes the final rows of a shard by merging its full copy with its log, sorted by key.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: a thread for the temporary files"
+)]
+
+use bytes::Bytes;
+use catena_proto::ids::{LogTime, Seq};
+use catena_proto::message::StateRow;
+use catena_proto::record::{Effect, NewValue};
+use catena_proto::restore::RestoredRow;
+use futures::StreamExt;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+
+use super::sort::{Change, Sorted, Sorter};
+use super::{Backup, ShardPlan};
+use crate::catalog::Catalog;
+use crate::names::list_offset;
+use crate::store::BackupError;
+
+/// Memory for sorting the log; the rest goes to temporary files.
+const SORT_BUFFER_BYTES: usize = 32 << 20;
+/// The target size of a batch of rows, and the size that a row counts for beyond its contents.
+const BATCH_BYTES: usize = 1 << 20;
+const ROW_OVERHEAD_BYTES: usize = 128;
+
+/// The rows of one shard, in key order. Dropping it stops the work.
+#[derive(Debug)]
+pub struct Rows {
+    batches: mpsc::Receiver<Vec<RestoredRow>>,
+    work: Option<JoinHandle<Result<(), BackupError>>>,
+    outcome: Result<(), BackupError>,
+}
+
+impl Rows {
+    /// Returns the next batch of about 1 MiB, or `None` at the end. Cancel-safe.
+    ///
+    /// # Errors
+    /// The store or the temporary files failed, or an object has changed since the plan.
+    pub async fn next(&mut self) -> Result<Option<Vec<RestoredRow>>, BackupError> {
+        let batch = self.batches.recv().await;
+        if batch.is_none() {
+            if let Some(work) = &mut self.work {
+                let joined = work
+                    .await
+                    .map_err(|why| BackupError::Local(why.to_string()));
+                (self.work, self.outcome) = (None, joined.and_then(|outcome| outcome));
+            }
+            self.outcome.clone()?;
+        }
+        Ok(batch)
+    }
+}
+
+impl Backup {
+    /// Starts to compute a shard's rows. The log since its copy is sorted in the system's temporary
+    /// directory.
+    #[must_use]
+    pub fn rows(&self, plan: ShardPlan) -> Rows {
+        let (out, batches) = mpsc::channel(2);
+        let merge = Merge {
+            backup: self.clone(),
+            plan,
+            runtime: Handle::current(),
+            out,
+            batch: Vec::new(),
+            batch_bytes: 0,
+        };
+        let work = Some(tokio::task::spawn_blocking(move || merge.run()));
+        Rows {
+            batches,
+            work,
+            outcome: Ok(()),
+        }
+    }
+}
+
+struct Merge {
+    backup: Backup,
+    plan: ShardPlan,
+    runtime: Handle,
+    out: mpsc::Sender<Vec<RestoredRow>>,
+    batch: Vec<RestoredRow>,
+    batch_bytes: usize,
+}
+
+fn temporary(why: std::io::Error) -> BackupError {
+    BackupError::Local(format!(
+        "cannot sort the log in {}: {why}; set TMPDIR to a directory with more space",
+        std::env::temp_dir().display()
+    ))
+}
+
+fn stopped() -> BackupError {
+    BackupError::Local("the restore was stopped".into())
+}
+
+impl Merge {
+    fn run(mut self) -> Result<(), BackupError> {
+        let mut changes = self.sorted_log()?;
+        let mut next = changes.next().transpose().map_err(temporary)?;
+        let (backup, ShardPlan { shard, copy, .. }) = (self.backup.clone(), self.plan);
+        let manifest = self.runtime.block_on(backup.manifest(shard, copy))?;
+        let mut parts = backup.parts(shard, manifest.parts);
+        while let Some(part) = self.runtime.block_on(parts.next()) {
+            let (name, part) = part?;
+            let now = self.plan.log_time.max(LogTime::new(part.log_time));
+            let mut rows = part.rows.into_iter().map(StateRow::from).peekable();
+            // Keys after a part's last row belong to the next part.
+            while rows.peek().is_some() || (part.is_last && next.is_some()) {
+                let keys = [
+                    rows.peek().map(|it| &it.key),
+                    next.as_ref().map(|it| &it.key),
+                ];
+                let key = keys
+                    .into_iter()
+                    .flatten()
+                    .min()
+                    .cloned()
+                    .unwrap_or_default();
+                let mut row = rows.next_if(|row| row.key == key);
+                while let Some(change) = next.take_if(|change| change.key == key) {
+                    if change.seq > name.applied.get() {
+                        row = self.apply(row, change)?;
+                    }
+                    next = changes.next().transpose().map_err(temporary)?;
+                }
+                row.map_or(Ok(()), |row| self.emit(row, now))?;
+            }
+        }
+        self.flush()
+    }
+
+    fn sorted_log(&self) -> Result<Sorted, BackupError> {
+        let (shard, copy, end) = (self.plan.shard, self.plan.copy.id, self.plan.position);
+        let offset = Some(list_offset(copy.recovered, copy.floor));
+        let catalog = Catalog {
+            segments: (self.runtime).block_on(self.backup.store.list_shard(shard, offset))?,
+            ..Catalog::default()
+        };
+        let mut listed = catalog.run_from(copy.recovered, copy.floor).segments;
+        listed.truncate(listed.partition_point(|it| it.name.last < end) + 1);
+        let mut segments = self.backup.segments(shard, &listed);
+        let (mut sorter, mut position) = (Sorter::new(SORT_BUFFER_BYTES), copy.floor);
+        while position < end {
+            let Some(segment) = self.runtime.block_on(segments.next()) else {
+                let why = format!("the log of shard {shard} after seq {position} has been deleted");
+                return Err(BackupError::NotCovered(why));
+            };
+            if self.out.is_closed() {
+                return Err(stopped());
+            }
+            for record in segment?.groups.iter().flat_map(|group| group.views()) {
+                if position < record.seq && record.seq <= end {
+                    position = record.seq;
+                    for effect in record.effects() {
+                        sorter.push(change(position, effect)).map_err(temporary)?;
+                    }
+                }
+            }
+        }
+        sorter.finish().map_err(temporary)
+    }
+
+    fn apply(
+        &self,
+        row: Option<StateRow>,
+        change: Change,
+    ) -> Result<Option<StateRow>, BackupError> {
+        let Some(version) = change.version else {
+            return Ok(None);
+        };
+        let value = match (change.base, row) {
+            (None, _) => change.value,
+            (Some(base), Some(row)) if row.version.get() == base => {
+                // This reuses the buffer from the second append on.
+                let mut value = Vec::from(row.value);
+                value.extend_from_slice(&change.value);
+                value.into()
+            }
+            (Some(base), _) => {
+                return Err(BackupError::NotCovered(format!(
+                    "the append at seq {} of shard {} extends version {base}, which the backup lacks",
+                    change.seq, self.plan.shard
+                )));
+            }
+        };
+        Ok(Some(StateRow {
+            key: change.key,
+            value,
+            version: Seq::new(version),
+            expires: change.expires.map(LogTime::new),
+        }))
+    }
+
+    fn emit(&mut self, row: StateRow, now: LogTime) -> Result<(), BackupError> {
+        self.batch_bytes += row.key.len() + row.value.len() + ROW_OVERHEAD_BYTES;
+        // Copies, because a slice would keep its whole part or change in memory.
+        self.batch.push(RestoredRow {
+            key: Bytes::copy_from_slice(&row.key),
+            value: Bytes::copy_from_slice(&row.value),
+            version: row.version,
+            ttl: row.expires.map(|at| at.since(now)),
+        });
+        match self.batch_bytes >= BATCH_BYTES {
+            true => self.flush(),
+            false => Ok(()),
+        }
+    }
+
+    fn flush(&mut self) -> Result<(), BackupError> {
+        self.batch_bytes = 0;
+        match std::mem::take(&mut self.batch) {
+            batch if batch.is_empty() => Ok(()),
+            batch => self.out.blocking_send(batch).map_err(|_| stopped()),
+        }
+    }
+}
+
+/// Copies an effect out of its segment.
+fn change(seq: Seq, effect: Effect) -> Change {
+    let (version, value, base) = match effect.value {
+        NewValue::Gone => (None, Bytes::new(), None),
+        NewValue::Whole(value) => (Some(seq), value, None),
+        NewValue::Longer(delta) => (Some(seq), delta.suffix, Some(delta.base.get())),
+        NewValue::Restored { value, version } => (Some(version), value, None),
+    };
+    Change {
+        key: Bytes::copy_from_slice(&effect.key),
+        seq: seq.get(),
+        version: version.map(Seq::get),
+        value: Bytes::copy_from_slice(&value),
+        base,
+        expires: effect.expires.map(LogTime::get),
+    }
+}

@@ -1,0 +1,72 @@
+//! The contents of a backup, from its listings alone.
+
+use catena_proto::ids::ShardId;
+
+use super::Backup;
+use crate::catalog::intersect;
+use crate::store::BackupError;
+
+/// The contents of a cluster's backup. Times are Unix milliseconds.
+#[derive(Clone, Debug)]
+pub struct Summary {
+    /// The inclusive spans of time to which all shards can be restored, in ascending order.
+    pub windows: Vec<(u64, u64)>,
+    /// Every shard of the cluster, also those without a backup.
+    pub shards: Vec<ShardSummary>,
+}
+
+/// The backup of one shard.
+#[derive(Clone, Debug)]
+pub struct ShardSummary {
+    /// The shard.
+    pub shard: ShardId,
+    /// The spans of time to which the shard can be restored.
+    pub windows: Vec<(u64, u64)>,
+    /// The full copies, oldest first.
+    pub copies: Vec<CopySummary>,
+    /// The number of log segments.
+    pub log_segments: usize,
+    /// The size of the log segments, in bytes.
+    pub log_bytes: u64,
+}
+
+/// A full copy of a shard.
+#[derive(Clone, Copy, Debug)]
+pub struct CopySummary {
+    /// The time at which the copy was finished.
+    pub finished_ms: u64,
+    /// The size in bytes.
+    pub bytes: u64,
+}
+
+impl Backup {
+    /// Lists the backup without reading its data.
+    ///
+    /// # Errors
+    /// The store is unavailable, or no config object is intact.
+    pub async fn summarize(&self) -> Result<Summary, BackupError> {
+        let metadata = self.newest_metadata(&mut Vec::new()).await?;
+        let configured_from = self.configs.first().map_or(0, |it| it.written_ms);
+        let mut summary = Summary {
+            windows: vec![(configured_from, u64::MAX)],
+            shards: Vec::new(),
+        };
+        for shard in metadata.config.chains.keys().copied() {
+            let catalog = self.catalog(shard).await?;
+            let windows = catalog.windows();
+            summary.windows = intersect(&summary.windows, &windows);
+            let copies = catalog.copies.iter().map(|copy| CopySummary {
+                finished_ms: copy.finished_ms,
+                bytes: copy.bytes,
+            });
+            summary.shards.push(ShardSummary {
+                shard,
+                windows,
+                copies: copies.collect(),
+                log_segments: catalog.segments.len(),
+                log_bytes: catalog.segments.iter().map(|it| it.bytes).sum(),
+            });
+        }
+        Ok(summary)
+    }
+}

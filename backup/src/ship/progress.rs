@@ -1,0 +1,129 @@
+//! A node's knowledge of one shard's backup, and the decisions that follow from it. No I/O.
+
+use catena_proto::ids::{Epoch, Seq, ShardId};
+
+use super::Options;
+use crate::catalog::{Catalog, Expiry, Retained};
+use crate::names::{CopyId, CopyName, SegmentName};
+use crate::objects::{Manifest, ShardCheckpoint};
+
+/// A new copy is also due once the log since the last one exceeds both this size and twice that
+/// copy's. This bounds the time and temporary space of a restore.
+const LOG_BYTES_PER_COPY_MIN: u64 = 1 << 30;
+
+/// The progress of one shard's backup within one recovery.
+#[derive(Clone, Debug)]
+pub(super) struct Progress {
+    pub(super) recovered: Epoch,
+    /// The backup's log has no gap from `log_start` to `position`.
+    log_start: Seq,
+    pub(super) position: Seq,
+    /// The segment that ends at `position`.
+    pub(super) segment: Option<SegmentName>,
+    pub(super) complete_ms: u64,
+    /// The finished copies of all recoveries, in ascending order.
+    pub(super) copies: Vec<CopyName>,
+    /// The size of the log since the newest copy.
+    log_bytes: u64,
+    /// A copy whose manifest waits until the log has reached its ceiling.
+    pub(super) pending: Option<(CopyName, Manifest)>,
+}
+
+impl Progress {
+    /// Continues after the newest object in `catalog`, or starts at `applied` if there is none.
+    /// `unfinished` is the newest copy that has only parts.
+    pub(super) fn resume(
+        recovered: Epoch,
+        applied: Seq,
+        catalog: &Catalog,
+        unfinished: Option<CopyId>,
+    ) -> Self {
+        let ids = catalog.copies.last().map(|copy| copy.id).into_iter();
+        let ids = ids.chain(unfinished).filter(|id| id.recovered == recovered);
+        let floors: Vec<Seq> = ids.map(|id| id.floor).collect();
+        let segments = catalog.segments.iter().map(|it| it.name);
+        let segment = segments.rev().find(|it| it.recovered == recovered);
+        let ends = floors.iter().copied().chain(segment.map(|it| it.last));
+        let position = ends.max().unwrap_or(applied);
+        let runs = floors
+            .iter()
+            .map(|floor| (*floor, catalog.run_from(recovered, *floor)));
+        let run = runs.into_iter().find(|(_, run)| run.end == position);
+        let logged = run.iter().flat_map(|(_, run)| &run.segments);
+        Self {
+            recovered,
+            log_start: run.as_ref().map_or(position, |(floor, _)| *floor),
+            position,
+            segment: segment.filter(|it| it.last == position),
+            complete_ms: segment.map_or(0, |it| it.complete_ms),
+            copies: catalog.copies.clone(),
+            log_bytes: logged.map(|it| it.bytes).sum(),
+            pending: None,
+        }
+    }
+
+    /// Returns true if the log leads from this copy to `position`.
+    pub(super) fn continues(&self, copy: CopyId) -> bool {
+        copy.recovered == self.recovered && (self.log_start..=self.position).contains(&copy.floor)
+    }
+
+    /// Returns the copy from which the latest state can be restored.
+    pub(super) fn base(&self) -> Option<CopyName> {
+        self.copies
+            .last()
+            .copied()
+            .filter(|it| self.continues(it.id))
+    }
+
+    pub(super) fn is_copy_due(&self, now_ms: u64, options: &Options) -> bool {
+        let is_old = |base: CopyName| {
+            // A copy from the future was made under a wrong clock.
+            u128::from(now_ms.abs_diff(base.finished_ms)) >= options.full_interval.as_millis()
+                || self.log_bytes > LOG_BYTES_PER_COPY_MIN.max(base.bytes.saturating_mul(2))
+        };
+        // A node that missed a recovery has nothing to add.
+        let is_superseded = self
+            .copies
+            .last()
+            .is_some_and(|it| it.id.recovered > self.recovered);
+        self.pending.is_none() && !is_superseded && self.base().is_none_or(is_old)
+    }
+
+    /// Returns true if a copy is older than the retention needs.
+    pub(super) fn has_expired(&self, expiry: Expiry) -> bool {
+        let retained = Retained::new(&self.copies, expiry);
+        retained.is_some_and(|it| !it.keeps_copy(self.copies[0]))
+    }
+
+    pub(super) const fn on_segment(&mut self, segment: SegmentName, bytes: u64) {
+        self.position = segment.last;
+        self.segment = Some(segment);
+        self.complete_ms = segment.complete_ms;
+        self.log_bytes += bytes;
+    }
+
+    pub(super) fn on_manifest(&mut self, copy: CopyName) {
+        self.copies.push(copy);
+        self.copies.sort_unstable();
+        self.copies.dedup();
+        self.log_bytes = 0;
+        self.pending = None;
+    }
+
+    /// Starts the log again at `position`, after records were lost. Only a new copy makes it usable.
+    pub(super) fn restart_at(&mut self, position: Seq) {
+        (self.log_start, self.position) = (position, position);
+        (self.segment, self.pending) = (None, None);
+    }
+
+    pub(super) fn checkpoint(&self, shard: ShardId) -> ShardCheckpoint {
+        ShardCheckpoint {
+            shard: shard.get(),
+            recovered: self.recovered.get(),
+            position: self.position.get(),
+            complete_ms: self.complete_ms,
+            segment: self.segment.map(|it| it.to_string()).unwrap_or_default(),
+            copy: self.base().map(|it| it.to_string()).unwrap_or_default(),
+        }
+    }
+}

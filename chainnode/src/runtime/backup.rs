@@ -1,0 +1,161 @@
+//! Connects the continuous backup to this node's replicas, log and engine. It only reads them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use catena_backup::Metadata;
+use catena_backup::ship::{LogReadError, ReplicaState, RowPage, Shipper, Source};
+use catena_proto::config::KeyRange;
+use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::record::Group;
+use catena_proto::report::BACKUP_STALE;
+use catena_security::Security;
+use futures::future::BoxFuture;
+
+use crate::engine::{EngineError, PageLimit};
+use crate::replica::{WatchEnd, records_between};
+use crate::runtime::base::clock;
+use crate::runtime::peer::liveness::Peers;
+use crate::runtime::server::watch::Watches;
+use crate::runtime::state::topology::{Shard, Topology};
+use crate::runtime::storage::Storage;
+use crate::runtime::storage::corruption::{Alarm, CorruptRows};
+use crate::runtime::storage::read_pool::Lane;
+
+/// Silence after which a member backs up in place of its successor.
+const TAKEOVER_SILENCE: Duration = Duration::from_secs(3);
+/// The memory of a row beyond its key and value, which bounds the rows of a part.
+const ROW_OVERHEAD_BYTES: usize = 128;
+
+/// The parts of a node that a backup reads.
+pub(crate) struct BackupSource {
+    pub(crate) node: NodeId,
+    pub(crate) security: Security,
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) watches: Arc<Watches>,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) corruption: Arc<CorruptRows>,
+}
+
+impl BackupSource {
+    /// Returns true for the tail of a chain, and for a member whose successors are all silent:
+    /// without masters, no other node would become the tail and upload the last commits.
+    fn is_last_alive(&self, shard: &Shard, alive: &BTreeSet<NodeId>) -> bool {
+        let replica = shard.replica.read();
+        let members = replica.chain().into_iter().flat_map(|it| &it.members);
+        let mut nodes = members.map(|member| member.node);
+        nodes.rfind(|node| *node == self.node || alive.contains(node)) == Some(self.node)
+    }
+}
+
+impl Source for BackupSource {
+    fn wall_ms(&self) -> u64 {
+        clock::wall_ms()
+    }
+
+    fn metadata(&self) -> Metadata {
+        Metadata {
+            config: self.topology.config(),
+            access: self.security.table().unwrap_or_default(),
+        }
+    }
+
+    fn duties(&self) -> Vec<ShardId> {
+        let links = self.peers.report(clock::now(), TAKEOVER_SILENCE);
+        let alive = links.iter().filter(|link| link.alive);
+        let alive = alive.map(|link| link.fellow).collect();
+        let shards: Vec<_> = self.topology.shards.read().values().cloned().collect();
+        let ours = shards.iter().filter(|it| self.is_last_alive(it, &alive));
+        ours.map(|shard| shard.id).collect()
+    }
+
+    fn replica(&self, shard: ShardId) -> Option<ReplicaState> {
+        let shard = self.topology.shard(shard)?;
+        let replica = shard.replica.read();
+        let view = replica.read_view();
+        let chain = replica.chain().filter(|_| view.whole)?;
+        let is_tail = chain.tail().is_some_and(|tail| tail.node == self.node);
+        Some(ReplicaState {
+            recovered: chain.recovered,
+            range: chain.range.clone(),
+            commit: view.commit,
+            applied: view.applied,
+            is_current: is_tail && view.admit(clock::now()).is_ok(),
+        })
+    }
+
+    fn read_log(
+        &self,
+        shard: ShardId,
+        after: Seq,
+        to: Seq,
+    ) -> BoxFuture<'_, Result<Vec<Group>, LogReadError>> {
+        let failure = |end: WatchEnd| match end {
+            WatchEnd::Compacted { .. } | WatchEnd::Damaged { .. } => {
+                LogReadError::Lost(end.to_string())
+            }
+            _ => LogReadError::Failed(end.to_string()),
+        };
+        Box::pin(async move {
+            let local = self.topology.shard(shard).ok_or(WatchEnd::NotWhole);
+            let cached = local.and_then(|it| it.replica.read().committed_records(after, to));
+            if let Some(groups) = cached.map_err(failure)? {
+                return Ok(groups);
+            }
+            let stored = self.watches.read_from_log(shard, after).await;
+            Ok(records_between(&stored.map_err(failure)?, after, to))
+        })
+    }
+
+    fn read_rows(
+        &self,
+        shard: ShardId,
+        range: KeyRange,
+        bytes_max: usize,
+    ) -> BoxFuture<'_, Result<RowPage, String>> {
+        let storage = Arc::clone(&self.storage);
+        let read = move || read_page(&storage, shard, &range, bytes_max);
+        Box::pin(async move {
+            let page = self.storage.read_pool.run_background(Lane::Repair, read);
+            let page = page.await.map_err(|why| why.to_string())?;
+            let page = page.inspect_err(|why| self.corruption.suspect(why));
+            let page = page.map_err(|why| why.to_string())?;
+            page.ok_or_else(|| "the replica is in a state transfer".to_owned())
+        })
+    }
+}
+
+/// Reads rows from one snapshot. Returns `None` unless they are all as of its applied position.
+fn read_page(
+    storage: &Storage,
+    shard: ShardId,
+    range: &KeyRange,
+    bytes: usize,
+) -> Result<Option<RowPage>, EngineError> {
+    let wipes = storage.engine.wipes();
+    let view = storage.engine.view()?;
+    let progress = view.progress(shard)?;
+    let rows = (bytes / ROW_OVERHEAD_BYTES).max(1);
+    let page = view.page(range, PageLimit { rows, bytes }, false)?;
+    let is_complete = progress.scan.is_none()
+        && progress.merge_until <= progress.applied
+        && storage.engine.wipes() == wipes;
+    let rows = page.rows.into_iter().map(|(key, row)| row.with_key(key));
+    Ok(is_complete.then(|| RowPage {
+        applied: progress.applied,
+        log_time: progress.log_time,
+        rows: rows.collect(),
+        more: page.more,
+    }))
+}
+
+/// Returns the alarm of a backup that is too old.
+pub(crate) fn alarm(backup: &Shipper) -> Option<Alarm> {
+    backup.alarm().map(|stale| Alarm {
+        name: BACKUP_STALE,
+        since_ms: stale.since_ms,
+        detail: stale.detail,
+    })
+}

@@ -1,0 +1,141 @@
+//! Opening a backup store from the command line, with progress output and error conversion.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: checks a directory, and a progress timer"
+)]
+
+use std::time::Duration;
+
+use catena_backup::read::Backup;
+use catena_backup::{BackupError, BackupStore};
+use catena_proto::ids::ClusterId;
+
+use crate::cli::arguments;
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::output::format_bytes;
+use crate::commands::admin::progress::Spinner;
+use crate::commands::admin::timestamp::rfc3339;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// The problems that an error message lists.
+const PROBLEMS_SHOWN_MAX: usize = 20;
+
+/// The arguments that select a backup.
+#[derive(Debug, clap::Args)]
+pub(crate) struct StoreArgs {
+    /// The nodes' `backup_store`: a directory, or an s3://, az:// or gs:// URL
+    #[arg(value_parser = arguments::store)]
+    pub(super) store: String,
+    /// The cluster whose backup to use, if the store has several
+    #[arg(long, value_name = "ID", value_parser = crate::config::schema::cluster_id)]
+    pub(super) from_cluster: Option<ClusterId>,
+}
+
+impl StoreArgs {
+    /// Returns the command and the store, for error messages.
+    pub(super) fn what(&self, command: &str) -> String {
+        let store = catena_snapshots::without_credentials(&self.store);
+        format!("backup {command} {store}")
+    }
+
+    /// Opens the store, and returns the selected clusters: at least one.
+    pub(super) async fn open(&self, what: &str) -> Result<(BackupStore, Vec<ClusterId>), Failure> {
+        let not_found =
+            |why: String, help| Failure::new(Exit::NotFound, "not_found", what, why, help);
+        let help = "pass the `backup_store` of the nodes' config; it contains a directory for each cluster id";
+        // Accessing a store would create its directory.
+        if let Some(dir) = catena_snapshots::directory_of(&self.store)
+            && let Err(why) = std::fs::read_dir(&dir)
+        {
+            return Err(not_found(
+                format!("cannot open {}: {why}", dir.display()),
+                help,
+            ));
+        }
+        let store = BackupStore::open(&self.store).map_err(|why| failure(what, &why))?;
+        let clusters = store.clusters().await.map_err(|why| failure(what, &why))?;
+        match self.from_cluster {
+            _ if clusters.is_empty() => Err(not_found("the store holds no backup".into(), help)),
+            None => Ok((store, clusters)),
+            Some(id) if clusters.contains(&id) => Ok((store, vec![id])),
+            Some(id) => {
+                let why = format!("the store holds no backup of cluster {id}");
+                Err(not_found(
+                    why,
+                    "see `catena backup list` without --from-cluster",
+                ))
+            }
+        }
+    }
+}
+
+/// Converts the failure of a command that has changed nothing.
+pub(super) fn failure(what: &str, error: &BackupError) -> Failure {
+    let why = error.to_string();
+    match error {
+        BackupError::Address { .. } => Failure::usage(
+            what,
+            why,
+            "use a directory, or a URL such as s3://bucket/prefix",
+        ),
+        BackupError::Unavailable(_) => {
+            let help =
+                "check the address, the permissions, and the AWS_*, AZURE_* or GOOGLE_* variables";
+            Failure {
+                retryable: true,
+                ..Failure::new(Exit::Unavailable, "unavailable", what, why, help)
+            }
+        }
+        BackupError::Local(_) => Failure::local(what, why, ""),
+        _ => incomplete(
+            what,
+            std::slice::from_ref(error),
+            "see `catena backup verify`",
+        ),
+    }
+}
+
+/// Returns the failure that names a backup's problems.
+pub(super) fn incomplete(what: &str, problems: &[BackupError], help: &str) -> Failure {
+    let shown = problems.iter().take(PROBLEMS_SHOWN_MAX);
+    let mut lines: Vec<String> = shown.map(ToString::to_string).collect();
+    if problems.len() > lines.len() {
+        lines.push(format!("and {} more", problems.len() - lines.len()));
+    }
+    let code = match problems.iter().any(|it| it.object().is_some()) {
+        true => "damaged",
+        false => "out_of_range",
+    };
+    Failure::new(Exit::Failed, code, what, lines.join("\n  "), help)
+}
+
+/// Awaits `work`, and shows how much of `backup` it has read.
+pub(super) async fn with_progress<T>(backup: &Backup, work: impl Future<Output = T>) -> T {
+    let spinner = Spinner::new();
+    let mut work = Box::pin(work);
+    loop {
+        if let Ok(done) = tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await {
+            return done;
+        }
+        let read = backup.downloaded();
+        let bytes = format_bytes(read.bytes());
+        spinner.update(format!("checked {} objects, {bytes}", read.objects()));
+    }
+}
+
+/// Formats a Unix time in milliseconds for a table or a message.
+pub(super) fn time(unix_ms: u64) -> String {
+    rfc3339(unix_ms).unwrap_or_else(|| "-".into())
+}
+
+/// Describes the spans of time that can be restored.
+pub(super) fn describe_windows(windows: &[(u64, u64)]) -> String {
+    let spans = windows
+        .iter()
+        .map(|(from, to)| format!("from {} to {}", time(*from), time(*to)));
+    match spans.collect::<Vec<_>>() {
+        spans if spans.is_empty() => "no time is restorable for all shards".into(),
+        spans => format!("restorable {}", spans.join(", and ")),
+    }
+}

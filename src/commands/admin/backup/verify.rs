@@ -1,0 +1,65 @@
+//! `catena backup verify` for a backup store.
+
+use catena_backup::read::Backup;
+use serde::Serialize;
+
+use super::store::{StoreArgs, describe_windows, failure, incomplete, with_progress};
+use crate::cli::exit::Failure;
+use crate::cli::output::{Output, format_bytes};
+
+/// The JSON output for one cluster.
+#[derive(Serialize)]
+struct VerifiedLine<'a> {
+    cluster_id: String,
+    intact: bool,
+    objects: u64,
+    bytes: u64,
+    problems: Vec<ProblemLine<'a>>,
+}
+
+#[derive(Serialize)]
+struct ProblemLine<'a> {
+    /// The path in the store, if one object is the cause.
+    object: Option<&'a str>,
+    problem: String,
+}
+
+pub(super) async fn run(args: &StoreArgs, output: &mut Output) -> Result<(), Failure> {
+    let what = args.what("verify");
+    let failed = |why| failure(&what, &why);
+    let (store, clusters) = args.open(&what).await?;
+    let mut all_problems = Vec::new();
+    for cluster in clusters {
+        let backup = Backup::open(&store, cluster).await.map_err(failed)?;
+        let problems = with_progress(&backup, backup.verify())
+            .await
+            .map_err(failed)?;
+        let (objects, bytes) = (backup.downloaded().objects(), backup.downloaded().bytes());
+        if output.is_json() {
+            let lines = problems.iter().map(|it| ProblemLine {
+                object: it.object(),
+                problem: it.to_string(),
+            });
+            output.json(&VerifiedLine {
+                cluster_id: cluster.to_string(),
+                intact: problems.is_empty(),
+                objects,
+                bytes,
+                problems: lines.collect(),
+            })?;
+        } else if problems.is_empty() {
+            let windows = backup.summarize().await.map_err(failed)?.windows;
+            let (size, windows) = (format_bytes(bytes), describe_windows(&windows));
+            let text = format!("cluster {cluster}: intact, {objects} objects, {size}\n{windows}");
+            output.line(text.as_bytes())?;
+        }
+        all_problems.extend(problems);
+    }
+    output.flush()?;
+    let help = "put the objects back if you have them; `catena backup restore --dry-run --partial` \
+                shows what can be restored without them, and the next full copy does not need them";
+    match all_problems.is_empty() {
+        true => Ok(()),
+        false => Err(incomplete(&what, &all_problems, help)),
+    }
+}

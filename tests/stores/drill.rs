@@ -1,0 +1,277 @@
+//! The disaster drill: write under faults, delete everything by mistake, destroy every directory,
+//! and restore to just before the delete.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use catena_daemon::clock::wall_ms;
+use serde_json::Value;
+
+use super::contract::Location;
+use super::harness::load::Load;
+use super::harness::{self, Cluster, Finished, catena, finish, wait_until};
+use super::s3::S3Server;
+
+const OFTEN: [&str; 4] = ["--backup-interval", "300ms", "--backup-full-interval", "3s"];
+
+fn directory(path: &Path) -> Location {
+    Location {
+        address: path.display().to_string(),
+        variables: Vec::new(),
+    }
+}
+
+fn start(store: &Location, flags: &[&str]) -> Cluster {
+    let mut dev = catena();
+    dev.envs(store.variables.clone());
+    Cluster::start_with_program(dev, &[&["--backup-store", &store.address], flags].concat())
+}
+
+/// Runs `catena backup COMMAND STORE ARGS --output json`, against `target` if there is one.
+fn backup(target: Option<&Cluster>, store: &Location, command: &str, args: &[&str]) -> Finished {
+    let args = [
+        &["backup", command, &store.address, "--output", "json"],
+        args,
+    ]
+    .concat();
+    let mut program = target.map_or_else(catena, |cluster| cluster.command(&[""; 0]));
+    finish(program.envs(store.variables.clone()).args(args), b"")
+}
+
+fn wait_restorable(store: &Location, at_ms: u64) {
+    wait_until("the backup is complete", || {
+        let listed = backup(None, store, "list", &[]);
+        let line = listed.lines().pop().unwrap_or_default();
+        let mut windows = line["restorable"].as_array().into_iter().flatten();
+        windows.any(|it| it["to_ms"].as_u64() >= Some(at_ms))
+    });
+}
+
+/// Returns the value and version of every key, and whether it has a TTL.
+fn contents(cluster: &Cluster) -> BTreeMap<String, (Value, u64, bool)> {
+    let rows = cluster.run(&["scan", "--output", "json"]).ended(0).lines();
+    let row = |row: Value| {
+        let (key, version) = (row["key"].to_string(), row["version"].as_u64());
+        (
+            key,
+            (
+                row["value"].clone(),
+                version.expect("a version"),
+                row["ttl_ms"].is_u64(),
+            ),
+        )
+    };
+    rows.into_iter().map(row).collect()
+}
+
+/// Returns the current time, after every earlier write and before every later one.
+fn instant() -> u64 {
+    let now = wall_ms();
+    wait_until("the clock advances", || wall_ms() > now);
+    now
+}
+
+fn drill(store: &Location) {
+    let mut old = start(store, &[&["--split-keys", "load/l,m"], &OFTEN[..]].concat());
+    old.json(&["settings", "set", "append_whole_bytes=64", "--at-once"]);
+    old.json(&["put", "lock", "me", "--ttl", "1h"]);
+    let load = Load::start(&old.ready().endpoints);
+    for role in ["tail", "head"] {
+        load.wait_progress(100);
+        let victim = old.with_role(1, role);
+        old.kill(victim);
+        load.wait_progress(100);
+        old.restart_with_env(victim, &[], &store.variables);
+        old.wait_healthy();
+    }
+    old.master_ids()
+        .into_iter()
+        .for_each(|id| old.kill_master(id));
+    load.wait_progress(100);
+    let history = load.stop();
+    old.json(&["put", "last", "before the mistake"]);
+    let expected = contents(&old);
+    let before = instant();
+    old.json(&["del", "--all"]);
+    let newest = old.json(&["put", "lock", "after the mistake"])["version"].as_u64();
+    wait_restorable(store, instant());
+    let dirs = old.ready().nodes.iter().chain(&old.ready().masters);
+    let dirs: Vec<PathBuf> = dirs.map(|process| process.dir.clone()).collect();
+    old.kill_all();
+    dirs.iter()
+        .for_each(|dir| std::fs::remove_dir_all(dir).expect("a directory"));
+    drop(old);
+
+    assert_eq!(
+        backup(None, store, "verify", &[]).ended(0).json()["intact"],
+        true
+    );
+    let new = Cluster::start(&["--masters", "1", "--nodes", "2", "--split-keys", "load/r"]);
+    let to = before.to_string();
+    let restored = backup(Some(&new), store, "restore", &["--to", &to])
+        .ended(0)
+        .json();
+    assert_eq!(restored["keys"], expected.len());
+    assert_eq!(contents(&new), expected);
+    history.check(&new.ready().endpoints);
+    let ttl_ms = new.json(&["get", "lock"])["ttl_ms"].as_u64();
+    assert!(
+        (Some(3_000_000)..=Some(3_600_000)).contains(&ttl_ms),
+        "{ttl_ms:?}"
+    );
+    assert_eq!(
+        new.json(&["settings", "get", "append_whole_bytes"])["value"],
+        64
+    );
+    for key in ["a", "z"] {
+        let version = new.json(&["put", key, "new"])["version"].as_u64();
+        assert!(version > newest.max(expected.values().map(|row| row.1).max()));
+    }
+    let refused = backup(Some(&new), store, "restore", &[]).ended(1);
+    assert_eq!(refused.error()["code"], "not_empty");
+}
+
+#[test]
+fn a_mistaken_delete_is_undone_from_a_directory() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    drill(&directory(scratch.path()));
+}
+
+#[test]
+fn a_mistaken_delete_is_undone_from_s3() {
+    let server = S3Server::start();
+    drill(&server.location());
+}
+
+#[test]
+fn a_missing_object_is_named_before_anything_is_restored() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let store = directory(scratch.path());
+    let flags = [
+        "--nodes",
+        "1",
+        "--backup-interval",
+        "1h",
+        "--backup-store",
+        &store.address,
+    ];
+    let mut old = Cluster::start(&flags);
+    let shard = scratch.path().join(&old.ready().cluster_id).join("shard-1");
+    wait_until("the first copy is finished", || {
+        shard.join("copies").exists()
+    });
+    old.json(&["put", "k", "v"]);
+    // Only the shutdown uploads this write.
+    old.stop_node(1);
+    let new = Cluster::start(&["--nodes", "1"]);
+    let mut segments = std::fs::read_dir(shard.join("log"))
+        .expect("a log")
+        .flatten();
+    let segment = segments.next().expect("a segment");
+    let (name, aside) = (segment.file_name(), scratch.path().join("aside"));
+    std::fs::rename(segment.path(), &aside).expect("a move");
+    for command in ["verify", "restore"] {
+        let error = backup(Some(&new), &store, command, &[]).ended(1).error();
+        assert_eq!(error["code"], "damaged");
+        assert!(
+            error.to_string().contains(&*name.to_string_lossy()),
+            "{error}"
+        );
+    }
+    assert!(new.json(&["del", "nothing"])["version"].as_u64() < Some(100));
+    let partial = backup(None, &store, "restore", &["--partial", "--dry-run"])
+        .ended(0)
+        .json();
+    assert_eq!(partial["warnings"].as_array().map(Vec::len), Some(1));
+    std::fs::rename(aside, segment.path()).expect("a move");
+    let late = (wall_ms() + 1000).to_string();
+    let error = backup(Some(&new), &store, "restore", &["--to", &late])
+        .ended(1)
+        .error();
+    assert_eq!(error["code"], "out_of_range");
+    backup(Some(&new), &store, "restore", &[]).ended(0);
+    assert_eq!(new.json(&["get", "k"])["value"], "v");
+}
+
+#[test]
+fn without_masters_a_failing_store_raises_the_alarm_and_a_dead_tail_is_covered() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let path = harness::write(scratch.path(), "store", "a file in place of the directory");
+    let flags = [
+        "--backup-store",
+        &path,
+        "--backup-max-age",
+        "1s",
+        "--backup-interval",
+        "200ms",
+    ];
+    let mut cluster = Cluster::start(&flags);
+    let tail = cluster.with_role(1, "tail");
+    let is_stale = |cluster: &Cluster| {
+        let alarms = cluster.node_status(tail).unwrap_or_default().alarms;
+        alarms
+            .iter()
+            .any(|it| it.name == "BACKUP_STALE" && it.detail.contains("unavailable"))
+    };
+    wait_until("the alarm is raised", || is_stale(&cluster));
+    assert!(cluster.gauge(tail, "catena_node_backup_age_seconds") > 1.0);
+    assert!(cluster.gauge(tail, "catena_node_backup_failures_total") > 0.0);
+    cluster.json(&["put", "k", "v"]);
+    cluster.kill(tail);
+    std::fs::remove_file(&path).expect("the file");
+    let store = directory(Path::new(&path));
+    wait_until("another member has backed up the write", || {
+        backup(None, &store, "restore", &["--dry-run"]).status == 0
+    });
+    let new = Cluster::start(&["--nodes", "1"]);
+    backup(Some(&new), &store, "restore", &[]).ended(0);
+    assert_eq!(new.json(&["get", "k"])["value"], "v");
+    cluster.restart(tail);
+    wait_restorable(&store, instant());
+    wait_until("the age is low again", || {
+        cluster.gauge(tail, "catena_node_backup_age_seconds") < 1.0
+    });
+}
+
+#[test]
+fn users_come_back_without_the_tokens_that_were_revoked_later() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let store = directory(scratch.path());
+    let secured = [
+        "--secure",
+        "--masters",
+        "1",
+        "--nodes",
+        "1",
+        "--backup-store",
+        &store.address,
+    ];
+    let old = Cluster::start(&[&secured[..], &OFTEN].concat());
+    old.run_as_printed(false, &["role", "add", "reader", "--read", "a/"])
+        .ended(0);
+    let token = |name| {
+        let added = ["user", "add", name, "--role", "reader", "--output", "json"];
+        let token = &old.run_as_printed(false, &added).ended(0).json()["token"];
+        harness::write(scratch.path(), name, token.as_str().expect("a token"))
+    };
+    let (kept, leaked) = (token("kept"), token("leaked"));
+    old.run_as_printed(false, &["put", "a/1", "v"]).ended(0);
+    wait_restorable(&store, instant());
+    let before = instant().to_string();
+    old.run_as_printed(false, &["user", "remove", "leaked"])
+        .ended(0);
+    wait_restorable(&store, instant());
+    drop(old);
+
+    // The new cluster backs up to the same store.
+    let new = Cluster::start(&secured);
+    let restore = ["backup", "restore", &store.address, "--to", &before];
+    new.run_as_printed(true, &restore).ended(7);
+    let warnings = new.run_as_printed(false, &restore).ended(0).stderr;
+    assert!(warnings.contains("user leaked"), "{warnings}");
+    let with =
+        |token, args: &[&str]| new.run_as_printed(true, &[args, &["--token-file", token]].concat());
+    with(&kept, &["get", "a/1"]).ended(0);
+    with(&kept, &["put", "a/1", "w"]).ended(7);
+    with(&leaked, &["get", "a/1"]).ended(7);
+}
