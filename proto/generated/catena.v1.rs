@@ -5223,6 +5223,9 @@ pub struct NodeStatusResponse {
     /// The settings version that the node uses.
     #[prost(uint64, tag = "12")]
     pub settings_version: u64,
+    /// Absent before catena 0.3.
+    #[prost(message, optional, tag = "13")]
+    pub usage: ::core::option::Option<NodeUsage>,
 }
 impl ::prost::Name for NodeStatusResponse {
     const NAME: &'static str = "NodeStatusResponse";
@@ -5232,6 +5235,62 @@ impl ::prost::Name for NodeStatusResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.NodeStatusResponse".into()
+    }
+}
+/// The requests that a node has served since its start, and its use of the disk.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeUsage {
+    /// Failures and latencies. The reads include the node's own probes.
+    #[prost(message, optional, tag = "1")]
+    pub requests: ::core::option::Option<Figures>,
+    /// Reads that clients requested, of any consistency.
+    #[prost(uint64, tag = "2")]
+    pub client_reads: u64,
+    /// The size of the file system of the data directory; 0 until it is measured.
+    #[prost(uint64, tag = "3")]
+    pub disk_total_bytes: u64,
+    /// The space on that file system that is available to the node.
+    #[prost(uint64, tag = "4")]
+    pub disk_free_bytes: u64,
+    /// The size of the storage engine's files.
+    #[prost(uint64, tag = "5")]
+    pub state_bytes: u64,
+    /// The size of the log's files.
+    #[prost(uint64, tag = "6")]
+    pub log_bytes: u64,
+}
+impl ::prost::Name for NodeUsage {
+    const NAME: &'static str = "NodeUsage";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.NodeUsage".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.NodeUsage".into()
+    }
+}
+/// A node's request statistics, cumulative since the process started.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Figures {
+    /// Requests that failed because of the node or its chain, not because of the request.
+    #[prost(uint64, tag = "1")]
+    pub failed: u64,
+    /// Latency histogram of linearizable reads. Bucket n counts latencies up to 64 us * 2^n, and the
+    /// last of the 20 buckets counts the rest.
+    #[prost(uint64, repeated, tag = "2")]
+    pub reads: ::prost::alloc::vec::Vec<u64>,
+    /// Latency histogram of writes, with the same buckets.
+    #[prost(uint64, repeated, tag = "3")]
+    pub writes: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for Figures {
+    const NAME: &'static str = "Figures";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.Figures".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.Figures".into()
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -8225,30 +8284,6 @@ impl ::prost::Name for Report {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.Report".into()
-    }
-}
-/// A node's request statistics, cumulative since the process started.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Figures {
-    /// Requests that failed because of the node or its chain, not because of the request.
-    #[prost(uint64, tag = "1")]
-    pub failed: u64,
-    /// Latency histogram of linearizable reads. Bucket n counts latencies up to 64 us * 2^n, and the
-    /// last of the 20 buckets counts the rest.
-    #[prost(uint64, repeated, tag = "2")]
-    pub reads: ::prost::alloc::vec::Vec<u64>,
-    /// Latency histogram of writes, with the same buckets.
-    #[prost(uint64, repeated, tag = "3")]
-    pub writes: ::prost::alloc::vec::Vec<u64>,
-}
-impl ::prost::Name for Figures {
-    const NAME: &'static str = "Figures";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.Figures".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.Figures".into()
     }
 }
 /// The settings that a node uses.

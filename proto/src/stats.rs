@@ -42,7 +42,8 @@ impl Latencies {
     }
 
     /// Returns a bucket's upper bound. For the last, unbounded bucket it returns the lower bound.
-    fn upper_bound(bucket: usize) -> Duration {
+    #[must_use]
+    pub fn upper_bound(bucket: usize) -> Duration {
         Duration::from_micros(FIRST_BUCKET_MICROS << bucket.min(LATENCY_BUCKETS - 2))
     }
 

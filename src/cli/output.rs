@@ -8,6 +8,7 @@
 use std::io::{self, BufRead, IsTerminal, Write};
 
 use base64::Engine as _;
+pub(crate) use catena_proto::range::printable;
 use comfy_table::{ContentArrangement, Table, presets};
 use serde::{Deserialize, Serialize};
 
@@ -155,25 +156,6 @@ impl JsonBytes {
             Self::Binary { base64 } => base64::engine::general_purpose::STANDARD.decode(base64),
         }
     }
-}
-
-/// Formats a key for a table or a message. Escapes invalid UTF-8, control characters and
-/// backslashes.
-pub(crate) fn printable(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len());
-    for chunk in bytes.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            if c.is_control() || c == '\\' {
-                text.extend(c.escape_default());
-            } else {
-                text.push(c);
-            }
-        }
-        for byte in chunk.invalid() {
-            text.push_str(&format!("\\x{byte:02x}"));
-        }
-    }
-    text
 }
 
 /// Quotes a word for a POSIX shell, unless it needs no quotes.

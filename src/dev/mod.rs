@@ -3,7 +3,6 @@
 //! The processes and their files are the same as in production; only the IDs, ports and directories
 //! are chosen automatically.
 
-mod app_user;
 pub(crate) mod bring_up;
 pub(crate) mod commands;
 mod create;
@@ -14,6 +13,7 @@ mod process;
 pub(crate) mod randomness;
 mod ready;
 pub(crate) mod store;
+mod users;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -85,8 +85,8 @@ pub(crate) struct Args {
     /// Write the IDs, addresses, PIDs and command lines to this JSON file once the cluster serves
     #[arg(long, value_name = "FILE", value_parser = crate::cli::arguments::path())]
     ready_file: Option<PathBuf>,
-    /// Require TLS and enforce authorization; creates a CA, certificates, an admin and an
-    /// application user in certs/ of the cluster directory
+    /// Require TLS and enforce authorization; creates a CA, certificates, an admin, an
+    /// application user and a console user in certs/ of the cluster directory
     #[arg(long)]
     secure: bool,
     /// Restart nodes and masters that exit
@@ -209,7 +209,7 @@ async fn start(
     }
 }
 
-/// Waits until every chain serves, and the application user of a secured cluster exists.
+/// Waits until every chain serves, and the users of a secured cluster exist.
 async fn until_ready(layout: &Layout, local: &LocalCluster) -> Result<(), Failure> {
     let (cluster, credentials) = (&local.cluster, local.credentials.as_ref());
     let connector = credentials.map(|it| it.admin.clone()).unwrap_or_default();
@@ -224,7 +224,7 @@ async fn until_ready(layout: &Layout, local: &LocalCluster) -> Result<(), Failur
     if cluster.masters.is_empty() {
         bring_up::sign_again(layout, cluster, &connector, &signer).await;
     }
-    app_user::provide(layout, cluster, credentials).await
+    users::provide(layout, cluster, credentials).await
 }
 
 /// Reports a child's exit, and schedules its restart under `--supervise`.

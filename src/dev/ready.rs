@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::layout::{ClusterFile, Layout, NodeEntry, write_json_atomically};
 use super::process::{CLIENT_VARIABLES, Process};
-use super::{app_user, credentials};
+use super::{credentials, users};
 use crate::cert_dir::{ca_files, identity_files};
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, export_line};
@@ -16,6 +16,8 @@ use crate::cli::output::{Output, export_line};
 pub(crate) struct Ready {
     cluster_id: String,
     endpoints: Vec<String>,
+    /// The URL of the first node's web console.
+    console: String,
     snapshot_store: String,
     masters: Vec<Entry>,
     nodes: Vec<Entry>,
@@ -33,18 +35,22 @@ struct ClientFiles {
     /// The application user, and the file with its token.
     user: &'static str,
     token_file: String,
+    /// The file with a token of the role `monitor`, which is the password of the web console.
+    console_token_file: String,
 }
 
 impl ClientFiles {
     fn new(layout: &Layout) -> Self {
         let dir = layout.certs_dir();
         let admin = identity_files(&dir, &credentials::admin());
+        let token_file = |user| users::token_file(layout, user).display().to_string();
         Self {
             ca_file: ca_files(&dir).cert.display().to_string(),
             cert_file: admin.cert.display().to_string(),
             key_file: admin.key.display().to_string(),
-            user: app_user::NAME,
-            token_file: app_user::token_file(layout).display().to_string(),
+            user: users::APP,
+            token_file: token_file(users::APP),
+            console_token_file: token_file(users::VIEWER),
         }
     }
 }
@@ -55,6 +61,7 @@ struct Entry {
     id: u64,
     addr: String,
     http: String,
+    console: String,
     /// The process ID; null while the process is not running.
     pid: Option<u32>,
     dir: String,
@@ -65,10 +72,13 @@ impl Ready {
     /// Describes the running cluster. `processes` lists the masters, then the nodes.
     pub(crate) fn new(layout: &Layout, cluster: &ClusterFile, processes: &[Process]) -> Self {
         let (masters, nodes) = processes.split_at(cluster.masters.len().min(processes.len()));
+        let scheme = if cluster.secure { "https" } else { "http" };
+        let console = |entry: &NodeEntry| format!("{scheme}://{}/", entry.http);
         let entry = |entry: &NodeEntry, process: &Process, dir: PathBuf| Entry {
             id: entry.id,
             addr: entry.addr.to_string(),
             http: entry.http.to_string(),
+            console: console(entry),
             pid: process.pid(),
             dir: dir.display().to_string(),
             cmd: process.cmd.clone(),
@@ -82,6 +92,7 @@ impl Ready {
                 .iter()
                 .map(|node| node.addr.to_string())
                 .collect(),
+            console: cluster.nodes.first().map(console).unwrap_or_default(),
             snapshot_store: super::store::url(layout),
             masters: masters
                 .map(|(it, process)| entry(it, process, layout.master_dir(it.id)))
@@ -131,9 +142,24 @@ impl Ready {
             "the data is kept; start again with the same --dir to reuse it"
         };
         let exports = self.shell_lines().join("\n");
-        let text = format!("\n{exports}\n\n{masters}{kept}; Ctrl-C stops the cluster");
+        let console = self.console_lines();
+        let text = format!("\n{exports}\n\n{console}\n{masters}{kept}; Ctrl-C stops the cluster");
         output.line(text.as_bytes())?;
         output.flush()
+    }
+
+    /// Returns the console's URL, and how to log in.
+    fn console_lines(&self) -> String {
+        let login = self.security.as_ref().map(|files| {
+            format!(
+                "\n  log in as {}; the password is the token in {}\n  the browser warns about the \
+                 certificate unless it trusts {}",
+                users::VIEWER,
+                files.console_token_file,
+                files.ca_file
+            )
+        });
+        format!("web console: {}{}", self.console, login.unwrap_or_default())
     }
 
     /// Returns the commands that point the user's shell at this cluster.

@@ -3,6 +3,7 @@
 use catena_master::raft::Fatal;
 use catena_master::runtime::{Master, MasterConfig, MasterOptions};
 use catena_platform::service::Stage;
+use catena_proto::access::Identity;
 use catena_security::Security;
 
 use super::config::master::MasterStartup;
@@ -21,6 +22,8 @@ pub(crate) async fn run(start: MasterStartup, security: Security) -> Result<(), 
         Stage::Starting,
         &format!("{what} is reading its data directory"),
     );
+    let me = Identity::Master(start.master);
+    let console = super::console(me, &start.advertise, &start.common, &security);
     let config = MasterConfig {
         cluster: start.common.cluster,
         master: start.master,
@@ -35,6 +38,7 @@ pub(crate) async fn run(start: MasterStartup, security: Security) -> Result<(), 
     };
     let mut options = MasterOptions::default();
     options.timing = start.timing;
+    options.http_routes = console;
     options.security = security;
     let starting = Master::start_with(config, options);
     let master = tokio::select! {

@@ -107,6 +107,22 @@ pub(crate) fn run(command: Command) -> Result<(), Failure> {
     }
 }
 
+/// Starts the web console of the process `me`, and returns its routes.
+fn console(
+    me: Identity,
+    advertise: &str,
+    config: &CommonConfig,
+    security: &catena_security::Security,
+) -> catena_console::Router {
+    catena_console::start(catena_console::ConsoleConfig {
+        cluster: config.cluster,
+        me,
+        addr: advertise.to_owned(),
+        masters: config.masters.clone(),
+        security: security.clone(),
+    })
+}
+
 /// Makes stderr non-blocking and, if `parent` is set, ties this process's lifetime to it.
 pub(crate) fn prepare_process(parent: Option<u32>) -> Result<(), Failure> {
     logging::start_stderr()?;

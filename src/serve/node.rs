@@ -2,6 +2,7 @@
 
 use catena_chainnode::runtime::{Fatal, Node, NodeConfig, NodeOptions, RunningNode};
 use catena_platform::service::Stage;
+use catena_proto::access::Identity;
 use catena_security::Security;
 
 use super::config::backup::BackupConfig;
@@ -26,6 +27,8 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     let mut options = NodeOptions::default();
     options.memory_budget_bytes = start.memory_budget;
     options.disk_warn_bytes = start.disk_warn;
+    let me = Identity::Node(start.node);
+    options.http_routes = super::console(me, &start.advertise, &start.common, &security);
     options.security = security;
     options.backup = start.backup.map(BackupConfig::open).transpose()?;
     let config = NodeConfig {

@@ -48,7 +48,11 @@ fn exposed_ports(config: &SecurityConfig, grpc: SocketAddr, http: SocketAddr) ->
     let data = format!("read and change the cluster's data and configuration{also}");
     let ports = [
         ("listen", grpc, data.as_str()),
-        ("http", http, "read this process's metrics and status"),
+        (
+            "http",
+            http,
+            "read this process's metrics and the cluster's status",
+        ),
     ];
     let is_exposed = |address: SocketAddr| !address.ip().to_canonical().is_loopback();
     let exposed = ports.iter().filter(|(_, address, _)| is_exposed(*address));

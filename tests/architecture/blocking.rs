@@ -12,6 +12,7 @@ use crate::{assert_none, repository};
 const CHECKED: &[&str] = &[
     "chainnode/src/runtime",
     "client/src",
+    "console/src",
     "daemon/src",
     "master/src",
     "snapshots/src",

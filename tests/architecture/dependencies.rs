@@ -88,6 +88,17 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
         ],
     ),
     (
+        "catena-console",
+        "console",
+        &[
+            "catena-proto",
+            "catena-security",
+            "catena-daemon",
+            "catena-transport",
+            "catena-client",
+        ],
+    ),
+    (
         "catena-bench",
         "bench",
         &["catena-platform", "catena-proto", "catena-client"],
@@ -106,6 +117,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
             "catena-master",
             "catena-chainnode",
             "catena-client",
+            "catena-console",
             "catena-bench",
             "catena-jepsen",
             "catena-daemon",

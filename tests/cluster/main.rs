@@ -19,6 +19,7 @@ mod certificates;
 mod cli;
 mod cli_data;
 mod compaction;
+mod console;
 mod control_loop;
 mod corruption;
 mod costs;

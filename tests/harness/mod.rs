@@ -48,6 +48,9 @@ pub(crate) use self::waiting::{WAIT_TIMEOUT, wait_until};
 pub(crate) struct Ready {
     pub(crate) cluster_id: String,
     pub(crate) endpoints: Vec<String>,
+    /// Absent in the previous release.
+    #[serde(default)]
+    pub(crate) console: String,
     pub(crate) snapshot_store: String,
     pub(crate) masters: Vec<Process>,
     pub(crate) nodes: Vec<Process>,

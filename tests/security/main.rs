@@ -13,6 +13,7 @@ mod harness;
 mod certificates;
 mod client;
 mod cluster;
+mod console;
 mod errors;
 mod grants;
 mod revocation;

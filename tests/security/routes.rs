@@ -77,9 +77,15 @@ fn grpc_methods() -> BTreeSet<(String, bool)> {
 /// Returns the first argument of every `.route(` in the daemons' source code.
 fn http_paths() -> BTreeSet<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut left = ["chainnode/src", "master/src", "daemon/src", "transport/src"]
-        .map(|dir| root.join(dir))
-        .to_vec();
+    let mut left = [
+        "chainnode/src",
+        "console/src",
+        "master/src",
+        "daemon/src",
+        "transport/src",
+    ]
+    .map(|dir| root.join(dir))
+    .to_vec();
     let mut paths = BTreeSet::new();
     while let Some(path) = left.pop() {
         if let Ok(entries) = path.read_dir() {

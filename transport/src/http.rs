@@ -5,10 +5,11 @@ use std::io;
 use axum::Router;
 use axum::extract::connect_info::Connected;
 use axum::extract::{ConnectInfo, Request, State};
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::serve::IncomingStream;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use catena_proto::access::{self, Rule};
 use catena_proto::errors::{Reason, Refusal};
 use catena_security::{AuthMode, Caller, Security};
@@ -38,8 +39,13 @@ async fn gate(
     let Some(rule) = access::http_rule(request.uri().path()) else {
         return StatusCode::NOT_FOUND.into_response();
     };
+    // A browser adds Basic credentials to requests that other sites trigger too, so only the
+    // read-only console accepts them.
+    let is_console = access::is_console_path(request.uri().path());
+    let is_basic = is_console && basic_to_bearer(request.headers_mut());
     let caller = match connection.admit(&security, rule, request.headers()) {
         Ok(caller) => caller,
+        Err(refusal) if is_console => return refuse_browser(&refusal, is_basic),
         Err(refusal) => return refuse(&refusal),
     };
     request.headers_mut().remove(access::AUTHORIZATION_HEADER);
@@ -54,6 +60,37 @@ async fn gate(
 
 fn is_stranger(security: &Security, caller: &Caller) -> bool {
     security.auth() == AuthMode::Enforce && caller.identity().is_none()
+}
+
+/// Replaces HTTP Basic credentials with their password as a bearer token, and ignores the user
+/// name. Returns true if the request had such credentials.
+fn basic_to_bearer(headers: &mut HeaderMap) -> bool {
+    let value = headers.get(header::AUTHORIZATION);
+    let parts = value.and_then(|value| value.to_str().ok()?.split_once(' '));
+    let Some((_, encoded)) = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic"))
+    else {
+        return false;
+    };
+    let decoded = BASE64_STANDARD.decode(encoded.trim()).unwrap_or_default();
+    let password = decoded.splitn(2, |byte| *byte == b':').nth(1);
+    let bearer = [b"Bearer ", password.unwrap_or_default().trim_ascii()].concat();
+    // Anything unusable is refused as a malformed token.
+    let bearer = HeaderValue::from_bytes(&bearer).unwrap_or(HeaderValue::from_static("Bearer "));
+    headers.insert(header::AUTHORIZATION, bearer);
+    true
+}
+
+/// Refuses a request for the console, and makes a browser ask for a token. A token that lacks the
+/// role gets the challenge too: after a 403, the browser would keep sending that token.
+fn refuse_browser(refusal: &Refusal, is_basic: bool) -> Response {
+    let lacks_role = is_basic && refusal.reason == Reason::PermissionDenied;
+    if refusal.reason != Reason::Unauthenticated && !lacks_role {
+        return refuse(refusal);
+    }
+    let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"Catena console\"")];
+    let help = "log in with any user name and, as the password, a token with the role `monitor`";
+    let text = format!("{refusal}\n{help}\n");
+    (StatusCode::UNAUTHORIZED, challenge, text).into_response()
 }
 
 fn refuse(refusal: &Refusal) -> Response {

@@ -108,6 +108,8 @@ pub struct MasterOptions {
     pub timing: Timing,
     /// The certificates and access checks; the default is plaintext without authorization.
     pub security: Security,
+    /// Further routes of the HTTP port. Each path needs a rule in `catena_proto::access`.
+    pub http_routes: axum::Router,
 }
 
 /// The way in which a master with an empty data directory starts.
@@ -222,7 +224,11 @@ impl Master {
         config: MasterConfig,
         options: MasterOptions,
     ) -> Result<RunningMaster, StartError> {
-        let MasterOptions { timing, security } = options;
+        let MasterOptions {
+            timing,
+            security,
+            http_routes,
+        } = options;
         let (beginning, bootstrap) = resolve_start_mode(&config, &security)?;
         let store = config
             .snapshot_store
@@ -273,7 +279,7 @@ impl Master {
         let leader = essential::spawn("leader", leader.run());
         let probed = Arc::clone(&context);
         let health = Health::new(move || http::readiness(&probed), context.stop.subscribe());
-        let routes = http::routes(&context, inbox.clone());
+        let routes = http::routes(&context, inbox.clone()).merge(http_routes);
         catena_daemon::http::start(http_socket, pool, security, routes, health.clone())
             .await
             .map_err(|why| StartError::Listen { addr: http, why })?;

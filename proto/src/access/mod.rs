@@ -13,7 +13,7 @@ mod token;
 pub use self::change::{AccessChange, AccessError};
 pub use self::identity::{Identity, Name, NameError, SessionOwner};
 pub use self::rights::{Action, Denied, Rights};
-pub use self::routes::{GRPC_ROUTES, Route, Rule, grpc_route, http_rule};
+pub use self::routes::{GRPC_ROUTES, Route, Rule, grpc_route, http_rule, is_console_path};
 pub use self::table::{
     ADMIN_ROLE, AccessTable, AccessVersion, Grant, MONITOR_ROLE, Role, TABLE_BYTES_MAX, TOKENS_MAX,
     User,

@@ -12,7 +12,7 @@ pub enum Rule {
     Authenticated,
     /// A user or admin, directly or through a forwarding node. The handler checks the keys.
     Data,
-    /// As `Monitor`, and also nodes and masters, which use status calls to detect duplicates.
+    /// As `Monitor`, and also nodes and masters, which detect duplicates and serve the console.
     Status,
     /// An admin, or a user with the role `monitor`.
     Monitor,
@@ -116,10 +116,10 @@ routes! {
     "/catena.v1.Admin/NodeStatus" Status;
     "/catena.v1.Admin/MasterStatus" Status;
     "/catena.v1.Admin/MeasureReplicas" Monitor;
-    "/catena.v1.Admin/Why" Monitor;
-    "/catena.v1.Admin/Events" Monitor stream;
+    "/catena.v1.Admin/Why" Status;
+    "/catena.v1.Admin/Events" Status stream;
     "/catena.v1.Admin/ListSettings" Monitor;
-    "/catena.v1.Admin/RolloutStatus" Monitor;
+    "/catena.v1.Admin/RolloutStatus" Status;
     "/catena.v1.Admin/ChangeChain" Admin;
     "/catena.v1.Admin/ChangeNode" Admin;
     "/catena.v1.Admin/SwitchController" Admin;
@@ -157,7 +157,14 @@ pub fn http_rule(path: &str) -> Option<Rule> {
     match path {
         "/livez" | "/readyz" => Some(Rule::Open),
         "/metrics" => Some(Rule::Monitor),
+        _ if is_console_path(path) => Some(Rule::Monitor),
         _ if path.starts_with("/debug/") => Some(Rule::Admin),
         _ => None,
     }
+}
+
+/// Returns true if a path on the HTTP port belongs to the web console.
+#[must_use]
+pub fn is_console_path(path: &str) -> bool {
+    path == "/" || path.starts_with("/console/")
 }

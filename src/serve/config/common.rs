@@ -37,8 +37,8 @@ pub(crate) struct CommonFlags {
     /// --listen]
     #[arg(long, env = "CATENA_ADVERTISE", value_name = "ADDR", value_parser = address::parse)]
     pub(crate) advertise: Option<String>,
-    /// Address to listen on for /livez, /readyz and /metrics [default: 127.0.0.1:7402 for a node,
-    /// 127.0.0.1:7502 for a master]
+    /// Address to listen on for the web console, /livez, /readyz and /metrics [default:
+    /// 127.0.0.1:7402 for a node, 127.0.0.1:7502 for a master]
     #[arg(long, env = "CATENA_HTTP", value_name = "ADDR", value_parser = address::listen)]
     pub(crate) http: Option<SocketAddr>,
     /// Comma-separated HOST:PORT addresses of the masters; optional for a node. A new cluster's

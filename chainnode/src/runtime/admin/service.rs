@@ -10,6 +10,7 @@ use tonic::{Request, Response, Status};
 
 use crate::runtime::base::clock;
 use crate::runtime::base::identity::{AdvertisedInfo, NodeIdentity};
+use crate::runtime::base::metrics::Metrics;
 use crate::runtime::control::alarms;
 use crate::runtime::peer::duplicates::{self, Duplicates};
 use crate::runtime::state::lifecycle::Lifecycle;
@@ -34,6 +35,7 @@ pub(crate) struct AdminContext {
     pub(crate) corruption: Arc<CorruptRows>,
     pub(crate) backup: Option<Arc<Shipper>>,
     pub(crate) duplicates: Arc<Duplicates>,
+    pub(crate) metrics: Arc<Metrics>,
 }
 
 /// The `Admin` service.
@@ -91,6 +93,7 @@ impl wire::admin_server::Admin for AdminService {
             uptime_ms: u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX),
             masters: self.masters.clone(),
             settings_version: ctx.settings.get().version.get(),
+            usage: Some(usage(ctx)),
         });
         *response.metadata_mut() =
             duplicates::on_status(ctx.identity.node, &ctx.duplicates, &ctx.lifecycle, &request);
@@ -220,6 +223,19 @@ impl AdminService {
         Status::unimplemented(format!(
             "this is node {node}, not a master: send the request to a master"
         ))
+    }
+}
+
+fn usage(ctx: &AdminContext) -> wire::NodeUsage {
+    let space = ctx.space.measured();
+    let log_bytes = ctx.space.log.lock().bytes;
+    wire::NodeUsage {
+        requests: Some(ctx.metrics.stats.snapshot().into()),
+        client_reads: ctx.metrics.reads.get(),
+        disk_total_bytes: space.total_bytes,
+        disk_free_bytes: space.free_bytes,
+        state_bytes: ctx.storage.engine.disk_usage().disk_bytes,
+        log_bytes,
     }
 }
 

@@ -83,6 +83,8 @@ pub struct NodeOptions {
     pub security: catena_security::Security,
     /// The store and schedule of the continuous backup; the default is none.
     pub backup: Option<(catena_backup::BackupStore, catena_backup::ship::Options)>,
+    /// Further routes of the HTTP port. Each path needs a rule in `catena_proto::access`.
+    pub http_routes: axum::Router,
 }
 
 /// The reason why a node did not start.
@@ -253,7 +255,9 @@ impl Node {
         tasks::start_background(&parts, &configs, store, config.masters.clone());
 
         let (stop, stopping) = watch::channel(false);
-        let health = services::start_http(&parts, &configs, http_socket, stopping.clone()).await?;
+        let routes = limits.http_routes;
+        let health =
+            services::start_http(&parts, &configs, http_socket, routes, stopping.clone()).await?;
         let server = services::serve_grpc(&parts, configs, config.masters, grpc, health, stopping);
         let server = essential::spawn("grpc server", server);
         threads.push(tasks::start_spare_thread(&parts, options)?);

@@ -39,6 +39,7 @@ pub(super) async fn start_http(
     parts: &Components,
     configs: &Arc<ConfigStore>,
     socket: TcpListener,
+    extra_routes: axum::Router,
     stop: watch::Receiver<bool>,
 ) -> Result<Health, StartError> {
     let probed = ReadinessContext {
@@ -70,7 +71,7 @@ pub(super) async fn start_http(
         socket,
         listener::http_pool(),
         parts.security.clone(),
-        routes,
+        routes.merge(extra_routes),
         health.clone(),
     )
     .await
@@ -131,6 +132,7 @@ pub(super) fn serve_grpc(
         corruption: Arc::clone(&parts.corruption),
         backup: parts.backup.clone(),
         duplicates: Arc::clone(&parts.duplicates),
+        metrics: Arc::clone(&parts.metrics),
     });
     let admin = wire::admin_server::AdminServer::new(AdminService { ctx, masters });
     let server = catena_transport::server()

@@ -72,8 +72,10 @@ impl ClusterView {
             ProcessStatus::Node(node) => node.config.as_ref(),
             ProcessStatus::Master(master) => master.config.as_ref(),
         });
+        // Among equals, a complete config wins over one that the caller has trimmed to save memory.
+        let position = |c: &wire::ClusterConfig| c.position.map(|p| (p.generation, p.version));
         let config = configs
-            .max_by_key(|c| c.position.map_or((0, 0), |p| (p.generation, p.version)))
+            .max_by_key(|c| (position(c).unwrap_or_default(), c.nodes.len()))
             .cloned()
             .unwrap_or_default();
         Ok(Self {

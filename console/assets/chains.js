@@ -1,0 +1,140 @@
+// The data plane: an overview of all shards, and one page of chains from head to tail.
+
+import { h, show } from "./dom.js";
+import { UNKNOWN, bytes, count, duration } from "./format.js";
+import { SYMBOLS, badge, paged, problemsFirst, symbol, table, toneOf } from "./widgets.js";
+
+/** @import { Chain, Learner, Member, State, Transfer } from "./types.js" */
+
+const PAGE_SIZE = 10;
+/** With more shards, a cell of the overview stands for several and shows the worst. */
+const CELLS_MAX = 1024;
+
+/**
+ * @param {State} state
+ * @param {string} query
+ */
+export function showChains({ chains }, query) {
+  const terms = query.toLowerCase().split(/\s+/).filter(Boolean);
+  const matching = chains.filter((chain) => terms.every((term) => matches(chain, term)));
+  const { items, pager } = paged("chains", problemsFirst(matching, urgency), PAGE_SIZE);
+  const empty = chains.length > 0 ? "No chain matches the filter." : "There are no chains yet.";
+  show("overview", chains.length > PAGE_SIZE && overview(chains, new Set(matching)));
+  show(
+    "chains",
+    table(["Shard", "#Epoch", "Chain", "#Lag", "State"], items.map(row)),
+    pager,
+    items.length === 0 && h("p", "note", empty),
+  );
+}
+
+/**
+ * Ranks a healthy chain with a transfer before the idle ones.
+ * @param {Chain} chain
+ */
+function urgency(chain) {
+  const tone = toneOf(chain.state);
+  return tone === "ok" && chain.learners.length > 0 ? "busy" : tone;
+}
+
+/**
+ * @param {Chain} chain
+ * @param {string} term In lower case.
+ */
+function matches(chain, term) {
+  const [, field, value] = /^(shard|node):(\d*)$/.exec(term) ?? [];
+  if (field && !value) return true;
+  if (field === "shard") return String(chain.shard) === value;
+  if (field === "node") return [...chain.members, ...chain.learners].some((m) => m.node === value);
+  const texts = [chain.state, chain.start, chain.end ?? "", chain.why];
+  return String(chain.shard) === term || texts.some((text) => text.toLowerCase().includes(term));
+}
+
+/**
+ * The cells are a shortcut for the mouse. The keyboard reaches the same chains through the filter.
+ * @param {Chain[]} chains
+ * @param {Set<Chain>} matching
+ */
+function overview(chains, matching) {
+  const size = Math.ceil(chains.length / CELLS_MAX);
+  const cells = Array.from({ length: Math.ceil(chains.length / size) }, (_, at) => {
+    const group = chains.slice(at * size, (at + 1) * size);
+    const worst = /** @type {Chain} */ (problemsFirst(group, urgency)[0]);
+    const tone = urgency(worst);
+    const attributes = {
+      class: `cell ${tone}${group.some((chain) => matching.has(chain)) ? "" : " filtered"}`,
+      title: `shard ${worst.shard}: ${worst.state}`,
+      "data-query": `shard:${worst.shard}`,
+    };
+    return h("span", attributes, tone !== "ok" && SYMBOLS[tone]);
+  });
+  const label = `${count(chains.length)} shards in key order, ${size} per cell`;
+  return h("div", { class: "cells", role: "img", "aria-label": label, title: label }, cells);
+}
+
+/** @param {Chain} chain */
+function row(chain) {
+  const key = (/** @type {string} */ text) => h("bdi", { title: text }, text);
+  const [start, end] = [chain.start ? key(chain.start) : "−∞", chain.end ? key(chain.end) : "+∞"];
+  const replicas = [...chain.members.map(member), ...chain.learners.map(learner)];
+  return h(
+    "tr",
+    { "data-shard": chain.shard },
+    h(
+      "th",
+      { scope: "row" },
+      h("span", "shard", String(chain.shard)),
+      h("span", "range note", "[", start, ", ", end, ")"),
+    ),
+    h("td", "number epoch", String(chain.epoch)),
+    h("td", "wide", h("ol", "chain", replicas), chain.why && h("p", "reason", chain.why)),
+    h("td", { class: "number lag", title: "Records that are not committed" }, count(chain.lag)),
+    h("td", "", badge(chain.state)),
+  );
+}
+
+/** @param {Member} it */
+function member(it) {
+  if (it.last_seq === null) return replica("bad", it.node, it.role, "no response");
+  const position = `seq ${count(it.last_seq)}`;
+  if (it.in_sync) return replica("ok", it.node, it.role, position);
+  const done = it.transfer?.all_bytes ? it.transfer.bytes / it.transfer.all_bytes : null;
+  const text = it.transfer ? transfer(done, it.transfer) : `not in sync, ${position}`;
+  return replica("warn", it.node, it.role, text);
+}
+
+/** @param {Learner} it */
+function learner(it) {
+  return replica("busy", it.node, "learner", transfer(it.progress, it.transfer));
+}
+
+/**
+ * @param {import("./widgets.js").Tone} tone
+ * @param {string} node
+ * @param {string} role
+ * @param {string | Element} detail
+ */
+function replica(tone, node, role, detail) {
+  const name = h("strong", "id", `node ${node}`);
+  return h(
+    "li",
+    `member ${tone} ${role}`,
+    h("p", "heading", tone !== "ok" && symbol(tone), name, h("span", "role", role)),
+    h("p", "note", detail),
+  );
+}
+
+/**
+ * @param {number | null} done From 0 to 1.
+ * @param {Transfer | null} it
+ */
+function transfer(done, it) {
+  const parts = [
+    done !== null && `${Math.floor(Math.min(done, 1) * 100)}%`,
+    it && done === null && bytes(it.bytes),
+    it && `${bytes(it.bytes_per_s)}/s`,
+    it && it.left_ms !== null && `${duration(it.left_ms)} left`,
+  ];
+  const bar = h("progress", { value: done, "aria-label": "Transfer" });
+  return h("span", "transfer", bar, parts.filter(Boolean).join(" · ") || UNKNOWN);
+}

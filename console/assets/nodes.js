@@ -1,0 +1,61 @@
+// The table of nodes: state, config versions, requests and disk use.
+
+import { h, show } from "./dom.js";
+import { UNKNOWN, bytes, count, rate } from "./format.js";
+import { badge, paged, problemsFirst, symbol, table, toneOf } from "./widgets.js";
+
+/** @import { Disk, State, StorageNode } from "./types.js" */
+
+const PAGE_SIZE = 10;
+const HEADERS = [
+  "Node", "State", "#Sent", "#Acked", "#Effective", "#Settings", "#Reads/s", "#Writes/s", "Disk",
+];
+
+/** @param {State} state */
+export function showNodes(state) {
+  const { items, pager } = paged("nodes", problemsFirst(state.nodes, urgency), PAGE_SIZE);
+  show("nodes", table(HEADERS, items.map((node) => row(node, state.config_version))), pager);
+}
+
+/** @param {StorageNode} node */
+function urgency(node) {
+  if (!node.responds) return "bad";
+  return node.state === "up" && node.why ? "warn" : toneOf(node.state);
+}
+
+/**
+ * @param {StorageNode} node
+ * @param {number} newest The newest config version.
+ */
+function row(node, newest) {
+  /** @param {number | null} value */
+  const version = (value) => {
+    const isBehind = value !== null && value < newest;
+    const title = isBehind ? `behind version ${newest}` : null;
+    return h("td", { class: "number", title }, isBehind && symbol("warn"), count(value));
+  };
+  const facts = [node.addr, node.zone && `zone ${node.zone}`, node.program].filter(Boolean);
+  return h(
+    "tr",
+    "",
+    h("th", { scope: "row" }, `node ${node.id}`, h("bdi", "facts note", facts.join(" · "))),
+    h("td", "", badge(node.state), !node.responds && h("p", "reason", "no response")),
+    [node.sent, node.acked, node.effective].map(version),
+    h("td", "number", count(node.settings)),
+    h("td", "number", rate(node.rates?.reads ?? null)),
+    h("td", "number", rate(node.rates?.writes ?? null)),
+    h("td", "disk", node.disk ? disk(node.disk) : UNKNOWN),
+  );
+}
+
+/** @param {Disk} it */
+function disk(it) {
+  const used = 1 - it.free_bytes / it.total_bytes;
+  const tone = it.alarm ? toneOf(it.alarm) : "ok";
+  const title = `${Math.round(used * 100)}% of ${bytes(it.total_bytes)} used`;
+  const meter = h("meter", { class: tone, value: used, title, "aria-label": title });
+  return [
+    h("p", "heading", meter, it.alarm && badge(it.alarm), `${bytes(it.free_bytes)} free`),
+    h("p", "note", `state ${bytes(it.state_bytes)} · log ${bytes(it.log_bytes)}`),
+  ];
+}

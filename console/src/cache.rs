@@ -1,0 +1,53 @@
+//! The only link between browsers and the collector: the latest result, and the demand for a newer
+//! one.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_daemon::clock;
+use catena_proto::time::Mono;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// The result of one collection.
+#[derive(Clone, Debug)]
+pub(crate) struct Collected {
+    /// The JSON document.
+    pub(crate) json: Bytes,
+    /// The time at which the collection ended.
+    pub(crate) at: Mono,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Cache {
+    latest: Mutex<Option<Collected>>,
+    /// Holds at most one permit, so any number of requests cause one collection.
+    demand: Notify,
+}
+
+impl Cache {
+    /// Returns the latest result, and asks for a newer one.
+    pub(crate) fn read(&self) -> Option<Collected> {
+        self.demand.notify_one();
+        self.latest.lock().clone()
+    }
+
+    /// Resolves once there has been a read since the last call.
+    pub(crate) async fn demanded(&self) {
+        self.demand.notified().await;
+    }
+
+    /// Like [`Self::demanded`], but returns false if there is no read within `timeout`.
+    pub(crate) async fn is_demanded_within(&self, timeout: Duration) -> bool {
+        tokio::time::timeout(timeout, self.demanded()).await.is_ok()
+    }
+
+    pub(crate) fn publish(&self, json: Bytes) {
+        let at = clock::now();
+        *self.latest.lock() = Some(Collected { json, at });
+    }
+
+    pub(crate) fn clear(&self) {
+        *self.latest.lock() = None;
+    }
+}

@@ -1,0 +1,229 @@
+//! One round of status requests: to this process and its masters, then to every process that they
+//! name. Its concurrency, duration and memory are bounded.
+//!
+//! The SDK's `ClusterMonitor` is not used for the requests, because a daemon dials through
+//! `catena_transport`: with its own certificate and TLS mode, and without blocking on DNS.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_client::admin::ProcessStatus;
+use catena_proto::access::Identity;
+use catena_proto::limits::{CONFIG_BYTES_MAX, MASTERS_MAX};
+use catena_proto::wire::{self, admin_client::AdminClient};
+use catena_security::Peer;
+use catena_transport::Keepalive;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use crate::ConsoleConfig;
+use crate::schedule::Backoff;
+
+/// The time limit of one call, including its connection. A hung process delays a round this long.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time limit of a round, which matters when many processes hang.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(8);
+/// Maximum concurrent requests. Each holds a socket and a copy of the config.
+pub(crate) const IN_FLIGHT_MAX: usize = 32;
+/// Maximum connections that stay open between rounds, which saves their TLS handshakes.
+const CONNECTIONS_KEPT_MAX: usize = 64;
+/// A connection is closed when a call on it fails, so it needs no prompt pings.
+const KEEPALIVE: Keepalive = Keepalive {
+    connect_timeout: CALL_TIMEOUT,
+    interval: Duration::from_secs(30),
+    timeout: Duration::from_secs(10),
+};
+
+pub(crate) type Admin = AdminClient<Channel>;
+/// The status of each address, or the reason why there is none.
+pub(crate) type Responses = BTreeMap<String, Result<ProcessStatus, String>>;
+
+/// The connections and backoffs that outlast a round, by address.
+pub(crate) struct Poller {
+    config: ConsoleConfig,
+    connections: BTreeMap<String, Admin>,
+    /// Only masters have one. A node that is back in its chains must not be drawn as down.
+    backoffs: BTreeMap<String, Backoff>,
+}
+
+impl Poller {
+    pub(crate) const fn new(config: ConsoleConfig) -> Self {
+        Self {
+            config,
+            connections: BTreeMap::new(),
+            backoffs: BTreeMap::new(),
+        }
+    }
+
+    /// Requests the status of every process that can be discovered.
+    pub(crate) async fn poll(&mut self) -> Responses {
+        let mut round = Round::default();
+        let me = match self.config.me {
+            Identity::Master(_) => Peer::AnyMaster,
+            _ => Peer::AnyNode,
+        };
+        round.add(&self.config.addr, me);
+        for addr in &self.config.masters {
+            round.add(addr, Peer::AnyMaster);
+        }
+        // After a timeout, the remaining addresses keep the reason that `Round::add` gave them.
+        let _ = tokio::time::timeout(ROUND_TIMEOUT, self.run(&mut round)).await;
+        let responses = round.responses;
+        self.backoffs.retain(|addr, _| responses.contains_key(addr));
+        self.connections
+            .retain(|addr, _| responses.get(addr).is_some_and(Result::is_ok));
+        responses
+    }
+
+    async fn run(&mut self, round: &mut Round) {
+        let cluster = Bytes::copy_from_slice(&self.config.cluster.to_bytes());
+        let mut in_flight = FuturesUnordered::new();
+        loop {
+            while in_flight.len() < IN_FLIGHT_MAX
+                && let Some((addr, peer)) = round.queued.pop_front()
+            {
+                let skipped = self.backoffs.get_mut(&addr).and_then(Backoff::skip);
+                match skipped.map_or_else(|| self.admin(&addr, peer), Err) {
+                    Ok(admin) => {
+                        let pending = status(admin, peer, cluster.clone());
+                        in_flight.push(async move { (addr, peer, pending.await) });
+                    }
+                    Err(why) => round.record(addr, Err(why)),
+                }
+            }
+            let Some((addr, peer, response)) = in_flight.next().await else {
+                return;
+            };
+            if peer == Peer::AnyMaster {
+                let backoff = self.backoffs.entry(addr.clone()).or_default();
+                backoff.record(response.as_ref().err());
+            }
+            round.record(addr, response);
+        }
+    }
+
+    /// Returns a client for the process at `addr`, which connects when it is used.
+    pub(crate) fn admin(&mut self, addr: &str, peer: Peer) -> Result<Admin, String> {
+        if let Some(admin) = self.connections.get(addr) {
+            return Ok(admin.clone());
+        }
+        let endpoint = catena_transport::endpoint(addr, KEEPALIVE);
+        let endpoint = endpoint.map_err(|why| catena_transport::root_cause(&why))?;
+        let channel = catena_transport::lazy_channel(&endpoint, &self.config.security, peer);
+        let admin = AdminClient::new(channel).max_decoding_message_size(CONFIG_BYTES_MAX);
+        if peer == Peer::AnyMaster || self.connections.len() < CONNECTIONS_KEPT_MAX {
+            self.connections.insert(addr.to_owned(), admin.clone());
+        }
+        Ok(admin)
+    }
+}
+
+/// Runs a call with its time limit, and describes a failure.
+pub(crate) async fn call<T>(pending: impl Future<Output = Result<T, Status>>) -> Result<T, String> {
+    let result = tokio::time::timeout(CALL_TIMEOUT, pending).await;
+    let result = result.map_err(|_| format!("no response within {CALL_TIMEOUT:?}"))?;
+    result.map_err(|status| match std::error::Error::source(&status) {
+        Some(source) => catena_transport::root_cause(source),
+        None => status.message().to_owned(),
+    })
+}
+
+async fn status(mut admin: Admin, peer: Peer, cluster_id: Bytes) -> Result<ProcessStatus, String> {
+    Ok(if peer == Peer::AnyMaster {
+        let response = call(admin.master_status(wire::MasterStatusRequest { cluster_id })).await?;
+        ProcessStatus::Master(Box::new(response.into_inner()))
+    } else {
+        let response = call(admin.node_status(wire::NodeStatusRequest { cluster_id })).await?;
+        ProcessStatus::Node(Box::new(response.into_inner()))
+    })
+}
+
+/// The progress of one round.
+#[derive(Default)]
+pub(crate) struct Round {
+    pub(crate) responses: Responses,
+    pub(crate) queued: VecDeque<(String, Peer)>,
+    /// The generation and version of the newest config so far, and the address that sent it.
+    newest: Option<((u64, u64), String)>,
+}
+
+impl Round {
+    /// Queues an address, unless it is known. Masters go first, so that hung nodes cannot hide them.
+    fn add(&mut self, addr: &str, peer: Peer) {
+        if addr.is_empty() || self.responses.contains_key(addr) {
+            return;
+        }
+        let unanswered = format!("no response within the console's limit of {ROUND_TIMEOUT:?}");
+        self.responses.insert(addr.to_owned(), Err(unanswered));
+        match peer {
+            Peer::AnyMaster => self.queued.push_front((addr.to_owned(), peer)),
+            _ => self.queued.push_back((addr.to_owned(), peer)),
+        }
+    }
+
+    pub(crate) fn record(&mut self, addr: String, mut response: Result<ProcessStatus, String>) {
+        if let Ok(status) = &mut response {
+            let (config, members) = match &*status {
+                ProcessStatus::Node(node) => (node.config.as_ref(), &[][..]),
+                ProcessStatus::Master(master) => (master.config.as_ref(), &master.masters[..]),
+            };
+            // One more than the maximum is listed while a master is being replaced.
+            for master in members.iter().take(MASTERS_MAX + 1) {
+                self.add(&master.addr, Peer::AnyMaster);
+            }
+            if !config.is_some_and(|config| self.adopt(&addr, config)) {
+                trim(status);
+            }
+        }
+        self.responses.insert(addr, response);
+    }
+
+    /// Returns true if `config` is the newest so far, and then queues its processes.
+    fn adopt(&mut self, addr: &str, config: &wire::ClusterConfig) -> bool {
+        let position = config.position.unwrap_or_default();
+        let position = (position.generation, position.version);
+        if self.newest.as_ref().is_some_and(|it| it.0 >= position) {
+            return false;
+        }
+        if let Some((_, older)) = self.newest.replace((position, addr.to_owned()))
+            && let Some(Ok(status)) = self.responses.get_mut(&older)
+        {
+            trim(status);
+        }
+        for master in config.masters.iter().take(MASTERS_MAX + 1) {
+            self.add(&master.addr, Peer::AnyMaster);
+        }
+        for node in &config.nodes {
+            self.add(&node.addr, Peer::AnyNode);
+        }
+        true
+    }
+}
+
+/// Reduces the config in a status to its version and the node's own chains, which is all that the
+/// summary needs of it. Otherwise a round would hold one whole config per process.
+fn trim(status: &mut ProcessStatus) {
+    let (config, node) = match status {
+        ProcessStatus::Node(node) => (&mut node.config, Some(node.node_id)),
+        ProcessStatus::Master(master) => (&mut master.config, None),
+    };
+    let Some(config) = config else { return };
+    (config.nodes, config.learners) = (Vec::new(), Vec::new());
+    config
+        .chains
+        .retain(|chain| chain.members.iter().any(|it| Some(it.node_id) == node));
+    match status {
+        ProcessStatus::Node(node) => detach(&mut **node),
+        ProcessStatus::Master(master) => detach(&mut **master),
+    }
+}
+
+/// Copies a message. Its decoded bytes share the buffer of the whole response, and keep it alive.
+fn detach<M: prost::Message + Default>(message: &mut M) {
+    if let Ok(copy) = M::decode(Bytes::from(message.encode_to_vec())) {
+        *message = copy;
+    }
+}

@@ -1,0 +1,119 @@
+//! Throughput and latency over time, from the differences of the nodes' cumulative counters. No I/O.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use catena_client::admin::ClusterView;
+use catena_proto::stats::{Latencies, RequestStats};
+use catena_proto::wire;
+
+/// The samples in a plot: two minutes at the shortest interval.
+const SAMPLES_MAX: usize = 120;
+
+/// Requests per second.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct Rates {
+    pub(crate) reads: f64,
+    pub(crate) writes: f64,
+    pub(crate) failed: f64,
+}
+
+/// The whole cluster's requests between two collections.
+#[derive(Clone, Debug)]
+pub(crate) struct Sample {
+    /// The Unix time in milliseconds.
+    pub(crate) at_ms: u64,
+    pub(crate) rates: Rates,
+    /// The median and the 99th percentile in milliseconds; `None` without requests.
+    pub(crate) read_ms: [Option<f64>; 2],
+    pub(crate) write_ms: [Option<f64>; 2],
+}
+
+/// One node's counters at one moment.
+#[derive(Clone, Debug)]
+struct Counters {
+    incarnation: u64,
+    uptime_ms: u64,
+    client_reads: u64,
+    stats: RequestStats,
+}
+
+impl Counters {
+    fn of(status: &wire::NodeStatusResponse) -> Option<Self> {
+        let usage = status.usage.as_ref()?;
+        Some(Self {
+            incarnation: status.incarnation,
+            uptime_ms: status.uptime_ms,
+            client_reads: usage.client_reads,
+            stats: usage.requests.clone()?.try_into().ok()?,
+        })
+    }
+
+    /// Returns the requests since `earlier`, by the node's own clock. `None` across a restart.
+    fn since(&self, earlier: &Self) -> Option<(Rates, RequestStats)> {
+        if self.incarnation != earlier.incarnation || self.uptime_ms <= earlier.uptime_ms {
+            return None;
+        }
+        let rate = |count: u64| count as f64 * 1000.0 / (self.uptime_ms - earlier.uptime_ms) as f64;
+        let stats = self.stats.since(&earlier.stats);
+        let rates = Rates {
+            reads: rate(self.client_reads.saturating_sub(earlier.client_reads)),
+            writes: rate(stats.writes.total()),
+            failed: rate(stats.failed),
+        };
+        Some((rates, stats))
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Traffic {
+    /// Oldest first.
+    pub(crate) samples: VecDeque<Sample>,
+    /// The latest rates by node.
+    pub(crate) nodes: BTreeMap<u64, Rates>,
+    previous: BTreeMap<u64, Counters>,
+}
+
+impl Traffic {
+    /// Adds a sample for the nodes that responded in this collection and in the last.
+    pub(crate) fn record(&mut self, at_ms: u64, view: &ClusterView) {
+        let statuses = view.nodes.values().flat_map(|node| &node.status);
+        let counters = statuses.filter_map(|it| Some((it.node_id, Counters::of(it)?)));
+        let previous = std::mem::replace(&mut self.previous, counters.collect());
+        let (mut sum, mut all) = (Rates::default(), RequestStats::default());
+        self.nodes.clear();
+        for (node, counters) in &self.previous {
+            if let Some((rates, stats)) = previous.get(node).and_then(|it| counters.since(it)) {
+                self.nodes.insert(*node, rates);
+                sum.reads += rates.reads;
+                sum.writes += rates.writes;
+                sum.failed += rates.failed;
+                all = all.plus(&stats);
+            }
+        }
+        if self.nodes.is_empty() {
+            return;
+        }
+        if self.samples.len() == SAMPLES_MAX {
+            self.samples.pop_front();
+        }
+        self.samples.push_back(Sample {
+            at_ms,
+            rates: sum,
+            read_ms: [0.5, 0.99].map(|rank| quantile_ms(&all.reads, rank)),
+            write_ms: [0.5, 0.99].map(|rank| quantile_ms(&all.writes, rank)),
+        });
+    }
+}
+
+/// Estimates a quantile by linear interpolation within its bucket, as Prometheus does.
+fn quantile_ms(latencies: &Latencies, rank: f64) -> Option<f64> {
+    let (mut left, mut lower) = (latencies.total() as f64 * rank, 0.0);
+    for (bucket, count) in latencies.counts().iter().enumerate() {
+        let (count, upper) = (*count as f64, Latencies::upper_bound(bucket).as_secs_f64());
+        if count > 0.0 && left <= count {
+            return Some((lower + (upper - lower) * left / count) * 1000.0);
+        }
+        (left, lower) = (left - count, upper);
+    }
+    None
+}
