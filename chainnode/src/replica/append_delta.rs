@@ -109,6 +109,10 @@ pub fn apply_delta(
 ) -> Result<Option<Bytes>, MissingBase> {
     match row {
         Some((_, version)) if merging && version >= seq => Ok(None),
+        // A later record may have restored another value with the base's version (V2).
+        Some((value, version)) if merging && version == delta.base => {
+            Ok(delta.apply_to(value, version))
+        }
         Some((value, version)) if version == delta.base => delta
             .apply_to(value, version)
             .map(Some)
