@@ -161,6 +161,7 @@ impl Failure {
         let done = match count {
             0 if self.status != Exit::Unknown as u8 => return self,
             0 => format!("some keys may have been {verb}"),
+            1 => format!("partially applied: at least 1 key was {verb}"),
             _ => format!("partially applied: at least {count} keys were {verb}"),
         };
         Self {

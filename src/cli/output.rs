@@ -261,6 +261,11 @@ pub(crate) fn format_bytes(count: u64) -> String {
     format!("{size:.1} {}", units[unit])
 }
 
+/// Formats a number of keys: `1 key`, `2 keys`.
+pub(crate) fn format_keys(count: u64) -> String {
+    format!("{count} {}", if count == 1 { "key" } else { "keys" })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

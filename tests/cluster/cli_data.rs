@@ -335,3 +335,16 @@ fn bench_workloads(cluster: &Cluster) {
         "{gap}"
     );
 }
+
+#[test]
+fn a_count_of_one_key_is_singular() {
+    let cluster = Cluster::start(&["--nodes", "1"]);
+    let scratch = tempfile::tempdir().expect("a directory");
+    let file = scratch.path().join("export").display().to_string();
+    let printed = |args: &[&str]| cluster.run(args).ended(0).text();
+    printed(&["put", "a", "1"]);
+    assert!(printed(&["export", &file]).contains(": 1 key, "));
+    assert_eq!(printed(&["del", "--prefix", "a"]), "deleted: 1 key\n");
+    assert_eq!(printed(&["del", "--prefix", "a"]), "deleted: 0 keys\n");
+    assert!(printed(&["import", &file]).starts_with("imported 1 key from "));
+}

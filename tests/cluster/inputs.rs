@@ -56,11 +56,11 @@ fn rows_pass_through_pipes_and_a_partial_change_has_status_6() {
     let quick = ["--timeout", "1s", "--output", "json"];
     let delete = [&["del", "--from", "a"], &quick[..]].concat();
     let partial = cluster.run(&delete).ended(6);
-    assert!(message(&partial).contains("1 keys were deleted"));
+    assert!(message(&partial).contains("1 key was deleted"));
     // With nothing left to change on the live shard, "definitely not done" is true again.
     cluster.run(&delete).ended(5);
     let partial = feed(&cluster, &[&["import"], &quick[..]].concat(), csv).ended(6);
-    assert!(message(&partial).contains("1 keys were written"));
+    assert!(message(&partial).contains("1 key was written"));
     assert_eq!(pairs(&cluster, &["--to", "m"]), json!([["a", "1"]]));
     let error = runtime.block_on(client.delete_range(ScanRange::prefix("")));
     assert!(error.expect_err("a shard is down").is_unknown());

@@ -7,7 +7,7 @@ use super::range::KeyRangeArgs;
 use super::{Encoding, PreviousLine, WriteLine, connect, print_write, write_line};
 use crate::cli::Global;
 use crate::cli::exit::Failure;
-use crate::cli::output::Output;
+use crate::cli::output::{Output, format_keys};
 
 /// Arguments of `catena del`.
 #[derive(Debug, clap::Args)]
@@ -52,7 +52,7 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         let (spinner, mut count) = (ProgressBar::new_spinner(), 0);
         let deleting = client.delete_range_with_progress(range, |deleted| {
             count = deleted;
-            spinner.set_message(format!("{deleted} keys deleted"));
+            spinner.set_message(format!("{} deleted", format_keys(deleted)));
         });
         let deleted = deleting.await;
         spinner.finish_and_clear();
@@ -61,7 +61,7 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         if output.is_json() {
             return output.json(&RangeLine { deleted });
         }
-        return output.line(format!("deleted: {deleted} keys").as_bytes());
+        return output.line(format!("deleted: {}", format_keys(deleted)).as_bytes());
     };
     let key = args.encoding.bytes("key", key)?;
     let what = format!("del {}", args.encoding.show(&key));

@@ -15,7 +15,7 @@ use crate::cli::Global;
 use crate::cli::arguments;
 use crate::cli::atomic_file::AtomicFile;
 use crate::cli::exit::Failure;
-use crate::cli::output::{JsonBytes, Output, note};
+use crate::cli::output::{JsonBytes, Output, format_keys, note};
 
 /// Arguments of `catena export`.
 #[derive(Debug, clap::Args)]
@@ -161,7 +161,7 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
                 }
                 let written: std::io::Result<()> = rows.iter().try_for_each(|row| dump.row(row));
                 written.map_err(local)?;
-                bar.set_message(format!("{} keys", dump.checksum.rows()));
+                bar.set_message(format_keys(dump.checksum.rows()));
                 bar.tick();
             }
             Err(error) if matches!(error.cause(), Cause::Interrupted(_)) => {
@@ -177,7 +177,7 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     let Some(new) = new else {
         dump.drain(output, local)?;
         if !output.is_json() {
-            note(&format!("exported {rows} keys\n"));
+            note(&format!("exported {}\n", format_keys(rows)));
         }
         return Ok(());
     };
@@ -190,5 +190,5 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     if output.is_json() {
         return output.json(&ResultLine { file, rows, bytes });
     }
-    output.line(format!("{file}: {rows} keys, {bytes} bytes").as_bytes())
+    output.line(format!("{file}: {}, {bytes} bytes", format_keys(rows)).as_bytes())
 }

@@ -23,7 +23,7 @@ use self::rows::{Row, Rows, Summary};
 use crate::cli::Global;
 use crate::cli::arguments;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::output::{Output, note};
+use crate::cli::output::{Output, format_keys, note};
 
 /// The maximum number of rows in a chunk. The rows of a chunk are written concurrently.
 const CHUNK_ROWS_MAX: usize = 512;
@@ -153,7 +153,8 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         false => "imported",
     };
     let origin = summary.cluster_id.map(|id| format!(" from cluster {id}"));
-    output.line(format!("{verb} {rows} keys{}", origin.unwrap_or_default()).as_bytes())
+    let keys = format_keys(rows);
+    output.line(format!("{verb} {keys}{}", origin.unwrap_or_default()).as_bytes())
 }
 
 /// Connects to the cluster and writes all rows of `file`, which has already been validated.
