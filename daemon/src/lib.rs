@@ -3,6 +3,7 @@
 //! - [`stderr`]: log output that never blocks or fails its caller;
 //! - [`essential`]: tasks and threads whose panic ends the process;
 //! - [`health`], [`http`]: liveness and readiness, over gRPC and HTTP;
+//! - [`metrics`]: the formats of `/metrics`, and the metrics of the process;
 //! - [`data_dir`], [`atomic_file`]: the lock of a data directory, and durable file replacement;
 //! - [`private_dir`]: the permissions of a data directory;
 //! - [`clock`]: monotonic and wall-clock time.
@@ -22,5 +23,6 @@ pub mod essential;
 pub mod failpoints;
 pub mod health;
 pub mod http;
+pub mod metrics;
 pub mod private_dir;
 pub mod stderr;

@@ -32,9 +32,40 @@ impl Process {
     /// Returns the user plus system time that the process has used.
     #[must_use]
     pub fn cpu_time(&self) -> Option<Duration> {
-        let millis = ticks(&self.read("stat")?)?.checked_mul(1_000)?;
-        let per_second = rustix::param::clock_ticks_per_second();
-        Some(Duration::from_millis(millis.checked_div(per_second)?))
+        duration(ticks(&self.read("stat")?)?)
+    }
+
+    /// Returns the time since the process started.
+    #[must_use]
+    pub fn age(&self) -> Option<Duration> {
+        let started = duration(stat_field(&self.read("stat")?, 22)?)?;
+        let now = Duration::from_nanos(crate::clock::nanos_since_boot());
+        Some(now.saturating_sub(started))
+    }
+
+    /// Returns the resident memory.
+    #[must_use]
+    pub fn resident_memory_bytes(&self) -> Option<u64> {
+        size_field(&self.read("status")?, "VmRSS")
+    }
+
+    /// Returns the size of the address space.
+    #[must_use]
+    pub fn virtual_memory_bytes(&self) -> Option<u64> {
+        size_field(&self.read("status")?, "VmSize")
+    }
+
+    /// Returns the number of threads.
+    #[must_use]
+    pub fn threads(&self) -> Option<u64> {
+        field(&self.read("status")?, "Threads")?.parse().ok()
+    }
+
+    /// Returns the number of open file descriptors. For this process, it includes the one that
+    /// lists them.
+    #[must_use]
+    pub fn open_files(&self) -> Option<usize> {
+        Some(std::fs::read_dir(self.dir.join("fd")).ok()?.count())
     }
 
     /// Returns the peak resident memory.
@@ -97,11 +128,20 @@ pub fn set_thread_niceness(niceness: i32) -> io::Result<()> {
 
 /// Parses the user plus system time, in clock ticks, from `/proc/PID/stat`.
 fn ticks(line: &str) -> Option<u64> {
+    stat_field(line, 14)?.checked_add(stat_field(line, 15)?)
+}
+
+/// Parses a numeric field of `/proc/PID/stat`, by its number in proc(5).
+fn stat_field(line: &str, number: usize) -> Option<u64> {
     // The second field is the program name in parentheses, and may contain spaces and parentheses.
     let mut fields = line.get(line.rfind(')')? + 1..)?.split_ascii_whitespace();
-    let user: u64 = fields.nth(11)?.parse().ok()?;
-    let system: u64 = fields.next()?.parse().ok()?;
-    user.checked_add(system)
+    fields.nth(number - 3)?.parse().ok()
+}
+
+fn duration(ticks: u64) -> Option<Duration> {
+    let per_second = rustix::param::clock_ticks_per_second();
+    let millis = ticks.checked_mul(1_000)?.checked_div(per_second)?;
+    Some(Duration::from_millis(millis))
 }
 
 #[cfg(test)]

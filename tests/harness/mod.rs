@@ -40,8 +40,7 @@ use serde_json::Value;
 )]
 pub(crate) use self::command::{Finished, catena, finish, run};
 pub(crate) use self::processes::{is_alive, signal};
-use self::waiting::poll_until;
-pub(crate) use self::waiting::{WAIT_TIMEOUT, wait_until};
+pub(crate) use self::waiting::{WAIT_TIMEOUT, poll_until, wait_until};
 
 /// The ready file of `catena dev`.
 #[derive(Clone, Debug, Deserialize)]

@@ -18,7 +18,7 @@ pub(crate) fn wait_until(what: &str, condition: impl FnMut() -> bool) {
 }
 
 /// Returns true if `condition` holds within [`WAIT_TIMEOUT`].
-pub(super) fn poll_until(mut condition: impl FnMut() -> bool) -> bool {
+pub(crate) fn poll_until(mut condition: impl FnMut() -> bool) -> bool {
     let started = Instant::now();
     while !condition() {
         if started.elapsed() > WAIT_TIMEOUT {

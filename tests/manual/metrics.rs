@@ -17,7 +17,7 @@ struct Family<'a> {
     labels: BTreeSet<&'a str>,
 }
 
-/// Renders the families of an OpenMetrics exposition, sorted by name.
+/// Renders the families of a page in the Prometheus text format, sorted by name.
 fn families(exposition: &str) -> String {
     let mut families: BTreeMap<&str, Family<'_>> = BTreeMap::new();
     let mut current = "";
@@ -28,7 +28,7 @@ fn families(exposition: &str) -> String {
                 families.entry(name).or_default().kind = kind;
                 current = name;
             }
-            [sample, ..] if sample.starts_with("catena_") => {
+            [sample, ..] if !sample.starts_with('#') => {
                 let labels = sample.split(['{', ',']).skip(1);
                 let names = labels.filter_map(|label| Some(label.split_once('=')?.0));
                 let family = families.entry(current).or_default();
@@ -38,14 +38,9 @@ fn families(exposition: &str) -> String {
         }
     }
     let rows = families.into_iter().map(|(name, family)| {
-        let suffix = if family.kind == "counter" {
-            "_total"
-        } else {
-            ""
-        };
         let labels: Vec<String> = family.labels.into_iter().map(code).collect();
         [
-            code(format!("{name}{suffix}")),
+            code(name),
             family.kind.to_owned(),
             labels.join(", "),
             family.help.to_owned(),

@@ -16,6 +16,7 @@ mod cluster;
 mod console;
 mod errors;
 mod grants;
+mod readiness;
 mod revocation;
 mod routes;
 mod tools;

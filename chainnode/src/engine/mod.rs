@@ -20,6 +20,7 @@ mod prefetch;
 mod row_cache;
 mod rows;
 mod sled;
+mod stats;
 mod store;
 mod store_engine;
 mod versions;
@@ -40,6 +41,7 @@ use catena_proto::repair::RowDigest;
 pub use self::blocking::hold::hold_reads;
 pub use self::open::{EngineKind, EngineOptions};
 pub use self::rows::{digest, row_digest};
+pub use self::stats::EngineStats;
 #[doc(hidden)]
 pub use crate::compat::engine::*;
 pub use crate::replica::{ExpiryPosition, ExpirySearch, ExpirySearchResult, PageLimit};
@@ -424,7 +426,7 @@ pub trait View: Send {
 /// A storage engine. Writes are serialized, and reads run concurrently with them.
 ///
 /// Calls may wait for the disk, so async tasks must not make them. The exceptions are `name`,
-/// `get_cached`, `prefetch`, `wipes`, `is_untouched` and `disk_usage`.
+/// `get_cached`, `prefetch`, `wipes`, `is_untouched`, `disk_usage` and `stats`.
 pub trait Engine: Send + Sync {
     /// Returns the name used in settings and errors.
     fn name(&self) -> &'static str;
@@ -549,6 +551,11 @@ pub trait Engine: Send + Sync {
     /// Returns the engine's use of the disk, without reading from it.
     fn disk_usage(&self) -> DiskUsage {
         DiskUsage::default()
+    }
+
+    /// Returns the engine's statistics, without reading from the disk.
+    fn stats(&self) -> EngineStats {
+        EngineStats::default()
     }
 
     /// Rewrites the state without deleted and overwritten rows, concurrently with reads and writes.

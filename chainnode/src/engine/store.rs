@@ -8,7 +8,7 @@ use std::ops::{ControlFlow, Range};
 use bytes::{Bytes, BytesMut};
 use catena_proto::ids::Seq;
 
-use super::{CompactionProgress, DiskUsage, EngineError, StoredRow, meta, rows};
+use super::{CompactionProgress, DiskUsage, EngineError, EngineStats, StoredRow, meta, rows};
 
 /// Longest key that a store accepts: the limit of `lsm-tree` less two prefix bytes, far above any
 /// Catena key.
@@ -184,6 +184,11 @@ pub(super) trait Store: Send + Sync {
     /// See [`super::Engine::disk_usage`].
     fn disk_usage(&self) -> DiskUsage {
         DiskUsage::default()
+    }
+
+    /// See [`super::Engine::stats`].
+    fn stats(&self) -> EngineStats {
+        EngineStats::default()
     }
 
     /// See [`super::Engine::compact`]. Commits and flushes may run at the same time.

@@ -3,17 +3,21 @@
 use std::sync::Arc;
 
 use axum::Router;
+use axum::http::HeaderMap;
 use axum::routing::get;
+use catena_daemon::metrics::{gauge_value, register_alarms, respond, text};
+use catena_proto::report::MASTER_UNREACHABLE;
 use prometheus_client::encoding::EncodeLabelSet;
-use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use tokio::sync::mpsc;
 
+use super::admin::masters::{security_alarms, unreachable_alarms};
 use super::context::MasterContext;
 use super::inbox::{LeaderEvent, request_view};
 use super::view::LeaderView;
+use crate::state::MasterState;
 
 /// Checks whether this master is ready: it leads with a quorum, or follows a leader.
 pub(crate) fn readiness(context: &MasterContext) -> Result<(), String> {
@@ -32,13 +36,12 @@ pub(crate) fn routes(context: &Arc<MasterContext>, inbox: mpsc::Sender<LeaderEve
     let counted = Arc::clone(context);
     let router = Router::new().route(
         "/metrics",
-        get(move || {
+        get(move |headers: HeaderMap| {
             let (context, inbox) = (Arc::clone(&counted), inbox.clone());
             async move {
                 let view = request_view(&context, &inbox).await;
-                let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-                let text = metrics(&context, &view);
-                ([(axum::http::header::CONTENT_TYPE, kind)], text)
+                let page = metrics(&context, &view);
+                respond(&headers, page).await
             }
         }),
     );
@@ -69,7 +72,7 @@ fn register_nodes(view: &LeaderView, registry: &mut Registry) {
     let versions = Family::<VersionLabel, Gauge>::default();
     let refusing = view.nodes.iter().filter(|node| !node.refusal.is_empty());
     let refusals: Gauge = Gauge::default();
-    refusals.set(i64::try_from(refusing.count()).unwrap_or(i64::MAX));
+    refusals.set(gauge_value(refusing.count()));
     for node in &view.nodes {
         let kinds = [
             ("sent", &node.sent),
@@ -80,7 +83,7 @@ fn register_nodes(view: &LeaderView, registry: &mut Registry) {
             let node = node.node_id;
             let version = position.as_ref().map_or(0, |position| position.version);
             let gauge = versions.get_or_create(&VersionLabel { node, kind });
-            gauge.set(i64::try_from(version).unwrap_or(i64::MAX));
+            gauge.set(gauge_value(version));
         }
     }
     registry.register(
@@ -96,13 +99,32 @@ fn register_nodes(view: &LeaderView, registry: &mut Registry) {
     );
 }
 
+/// Registers the number of nodes that do not report, and of chains that lack members in sync.
+fn register_health(view: &LeaderView, state: &MasterState, registry: &mut Registry) {
+    let states = view.nodes.iter().map(|node| node.state.as_str());
+    let down = states.filter(|state| matches!(*state, "down" | "suspect"));
+    registry.register(
+        "nodes_down",
+        "Number of registered nodes that do not report; only on the leader",
+        ConstGauge::new(gauge_value(down.count())),
+    );
+    let wanted = state.replicas_wanted();
+    let chains = view.chains.iter();
+    let short = chains.filter(|chain| chain.in_sync_node_ids.len() < wanted);
+    registry.register(
+        "chains_under_replicated",
+        "Number of chains with fewer members in sync than desired; only on the leader",
+        ConstGauge::new(gauge_value(short.count())),
+    );
+}
+
 fn metrics(context: &MasterContext, view: &LeaderView) -> String {
     let mut registry = Registry::with_prefix("catena_master");
     catena_daemon::stderr::register_metrics(&mut registry);
     context.security.metrics().register(&mut registry);
     let mut gauge = |name: &str, help: &str, value: u64| {
         let gauge: Gauge = Gauge::default();
-        gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
+        gauge.set(gauge_value(value));
         registry.register(name, help, gauge);
     };
     let (raft, state) = (context.raft.metrics(), context.state());
@@ -131,13 +153,20 @@ fn metrics(context: &MasterContext, view: &LeaderView) -> String {
     let chains = state.config().map_or(0, |c| c.chains.len());
     gauge("nodes", "Number of registered nodes", nodes as u64);
     gauge("chains", "Number of chains", chains as u64);
-    let alarms = super::view::alarms(&state).len();
-    gauge("alarms", "Number of open alarms and holds", alarms as u64);
+    let logged = super::view::alarms(&state);
+    gauge(
+        "alarms",
+        "Number of open alarms and holds",
+        logged.len() as u64,
+    );
+    let mut open = security_alarms(context);
     if context.is_leading() {
         register_nodes(view, &mut registry);
+        register_health(view, &state, &mut registry);
+        open.extend(logged.into_iter().chain(view.rollout_hold.clone()));
+        open.extend(unreachable_alarms(context));
     }
-    let mut text = String::new();
-    // Writing to a `String` cannot fail.
-    let _ = encode(&mut text, &registry);
-    text
+    let names = open.iter().map(|alarm| alarm.name.as_str());
+    register_alarms(&mut registry, &[MASTER_UNREACHABLE], names);
+    text(&registry)
 }

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use catena_daemon::essential::spawn_thread;
 use parking_lot::{FairMutex, Mutex};
 
-use super::super::CompactionProgress;
+use super::super::{CompactionProgress, EngineStats};
 use super::error::Error;
 use super::keys::{self, KeySpan, SAMPLE};
 use super::policy::{self, Garbage};
@@ -85,6 +85,8 @@ pub(super) struct Compactor {
     is_stopping: AtomicBool,
     /// The disk error that ended compaction, if a step has had one.
     failure: Mutex<Option<String>>,
+    /// The statistics of compactions and write stalls. The lock is never held during I/O.
+    pub(super) stats: Mutex<EngineStats>,
 }
 
 impl Compactor {
@@ -100,7 +102,10 @@ impl Compactor {
     /// be made.
     pub(super) fn limit_runs(&self) {
         while self.storage.version().runs.len() >= policy::RUNS_MAX {
-            if !matches!(self.step(&mut self.schedule.lock()), Ok(true)) {
+            let began = Instant::now();
+            let done = self.step(&mut self.schedule.lock());
+            self.stats.lock().write_stall_time += began.elapsed();
+            if !matches!(done, Ok(true)) {
                 return;
             }
         }
@@ -224,6 +229,7 @@ impl Compactor {
             let state = self.storage.state.read();
             (Arc::clone(&state.version), state.removals)
         };
+        let began = Instant::now();
         let mut input = StepInput::new(self, &version, job);
         let output = input.write_table();
         let (corrupt_run, next) = (input.corrupt_run(), input.next.take());
@@ -243,6 +249,7 @@ impl Compactor {
         };
         let end = next.map(|cell| Bytes::copy_from_slice(&cell.key));
         let is_last = end.is_none();
+        let written_bytes = output.as_ref().map_or(0, |part| part.table.info.bytes);
         let merged = job.rest.start.clone()..end.unwrap_or_else(|| job.rest.end.clone());
         let edit = |version: &mut Version| {
             let mut output = output;
@@ -256,7 +263,14 @@ impl Compactor {
                 emptied.for_each(drop);
             }
         };
-        if self.storage.edit_version(removals, edit)? {
+        let is_applied = self.storage.edit_version(removals, edit)?;
+        {
+            let mut stats = self.stats.lock();
+            stats.compactions += u64::from(is_applied && is_last);
+            stats.compaction_written_bytes += written_bytes;
+            stats.compaction_time += began.elapsed();
+        }
+        if is_applied {
             job.rest.start = merged.end;
             let finished = schedule.jobs.pop_if(|_| is_last);
             if let Some((started, dead_bytes)) = finished.and_then(|job| job.full) {
@@ -365,6 +379,7 @@ impl CompactionThread {
             schedule: FairMutex::default(),
             is_stopping: AtomicBool::new(false),
             failure: Mutex::new(None),
+            stats: Mutex::default(),
         });
         let own = Arc::clone(&compactor);
         let thread = Some(spawn_thread("catena-compact", move || run(&own))?);

@@ -32,7 +32,7 @@ use self::sstable::Value;
 use self::state::Storage;
 use self::version::Version;
 use super::store::{ChangeList, Reads, Space, Span, Store};
-use super::{CompactionProgress, DiskUsage, EngineError, EngineOptions};
+use super::{CompactionProgress, DiskUsage, EngineError, EngineOptions, EngineStats};
 
 /// The engine's name in configs: its tables are those of fjall's core library, `lsm-tree`.
 const NAME: &str = "fjall";
@@ -183,6 +183,17 @@ impl Store for LsmStore {
             disk_bytes,
             live_bytes: state.live_bytes.min(disk_bytes),
             headroom_bytes: compaction_bytes + buffered_bytes,
+        }
+    }
+
+    fn stats(&self) -> EngineStats {
+        let compaction = *self.compaction.compactor.stats.lock();
+        let state = self.storage.state.read();
+        EngineStats {
+            memtable_bytes: state.memtable.bytes() as u64,
+            sorted_runs: state.version.runs.len() as u64,
+            flushes: state.flushes,
+            ..compaction
         }
     }
 

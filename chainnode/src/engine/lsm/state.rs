@@ -42,7 +42,7 @@ pub(super) struct State {
     pub(super) gaps: Arc<Gaps>,
     /// Counts of commits, flushes and range removals since the store was opened.
     commits: u64,
-    flushes: u64,
+    pub(super) flushes: u64,
     pub(super) removals: u64,
     /// See [`ByteSample::live_bytes`] and [`ByteSample::dead_bytes`].
     pub(super) live_bytes: u64,

@@ -339,3 +339,24 @@ fn a_whole_table_in_the_place_of_another_is_refused() {
     let opened = LsmStore::open(dir.path(), QUIET);
     assert!(matches!(opened, Err(EngineError::Unusable { .. })));
 }
+
+#[test]
+fn only_a_wait_for_too_many_runs_counts_as_a_write_stall() {
+    let (_dir, store) = new_store(QUIET);
+    let LsmStore {
+        storage,
+        compaction,
+    } = store;
+    let compactor = Arc::clone(&compaction.compactor);
+    drop(compaction);
+    for _ in 0..policy::RUNS_MAX {
+        compactor.limit_runs();
+        let mut changes = ChangeList::default();
+        changes.raw(Space::Rows, &key(0), Some(b"value"));
+        storage.commit(changes);
+        assert!(storage.flush().is_ok());
+    }
+    assert_eq!(compactor.stats.lock().write_stall_time, Duration::ZERO);
+    compactor.limit_runs();
+    assert!(compactor.stats.lock().write_stall_time > Duration::ZERO);
+}

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use self::maintenance::{MaintenanceThread, Mirrored};
 use super::lsm::LsmStore;
 use super::store::{ChangeList, Reads, Space, Span, Store, Visit};
-use super::{CompactionProgress, DiskUsage, EngineError, EngineOptions};
+use super::{CompactionProgress, DiskUsage, EngineError, EngineOptions, EngineStats};
 
 const NAME: &str = "sled";
 
@@ -173,6 +173,10 @@ impl Store for SledStore {
             live_bytes: durable.live_bytes + mirror.live_bytes,
             headroom_bytes: durable.headroom_bytes,
         }
+    }
+
+    fn stats(&self) -> EngineStats {
+        self.stores.durable.stats()
     }
 
     fn compact(

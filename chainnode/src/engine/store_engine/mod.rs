@@ -21,7 +21,7 @@ use super::{
     Batch, Engine, EngineError, ExpirySearch, ExpirySearchResult, Page, PageLimit, Progress,
     RepairOutcome, RowChange, RowDigests, RowRepair, SessionRowChange,
 };
-use super::{CompactionProgress, DiskUsage, PageStep, StoredRow, StoredSession, View};
+use super::{CompactionProgress, DiskUsage, EngineStats, PageStep, StoredRow, StoredSession, View};
 
 /// Typical size of a metadata entry with its key, for preallocation.
 const META_ENTRY_BYTES: usize = 64;
@@ -359,6 +359,10 @@ impl<S: Store> Engine for StoreEngine<S> {
 
     fn disk_usage(&self) -> DiskUsage {
         self.store.disk_usage()
+    }
+
+    fn stats(&self) -> EngineStats {
+        self.store.stats()
     }
 
     fn compact(

@@ -4,10 +4,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use axum::Router;
+use axum::http::HeaderMap;
+use catena_daemon::metrics::{gauge_value as gauge, register_alarms, respond, text};
+use catena_proto::report::{DISK_FULL, DISK_LOW};
+use catena_security::Security;
+use prometheus_client::registry::Registry;
 
+use super::engine_metrics;
+use super::replica_metrics::ReplicaTotals;
 use crate::runtime::base::clock;
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::base::metrics::{Metrics, ShardLabel};
+use crate::runtime::control::alarms::{FENCED, node_alarms};
 use crate::runtime::server::watch::Watches;
 use crate::runtime::state::replies::ReplyRouter;
 use crate::runtime::state::signals::ControlSignals;
@@ -20,6 +28,7 @@ use crate::runtime::storage::throttle::RepairThrottle;
 /// The metrics registry and the sources of its gauges.
 pub(crate) struct MetricsContext {
     pub(crate) identity: NodeIdentity,
+    pub(crate) security: Security,
     pub(crate) topology: Arc<Topology>,
     pub(crate) replies: Arc<ReplyRouter>,
     pub(crate) signals: Arc<ControlSignals>,
@@ -31,16 +40,21 @@ pub(crate) struct MetricsContext {
     pub(crate) watches: Arc<Watches>,
 }
 
-fn gauge(value: u64) -> i64 {
-    i64::try_from(value).unwrap_or(i64::MAX)
+/// Adds the open alarms to the registry of one scrape.
+fn sample_alarms(ctx: &MetricsContext, fenced_replicas: usize, registry: &mut Registry) {
+    let alarms = node_alarms(&ctx.space, &ctx.security, &ctx.corruption);
+    let names = alarms.iter().map(|alarm| alarm.name);
+    let names = names.chain(std::iter::repeat_n(FENCED, fenced_replicas));
+    register_alarms(registry, &[DISK_LOW, DISK_FULL, FENCED], names);
 }
 
 /// Samples the gauges and returns all metrics as text.
 fn render(ctx: &MetricsContext) -> String {
     let metrics = &ctx.metrics;
-    let pending = ctx.storage.read_pool.pending() as u64;
+    let pending = ctx.storage.read_pool.pending();
     metrics.engine_reads_pending.set(gauge(pending));
     let shards: Vec<_> = ctx.topology.shards.read().values().cloned().collect();
+    let mut totals = ReplicaTotals::default();
     for shard in shards {
         let label = ShardLabel {
             shard: shard.id.get(),
@@ -51,6 +65,7 @@ fn render(ctx: &MetricsContext) -> String {
             continue;
         }
         let status = replica.status(clock::now());
+        totals.add(&status);
         metrics
             .last
             .get_or_create(&label)
@@ -72,7 +87,7 @@ fn render(ctx: &MetricsContext) -> String {
         metrics
             .pending_bytes
             .get_or_create(&label)
-            .set(gauge(status.pending_bytes as u64));
+            .set(gauge(status.pending_bytes));
         let copied = status.copied;
         metrics
             .copied_log_bytes
@@ -85,35 +100,38 @@ fn render(ctx: &MetricsContext) -> String {
     }
     metrics
         .connections
-        .set(gauge(ctx.replies.connection_count() as u64));
+        .set(gauge(ctx.replies.connection_count()));
     let usage = ctx.storage.engine.disk_usage();
     metrics.state_bytes.set(gauge(usage.disk_bytes));
     metrics.state_live_bytes.set(gauge(usage.live_bytes));
-    metrics.watches.set(gauge(ctx.watches.count() as u64));
+    metrics.watches.set(gauge(ctx.watches.count()));
     let space = ctx.space.measured();
     metrics.disk_free_bytes.set(gauge(space.free_bytes));
     metrics.disk_total_bytes.set(gauge(space.total_bytes));
     metrics.disk_space_level.set(space.level as i64);
     let open = ctx.corruption.unrepaired_keys().len();
-    metrics.unrepaired.set(gauge(open as u64));
+    metrics.unrepaired.set(gauge(open));
     let waiting = ctx.throttle.transfers_waiting.load(Ordering::Relaxed);
-    metrics.transfers_waiting.set(gauge(waiting as u64));
+    metrics.transfers_waiting.set(gauge(waiting));
     let version = ctx.topology.config().position.version;
     metrics.config_version.set(gauge(version.get()));
     let effective = ctx.topology.effective_position(ctx.identity.node).version;
     metrics.config_effective_version.set(gauge(effective.get()));
     let connected = ctx.signals.master_connected.load(Ordering::Relaxed);
     metrics.master_connected.set(i64::from(connected));
-    metrics.encode()
+    let mut registry = Registry::with_prefix("catena");
+    totals.register(&mut registry);
+    sample_alarms(ctx, totals.fenced, &mut registry);
+    engine_metrics::register(ctx.storage.engine.stats(), &mut registry);
+    metrics.encode() + &text(&registry)
 }
 
 /// Returns the route of `/metrics`.
 pub(crate) fn route(ctx: MetricsContext) -> Router {
     let ctx = Arc::new(ctx);
-    let scrape = move || {
-        let text = render(&ctx);
-        let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-        async move { ([(axum::http::header::CONTENT_TYPE, kind)], text) }
+    let scrape = move |headers: HeaderMap| {
+        let page = render(&ctx);
+        async move { respond(&headers, page).await }
     };
     Router::new().route("/metrics", axum::routing::get(scrape))
 }

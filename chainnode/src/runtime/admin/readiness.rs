@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use catena_security::{AuthMode, Security};
+
 use crate::runtime::base::clock;
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::state::lifecycle::Lifecycle;
@@ -21,6 +23,7 @@ const REJOIN_GRACE: Duration = Duration::from_secs(10);
 /// The state that decides readiness.
 pub(crate) struct ReadinessContext {
     pub(crate) identity: NodeIdentity,
+    pub(crate) security: Security,
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) topology: Arc<Topology>,
     pub(crate) disk: Arc<DiskWatch>,
@@ -33,6 +36,10 @@ pub(crate) fn check(ctx: &ReadinessContext) -> Result<(), String> {
     }
     if ctx.disk.is_hung() {
         return Err("the disk does not respond".to_owned());
+    }
+    if ctx.security.auth() == AuthMode::Enforce && ctx.security.table().is_none() {
+        let why = "the node refuses all users until a master or a peer sends the access table";
+        return Err(why.to_owned());
     }
     let (now, me, config) = (clock::now(), ctx.identity, ctx.topology.config());
     let shards: Vec<_> = ctx.topology.shards.read().values().cloned().collect();

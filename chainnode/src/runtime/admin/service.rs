@@ -59,7 +59,7 @@ impl wire::admin_server::Admin for AdminService {
         let fenced = shards.iter().filter_map(|shard| {
             let evidence = shard.replica.read().status(clock::now()).fenced?;
             Some(wire::Alarm {
-                name: "REPLICA_FENCED".into(),
+                name: alarms::FENCED.into(),
                 since_ms: shard
                     .fenced_since_ms
                     .load(std::sync::atomic::Ordering::Relaxed),

@@ -1,17 +1,18 @@
 //! The registry of a node's Prometheus metrics. They are listed in `docs/reference/metrics.md`.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use catena_security::Security;
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
-use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
+use super::requests::RequestMetrics;
 use super::stats::StatsRecorder;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -38,6 +39,11 @@ pub(crate) struct Metrics {
     /// Writes completed.
     pub(crate) writes: Counter,
     refusals: Family<ReasonLabel, Counter>,
+    pub(crate) requests: Arc<RequestMetrics>,
+    /// Clients' reads of one key that were served from memory.
+    pub(crate) cache_hits: Counter,
+    /// Clients' reads of one key that were served by the read pool.
+    pub(crate) cache_misses: Counter,
     /// Corrupt or diverged rows that were repaired.
     pub(crate) repaired: Counter,
     /// Bytes that the scrub has checked.
@@ -94,6 +100,19 @@ impl Default for Metrics {
         registry.register("reads", "Reads served", reads.clone());
         registry.register("writes", "Writes completed", writes.clone());
         registry.register("refusals", "Requests refused, by reason", refusals.clone());
+        let requests = Arc::<RequestMetrics>::default();
+        registry.register_collector(Box::new(Arc::clone(&requests)));
+        let (cache_hits, cache_misses) = (Counter::default(), Counter::default());
+        registry.register(
+            "cache_hits",
+            "Reads of one key that were served from the row cache or from recent writes in memory",
+            cache_hits.clone(),
+        );
+        registry.register(
+            "cache_misses",
+            "Reads of one key that searched the state's tables, in the block cache or on disk",
+            cache_misses.clone(),
+        );
         registry.register_with_unit(
             "log",
             "Size of the log on disk",
@@ -206,6 +225,9 @@ impl Default for Metrics {
             reads,
             writes,
             refusals,
+            requests,
+            cache_hits,
+            cache_misses,
             repaired,
             scrubbed_bytes,
             unrepaired,
@@ -257,12 +279,9 @@ impl Metrics {
         }
     }
 
-    /// Returns all series in the OpenMetrics text format.
+    /// Returns all series as text.
     pub(crate) fn encode(&self) -> String {
-        let mut text = String::new();
-        // Writing to a string cannot fail.
-        let _ = encode(&mut text, &self.registry.lock());
-        text
+        catena_daemon::metrics::text(&self.registry.lock())
     }
 
     /// Adds metrics that are computed at each scrape.

@@ -9,4 +9,5 @@ pub(crate) mod limits;
 pub(crate) mod memory;
 pub(crate) mod metrics;
 pub(crate) mod reasons;
+pub(crate) mod requests;
 pub(crate) mod stats;

@@ -9,6 +9,9 @@ use catena_security::Security;
 use crate::runtime::storage::corruption::{Alarm, CorruptRows};
 use crate::runtime::storage::disk_space::{SpaceLevel, SpaceState};
 
+/// The alarm of a fenced replica (C2, L2).
+pub(crate) const FENCED: &str = "REPLICA_FENCED";
+
 /// Returns the alarms that are not about a single replica's protocol state.
 ///
 /// The disk, security and backup alarms come first, so that the limit on alarms in a report never

@@ -12,7 +12,7 @@ use catena_proto::stats::RequestStats;
 use catena_proto::time::Mono;
 use catena_security::Security;
 
-use super::alarms;
+use super::alarms::{self, FENCED};
 use crate::control::acceptor::truncate;
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::base::metrics::Metrics;
@@ -23,8 +23,6 @@ use crate::runtime::state::topology::{Shard, Topology};
 use crate::runtime::storage::corruption::CorruptRows;
 use crate::runtime::storage::disk_space::{SpaceLevel, SpaceState};
 
-/// The alarm of a fenced replica (C2, L2).
-const FENCED: &str = "REPLICA_FENCED";
 /// The number of replicas up to which a node inspects all of them at every check for changes. A
 /// node with more inspects them only after an event.
 const FEW_REPLICAS: usize = 16;

@@ -24,6 +24,7 @@ use crate::runtime::peer::inbound::ChainService;
 use crate::runtime::server::forward::Forwarder;
 use crate::runtime::server::kv::KvService;
 use crate::runtime::server::listener;
+use crate::runtime::server::measured::Measured;
 use crate::runtime::server::pipe::PipeService;
 
 /// The HTTP/2 frame size. Each HTTP/2 frame is one socket write, so a pipe frame or a typical link
@@ -44,6 +45,7 @@ pub(super) async fn start_http(
 ) -> Result<Health, StartError> {
     let probed = ReadinessContext {
         identity: parts.identity,
+        security: parts.security.clone(),
         lifecycle: Arc::clone(&parts.lifecycle),
         topology: Arc::clone(&parts.topology),
         disk: Arc::clone(&parts.disk),
@@ -51,6 +53,7 @@ pub(super) async fn start_http(
     let health = Health::new(move || readiness::check(&probed), stop);
     let routes = metrics_page::route(MetricsContext {
         identity: parts.identity,
+        security: parts.security.clone(),
         topology: Arc::clone(&parts.topology),
         replies: Arc::clone(&parts.replies),
         signals: Arc::clone(&parts.signals),
@@ -140,10 +143,14 @@ pub(super) fn serve_grpc(
         .initial_connection_window_size(WINDOW_BYTES)
         .max_frame_size(HTTP2_FRAME_BYTES)
         .max_concurrent_streams(STREAMS_MAX);
+    let requests = || Arc::clone(&parts.metrics.requests);
     let routes = Routes::new(health.grpc_service())
-        .add_service(admission.guard(kv, Callers::Clients))
-        .add_service(admission.guard(restore, Callers::Clients))
-        .add_service(admission.guard(pipe, Callers::Pipes))
+        .add_service(Measured(admission.guard(kv, Callers::Clients), requests()))
+        .add_service(Measured(
+            admission.guard(restore, Callers::Clients),
+            requests(),
+        ))
+        .add_service(Measured(admission.guard(pipe, Callers::Pipes), requests()))
         .add_service(admission.guard(chain, Callers::Peers))
         .add_service(admission.guard(access, Callers::Peers))
         .add_service(admission.guard(maintenance, Callers::Operators))

@@ -66,7 +66,17 @@ impl ReadPath {
     ) -> Result<Option<Row>, Refusal> {
         self.metrics.reads.inc();
         shard.mark_read();
-        self.timed_get(shard, key, deadline).await
+        let (row, source) = self.timed_get(shard, key, deadline).await?;
+        self.record_served(source, 1);
+        Ok(row)
+    }
+
+    /// Counts clients' reads as cache hits or misses.
+    pub(crate) fn record_served(&self, source: Source, count: u64) {
+        match source {
+            Source::Memory => self.metrics.cache_hits.inc_by(count),
+            Source::Disk => self.metrics.cache_misses.inc_by(count),
+        };
     }
 
     /// Performs a linearizable read for a client or the probe, and records its latency or failure.
@@ -75,7 +85,7 @@ impl ReadPath {
         shard: &Arc<Shard>,
         key: &Bytes,
         deadline: Mono,
-    ) -> Result<Option<Row>, Refusal> {
+    ) -> Result<(Option<Row>, Source), Refusal> {
         let began = clock::now();
         self.slowdown.apply().await;
         let read = self.read(shard, key, deadline).await;
@@ -90,23 +100,25 @@ impl ReadPath {
     }
 
     /// Performs a linearizable read, waiting for a pending record and for the disk as needed.
+    /// Also returns the slowest source that it has used.
     async fn read(
         self: &Arc<Self>,
         shard: &Arc<Shard>,
         key: &Bytes,
         deadline: Mono,
-    ) -> Result<Option<Row>, Refusal> {
-        let mut waited_for = None;
-        let mut attempt = self.try_read(shard, key, waited_for, Source::Memory)?;
+    ) -> Result<(Option<Row>, Source), Refusal> {
+        let (mut waited_for, mut source) = (None, Source::Memory);
+        let mut attempt = self.try_read(shard, key, waited_for, source)?;
         loop {
             attempt = match attempt {
-                (Lookup::Found(row), _) => return Ok(row),
+                (Lookup::Found(row), _) => return Ok((row, source)),
                 (Lookup::Wait(seq), view) => {
                     let committed = self.wait_for_commit(shard, view, seq, deadline).await?;
                     waited_for = committed.then_some(seq);
                     self.try_read(shard, key, waited_for, Source::Memory)?
                 }
                 (Lookup::Miss, _) => {
+                    source = Source::Disk;
                     let (shard, key) = (Arc::clone(shard), key.clone());
                     let read =
                         move |reads: &Self| reads.try_read(&shard, &key, waited_for, Source::Disk);
@@ -245,6 +257,7 @@ impl ReadPath {
             self.check_still_synced(shard, &view)?;
         }
         self.metrics.reads.inc();
+        self.record_served(source, 1);
         // The engine may have advanced since the view was taken.
         let version = row.as_ref().map_or(Seq::ZERO, |row| row.version);
         freshness.applied = freshness.applied.max(version);

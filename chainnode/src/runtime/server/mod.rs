@@ -9,6 +9,7 @@
 pub(crate) mod forward;
 pub(crate) mod kv;
 pub(crate) mod listener;
+pub(crate) mod measured;
 pub(crate) mod pipe;
 mod requester;
 mod restore;

@@ -10,6 +10,7 @@ use catena_proto::time::Mono;
 use catena_security::Caller;
 use tonic::Request;
 
+use super::measured::mark_forwarded;
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
 
@@ -50,6 +51,7 @@ impl Requester {
         let mut request = Request::new(message);
         request.set_timeout(clock::until(self.deadline));
         self.caller.forward(request.metadata_mut());
+        mark_forwarded(request.metadata_mut());
         request
     }
 }

@@ -28,6 +28,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status};
 
 use super::kv::KvService;
+use super::measured::mark_forwarded;
 use crate::replica::{WATCH_READ_BYTES, Watch, WatchEnd, WatchStep};
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::WATCH_MESSAGES_MAX;
@@ -391,6 +392,7 @@ impl KvService {
         let relayed = |why| Refusal::from_status(&self.forwarder.relay_access_error(node, why));
         let mut request = Request::new(call.into());
         caller.forward(request.metadata_mut());
+        mark_forwarded(request.metadata_mut());
         let opening = client.watch(request);
         let mut messages = match tokio::time::timeout(limits::WATCH_SILENCE_MAX, opening).await {
             Ok(Ok(response)) => response.into_inner(),

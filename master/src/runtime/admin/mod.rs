@@ -1,6 +1,6 @@
 //! The gRPC service `Admin` of a master, which handles operators' requests.
 
-mod masters;
+pub(super) mod masters;
 mod propose;
 mod rollouts;
 mod settings;

@@ -13,6 +13,7 @@ mod pending;
 mod queue_delay;
 mod reads;
 mod service;
+mod tally;
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -22,7 +23,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::access::{Action, SessionOwner};
-use catena_proto::call::{CallBody, CallId, CallResponse, StaleBound};
+use catena_proto::call::{CallBody, CallResponse, StaleBound};
 use catena_proto::codec::Frame;
 use catena_proto::conversion::ParseError;
 use catena_proto::conversion::frames::{Calls, put_response};
@@ -42,11 +43,13 @@ use self::held::HeldWrites;
 use self::misses::Misses;
 use self::pending::{PendingWrite, PendingWrites};
 use self::queue_delay::QueueDelay;
+use self::tally::{Tally, Ticket};
 use super::ServerContext;
 use crate::replica::{PrereadRows, Refusal as ReplicaRefusal, Reply, ReplyTo, Request, Submission};
 use crate::runtime::base::clock;
 use crate::runtime::base::inbox::Full;
 use crate::runtime::base::limits::{PIPE_IN_FLIGHT_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX};
+use crate::runtime::base::requests::Op;
 use crate::runtime::read::preread::{PrereadError, preread_from_memory};
 use crate::runtime::state::misrouted::{check_cluster_id, check_protocol_range};
 use crate::runtime::state::replies::ReplyQueue;
@@ -64,44 +67,42 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 #[derive(Clone)]
 struct Get {
     shard: ShardId,
-    call: CallId,
+    call: Ticket,
     key: Bytes,
     /// The staleness bound; `None` for a linearizable read.
     stale: Option<StaleBound>,
     /// The record whose commit the read has already waited for.
     waited_for: Option<Seq>,
-    since: Mono,
     deadline: Mono,
 }
 
 /// Responses that wait to be sent.
 #[derive(Default)]
 struct ResponseQueue {
-    queue: VecDeque<(CallId, CallResponse)>,
+    queue: VecDeque<(Ticket, CallResponse)>,
     /// Total size of the values in the queued responses, in bytes.
     bytes: usize,
 }
 
 impl ResponseQueue {
-    fn push(&mut self, id: CallId, response: CallResponse) {
+    fn push(&mut self, call: Ticket, response: CallResponse) {
         self.bytes += value_bytes(&response);
-        self.queue.push_back((id, response));
+        self.queue.push_back((call, response));
     }
 
-    fn pop_back(&mut self) -> Option<(CallId, CallResponse)> {
-        let (id, response) = self.queue.pop_back()?;
+    fn pop_back(&mut self) -> Option<(Ticket, CallResponse)> {
+        let (call, response) = self.queue.pop_back()?;
         self.bytes -= value_bytes(&response);
-        Some((id, response))
+        Some((call, response))
     }
 }
 
 /// A write that has arrived, or that the head has returned for another read of its rows.
 struct Write {
-    call: CallId,
+    call: Ticket,
     shard: ShardId,
     id: Option<RequestId>,
     command: Command,
-    since: Mono,
     deadline: Mono,
 }
 
@@ -126,6 +127,7 @@ pub(crate) struct Connection {
     held: HeldWrites,
     replies: Vec<Reply>,
     responses: ResponseQueue,
+    tally: Tally,
     /// The error that ends the stream once every accepted request has its response. A request
     /// without a response was therefore not executed.
     ended: Option<Refusal>,
@@ -171,7 +173,10 @@ impl Stream for Connection {
                         // The driver is waiting for this worker, and further reads would delay it.
                         Ok(Wrote(true)) => frames = FRAMES_AT_ONCE,
                         Ok(Wrote(false)) => {}
-                        Err(why) => (this.inbound, this.ended) = (None, Some(why)),
+                        Err(why) => {
+                            this.ctx.metrics.requests.record_error(Op::Pipe, why.reason);
+                            (this.inbound, this.ended) = (None, Some(why));
+                        }
                     }
                 }
                 // Requests in flight still get their responses.
@@ -206,6 +211,7 @@ impl Connection {
         let (number, queue) = ctx.replies.connect();
         Self {
             closed: ctx.lifecycle.closed().boxed(),
+            tally: Tally::new(Arc::clone(&ctx.metrics.requests)),
             ctx,
             owner: caller.session_owner(),
             caller,
@@ -244,14 +250,15 @@ impl Connection {
         let caller = self.caller.clone();
         let permissions = caller.permissions();
         for call in calls {
-            let (id, call) = match call {
-                Ok((id, Ok(call))) => (id, call),
+            let (ticket, call) = match call {
+                Ok((id, Ok(call))) => (self.tally.begin(id, Op::of(&call.body), now), call),
                 Err(why) => {
                     read = Err(invalid(why));
                     break;
                 }
                 Ok((id, Err(why))) => {
-                    self.refuse(id, invalid(why));
+                    let ticket = self.tally.begin(id, Op::Pipe, now);
+                    self.refuse(ticket, invalid(why));
                     continue;
                 }
             };
@@ -260,12 +267,12 @@ impl Connection {
                 CallBody::Command { command, .. } => Action::Command(command),
             };
             if let Err(refusal) = permissions.check(action) {
-                self.refuse(id, refusal);
+                self.refuse(ticket, refusal);
                 continue;
             }
             let timeout = call.timeout.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX);
             if timeout <= delay {
-                self.refuse(id, self.expired(delay));
+                self.refuse(ticket, self.expired(delay));
                 continue;
             }
             let deadline = now.plus(timeout - delay);
@@ -275,11 +282,10 @@ impl Connection {
                     gets.reserve(count - gets.len());
                     gets.push(Get {
                         shard,
-                        call: id,
+                        call: ticket,
                         key,
                         stale,
                         waited_for: None,
-                        since: now,
                         deadline,
                     });
                 }
@@ -290,19 +296,18 @@ impl Connection {
                     // The rows may not fit into a frame. Refuse now, while the batch has not been
                     // executed.
                     let why = "a batch that reads rows must use the unary call";
-                    self.refuse(id, Refusal::new(Reason::UseUnary, why));
+                    self.refuse(ticket, Refusal::new(Reason::UseUnary, why));
                 }
                 CallBody::Command { request, command } => {
                     if self.pending.len() >= PIPE_IN_FLIGHT_MAX {
-                        self.refuse(id, self.overloaded("writes are in flight"));
+                        self.refuse(ticket, self.overloaded("writes are in flight"));
                         continue;
                     }
                     let write = Write {
-                        call: id,
+                        call: ticket,
                         shard,
                         id: request,
                         command,
-                        since: now,
                         deadline,
                     };
                     if let Some(write) = self.prepare(write, false) {
@@ -325,8 +330,8 @@ impl Connection {
         read.map(|()| wrote)
     }
 
-    fn refuse(&mut self, id: CallId, refusal: Refusal) {
-        self.responses.push(id, CallResponse::Refused(refusal));
+    fn refuse(&mut self, call: Ticket, refusal: Refusal) {
+        self.responses.push(call, CallResponse::Refused(refusal));
     }
 
     /// Refuses a write that has not reached the driver.
@@ -360,7 +365,6 @@ impl Connection {
             shard,
             id,
             command,
-            since,
             deadline,
         } = write;
         let (prior, is_miss) = match preread_from_memory(&self.ctx.reads, shard, &command, force) {
@@ -375,12 +379,7 @@ impl Connection {
         let retry = command
             .needs_prior()
             .then(|| Box::new((id, command.clone(), deadline)));
-        let request = self.pending.add(PendingWrite {
-            call,
-            shard,
-            since,
-            retry,
-        });
+        let request = self.pending.add(PendingWrite { call, shard, retry });
         let request = Request {
             reply_to: self.reply_to(request),
             id,
@@ -451,18 +450,17 @@ impl Connection {
     /// Handles a reply from the driver. Returns the write's arrival time if it has completed.
     fn on_reply(&mut self, reply: Reply) -> Option<Mono> {
         let waiting = self.pending.remove(reply.to.request)?;
-        let done = reply.result.is_ok().then_some(waiting.since);
+        let done = reply.result.is_ok().then_some(waiting.call.since);
         let response = match (reply.result, waiting.retry) {
             (Ok(outcome), _) => CallResponse::Outcome(outcome),
             (Err(ReplicaRefusal::ReadAgain), Some(retry)) => {
                 let (id, command, deadline) = *retry;
-                let (call, shard, since) = (waiting.call, waiting.shard, waiting.since);
+                let (call, shard) = (waiting.call, waiting.shard);
                 let write = Write {
                     call,
                     shard,
                     id,
                     command,
-                    since,
                     deadline,
                 };
                 // The key's row was read too early or not at all. Read it now.
@@ -485,7 +483,7 @@ impl Connection {
         let room = count * RESPONSE_OVERHEAD_BYTES
             + self.responses.bytes.min(count * Frame::COPIED_BYTES_MAX);
         let mut frame = Frame::with_capacity(room.min(limits::PIPE_FRAME_BYTES_MAX));
-        let mut bytes = 0;
+        let (mut bytes, now) = (0, clock::now());
         while let Some((call, response)) = self.responses.queue.pop_front() {
             self.responses.bytes -= value_bytes(&response);
             let response = refuse_oversized(response);
@@ -499,8 +497,10 @@ impl Connection {
                 self.ctx.metrics.stats.record_refusal(refusal.reason);
             }
             bytes += weight;
-            put_response(&mut frame, call, &response);
+            self.tally.finish(call, &response, now);
+            put_response(&mut frame, call.id, &response);
         }
+        self.tally.record(now);
         frame
     }
 }

@@ -1,19 +1,18 @@
 //! The pending writes of one pipe, in a slab with generation counters.
 
-use catena_proto::call::CallId;
 use catena_proto::ids::ShardId;
 use catena_proto::op::{Command, RequestId};
 use catena_proto::time::Mono;
+
+use super::tally::Ticket;
 
 /// The low bits of a request number hold the slot index; the high bits hold the slot's generation.
 const SLOT_BITS: u32 = 32;
 
 /// A write that waits for its reply.
 pub(crate) struct PendingWrite {
-    pub(crate) call: CallId,
+    pub(crate) call: Ticket,
     pub(crate) shard: ShardId,
-    /// The arrival time.
-    pub(crate) since: Mono,
     /// The data for resubmitting a write that depends on its key's row, if that was read too early.
     pub(crate) retry: Option<Box<(Option<RequestId>, Command, Mono)>>,
 }
@@ -62,13 +61,19 @@ impl PendingWrites {
 
 #[cfg(test)]
 mod tests {
+    use catena_proto::call::CallId;
+
     use super::*;
+    use crate::runtime::base::requests::Op;
 
     fn pending(call: u64) -> PendingWrite {
         PendingWrite {
-            call: CallId::new(call),
+            call: Ticket {
+                id: CallId::new(call),
+                op: Op::Put,
+                since: Mono::ZERO,
+            },
             shard: ShardId::new(1),
-            since: Mono::ZERO,
             retry: None,
         }
     }
@@ -77,13 +82,13 @@ mod tests {
     fn reply_matches_its_write_once_and_never_a_later_write_in_the_slot() {
         let mut list = PendingWrites::default();
         let (a, b) = (list.add(pending(1)), list.add(pending(2)));
-        assert_eq!(list.remove(a).map(|w| w.call), Some(CallId::new(1)));
+        assert_eq!(list.remove(a).map(|w| w.call.id), Some(CallId::new(1)));
         assert!(list.remove(a).is_none());
         let c = list.add(pending(3));
         assert!(list.remove(a).is_none());
         assert_eq!(list.len(), 2);
-        assert_eq!(list.remove(c).map(|w| w.call), Some(CallId::new(3)));
-        assert_eq!(list.remove(b).map(|w| w.call), Some(CallId::new(2)));
+        assert_eq!(list.remove(c).map(|w| w.call.id), Some(CallId::new(3)));
+        assert_eq!(list.remove(b).map(|w| w.call.id), Some(CallId::new(2)));
         assert!(list.is_empty());
         assert!(list.remove(99).is_none());
     }

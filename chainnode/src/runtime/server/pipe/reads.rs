@@ -63,7 +63,7 @@ impl Connection {
     pub(super) fn drop_invalid(&mut self, gets: &mut Vec<Get>) {
         let now = clock::now();
         for get in gets.extract_if(.., |get| get.deadline <= now) {
-            self.refuse(get.call, self.expired(now.since(get.since)));
+            self.refuse(get.call, self.expired(now.since(get.call.since)));
         }
         if self.ctx.security.auth() == AuthMode::Enforce {
             let permissions = self.caller.permissions();
@@ -251,8 +251,9 @@ impl Reader<'_> {
             }
         }
         if verified.is_ok() && count > 0 {
-            let took = clock::now().since(batch[0].since);
+            let took = clock::now().since(batch[0].call.since);
             self.path.metrics.stats.record_reads(count, took);
+            self.path.record_served(self.source, count);
         }
         done
     }
