@@ -7,11 +7,11 @@ use catena_client::{Client, NodeId, Options, ScanRange};
 use crate::harness::{Cluster, WAIT_TIMEOUT};
 
 const MIB: u64 = 1 << 20;
-const VALUE_BYTES: usize = 32 << 10;
+pub(crate) const VALUE_BYTES: usize = 32 << 10;
 /// Keys under each prefix: 4 MiB of values.
-const KEYS: usize = 128;
+pub(crate) const KEYS: usize = 128;
 
-fn with_client<T>(cluster: &Cluster, work: impl AsyncFnOnce(&Client) -> T) -> T {
+pub(crate) fn with_client<T>(cluster: &Cluster, work: impl AsyncFnOnce(&Client) -> T) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -27,7 +27,7 @@ fn with_client<T>(cluster: &Cluster, work: impl AsyncFnOnce(&Client) -> T) -> T 
 }
 
 /// Writes incompressible values under each prefix.
-fn fill(cluster: &Cluster, prefixes: &[&str]) {
+pub(crate) fn fill(cluster: &Cluster, prefixes: &[&str]) {
     with_client(cluster, async |client| {
         for prefix in prefixes {
             let puts = (0..KEYS).map(|n| {
@@ -41,7 +41,7 @@ fn fill(cluster: &Cluster, prefixes: &[&str]) {
 }
 
 /// Waits until a node's engine has every acknowledged write.
-fn wait_applied(cluster: &Cluster, node: u64) {
+pub(crate) fn wait_applied(cluster: &Cluster, node: u64) {
     crate::harness::wait_until("the node has applied its log", || {
         let status = cluster.node_status(node);
         status.is_some_and(|s| s.replicas.iter().all(|r| r.applied_seq == r.last_seq))

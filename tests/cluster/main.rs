@@ -36,6 +36,7 @@ mod logging;
 mod malformed_input;
 mod master_membership;
 mod masters;
+mod metrics;
 mod package;
 mod permissions;
 mod placement;

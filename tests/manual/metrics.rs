@@ -21,7 +21,7 @@ struct Family<'a> {
 fn families(exposition: &str) -> String {
     let mut families: BTreeMap<&str, Family<'_>> = BTreeMap::new();
     let mut current = "";
-    for line in exposition.lines() {
+    for line in exposition.lines().skip_while(|line| !line.starts_with('#')) {
         match line.splitn(4, ' ').collect::<Vec<_>>()[..] {
             ["#", "HELP", name, help] => families.entry(name).or_default().help = help,
             ["#", "TYPE", name, kind] => {

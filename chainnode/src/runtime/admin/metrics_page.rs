@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use axum::Router;
 use axum::http::HeaderMap;
+use catena_backup::ship::Shipper;
 use catena_daemon::metrics::{gauge_value as gauge, register_alarms, respond, text};
 use catena_proto::report::{DISK_FULL, DISK_LOW};
 use catena_security::Security;
@@ -37,12 +38,18 @@ pub(crate) struct MetricsContext {
     pub(crate) space: Arc<SpaceState>,
     pub(crate) throttle: Arc<RepairThrottle>,
     pub(crate) corruption: Arc<CorruptRows>,
+    pub(crate) backup: Option<Arc<Shipper>>,
     pub(crate) watches: Arc<Watches>,
 }
 
 /// Adds the open alarms to the registry of one scrape.
 fn sample_alarms(ctx: &MetricsContext, fenced_replicas: usize, registry: &mut Registry) {
-    let alarms = node_alarms(&ctx.space, &ctx.security, &ctx.corruption);
+    let alarms = node_alarms(
+        &ctx.space,
+        &ctx.security,
+        ctx.backup.as_deref(),
+        &ctx.corruption,
+    );
     let names = alarms.iter().map(|alarm| alarm.name);
     let names = names.chain(std::iter::repeat_n(FENCED, fenced_replicas));
     register_alarms(registry, &[DISK_LOW, DISK_FULL, FENCED], names);

@@ -62,6 +62,7 @@ pub(super) async fn start_http(
         space: Arc::clone(&parts.space),
         throttle: Arc::clone(&parts.throttle),
         corruption: Arc::clone(&parts.corruption),
+        backup: parts.backup.clone(),
         watches: Arc::clone(&parts.watches),
     });
     #[cfg(feature = "testing")]

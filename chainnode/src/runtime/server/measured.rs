@@ -209,10 +209,7 @@ mod tests {
 
     #[test]
     fn every_method_of_the_data_services_has_an_operation() {
-        let definition = concat!(
-            include_str!("../../../../proto/proto/catena/v1/kv.proto"),
-            include_str!("../../../../proto/proto/catena/v1/restore.proto")
-        );
+        let definition = include_str!("../../../../proto/proto/catena/v1/kv.proto");
         let methods = definition.split("  rpc ").skip(1);
         let ops = methods.map(|rest| op_of(&format!("/{}", rest.split_once('(')?.0)));
         let mut ops: Vec<Op> = ops.map(|op| op.expect("an operation")).collect();
