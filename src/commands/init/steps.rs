@@ -82,7 +82,7 @@ pub(super) fn of(plan: &Plan) -> Vec<Step> {
     let commands = plan.is_secure().then_some(add_user).into_iter().collect();
     steps.push(here("monitor", &text, commands));
     if let Some(store) = &plan.backup_store {
-        let text = "Check the backup:";
+        let text = "Check the backup, on a machine that has access to the store:";
         let list = format!("catena backup list {}", shell_word(store));
         steps.push(here("backup", text, vec![list]));
     }

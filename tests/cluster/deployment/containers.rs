@@ -118,6 +118,10 @@ fn the_compose_file_runs_a_cluster_as_plain_processes() {
     let run = |line: &str| harness::finish(&mut cli.command(line), b"");
     wait_healthy(1, || run(""));
     run("put greeting hello --timeout 60s").ended(0);
+    wait_until("the backup can be restored", || {
+        let listed = run("backup list /var/backups/catena");
+        listed.text().contains("restorable from")
+    });
 
     // The data is in the volumes, so new containers find it.
     drop(daemons);
