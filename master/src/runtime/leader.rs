@@ -57,6 +57,8 @@ struct TermState {
     postponed: Vec<ChangeRequest>,
     /// Requests for a [`LeaderView`], which are served at the end of the step.
     viewers: Vec<oneshot::Sender<LeaderView>>,
+    /// Requests for `catena why`. They share the next step's comparison and its rate limit.
+    explainers: Vec<(Target, oneshot::Sender<Option<Explanation>>)>,
     /// The task that proposes the last step's commands. No further ones are proposed until it ends.
     proposing: Option<JoinHandle<()>>,
     thaw_logged: Mono,
@@ -158,6 +160,7 @@ impl TermState {
             streams: Streams::new(now),
             postponed: Vec::new(),
             viewers: Vec::new(),
+            explainers: Vec::new(),
             proposing: None,
             thaw_logged: now,
         }
@@ -197,9 +200,7 @@ impl TermState {
             }
             LeaderEvent::ChangeRequest(request) => self.plan_request(request),
             LeaderEvent::View(reply) => self.viewers.push(reply),
-            LeaderEvent::Explain(target, reply) => {
-                let _ = reply.send(self.explain(target));
-            }
+            LeaderEvent::Explain(target, reply) => self.explainers.push((target, reply)),
         }
     }
 
@@ -239,6 +240,9 @@ impl TermState {
             let (observed, ages) = (leader.observed(), leader.ages());
             let view = LeaderView::new(state, observed, &output.found, ages, leader.rollout(), now);
             let _ = reply.send(view);
+        }
+        for (target, reply) in std::mem::take(&mut self.explainers) {
+            let _ = reply.send(self.explain(target, state, &output.found, now));
         }
         match self.postponed.is_empty() {
             true => output.next_at,
@@ -318,22 +322,18 @@ impl TermState {
         None
     }
 
-    fn explain(&self, target: Target) -> Option<Explanation> {
-        let (state, now) = (self.context.state(), clock::now());
+    fn explain(
+        &self,
+        target: Target,
+        state: &MasterState,
+        found: &[control::Discrepancy],
+        now: Mono,
+    ) -> Option<Explanation> {
         if target == Target::Rollout {
-            return view::rollout::explain(&state, self.leader.rollout());
+            return view::rollout::explain(state, self.leader.rollout());
         }
-        let found = control::compare(&state, self.leader.observed(), now);
-        let wall = clock::wall();
-        control::explain(
-            target,
-            &state,
-            self.leader.observed(),
-            &found,
-            self.leader.ages(),
-            now,
-            wall,
-        )
+        let (observed, ages) = (self.leader.observed(), self.leader.ages());
+        control::explain(target, state, observed, found, ages, now, clock::wall())
     }
 }
 
