@@ -102,9 +102,7 @@ fn learners(
     if let Some(leader_view) = leader_view {
         let summarize = |learner: &wire::LearnerView| {
             let catching_up = catching_up(learner.node_id);
-            // During a state transfer the learner reports the newest position from the first chunk
-            // on, so bytes are the better measure.
-            let copied = catching_up.and_then(|it| fraction(it.bytes, it.all_bytes?));
+            let copied = catching_up.and_then(copied_fraction);
             LearnerSummary {
                 node: learner.node_id,
                 progress: Some(copied.unwrap_or(learner.progress).clamp(0.0, 1.0)),
@@ -117,14 +115,30 @@ fn learners(
     let committed = replicas.map(|replica| replica.commit_seq).max();
     let summarize = |learner: &wire::Learner| LearnerSummary {
         node: learner.node_id,
-        progress: replica(view, learner.node_id, chain.shard_id)
-            .and_then(|replica| fraction(replica.applied_seq, committed?)),
+        progress: catching_up(learner.node_id)
+            .and_then(copied_fraction)
+            .or_else(|| {
+                fraction(
+                    replica(view, learner.node_id, chain.shard_id)?.applied_seq,
+                    committed?,
+                )
+            }),
         catching_up: catching_up(learner.node_id),
     };
     let all = view.config.learners.iter();
     all.filter(|learner| learner.shard_id == chain.shard_id)
         .map(summarize)
         .collect()
+}
+
+/// Returns the progress in bytes. Positions are a poor measure: a state transfer reports the newest
+/// one from its first chunk on, and those of a restored shard start far above zero.
+fn copied_fraction(progress: wire::CatchingUp) -> Option<f64> {
+    let left = progress
+        .left_ms
+        .map(|ms| ms.saturating_mul(progress.bytes_per_s) / 1000);
+    let estimate = left.map(|left| progress.bytes.saturating_add(left));
+    fraction(progress.bytes, progress.all_bytes.or(estimate)?)
 }
 
 /// Returns `done / total`, at most 1, or `None` if `total` is zero.

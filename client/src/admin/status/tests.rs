@@ -127,6 +127,25 @@ fn config_is_effective_only_when_each_replica_has_entered_its_epoch() {
 }
 
 #[test]
+fn progress_of_a_learner_does_not_depend_on_where_the_positions_start() {
+    let mut view = healthy();
+    view.config.learners.push(wire::Learner {
+        shard_id: view.config.chains[0].shard_id,
+        node_id: 2,
+        ..wire::Learner::default()
+    });
+    let replica = &mut response(&mut view, 2).replicas[0];
+    (replica.applied_seq, replica.commit_seq) = (2_000_000_000_001, 2_000_000_000_009);
+    replica.catching_up = Some(wire::CatchingUp {
+        bytes: 100,
+        all_bytes: None,
+        bytes_per_s: 50,
+        left_ms: Some(6000),
+    });
+    assert_eq!(view.status().chains[0].learners[0].progress, Some(0.25));
+}
+
+#[test]
 fn chain_under_creation_is_reconfiguring() {
     let mut view = healthy();
     let creating = wire::ChainConfig {
