@@ -47,8 +47,8 @@ pub async fn raise_versions(client: &Client, floor: Seq) -> Result<(), Error> {
 /// Writes rows with their own versions and TTLs, and returns the number of rows sent. The keys must
 /// strictly ascend, and may belong to any shards.
 ///
-/// A row whose key exists is left out, so a client's write is never replaced and the call is safe to
-/// repeat. Watches report each row as a put whose `seq` is higher than the row's version.
+/// A row whose key exists is left out, so a client's write is never replaced. A repeated call
+/// writes a row again only if its key was deleted or has expired meanwhile. Watches report each row as a put whose `seq` is higher than the row's version.
 ///
 /// # Errors
 /// [`Cause::Invalid`] if a row exceeds a limit or is out of order, in which case nothing is written,

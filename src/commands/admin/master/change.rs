@@ -144,6 +144,13 @@ fn show(line: &ChangeLine, output: &mut Output) -> Result<(), Failure> {
     for effect in line.effects.iter().chain(&line.risk) {
         output.line(format!("  {effect}").as_bytes())?;
     }
+    if let ([only], true) = (&line.before[..], line.after.len() > 1) {
+        let advice = format!(
+            "  remove `bootstrap` from the config of master {only}: if it lost its directory, it \
+             would create a second set of masters"
+        );
+        output.line(advice.as_bytes())?;
+    }
     if line.dry_run {
         output.line(b"nothing was changed")?;
     }
