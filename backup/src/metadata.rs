@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use catena_proto::access::AccessTable;
-use catena_proto::config::ClusterConfig;
+use catena_proto::config::{ClusterConfig, NodeInfo};
 
 use crate::names::ConfigName;
 use crate::objects::Config;
@@ -73,12 +73,12 @@ impl Metadata {
             && shards(ours) == shards(theirs)
     }
 
-    /// Returns true if a data directory is registered in both. A cluster that was created again
-    /// under its old id has none in common with its predecessor.
-    pub(crate) fn shares_a_disk_with(&self, other: &Self) -> bool {
-        self.config.nodes.values().any(|ours| {
-            let theirs = other.config.nodes.get(&ours.node);
-            theirs.is_some_and(|theirs| theirs.disk == ours.disk)
+    /// Returns true if one of `nodes` is registered with the same data directory. A cluster that was
+    /// created again under its old id has none in common with its predecessor.
+    pub fn shares_a_disk_with<'a>(&self, mut nodes: impl Iterator<Item = &'a NodeInfo>) -> bool {
+        nodes.any(|theirs| {
+            let ours = self.config.nodes.get(&theirs.node);
+            ours.is_some_and(|ours| ours.disk == theirs.disk)
         })
     }
 }

@@ -1,5 +1,5 @@
-//! What other projects take from this repository: the SDK's packages, and the binary through
-//! `cargo install --git`. `.ci/run package` builds against them.
+//! The parts that other projects take from this repository: the SDK's packages, and the binary
+//! through `cargo install --git`. `.ci/run package` builds against them.
 
 use std::collections::BTreeSet;
 use std::process::Command;

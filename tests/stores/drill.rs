@@ -191,6 +191,9 @@ fn a_missing_object_is_named_before_anything_is_restored() {
     assert_eq!(error["code"], "out_of_range");
     backup(Some(&new), &store, "restore", &[]).ended(0);
     assert_eq!(new.json(&["get", "k"])["value"], "v");
+    backup(Some(&new), &store, "restore", &["--resume"]).ended(0);
+    new.json(&["put", "other", "data"]);
+    backup(Some(&new), &store, "restore", &["--resume"]).ended(6);
 }
 
 #[test]
@@ -261,6 +264,7 @@ fn users_come_back_without_the_tokens_that_were_revoked_later() {
     old.run_as_printed(false, &["user", "remove", "leaked"])
         .ended(0);
     wait_restorable(&store, instant());
+    let old_id = old.ready().cluster_id.clone();
     drop(old);
 
     // The new cluster backs up to the same store.
@@ -274,4 +278,22 @@ fn users_come_back_without_the_tokens_that_were_revoked_later() {
     with(&kept, &["get", "a/1"]).ended(0);
     with(&kept, &["put", "a/1", "w"]).ended(7);
     with(&leaked, &["get", "a/1"]).ended(7);
+
+    wait_until("two clusters with data make the choice ambiguous", || {
+        backup(None, &store, "restore", &["--dry-run"]).status == 2
+    });
+    // Without the newest table, any user may have been removed.
+    let configs = std::fs::read_dir(scratch.path().join(&old_id).join("config"));
+    let newest = configs
+        .expect("a directory")
+        .flatten()
+        .map(|it| it.path())
+        .max();
+    std::fs::remove_file(newest.expect("an object")).expect("the object");
+    let args = ["--dry-run", "--partial", "--from-cluster", &old_id];
+    let partial = backup(None, &store, "restore", &args).ended(0).json();
+    assert!(
+        partial["warnings"].to_string().contains("user leaked"),
+        "{partial}"
+    );
 }

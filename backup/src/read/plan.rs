@@ -27,11 +27,16 @@ pub struct Plan {
     pub problems: Vec<BackupError>,
     /// The shards that can be restored.
     pub shards: Vec<ShardPlan>,
+    /// The shards of which nothing can be restored.
+    pub omitted: Vec<ShardId>,
+    /// The newest intact metadata of the old cluster.
+    pub source: Metadata,
     /// The settings at the requested time.
     pub settings: Settings,
     /// The users and roles at the requested time, without the credentials that were revoked later.
     pub access: AccessTable,
-    /// The users that `access` lacks, or lacks a token of, because of a later revocation.
+    /// The users that `access` lacks, or lacks a token of, because of a later revocation. All
+    /// users are among them if the newest table is lost.
     pub revoked_later: Vec<Name>,
     /// A position that is higher than any version of the old cluster.
     pub version_floor: Seq,
@@ -94,26 +99,34 @@ impl Backup {
     pub async fn plan(&self, to_ms: Option<u64>) -> Result<Plan, BackupError> {
         let mut problems = Vec::new();
         let newest = self.newest_metadata(&mut problems).await?;
+        let knows_revocations = problems.is_empty();
         let metadata = match to_ms {
             Some(to_ms) => self.metadata_at(to_ms, &mut problems).await?,
             None => newest.clone(),
         };
-        let (mut shards, mut position_max) = (Vec::new(), Seq::ZERO);
+        let (mut shards, mut omitted, mut position_max) = (Vec::new(), Vec::new(), Seq::ZERO);
         for shard in metadata.config.chains.keys().copied() {
             let catalog = self.catalog(shard).await?;
             position_max = position_max.max(catalog.position_max());
-            shards.extend(
-                self.plan_shard(shard, &catalog, to_ms, &mut problems)
-                    .await?,
-            );
+            match self
+                .plan_shard(shard, &catalog, to_ms, &mut problems)
+                .await?
+            {
+                Some(plan) => shards.push(plan),
+                None => omitted.push(shard),
+            }
         }
         dedup(&mut problems);
         let margins = position_max.get().div_ceil(VERSION_MARGIN) + 1;
         let mut access = Arc::unwrap_or_clone(metadata.access);
-        let revoked_later = remove_revoked(&mut access, &newest.access);
+        let mut valid = (*newest.access).clone();
+        valid.users.retain(|_, _| knows_revocations);
+        let revoked_later = remove_revoked(&mut access, &valid);
         Ok(Plan {
             problems,
             shards,
+            omitted,
+            source: newest,
             settings: metadata.config.settings.clone(),
             access,
             revoked_later,

@@ -1,8 +1,8 @@
 //! The contents of a backup, from its listings alone.
 
-use catena_proto::ids::ShardId;
+use catena_proto::ids::{Seq, ShardId};
 
-use super::Backup;
+use super::{Backup, unless_unavailable};
 use crate::catalog::intersect;
 use crate::store::BackupError;
 
@@ -40,6 +40,22 @@ pub struct CopySummary {
 }
 
 impl Backup {
+    /// Returns false if the backup shows that nothing was ever written to the cluster.
+    ///
+    /// # Errors
+    /// The store is unavailable.
+    pub async fn has_writes(&self) -> Result<bool, BackupError> {
+        let Ok(metadata) = unless_unavailable(self.newest_metadata(&mut Vec::new()).await)? else {
+            return Ok(true);
+        };
+        for shard in metadata.config.chains.keys() {
+            if self.catalog(*shard).await?.position_max() > Seq::ZERO {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Lists the backup without reading its data.
     ///
     /// # Errors

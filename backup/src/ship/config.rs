@@ -38,7 +38,7 @@ impl Shipper {
         let stored = self.newest_intact(&names).await?;
         if let Some((_, theirs)) = &stored
             && known.is_none()
-            && !theirs.shares_a_disk_with(&ours)
+            && !theirs.shares_a_disk_with(ours.config.nodes.values())
         {
             return Err(BackupError::Local(format!(
                 "the store holds the backup of an earlier cluster with the id {}, which is left \

@@ -131,7 +131,7 @@ async fn run_with_faults(rig: &Rig, loses_log: bool) {
 
 #[tokio::test]
 async fn every_listed_time_restores_the_state_of_that_time_under_faults() {
-    let seeds = std::env::var("CATENA_SEEDS").map_or(6, |it| it.parse().expect("a count"));
+    let seeds = std::env::var("CATENA_TEST_SEEDS").map_or(6, |it| it.parse().expect("a count"));
     for seed in 0..seeds {
         let (rig, loses_log) = (Rig::new(seed), seed % 2 == 1);
         run_with_faults(&rig, loses_log).await;

@@ -29,6 +29,11 @@ pub(super) fn parse(text: &str) -> Result<u64, String> {
         }
         None => unix_time(trimmed).or_else(|| date(&trimmed.to_ascii_uppercase())),
     };
+    if parsed.is_none() && date(&format!("{trimmed}Z")).is_some() {
+        return Err(format!(
+            "`{text}` has no time zone: add Z for UTC, or an offset such as +01:00"
+        ));
+    }
     parsed.filter(|ms| rfc3339(*ms).is_some()).ok_or_else(|| {
         format!(
             "`{text}` is not a time: write 2026-03-01T12:00:00Z, 2026-03-01T13:00:00.250+01:00, a \
@@ -97,6 +102,7 @@ mod tests {
         ] {
             assert_eq!(parse(text), Ok(1_735_689_599_250), "{text}");
         }
+        assert!(parse("2024-12-31 23:59:59").is_err_and(|why| why.contains("no time zone")));
         assert_eq!(parse("1735689599"), Ok(1_735_689_599_000));
         for text in [
             "2024-12-31T23:59:59",

@@ -141,6 +141,12 @@ impl BackupFlags {
                 "make it longer than backup_interval",
             ));
         }
+        if options.retention < Duration::from_secs(3600) {
+            let retention = options.retention;
+            warnings.push(format!(
+                "backup_retention is only {retention:?}; `m` means minutes, and `d` days"
+            ));
+        }
         let store = catena_input::path::store_url(&store).map_err(bad_store)?;
         Ok(Some(BackupConfig { store, options }))
     }

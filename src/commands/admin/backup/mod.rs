@@ -4,6 +4,7 @@ mod list;
 mod masters;
 mod restore;
 mod restore_metadata;
+mod restore_report;
 mod store;
 mod verify;
 
@@ -48,7 +49,7 @@ Examples:
         #[arg(value_name = "STORE|FILE")]
         file: PathBuf,
         /// Check only this cluster's backup in a store [default: all]
-        #[arg(long, value_name = "ID", value_parser = crate::config::schema::cluster_id)]
+        #[arg(long, value_name = "ID", value_parser = store::cluster_id)]
         from_cluster: Option<catena_proto::ids::ClusterId>,
     },
     /// Restore keys, settings and users from a backup store into an empty cluster

@@ -1,21 +1,21 @@
 //! `catena backup restore`: checks a backup, then loads it into a running, empty cluster.
 
-use catena_backup::BackupError;
 use catena_backup::read::{Backup, Plan};
+use catena_backup::{BackupError, BackupStore};
 use catena_client::admin::restore;
 use catena_client::{Client, Options, ScanRange};
 use catena_proto::ids::ClusterId;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use serde::Serialize;
 
 use super::restore_metadata::MetadataChanges;
+use super::restore_report::Report;
 use super::store::{StoreArgs, describe_windows, failure, incomplete, time, with_progress};
 use crate::cli::Global;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::output::{Output, format_bytes, note};
+use crate::cli::output::{Output, format_bytes};
 use crate::commands::admin::progress::Spinner;
-use crate::commands::admin::timestamp::{self, rfc3339};
+use crate::commands::admin::timestamp;
 
 /// Batches of about 1 MiB that are being loaded at once.
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
@@ -54,30 +54,6 @@ pub(crate) struct Args {
     keys_only: bool,
 }
 
-/// The JSON output.
-#[derive(Serialize)]
-struct RestoredLine {
-    dry_run: bool,
-    from_cluster_id: String,
-    /// `null` in a dry run, like `bytes`.
-    keys: Option<u64>,
-    bytes: Option<u64>,
-    /// Every later version is higher than this.
-    version_floor: u64,
-    shards: Vec<ShardLine>,
-    settings_changed: usize,
-    users_changed: usize,
-    warnings: Vec<String>,
-}
-
-#[derive(Serialize)]
-struct ShardLine {
-    shard: u64,
-    seq: u64,
-    /// Every write that was acknowledged before this time is included.
-    complete_until: Option<String>,
-}
-
 /// The keys that were loaded, and the size of their keys and values.
 #[derive(Clone, Copy, Default)]
 struct Loaded {
@@ -93,33 +69,49 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         true => None,
         false => Some(connect(&what, args.resume, global).await?),
     };
-    let from = choose(&what, clusters, client.as_ref().map(Client::cluster))?;
-    let backup = Backup::open(&store, from).await;
-    let backup = backup.map_err(|why| failure(&what, &why))?;
+    let (from, backup) = choose(&what, &store, &clusters).await?;
     let plan = check(&what, &backup, &args).await?;
-    let mut line = RestoredLine::new(from, &plan, &args);
-    if let Some(client) = client {
-        let changes = match args.keys_only {
-            true => MetadataChanges::default(),
-            false => MetadataChanges::plan(&what, &plan, global, &mut line.warnings).await?,
-        };
-        let interrupted = |failure| interrupted(failure, &args);
-        line.settings_changed = changes.apply_settings(&what, global).await?;
-        let raised = restore::raise_versions(&client, plan.version_floor).await;
-        raised.map_err(|error| interrupted(Failure::write(&what, &error)))?;
-        let loaded = load(&what, &backup, &plan, &client)
-            .await
-            .map_err(interrupted)?;
-        (line.keys, line.bytes) = (Some(loaded.keys), Some(loaded.bytes));
-        // Last, so that the applications' credentials work only once the data is there.
-        changes
-            .apply_access(&what, global)
-            .await
-            .map_err(interrupted)?;
-        line.users_changed = changes.users();
-        client.close().await;
+    let mut report = Report::new(from, &plan, args.dry_run);
+    let Some(client) = client else {
+        return report.print(&plan, output);
+    };
+    if from == client.cluster() && !plan.source.shares_a_disk_with(client.nodes().iter()) {
+        report.warnings.push(
+            "this cluster has the id of the old one, and so cannot back up to the same store: \
+             give its nodes another backup_store"
+                .into(),
+        );
     }
-    line.print(&plan, output)
+    let changes = match args.keys_only {
+        true => MetadataChanges::default(),
+        false => MetadataChanges::plan(&what, &plan, global, &mut report.warnings).await?,
+    };
+    report.settings_changed = changes.apply_settings(&what, global).await?;
+    let work = async {
+        let raised = restore::raise_versions(&client, plan.version_floor).await;
+        raised.map_err(|error| Failure::write(&what, &error))?;
+        let loaded = load(&what, &backup, &plan, &client).await?;
+        // Last, so that the applications' credentials work only once the data is there.
+        changes.apply_access(&what, global).await.map(|()| loaded)
+    };
+    let loaded = tokio::select! {
+        loaded = Box::pin(work) => loaded,
+        Ok(()) = tokio::signal::ctrl_c() => Err(Failure::local(&what, "interrupted", "")),
+    };
+    let loaded = loaded.map_err(|failure| interrupted(failure, from, args.to))?;
+    if args.resume && has_more_keys_than(&what, &client, loaded.keys).await? {
+        return Err(Failure::new(
+            Exit::Unknown,
+            "not_empty",
+            what,
+            "the cluster now has more keys than the backup had at that time",
+            "it held other data, or a restore to another time; empty it and restore again",
+        ));
+    }
+    (report.keys, report.bytes) = (Some(loaded.keys), Some(loaded.bytes));
+    report.users_changed = changes.users();
+    client.close().await;
+    report.print(&plan, output)
 }
 
 /// Connects to the target cluster, and checks that it is empty.
@@ -130,50 +122,57 @@ async fn connect(what: &str, may_have_keys: bool, global: &Global) -> Result<Cli
         ..Options::default()
     };
     let client = global.connect(options).await?;
-    let first = client
-        .scan(ScanRange::all().keys_only().limited(1))
-        .next()
-        .await;
-    if first
-        .map_err(|error| Failure::read(what, &error))?
-        .is_some()
-        && !may_have_keys
-    {
+    if has_more_keys_than(what, &client, 0).await? && !may_have_keys {
+        let id = client.cluster();
         return Err(Failure::new(
             Exit::Failed,
             "not_empty",
             what,
-            format!(
-                "cluster {} already has keys; nothing was changed",
-                client.cluster()
-            ),
-            "restore into a new cluster, or pass --resume to continue an interrupted restore",
+            format!("cluster {id} already has keys; nothing was changed"),
+            "restore into a new or emptied cluster, or pass --resume to continue an interrupted restore",
         ));
     }
     Ok(client)
 }
 
-/// Selects the backup. A new cluster may already back up to the same store.
-fn choose(
+async fn has_more_keys_than(what: &str, client: &Client, keys: u64) -> Result<bool, Failure> {
+    let mut scan = client.scan(ScanRange::all().keys_only().limited(keys + 1));
+    let mut found = 0;
+    while let Some(page) = (scan.next_page().await).map_err(|error| Failure::read(what, &error))? {
+        found += page.len() as u64;
+    }
+    Ok(found > keys)
+}
+
+/// Selects the backup. Among several, those of clusters that were never written to do not count:
+/// the new cluster may already back up to the same store.
+async fn choose(
     what: &str,
-    mut clusters: Vec<ClusterId>,
-    target: Option<ClusterId>,
-) -> Result<ClusterId, Failure> {
-    let all: Vec<String> = clusters.iter().map(ToString::to_string).collect();
-    if clusters.len() > 1 {
-        clusters.retain(|id| Some(*id) != target);
+    store: &BackupStore,
+    clusters: &[ClusterId],
+) -> Result<(ClusterId, Backup), Failure> {
+    let failed = |why| failure(what, &why);
+    let mut candidates = Vec::new();
+    for cluster in clusters {
+        let backup = Backup::open(store, *cluster).await.map_err(failed)?;
+        if clusters.len() == 1 || backup.has_writes().await.map_err(failed)? {
+            candidates.push((*cluster, backup));
+        }
     }
-    match clusters[..] {
-        [only] => Ok(only),
-        _ => Err(Failure::usage(
-            what,
-            format!(
-                "the store holds backups of several clusters: {}",
-                all.join(", ")
-            ),
-            "choose one with --from-cluster; `catena backup list` shows their times",
-        )),
-    }
+    candidates
+        .pop()
+        .filter(|_| candidates.is_empty())
+        .ok_or_else(|| {
+            let all: Vec<String> = clusters.iter().map(ToString::to_string).collect();
+            Failure::usage(
+                what,
+                format!(
+                    "the store holds backups of several clusters: {}",
+                    all.join(", ")
+                ),
+                "choose one with --from-cluster; `catena backup list` shows their times",
+            )
+        })
 }
 
 /// Plans the restore, and fails unless the plan is what the arguments ask for.
@@ -246,68 +245,15 @@ async fn load(
 }
 
 /// Adjusts a failure after the first change: every other status promises that nothing changed.
-fn interrupted(failure: Failure, args: &Args) -> Failure {
-    let to = args
-        .to
+fn interrupted(failure: Failure, from: ClusterId, to: Option<u64>) -> Failure {
+    let to = to
         .map(|at| format!(" --to {}", time(at)))
         .unwrap_or_default();
     Failure {
         status: Exit::Unknown as u8,
         why: format!("the restore is incomplete: {}", failure.why),
-        help: format!("fix the cause, then run the command again with --resume{to}"),
+        help: format!("run the command again with --resume --from-cluster {from}{to}"),
         retryable: false,
         ..failure
-    }
-}
-
-impl RestoredLine {
-    fn new(from: ClusterId, plan: &Plan, args: &Args) -> Self {
-        let shards = plan.shards.iter().map(|shard| ShardLine {
-            shard: shard.shard.get(),
-            seq: shard.position.get(),
-            complete_until: rfc3339(shard.complete_ms),
-        });
-        let mut warnings: Vec<_> = plan.problems.iter().map(ToString::to_string).collect();
-        if !args.keys_only {
-            warnings.extend(plan.revoked_later.iter().map(|name| {
-                format!("user {name} or one of its tokens was removed after that time, and stays removed")
-            }));
-        }
-        Self {
-            dry_run: args.dry_run,
-            from_cluster_id: from.to_string(),
-            keys: None,
-            bytes: None,
-            version_floor: plan.version_floor.get(),
-            shards: shards.collect(),
-            settings_changed: 0,
-            users_changed: 0,
-            warnings,
-        }
-    }
-
-    fn print(&self, plan: &Plan, output: &mut Output) -> Result<(), Failure> {
-        if output.is_json() {
-            return output.json(self);
-        }
-        for warning in &self.warnings {
-            note(&format!("warning: {warning}\n"));
-        }
-        let from = &self.from_cluster_id;
-        let until = plan.shards.iter().map(|it| it.complete_ms).min();
-        let until = time(until.unwrap_or(0));
-        let text = match self.keys.zip(self.bytes) {
-            None => format!("the backup of cluster {from} can be restored; nothing was changed"),
-            Some((keys, bytes)) => format!(
-                "restored cluster {from}\nkeys: {keys} ({})\nsettings changed: {}\nusers changed: {}\n\
-                 new versions: above {}",
-                format_bytes(bytes),
-                self.settings_changed,
-                self.users_changed,
-                self.version_floor
-            ),
-        };
-        let shards = plan.shards.len();
-        output.line(format!("{text}\nshards: {shards}, complete until {until}").as_bytes())
     }
 }

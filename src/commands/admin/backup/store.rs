@@ -28,8 +28,14 @@ pub(crate) struct StoreArgs {
     #[arg(value_parser = arguments::store)]
     pub(super) store: String,
     /// The cluster whose backup to use, if the store has several
-    #[arg(long, value_name = "ID", value_parser = crate::config::schema::cluster_id)]
+    #[arg(long, value_name = "ID", value_parser = cluster_id)]
     pub(super) from_cluster: Option<ClusterId>,
+}
+
+/// Parses the id of an existing cluster.
+pub(super) fn cluster_id(text: &str) -> Result<ClusterId, String> {
+    let help = |_| format!("`{text}` is not a full cluster id; `catena backup list` shows them");
+    crate::config::schema::cluster_id(text).map_err(help)
 }
 
 impl StoreArgs {
@@ -135,7 +141,7 @@ pub(super) fn describe_windows(windows: &[(u64, u64)]) -> String {
         .iter()
         .map(|(from, to)| format!("from {} to {}", time(*from), time(*to)));
     match spans.collect::<Vec<_>>() {
-        spans if spans.is_empty() => "no time is restorable for all shards".into(),
+        spans if spans.is_empty() => "no time is restorable for all shards; a new backup needs its first copies and one more upload".into(),
         spans => format!("restorable {}", spans.join(", and ")),
     }
 }
