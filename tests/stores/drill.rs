@@ -125,7 +125,8 @@ fn drill(store: &Location) {
     );
     for key in ["a", "z"] {
         let version = new.json(&["put", key, "new"])["version"].as_u64();
-        assert!(version > newest.max(expected.values().map(|row| row.1).max()));
+        let highest = newest.max(expected.values().map(|row| row.1).max());
+        assert!(version > highest.map(|it| it + 1_000_000_000_000));
     }
     let refused = backup(Some(&new), store, "restore", &[]).ended(1);
     assert_eq!(refused.error()["code"], "not_empty");
