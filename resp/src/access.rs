@@ -1,0 +1,75 @@
+//! The interface through which the process that owns a socket authenticates its connection.
+
+use std::fmt::Debug;
+
+use catena_proto::range::KeyRange;
+
+use crate::Store;
+
+/// The credentials of one connection.
+///
+/// The listener checks no grants itself. It sends every read and write through the user's own
+/// [`Store`], and the nodes check them.
+pub trait Access: Debug + Send {
+    /// Handles `AUTH` and `HELLO AUTH`. After a failure, the connection keeps its previous user.
+    ///
+    /// # Errors
+    /// The reply to send.
+    fn authenticate(&mut self, user: Option<&[u8]>, password: &[u8]) -> Result<(), Denied>;
+
+    /// Handles `RESET`: forgets the credentials that [`Access::authenticate`] accepted.
+    fn reset(&mut self);
+
+    /// Returns the store of the connection's user. It is called before each run of pipelined
+    /// commands, so it must be cheap, and must notice a revocation.
+    ///
+    /// # Errors
+    /// The connection has no valid credentials. It may then only authenticate.
+    fn store(&mut self) -> Result<Store, Denied>;
+
+    /// Returns the parts of `range` that the user may read, in ascending order.
+    fn readable(&self, range: &KeyRange) -> Vec<KeyRange>;
+
+    /// Returns the user's name, for `CLIENT INFO`.
+    fn user(&self) -> String;
+}
+
+/// The text of an error reply, starting with a code that Redis clients know, such as `NOAUTH` or
+/// `WRONGPASS`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Denied(pub String);
+
+/// The access of a connection to a cluster without authentication.
+#[derive(Clone, Debug)]
+pub struct OpenAccess(pub Store);
+
+impl Access for OpenAccess {
+    fn authenticate(&mut self, user: Option<&[u8]>, _: &[u8]) -> Result<(), Denied> {
+        match user {
+            // Redis's default user accepts any password until it is given one.
+            Some(b"default") => Ok(()),
+            Some(_) => Err(Denied(
+                "WRONGPASS invalid username-password pair or user is disabled.".into(),
+            )),
+            None => Err(Denied(
+                "ERR AUTH <password> called without any password configured for the default \
+                 user. Are you sure your configuration is correct?"
+                    .into(),
+            )),
+        }
+    }
+
+    fn reset(&mut self) {}
+
+    fn store(&mut self) -> Result<Store, Denied> {
+        Ok(self.0.clone())
+    }
+
+    fn readable(&self, range: &KeyRange) -> Vec<KeyRange> {
+        vec![range.clone()]
+    }
+
+    fn user(&self) -> String {
+        "default".into()
+    }
+}

@@ -1,0 +1,148 @@
+//! Replies, and their encoding in RESP2 and RESP3.
+
+use std::fmt::{Display, Write};
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+/// The protocol version of a connection, which `HELLO` selects.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Protocol {
+    #[default]
+    Resp2,
+    Resp3,
+}
+
+/// The reply to one command. RESP2 gets the nearest equivalent of a type that only RESP3 has.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Reply {
+    Status(Bytes),
+    /// An error code in capitals, a space and a message, such as `ERR syntax error`.
+    Error(Bytes),
+    Integer(i64),
+    Bulk(Bytes),
+    Null,
+    /// The reply to an `EXEC` whose watched keys have changed.
+    NullArray,
+    Array(Vec<Reply>),
+    Map(Vec<(Reply, Reply)>),
+    Set(Vec<Reply>),
+    Double(f64),
+    Boolean(bool),
+    BigNumber(Bytes),
+    Verbatim {
+        format: [u8; 3],
+        text: Bytes,
+    },
+}
+
+impl Reply {
+    pub(crate) const OK: Self = Self::status("OK");
+
+    pub(crate) const fn status(text: &'static str) -> Self {
+        Self::Status(Bytes::from_static(text.as_bytes()))
+    }
+
+    /// Returns an error. `text` starts with the error code.
+    pub(crate) fn error(text: impl Into<String>) -> Self {
+        Self::Error(text.into().into())
+    }
+
+    pub(crate) fn text(text: impl Into<String>) -> Self {
+        Self::Bulk(text.into().into())
+    }
+
+    pub(crate) fn count(count: usize) -> Self {
+        Self::Integer(count.try_into().unwrap_or(i64::MAX))
+    }
+
+    /// Returns an estimate of the reply's size in bytes, in memory or encoded.
+    pub(crate) fn weight(&self) -> usize {
+        let content = match self {
+            Self::Status(text)
+            | Self::Error(text)
+            | Self::Bulk(text)
+            | Self::BigNumber(text)
+            | Self::Verbatim { text, .. } => text.len(),
+            Self::Array(items) | Self::Set(items) => items.iter().map(Self::weight).sum(),
+            Self::Map(pairs) => pairs.iter().map(|(k, v)| k.weight() + v.weight()).sum(),
+            Self::Integer(_) | Self::Null | Self::NullArray | Self::Double(_) | Self::Boolean(_) => 0,
+        };
+        size_of::<Self>() + content
+    }
+
+    pub(crate) fn encode(&self, protocol: Protocol, out: &mut BytesMut) {
+        let resp3 = protocol == Protocol::Resp3;
+        match self {
+            Self::Status(text) => line(b'+', text, out),
+            Self::Error(text) => line(b'-', text, out),
+            Self::Integer(number) => header(b':', number, out),
+            Self::Bulk(value) => bulk(value, out),
+            Self::Null | Self::NullArray if resp3 => out.put_slice(b"_\r\n"),
+            Self::Null => out.put_slice(b"$-1\r\n"),
+            Self::NullArray => out.put_slice(b"*-1\r\n"),
+            Self::Array(items) | Self::Set(items) => {
+                let is_set = resp3 && matches!(self, Self::Set(_));
+                header(if is_set { b'~' } else { b'*' }, items.len(), out);
+                items.iter().for_each(|item| item.encode(protocol, out));
+            }
+            Self::Map(pairs) => {
+                match resp3 {
+                    true => header(b'%', pairs.len(), out),
+                    false => header(b'*', 2 * pairs.len(), out),
+                }
+                for (key, value) in pairs {
+                    key.encode(protocol, out);
+                    value.encode(protocol, out);
+                }
+            }
+            Self::Double(number) => {
+                let text = number.to_string().to_ascii_lowercase();
+                match resp3 {
+                    true => line(b',', text.as_bytes(), out),
+                    false => bulk(text.as_bytes(), out),
+                }
+            }
+            Self::Boolean(value) if resp3 => line(b'#', if *value { b"t" } else { b"f" }, out),
+            Self::Boolean(value) => header(b':', u8::from(*value), out),
+            Self::BigNumber(digits) if resp3 => line(b'(', digits, out),
+            Self::Verbatim { format, text } if resp3 => {
+                header(b'=', text.len() + 4, out);
+                for part in [format, &b":"[..], text, b"\r\n"] {
+                    out.put_slice(part);
+                }
+            }
+            Self::BigNumber(text) | Self::Verbatim { text, .. } => bulk(text, out),
+        }
+    }
+}
+
+impl From<Option<Bytes>> for Reply {
+    fn from(value: Option<Bytes>) -> Self {
+        value.map_or(Self::Null, Self::Bulk)
+    }
+}
+
+fn header(kind: u8, number: impl Display, out: &mut BytesMut) {
+    out.put_u8(kind);
+    // Writing to a buffer cannot fail.
+    let _ = write!(out, "{number}\r\n");
+}
+
+/// Writes a line. A line break in `text` becomes a space, so that it cannot forge a second reply.
+fn line(kind: u8, text: &[u8], out: &mut BytesMut) {
+    out.put_u8(kind);
+    let start = out.len();
+    out.put_slice(text);
+    for byte in &mut out[start..] {
+        if matches!(byte, b'\r' | b'\n') {
+            *byte = b' ';
+        }
+    }
+    out.put_slice(b"\r\n");
+}
+
+fn bulk(value: &[u8], out: &mut BytesMut) {
+    header(b'$', value.len(), out);
+    out.put_slice(value);
+    out.put_slice(b"\r\n");
+}
