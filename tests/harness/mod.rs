@@ -21,6 +21,7 @@ pub(crate) mod previous_release;
 mod processes;
 pub(crate) mod require;
 pub(crate) mod segments;
+pub(crate) mod tools;
 mod waiting;
 
 use std::collections::BTreeMap;

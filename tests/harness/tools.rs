@@ -1,0 +1,67 @@
+//! Locates the programs and test suites that `.ci/install-clients` installs.
+//!
+//! Each function returns `None` after [`skip`] if its tool is missing. The test must then return.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::require::skip;
+
+/// Returns a command for the Python that has the packages of `.ci/python.txt`.
+#[track_caller]
+pub(crate) fn python() -> Option<Command> {
+    let dir = installed("python-clients", "python")?;
+    let mut python = Command::new(dir.join("bin/python"));
+    // Keeps compiled files out of the source tree.
+    python.env("PYTHONPYCACHEPREFIX", dir.join("pycache"));
+    Some(python)
+}
+
+/// Returns the directory that has redis-py's `tests`.
+#[track_caller]
+pub(crate) fn redis_py_suite() -> Option<PathBuf> {
+    Some(installed("python-clients", "python")?.join("redis-py"))
+}
+
+/// Returns a command for Node.js in which `require` finds the packages of `.ci/node`.
+#[track_caller]
+pub(crate) fn node() -> Option<Command> {
+    let dir = installed("node-clients", "node")?;
+    let mut node = Command::new("node");
+    node.env("NODE_PATH", dir.join("node_modules"));
+    Some(node)
+}
+
+/// Returns a command for `redis-server`, `redis-cli` or `redis-benchmark`.
+#[track_caller]
+pub(crate) fn redis(program: &str) -> Option<Command> {
+    let dir = installed("redis", "redis")?;
+    Some(Command::new(dir.join("usr/bin").join(program)))
+}
+
+/// Returns the directory that has Redis's `runtest` and `tests`.
+#[track_caller]
+pub(crate) fn redis_suite() -> Option<PathBuf> {
+    let dir = installed("redis-suite", "redis-suite")?;
+    // Without input, the shell exits at once.
+    if Command::new("tclsh").output().is_err() {
+        skip("redis-suite", "tclsh is not in PATH: install Tcl");
+        return None;
+    }
+    Some(dir)
+}
+
+#[track_caller]
+fn installed(requirement: &str, name: &str) -> Option<PathBuf> {
+    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent();
+    let dir = target.expect("the target directory").join("ci-tools");
+    let dir = dir.join(name);
+    if !dir.join("installed").exists() {
+        skip(
+            requirement,
+            &format!("run .ci/install-clients {requirement}"),
+        );
+        return None;
+    }
+    Some(dir)
+}
