@@ -16,7 +16,7 @@ use crate::context::ClientContext;
 use crate::limits::CONCURRENT_READS_MAX;
 use crate::plan::retry::Kind;
 use crate::request::{Consistency, ScanRange, at_least_spans_shards};
-use crate::response::{Counter, Deleted, Swap, Value, Written};
+use crate::response::{Counter, Deleted, Location, Swap, Value, Written};
 use crate::routing::discovery::{self, ClientInner};
 use crate::scan::Scan;
 use crate::watch::{Watch, WatchRange};
@@ -344,6 +344,18 @@ impl Client {
         self.shared()
             .topology
             .with_table(|table| table.chains().cloned().collect())
+    }
+
+    /// Returns the shard that holds `key`, or `None` if the client has not needed its route yet.
+    #[must_use]
+    pub fn locate(&self, key: &[u8]) -> Option<Location> {
+        self.shared().topology.with_table(|table| {
+            let chain = &table.route_for(key)?.chain;
+            Some(Location {
+                shard: chain.shard,
+                recovered: chain.recovered,
+            })
+        })
     }
 
     /// Returns the nodes that this client knows from its routes.

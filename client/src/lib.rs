@@ -105,6 +105,6 @@ pub use connector::{Channel, Connector, ConnectorBuilder};
 pub use error::{Cause, Error, SecurityFailure};
 pub use options::{Options, ReadFrom};
 pub use request::{Consistency, ScanRange};
-pub use response::{Counter, Deleted, Previous, ScanRow, Swap, Value, Written};
+pub use response::{Counter, Deleted, Location, Previous, ScanRow, Swap, Value, Written};
 pub use scan::Scan;
 pub use watch::{Watch, WatchEvent, WatchRange};

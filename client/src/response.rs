@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::call::Freshness;
-use catena_proto::ids::{Seq, ShardId};
+use catena_proto::ids::{Epoch, Seq, ShardId};
 
 /// A key's value and metadata, as returned by a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,4 +94,15 @@ pub struct ScanRow {
     pub shard: ShardId,
     /// The staleness of the replica that served the row's page. `None` for a linearizable scan.
     pub freshness: Option<Freshness>,
+}
+
+/// The result of [`Client::locate`](crate::Client::locate).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Location {
+    /// The shard that holds the key.
+    pub shard: ShardId,
+    /// The epoch of the shard's last `catena chain recover`. A recovery can lose writes, so versions
+    /// from before and after it are not comparable.
+    pub recovered: Epoch,
 }
