@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use catena_proto::range::KeyRange;
 
 use crate::Store;
+use crate::reply::Reply;
 
 /// The credentials of one connection.
 ///
@@ -30,6 +31,12 @@ pub trait Access: Debug + Send {
     /// Returns the parts of `range` that the user may read, in ascending order.
     fn readable(&self, range: &KeyRange) -> Vec<KeyRange>;
 
+    /// Checks that the user may delete all of `range`, before `FLUSHDB` deletes any of it.
+    ///
+    /// # Errors
+    /// The reply to send.
+    fn check_delete(&self, range: &KeyRange) -> Result<(), Denied>;
+
     /// Returns the user's name, for `CLIENT INFO`.
     fn user(&self) -> String;
 }
@@ -38,6 +45,12 @@ pub trait Access: Debug + Send {
 /// `WRONGPASS`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Denied(pub String);
+
+impl From<Denied> for Reply {
+    fn from(Denied(text): Denied) -> Self {
+        Self::error(text)
+    }
+}
 
 /// The access of a connection to a cluster without authentication.
 #[derive(Clone, Debug)]
@@ -67,6 +80,10 @@ impl Access for OpenAccess {
 
     fn readable(&self, range: &KeyRange) -> Vec<KeyRange> {
         vec![range.clone()]
+    }
+
+    fn check_delete(&self, _: &KeyRange) -> Result<(), Denied> {
+        Ok(())
     }
 
     fn user(&self) -> String {

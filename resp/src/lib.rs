@@ -1,1 +1,36 @@
-//! The listener for Redis clients.
+//! The listener for Redis clients: RESP2 and RESP3 as a layer over the SDK.
+//!
+//! ```text
+//! socket ─▶ request ─▶ connection ─▶ store ─▶ SDK
+//!                                      └▶ transaction ─▶ commands, lua
+//! ```
+//!
+//! `request`, `commands` and `transaction` are pure: a command runs against rows that were read
+//! before, and yields a reply and a conditional batch. `store` reads, commits and retries. This
+//! crate keeps no data of its own, so every node appears as the same server.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: sockets, timers and the threads for scripts"
+)]
+
+mod access;
+mod commands;
+mod connection;
+mod keyspace;
+mod limits;
+mod lua;
+mod memory;
+mod reply;
+pub mod request;
+mod server;
+mod stats;
+mod store;
+mod transaction;
+
+pub use self::access::{Access, Denied, OpenAccess};
+pub use self::connection::Socket;
+pub use self::keyspace::INTERNAL_PREFIX;
+pub use self::server::Server;
+pub use self::stats::Stats;
+pub use self::store::Store;

@@ -55,6 +55,11 @@ impl Reply {
         Self::Integer(count.try_into().unwrap_or(i64::MAX))
     }
 
+    /// Returns true if this is an error with the given code.
+    pub(crate) fn has_code(&self, code: &str) -> bool {
+        matches!(self, Self::Error(text) if text.starts_with(code.as_bytes()))
+    }
+
     /// Returns an estimate of the reply's size in bytes, in memory or encoded.
     pub(crate) fn weight(&self) -> usize {
         let content = match self {
@@ -65,7 +70,11 @@ impl Reply {
             | Self::Verbatim { text, .. } => text.len(),
             Self::Array(items) | Self::Set(items) => items.iter().map(Self::weight).sum(),
             Self::Map(pairs) => pairs.iter().map(|(k, v)| k.weight() + v.weight()).sum(),
-            Self::Integer(_) | Self::Null | Self::NullArray | Self::Double(_) | Self::Boolean(_) => 0,
+            Self::Integer(_)
+            | Self::Null
+            | Self::NullArray
+            | Self::Double(_)
+            | Self::Boolean(_) => 0,
         };
         size_of::<Self>() + content
     }

@@ -15,6 +15,7 @@ const CHECKED: &[&str] = &[
     "console/src",
     "daemon/src",
     "master/src",
+    "resp/src",
     "snapshots/src",
     "security/src",
     "transport/src",
@@ -70,6 +71,7 @@ const MAY_SPAWN: &[&str] = &[
     "daemon/src/essential.rs",
     "master/src/runtime/admin/mod.rs",
     "master/src/runtime/subscriptions/mod.rs",
+    "resp/src/store/lanes.rs",
 ];
 
 /// A function and its file. Imports are resolved in the paths of its calls.

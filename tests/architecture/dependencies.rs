@@ -98,6 +98,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
             "catena-client",
         ],
     ),
+    ("catena-resp", "resp", &["catena-proto", "catena-client"]),
     (
         "catena-bench",
         "bench",
@@ -118,6 +119,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
             "catena-chainnode",
             "catena-client",
             "catena-console",
+            "catena-resp",
             "catena-bench",
             "catena-jepsen",
             "catena-daemon",

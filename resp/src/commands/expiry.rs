@@ -1,0 +1,94 @@
+//! The commands that set and read TTLs. `UNIT_MS` is the unit of their times, and `ABSOLUTE` is
+//! true if these are Unix times.
+
+use bytes::Bytes;
+
+use super::numbers::integer;
+use super::{Outcome, quoted, word};
+use crate::reply::Reply;
+use crate::transaction::{Buffer, Ttl};
+
+pub(super) fn invalid_time(command: &[u8]) -> Reply {
+    let command = word(command);
+    Reply::error(format!("ERR invalid expire time in '{command}' command"))
+}
+
+/// The conditions of `EXPIRE`.
+#[derive(Debug, Default)]
+struct Conditions {
+    nx: bool,
+    xx: bool,
+    gt: bool,
+    lt: bool,
+}
+
+impl Conditions {
+    fn parse(options: &[Bytes]) -> Result<Self, Reply> {
+        let mut it = Self::default();
+        for option in options {
+            match word(option).as_str() {
+                "nx" => it.nx = true,
+                "xx" => it.xx = true,
+                "gt" => it.gt = true,
+                "lt" => it.lt = true,
+                _ => {
+                    return Err(Reply::error(format!(
+                        "ERR Unsupported option {}",
+                        quoted(option)
+                    )));
+                }
+            }
+        }
+        let clash = match it {
+            _ if it.nx && (it.xx || it.gt || it.lt) => "NX and XX, GT or LT",
+            _ if it.gt && it.lt => "GT and LT",
+            _ => return Ok(it),
+        };
+        let why = format!("ERR {clash} options at the same time are not compatible");
+        Err(Reply::error(why))
+    }
+
+    fn hold(&self, buffer: &mut Buffer<'_>, key: &Bytes, deadline: i64) -> bool {
+        buffer.contains(key)
+            && (!self.nx || !buffer.has_ttl(key))
+            && (!self.xx || buffer.has_ttl(key))
+            && (!self.gt || buffer.deadline(key).is_some_and(|old| deadline > old))
+            && (!self.lt || buffer.deadline(key).is_none_or(|old| deadline < old))
+    }
+}
+
+pub(super) fn expire<const UNIT_MS: i64, const ABSOLUTE: bool>(
+    buffer: &mut Buffer<'_>,
+    args: &[Bytes],
+) -> Outcome {
+    let conditions = Conditions::parse(&args[3..])?;
+    let base = if ABSOLUTE { 0 } else { buffer.now_ms() };
+    let time_ms = integer(&args[2])?.checked_mul(UNIT_MS);
+    let deadline = time_ms.and_then(|time_ms| time_ms.checked_add(base));
+    let deadline = deadline.ok_or_else(|| invalid_time(&args[0]))?;
+    let holds = conditions.hold(buffer, &args[1], deadline);
+    if holds {
+        buffer.set_ttl(&args[1], Ttl::At(deadline));
+    }
+    Ok(Reply::Integer(holds.into()))
+}
+
+pub(super) fn persist(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
+    let has_ttl = buffer.has_ttl(&args[1]);
+    if has_ttl {
+        buffer.set_ttl(&args[1], Ttl::Never);
+    }
+    Ok(Reply::Integer(has_ttl.into()))
+}
+
+pub(super) fn ttl<const UNIT_MS: i64, const ABSOLUTE: bool>(
+    buffer: &mut Buffer<'_>,
+    args: &[Bytes],
+) -> Outcome {
+    let base = if ABSOLUTE { 0 } else { buffer.now_ms() };
+    Ok(Reply::Integer(match buffer.deadline(&args[1]) {
+        Some(deadline) => (deadline - base).max(0).saturating_add(UNIT_MS / 2) / UNIT_MS,
+        None if buffer.contains(&args[1]) => -1,
+        None => -2,
+    }))
+}

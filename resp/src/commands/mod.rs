@@ -1,0 +1,283 @@
+//! The commands: their table, their arguments, and the code of those that read or write keys.
+//!
+//! Replies and error texts are those of Redis 7.0, and so is the order in which arguments are
+//! checked.
+
+mod expiry;
+pub(crate) mod glob;
+pub(crate) mod introspection;
+mod keys;
+pub(crate) mod numbers;
+mod strings;
+mod table;
+mod unsupported;
+
+use bytes::Bytes;
+
+pub(crate) use self::table::{COMMANDS, VERSION, find};
+pub(crate) use self::unsupported::unsupported;
+use crate::keyspace::Database;
+use crate::reply::Reply;
+use crate::transaction::Buffer;
+
+/// The part of an argument that an error quotes, as in Redis.
+const QUOTED_BYTES_MAX: usize = 128;
+
+/// The result of a command. `Err` holds an error reply, so that `?` ends the command.
+pub(crate) type Outcome = Result<Reply, Reply>;
+
+#[derive(Debug)]
+pub(crate) struct Spec {
+    pub(crate) name: &'static str,
+    /// The number of words, including the name. A negative number is a minimum.
+    pub(crate) arity: i8,
+    pub(crate) keys: Keys,
+    pub(crate) handler: Handler,
+}
+
+/// The arguments that are keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Keys {
+    None,
+    First,
+    FirstTwo,
+    Second,
+    /// All arguments. The command may be split between shards, and its replies joined.
+    All,
+    /// Every other argument.
+    Pairs,
+}
+
+/// The effect of a command on its keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Effect {
+    Read,
+    /// Writes without reading, which cannot conflict.
+    Overwrite,
+    Update,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Handler {
+    /// Runs in a transaction. The function gets row keys in place of keys.
+    Data(Effect, fn(&mut Buffer<'_>, &[Bytes]) -> Outcome),
+    Eval {
+        by_hash: bool,
+        is_read_only: bool,
+    },
+    /// Scans a database, which no transaction can.
+    Range(Range),
+    /// Runs in the connection, once the commands before it are done.
+    Local(Local),
+    /// Like `Local`, and is not queued by `MULTI`.
+    Control(Control),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Range {
+    Scan,
+    Keys,
+    DbSize,
+    FlushDb,
+    FlushAll,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Local {
+    Auth,
+    Client,
+    Command,
+    Config,
+    Function,
+    Hello,
+    Info,
+    Script,
+    Select,
+    Unwatch,
+    Wait,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Control {
+    Discard,
+    Exec,
+    Multi,
+    Quit,
+    Reset,
+    Watch,
+}
+
+impl Spec {
+    pub(crate) const fn accepts(&self, words: usize) -> bool {
+        let arity = self.arity.unsigned_abs() as usize;
+        words == arity || (self.arity < 0 && words > arity)
+    }
+
+    pub(crate) const fn is_write(&self) -> bool {
+        matches!(
+            self.handler,
+            Handler::Data(Effect::Overwrite | Effect::Update, _)
+                | Handler::Range(Range::FlushDb | Range::FlushAll)
+        )
+    }
+}
+
+impl Keys {
+    /// Returns the positions of the keys in a command of `words` words.
+    pub(crate) fn positions(self, words: usize) -> impl Iterator<Item = usize> {
+        let (range, step) = match self {
+            Self::None => (0..0, 1),
+            Self::First => (1..2, 1),
+            Self::FirstTwo => (1..3, 1),
+            Self::Second => (2..words.min(3), 1),
+            Self::All => (1..words, 1),
+            Self::Pairs => (1..words, 2),
+        };
+        range.step_by(step)
+    }
+}
+
+/// A data command whose keys have been replaced by their rows.
+#[derive(Clone, Debug)]
+pub(crate) struct Call {
+    spec: &'static Spec,
+    args: Vec<Bytes>,
+}
+
+impl Call {
+    /// `args` starts with the command's name, and has a length that `spec` accepts.
+    pub(crate) fn new(
+        spec: &'static Spec,
+        mut args: Vec<Bytes>,
+        database: Database,
+    ) -> Result<Self, Reply> {
+        let second = match spec.name {
+            "copy" => keys::copy_options(&args)?.0.unwrap_or(database),
+            _ => database,
+        };
+        for position in spec.keys.positions(args.len()) {
+            let database = if position == 2 { second } else { database };
+            args[position] = database.row(&args[position])?;
+        }
+        Ok(Self { spec, args })
+    }
+
+    /// Returns a command whose arguments are all keys, for these rows.
+    pub(crate) fn of_rows(spec: &'static Spec, rows: impl IntoIterator<Item = Bytes>) -> Self {
+        let name = Bytes::from_static(spec.name.as_bytes());
+        let args = std::iter::once(name).chain(rows).collect();
+        Self { spec, args }
+    }
+
+    pub(crate) const fn spec(&self) -> &'static Spec {
+        self.spec
+    }
+
+    pub(crate) fn args(&self) -> &[Bytes] {
+        &self.args
+    }
+
+    pub(crate) fn rows(&self) -> impl Iterator<Item = &Bytes> {
+        let positions = self.spec.keys.positions(self.args.len());
+        positions.map(|position| &self.args[position])
+    }
+
+    pub(crate) fn effect(&self) -> Effect {
+        match self.spec.handler {
+            _ if self.spec.name == "set" && !strings::set_reads(&self.args) => Effect::Overwrite,
+            Handler::Data(effect, _) => effect,
+            _ => Effect::Update,
+        }
+    }
+
+    /// Returns the amount that the command adds, if it is `INCR` or one of its kin.
+    pub(crate) fn increment(&self) -> Option<i64> {
+        strings::amount(self.spec.name, &self.args)?.ok()
+    }
+
+    pub(crate) fn run(&self, buffer: &mut Buffer<'_>) -> Reply {
+        match self.spec.handler {
+            Handler::Data(_, run) => run(buffer, &self.args).unwrap_or_else(|error| error),
+            _ => not_atomic(self.spec),
+        }
+    }
+}
+
+/// Looks up a command, and checks its number of arguments.
+pub(crate) fn resolve(args: &[Bytes]) -> Result<&'static Spec, Reply> {
+    let Some(spec) = find(&args[0]) else {
+        return Err(unsupported(&args[0]).unwrap_or_else(|| unknown_command(args)));
+    };
+    match spec.accepts(args.len()) {
+        true => Ok(spec),
+        false => Err(wrong_arity(spec.name)),
+    }
+}
+
+fn unknown_command(args: &[Bytes]) -> Reply {
+    let mut shown = Vec::new();
+    for arg in &args[1..] {
+        let Some(room @ 1..) = QUOTED_BYTES_MAX.checked_sub(shown.len()) else {
+            break;
+        };
+        shown.extend([b"'", quotable(arg, room), b"' "].concat());
+    }
+    let name = quotable(&args[0], QUOTED_BYTES_MAX);
+    let parts: [&[u8]; 4] = [
+        b"ERR unknown command '",
+        name,
+        b"', with args beginning with: ",
+        &shown,
+    ];
+    Reply::Error(parts.concat().into())
+}
+
+/// Returns the start of `text`, up to a zero byte.
+fn quotable(text: &[u8], bytes_max: usize) -> &[u8] {
+    let text = &text[..text.len().min(bytes_max)];
+    &text[..memchr::memchr(0, text).unwrap_or(text.len())]
+}
+
+/// Returns the start of an argument, for an error message.
+pub(crate) fn quoted(text: &[u8]) -> String {
+    String::from_utf8_lossy(quotable(text, QUOTED_BYTES_MAX)).into_owned()
+}
+
+/// Returns a subcommand or an option in lower case, for matching.
+pub(crate) fn word(text: &[u8]) -> String {
+    let text = &text[..text.len().min(QUOTED_BYTES_MAX)];
+    String::from_utf8_lossy(text).to_ascii_lowercase()
+}
+
+pub(crate) fn wrong_arity(name: &str) -> Reply {
+    Reply::error(format!(
+        "ERR wrong number of arguments for '{name}' command"
+    ))
+}
+
+pub(crate) fn syntax_error() -> Reply {
+    Reply::error("ERR syntax error")
+}
+
+/// Returns the error for a subcommand that is not one of `known`, or has the wrong arguments.
+pub(crate) fn bad_subcommand(args: &[Bytes], known: &[&str]) -> Reply {
+    let (name, subcommand) = (word(&args[0]), word(&args[1]));
+    if known.contains(&subcommand.as_str()) {
+        return wrong_arity(&format!("{name}|{subcommand}"));
+    }
+    Reply::error(format!(
+        "ERR unknown subcommand '{}'. Catena supports {} {}.",
+        quoted(&args[1]),
+        name.to_ascii_uppercase(),
+        known.join(", ").to_ascii_uppercase()
+    ))
+}
+
+/// Returns the error for a command that cannot be part of a transaction.
+pub(crate) fn not_atomic(spec: &Spec) -> Reply {
+    Reply::error(format!(
+        "ERR '{}' is not atomic in Catena, so it is not allowed in MULTI or a script: send it \
+         on its own",
+        spec.name
+    ))
+}

@@ -1,0 +1,155 @@
+//! Integers and floats, read and written exactly as Redis does.
+
+use rustc_apfloat::ieee::X87DoubleExtended;
+use rustc_apfloat::{Float, Round, Status};
+
+use crate::reply::Reply;
+
+/// The longest text that Redis reads as a float.
+const FLOAT_BYTES_MAX: usize = 5 * 1024 - 1;
+/// Ten to the power of the 17 decimals that `INCRBYFLOAT` keeps.
+const DECIMALS: u128 = 100_000_000_000_000_000;
+
+/// Parses the canonical form of an integer: no sign `+`, no leading zero and no space.
+pub(crate) fn parse_integer(text: &[u8]) -> Option<i64> {
+    let (sign, digits) = match text {
+        b"0" => return Some(0),
+        [b'-', digits @ ..] => (-1, digits),
+        digits => (1, digits),
+    };
+    if !matches!(digits, [b'1'..=b'9', ..]) {
+        return None;
+    }
+    digits.iter().try_fold(0_i64, |sum, digit| {
+        let digit = digit.is_ascii_digit().then(|| i64::from(digit - b'0'))?;
+        sum.checked_mul(10)?.checked_add(sign * digit)
+    })
+}
+
+/// Parses an integer argument or value.
+pub(crate) fn integer(text: &[u8]) -> Result<i64, Reply> {
+    parse_integer(text).ok_or_else(|| Reply::error("ERR value is not an integer or out of range"))
+}
+
+/// Returns the sum of two floats in the 80-bit format that Redis uses on x86. With 64 bits, 0.1 and
+/// 0.2 would add up to 0.30000000000000004.
+pub(crate) fn add_floats(left: &[u8], right: &[u8]) -> Result<String, Reply> {
+    let float = |text| parse_float(text).ok_or(Reply::error("ERR value is not a valid float"));
+    let sum = (float(left)? + float(right)?).value;
+    match sum.is_finite() {
+        true => Ok(format_float(sum)),
+        false => Err(Reply::error("ERR increment would produce NaN or Infinity")),
+    }
+}
+
+fn parse_float(text: &[u8]) -> Option<X87DoubleExtended> {
+    let text = str::from_utf8(text).ok()?.to_ascii_lowercase();
+    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(&text);
+    let is_negative = text.starts_with('-');
+    let magnitude = match unsigned {
+        "inf" | "infinity" => X87DoubleExtended::INFINITY,
+        _ if text.len() > FLOAT_BYTES_MAX => return None,
+        _ => parse_magnitude(unsigned)?,
+    };
+    Some(if is_negative { -magnitude } else { magnitude })
+}
+
+fn parse_magnitude(text: &str) -> Option<X87DoubleExtended> {
+    // The two parsers accept different forms, so the syntax is checked by the one closer to C's.
+    let text = match text.strip_prefix("0x") {
+        Some(digits) if digits.contains('p') => text.to_owned(),
+        Some(_) => format!("{text}p0"),
+        None if text.starts_with(|first| matches!(first, '0'..='9' | '.')) => {
+            text.parse::<f64>().ok().map(|_| text.to_owned())?
+        }
+        None => return None,
+    };
+    let parsed = X87DoubleExtended::from_str_r(&text, Round::NearestTiesToEven).ok()?;
+    let is_lost = parsed.status.contains(Status::INEXACT) && parsed.value.is_zero();
+    (parsed.value.is_finite() && !is_lost).then_some(parsed.value)
+}
+
+/// Formats a finite number with 17 decimals, and removes trailing zeros.
+fn format_float(number: X87DoubleExtended) -> String {
+    let bits = number.to_bits();
+    let mantissa = bits & u128::from(u64::MAX);
+    // The number is `mantissa` times two to this power.
+    let exponent = (bits >> 64 & 0x7fff) as i32 - 16383 - 63;
+    let text = match exponent {
+        0.. => shifted_decimal(mantissa, exponent.unsigned_abs()),
+        ..=-128 => "0".to_owned(),
+        _ => {
+            let (scaled, shift) = (mantissa * DECIMALS, exponent.unsigned_abs());
+            let (floor, rest, half) = (scaled >> shift, scaled % (1 << shift), 1 << (shift - 1));
+            let rounded = floor + u128::from(rest > half || (rest == half && floor % 2 == 1));
+            let text = format!("{}.{:017}", rounded / DECIMALS, rounded % DECIMALS);
+            text.trim_end_matches('0').trim_end_matches('.').to_owned()
+        }
+    };
+    match number.is_negative() && text != "0" {
+        true => format!("-{text}"),
+        false => text,
+    }
+}
+
+/// Returns the decimal digits of `number << shift`, which may have thousands of them.
+fn shifted_decimal(number: u128, mut shift: u32) -> String {
+    let mut limbs = vec![number % DECIMALS, number / DECIMALS];
+    while shift > 0 {
+        let (step, mut carry) = (shift.min(56), 0);
+        for limb in &mut limbs {
+            let product = (*limb << step) + carry;
+            (*limb, carry) = (product % DECIMALS, product / DECIMALS);
+        }
+        limbs.extend((carry > 0).then_some(carry));
+        shift -= step;
+    }
+    let digits: String = limbs
+        .iter()
+        .rev()
+        .map(|limb| format!("{limb:017}"))
+        .collect();
+    digits.trim_start_matches('0').to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn only_the_canonical_form_is_an_integer(text in "[-+ ]?[0-9]{0,20} ?") {
+            let expected = text.parse::<i64>().ok().filter(|number| number.to_string() == text);
+            prop_assert_eq!(parse_integer(text.as_bytes()), expected);
+        }
+
+        #[test]
+        fn no_float_text_panics(text in "[-+]?(0x)?[0-9a-f.]{0,24}([ep][-+]?[0-9]{0,22})?") {
+            let _ = add_floats(text.as_bytes(), b"1");
+        }
+    }
+
+    /// The sums are those of Redis 7.0 on x86-64.
+    #[test]
+    fn floats_add_up_as_in_redis() {
+        for (left, right, sum) in [
+            ("0.1", "0.2", "0.3"),
+            ("1000.1", "0", "1000.09999999999999998"),
+            ("5.0e3", "-2e2", "4800"),
+            ("-1e-30", "0", "0"),
+            ("0x10", "-.5", "15.5"),
+            ("1e30", "1.", "1000000000000000000024696061952"),
+        ] {
+            assert_eq!(
+                add_floats(left.as_bytes(), right.as_bytes()),
+                Ok(sum.into())
+            );
+        }
+        for text in ["", " 1", "1 ", "nan", "1e", ".", "--1", "1e5000", "1e-5000"] {
+            let invalid = Reply::error("ERR value is not a valid float");
+            assert_eq!(add_floats(text.as_bytes(), b"1"), Err(invalid), "{text}");
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! The commands that run outside transactions: those of the connection, and scans.
+
+use bytes::Bytes;
+
+use super::Connection;
+use crate::commands::numbers::{integer, parse_integer};
+use crate::commands::{Handler, Local, Outcome, Range, Spec, introspection, not_atomic};
+use crate::commands::{quoted, syntax_error, word};
+use crate::keyspace::Database;
+use crate::reply::{Protocol, Reply};
+
+/// Returns true if `options` are those of a flush. It is always synchronous.
+pub(super) fn is_flush_mode(options: &[Bytes]) -> bool {
+    match options {
+        [] => true,
+        [mode] => matches!(word(mode).as_str(), "sync" | "async"),
+        _ => false,
+    }
+}
+
+impl Connection {
+    pub(super) async fn run_local(&mut self, spec: &Spec, args: &[Bytes]) -> Outcome {
+        let local = match spec.handler {
+            Handler::Local(local) => local,
+            Handler::Range(range) => return self.run_range(range, args).await,
+            _ => return Err(not_atomic(spec)),
+        };
+        match local {
+            Local::Auth => match &args[1..] {
+                [password] => self.authenticate(None, password),
+                [user, password] => self.authenticate(Some(user), password),
+                _ => Err(syntax_error()),
+            },
+            Local::Client => self.session.client(args, &self.access.user()),
+            Local::Command => introspection::command(args),
+            Local::Config => introspection::config(args),
+            Local::Function => introspection::function(args),
+            Local::Hello => self.hello(&args[1..]),
+            Local::Info => Ok(self
+                .session
+                .info(&args[1..], self.resources.counters.read(0))),
+            Local::Script => self.script(args).await,
+            Local::Select => {
+                self.session.database = Database::new(integer(&args[1])?)?;
+                Ok(Reply::OK)
+            }
+            Local::Unwatch => {
+                self.multi.reset();
+                Ok(Reply::OK)
+            }
+            Local::Wait => self.wait(args).await,
+        }
+    }
+
+    async fn run_range(&mut self, range: Range, args: &[Bytes]) -> Outcome {
+        let (executor, database) = (self.executor()?.clone(), self.session.database);
+        let readable = self.access.readable(&database.range(b""));
+        let flushed: Vec<_> = match range {
+            Range::Scan => return executor.scan(args, database, &readable).await,
+            Range::Keys => return executor.keys(&args[1], database, &readable).await,
+            Range::DbSize => return executor.count(&readable).await,
+            _ if !is_flush_mode(&args[1..]) => return Err(syntax_error()),
+            Range::FlushDb => vec![database.range(b"")],
+            Range::FlushAll => Database::all()
+                .map(|database| database.range(b""))
+                .collect(),
+        };
+        flushed
+            .iter()
+            .try_for_each(|range| self.access.check_delete(range))?;
+        executor.flush(flushed).await
+    }
+
+    fn authenticate(&mut self, user: Option<&[u8]>, password: &[u8]) -> Outcome {
+        self.access.authenticate(user, password)?;
+        self.authorize();
+        Ok(Reply::OK)
+    }
+
+    fn hello(&mut self, args: &[Bytes]) -> Outcome {
+        let protocol = match args.first().map(|version| parse_integer(version)) {
+            None => self.session.protocol,
+            Some(Some(2)) => Protocol::Resp2,
+            Some(Some(3)) => Protocol::Resp3,
+            Some(Some(_)) => return Err(Reply::error("NOPROTO unsupported protocol version")),
+            Some(None) => {
+                return Err(Reply::error(
+                    "ERR Protocol version is not an integer or out of range",
+                ));
+            }
+        };
+        let (mut options, mut name) = (args.get(1..).unwrap_or_default(), None);
+        while let [option, rest @ ..] = options {
+            options = match (word(option).as_str(), rest) {
+                ("auth", [user, password, rest @ ..]) => {
+                    self.authenticate(Some(user), password)?;
+                    rest
+                }
+                ("setname", [new, rest @ ..]) => {
+                    name = Some(new);
+                    rest
+                }
+                _ => {
+                    let why = format!("ERR Syntax error in HELLO option '{}'", quoted(option));
+                    return Err(Reply::error(why));
+                }
+            };
+        }
+        self.executor()?;
+        name.map(|name| self.session.set_name(name)).transpose()?;
+        self.session.protocol = protocol;
+        Ok(self.session.greeting())
+    }
+
+    /// Returns the number of other members, all of which have every acknowledged write.
+    async fn wait(&mut self, args: &[Bytes]) -> Outcome {
+        integer(&args[1])?;
+        match parse_integer(&args[2]) {
+            None => Err(Reply::error(
+                "ERR timeout is not an integer or out of range",
+            )),
+            Some(..0) => Err(Reply::error("ERR timeout is negative")),
+            Some(_) => {
+                self.executor()?
+                    .clone()
+                    .replicas(self.session.database)
+                    .await
+            }
+        }
+    }
+}

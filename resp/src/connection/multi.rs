@@ -1,0 +1,239 @@
+//! `MULTI`, `EXEC`, `DISCARD` and `WATCH`, and the other commands that a block does not queue.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+
+use bytes::Bytes;
+use catena_client::Seq;
+
+use super::Connection;
+use crate::commands::numbers::integer;
+use crate::commands::{self, Control, Handler, Local, Outcome, Spec};
+use crate::keyspace::Database;
+use crate::limits::{COMMAND_BYTES_MAX, WATCHED_KEYS_MAX};
+use crate::reply::Reply;
+use crate::request::ARGUMENT_OVERHEAD_BYTES;
+use crate::transaction::{Exec, Unit};
+
+type Command = (&'static Spec, Vec<Bytes>);
+
+/// A connection's open block and watched keys.
+#[derive(Debug, Default)]
+pub(super) struct Multi {
+    block: Option<Block>,
+    /// The watched rows, and their versions at the time.
+    watched: BTreeMap<Bytes, Option<Seq>>,
+    watched_bytes: usize,
+    /// True if a `WATCH` failed. `EXEC` then fails too, since it cannot know of changes.
+    is_watch_lost: bool,
+}
+
+#[derive(Debug, Default)]
+struct Block {
+    commands: Vec<Command>,
+    bytes: usize,
+    has_failed: bool,
+}
+
+impl Multi {
+    pub(super) const fn is_open(&self) -> bool {
+        self.block.is_some()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.watched_bytes + self.block.as_ref().map_or(0, |block| block.bytes)
+    }
+
+    pub(super) fn reset(&mut self) {
+        *self = Self::default();
+    }
+
+    /// Makes the open block, if there is one, fail at `EXEC`.
+    pub(super) fn fail(&mut self) {
+        if let Some(block) = &mut self.block {
+            *block = Block {
+                has_failed: true,
+                ..Block::default()
+            };
+        }
+    }
+
+    pub(super) fn queue(&mut self, spec: &'static Spec, args: Vec<Bytes>) -> Outcome {
+        let block = self.block.get_or_insert_default();
+        let bytes: usize = args
+            .iter()
+            .map(|arg| arg.len() + ARGUMENT_OVERHEAD_BYTES)
+            .sum();
+        let error = match spec.handler {
+            // A change of user would come after the commit, and so have no effect on it.
+            Handler::Local(Local::Auth | Local::Hello) => {
+                Reply::error("ERR Command not allowed inside a transaction")
+            }
+            Handler::Range(_) => commands::not_atomic(spec),
+            _ if block.bytes + bytes > COMMAND_BYTES_MAX => Reply::error(format!(
+                "ERR the transaction exceeds the maximum allowed size of {COMMAND_BYTES_MAX} \
+                 bytes: split it"
+            )),
+            _ => {
+                if !block.has_failed {
+                    block.bytes += bytes;
+                    block.commands.push((spec, args));
+                }
+                return Ok(Reply::status("QUEUED"));
+            }
+        };
+        self.fail();
+        Err(error)
+    }
+}
+
+impl Connection {
+    pub(super) async fn control(&mut self, control: Control, args: Vec<Bytes>) -> io::Result<()> {
+        let error = |text| Reply::error(format!("ERR {text}"));
+        let reply = match (control, self.multi.is_open()) {
+            (Control::Multi, true) => error("MULTI calls can not be nested"),
+            (Control::Watch, true) => error("WATCH inside MULTI is not allowed"),
+            (Control::Exec, false) => error("EXEC without MULTI"),
+            (Control::Discard, false) => error("DISCARD without MULTI"),
+            (Control::Exec, true) => return self.exec().await,
+            (Control::Multi, false) => {
+                self.multi.block = Some(Block::default());
+                Reply::OK
+            }
+            (Control::Discard, true) => {
+                self.multi.reset();
+                Reply::OK
+            }
+            (Control::Watch, false) => {
+                self.execute_pending().await?;
+                let watched = self.watch(&args[1..]).await;
+                self.multi.is_watch_lost |= watched.is_err();
+                watched.unwrap_or_else(|error| error)
+            }
+            (Control::Quit, _) => {
+                self.is_closing = true;
+                Reply::OK
+            }
+            (Control::Reset, _) => {
+                self.execute_pending().await?;
+                self.multi.reset();
+                self.session.reset();
+                self.access.reset();
+                self.authorize();
+                Reply::status("RESET")
+            }
+        };
+        self.push(Unit::Ready(reply));
+        Ok(())
+    }
+
+    async fn watch(&mut self, keys: &[Bytes]) -> Outcome {
+        let mut new = BTreeSet::new();
+        for key in keys {
+            let row = self.session.database.row(key)?;
+            if !self.multi.watched.contains_key(&row) {
+                new.insert(row);
+            }
+            if self.multi.watched.len() + new.len() > WATCHED_KEYS_MAX {
+                let why =
+                    format!("ERR at most {WATCHED_KEYS_MAX} keys can be watched: watch fewer");
+                return Err(Reply::error(why));
+            }
+        }
+        let rows = Vec::from_iter(new);
+        let versions = self.executor()?.versions(rows.clone()).await?;
+        self.multi.watched_bytes += rows
+            .iter()
+            .map(|row| row.len() + ARGUMENT_OVERHEAD_BYTES)
+            .sum::<usize>();
+        self.multi.watched.extend(rows.into_iter().zip(versions));
+        Ok(Reply::OK)
+    }
+
+    async fn exec(&mut self) -> io::Result<()> {
+        let multi = std::mem::take(&mut self.multi);
+        let block = multi.block.unwrap_or_default();
+        if block.has_failed || multi.is_watch_lost {
+            let why = "EXECABORT Transaction discarded because of previous errors.";
+            self.push(Unit::Ready(Reply::error(why)));
+            return Ok(());
+        }
+        let (units, locals) = match self.prepare(block.commands).await {
+            Ok(prepared) => prepared,
+            Err(error) => {
+                self.push(Unit::Ready(error));
+                return Ok(());
+            }
+        };
+        let watched = multi.watched.into_iter().collect();
+        let unit = Unit::Exec(Box::new(Exec { units, watched }));
+        if locals.is_empty() {
+            self.push(unit);
+            return Ok(());
+        }
+        self.execute_pending().await?;
+        let outcome = self.exec_with_locals(unit, locals).await;
+        self.send(outcome);
+        Ok(())
+    }
+
+    /// Returns the units of a block. Its local commands get placeholders, and are returned with
+    /// their positions.
+    async fn prepare(
+        &mut self,
+        commands: Vec<Command>,
+    ) -> Result<(Vec<Unit>, Vec<(usize, Command)>), Reply> {
+        let (mut units, mut locals) = (Vec::with_capacity(commands.len()), Vec::new());
+        let (mut database, mut bytes) = (self.session.database, 0);
+        for (spec, args) in commands {
+            let unit = match spec.handler {
+                Handler::Local(local) => {
+                    if local == Local::Select {
+                        database = integer(&args[1])
+                            .and_then(Database::new)
+                            .unwrap_or(database);
+                    }
+                    locals.push((units.len(), (spec, args)));
+                    Unit::Ready(Reply::Null)
+                }
+                _ => match self.unit(spec, args, database).await {
+                    // The rest must not take effect without this command.
+                    Err(error) if error.has_code("UNAVAILABLE") => return Err(error),
+                    unit => unit.unwrap_or_else(Unit::Ready),
+                },
+            };
+            // Scripts count here, though `EVALSHA` was queued without them.
+            bytes += unit.bytes();
+            if bytes > 2 * COMMAND_BYTES_MAX {
+                return Err(Reply::error(
+                    "ERR the scripts of the transaction are too large: split it",
+                ));
+            }
+            units.push(unit);
+        }
+        Ok((units, locals))
+    }
+
+    /// Commits a block, and then runs its local commands.
+    async fn exec_with_locals(&mut self, unit: Unit, locals: Vec<(usize, Command)>) -> Outcome {
+        let executor = self.executor()?.clone();
+        let mut reply = executor
+            .run(&mut VecDeque::from([unit]), &mut self.window)
+            .await
+            .swap_remove(0);
+        if let Reply::Array(replies) = &mut reply {
+            let mut bytes = 0;
+            for (position, (spec, args)) in locals {
+                replies[position] = match bytes > COMMAND_BYTES_MAX {
+                    true => Reply::error("ERR the replies of the transaction are too large"),
+                    false => self
+                        .run_local(spec, &args)
+                        .await
+                        .unwrap_or_else(|error| error),
+                };
+                bytes += replies[position].weight();
+            }
+        }
+        Ok(reply)
+    }
+}

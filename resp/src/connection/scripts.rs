@@ -1,0 +1,102 @@
+//! `EVAL` and its kin, and `SCRIPT`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::Connection;
+use crate::commands::introspection::script_keys;
+use crate::commands::{Outcome, bad_subcommand, word};
+use crate::keyspace::Database;
+use crate::lua::Script;
+use crate::reply::Reply;
+use crate::transaction::{Eval, Unit};
+
+/// The last script that was found in the cluster for commands that arrived together. The read thus
+/// happened after all of them were sent, and serves all of them.
+pub(super) type RecentScript = Option<Arc<Script>>;
+
+/// Maximum number of hashes in one `SCRIPT EXISTS`. Each costs a read.
+const HASHES_MAX: usize = 1024;
+
+impl Connection {
+    pub(super) async fn eval(
+        &mut self,
+        args: Vec<Bytes>,
+        by_hash: bool,
+        is_read_only: bool,
+        database: Database,
+    ) -> Result<Unit, Reply> {
+        let no_script = || Reply::error("NOSCRIPT No matching script. Please use EVAL.");
+        if by_hash && args[1].len() != 40 {
+            return Err(no_script());
+        }
+        let keys = script_keys(&args)?.to_vec();
+        let script = match (by_hash, &self.recent_script) {
+            (true, _) => self.find_script(&args[1]).await?.ok_or_else(no_script)?,
+            (false, Some(recent)) if recent.source == args[1] => Arc::clone(recent),
+            (false, _) => {
+                let script = Arc::new(Script::new(args[1].clone()));
+                // The script runs even if it cannot be stored. `EVALSHA` then gets `NOSCRIPT`.
+                let _ = self.executor()?.store_script(&script, false).await?;
+                Arc::clone(self.recent_script.insert(script))
+            }
+        };
+        Ok(Unit::Eval(Box::new(Eval {
+            script,
+            database,
+            // Scripts also get other things than keys in `KEYS`, which may be too long for one.
+            rows: keys
+                .iter()
+                .filter_map(|key| database.row(key).ok())
+                .collect(),
+            args: args[3 + keys.len()..].to_vec(),
+            keys,
+            is_read_only,
+        })))
+    }
+
+    async fn find_script(&mut self, hash: &[u8]) -> Result<Option<Arc<Script>>, Reply> {
+        if hash.len() != 40 || !hash.iter().all(u8::is_ascii_hexdigit) {
+            return Ok(None);
+        }
+        let sha = word(hash);
+        if self
+            .recent_script
+            .as_ref()
+            .is_none_or(|recent| recent.sha != sha)
+        {
+            self.recent_script = self.executor()?.find_script(&sha).await?;
+        }
+        Ok(self.recent_script.clone())
+    }
+
+    pub(super) async fn script(&mut self, args: &[Bytes]) -> Outcome {
+        match (word(&args[1]).as_str(), &args[2..]) {
+            ("load", [source]) => {
+                let script = Arc::new(Script::new(source.clone()));
+                self.executor()?.store_script(&script, true).await??;
+                Ok(Reply::text(script.sha.clone()))
+            }
+            ("exists", hashes @ [_, ..]) if hashes.len() <= HASHES_MAX => {
+                let mut found = Vec::new();
+                for hash in hashes {
+                    found.push(Reply::Integer(
+                        self.find_script(hash).await?.is_some().into(),
+                    ));
+                }
+                Ok(Reply::Array(found))
+            }
+            ("flush", options) if super::local::is_flush_mode(options) => {
+                self.recent_script = None;
+                self.executor()?.flush_scripts().await.map(|()| Reply::OK)
+            }
+            ("flush", _) => Err(Reply::error(
+                "ERR SCRIPT FLUSH only support SYNC|ASYNC option",
+            )),
+            // A script never blocks the server, and ends at its limits.
+            ("kill", []) => Err(Reply::error("NOTBUSY No scripts in execution right now.")),
+            _ => Err(bad_subcommand(args, &["exists", "flush", "kill", "load"])),
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! A connection's socket and buffers, with their bounds.
+//!
+//! The connection keeps reading while replies are unsent, because some clients read nothing until
+//! they have written a whole pipeline. It is closed only if it holds much memory and stalls.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes, BytesMut};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use crate::limits::{OUTPUT_BYTES_MAX, OUTPUT_STALL_TIMEOUT, STALL_TIMEOUT};
+use crate::memory::{Budget, Charge};
+use crate::reply::{Protocol, Reply};
+
+/// The size of the input buffer at rest.
+const BUFFER_BYTES_MIN: usize = 2 << 10;
+/// The size to which the input buffer grows while reads fill it, so that a deep pipeline shares
+/// commits.
+const INPUT_BYTES_MAX: usize = 64 << 10;
+/// The size at which encoded replies are set aside, so that no buffer is moved as it grows.
+const CHUNK_BYTES: usize = 64 << 10;
+/// Bytes that count as progress. A client cannot keep its memory by trickling fewer.
+const PROGRESS_BYTES_MIN: usize = 64 << 10;
+/// Time for which input is discarded before a close. Unread input would reset the connection, and
+/// the client could lose the last reply.
+const LINGER: Duration = Duration::from_millis(500);
+
+/// A plaintext or TLS connection.
+pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
+
+pub(super) struct Wire {
+    socket: Box<dyn Socket>,
+    pub(super) input: BytesMut,
+    /// The number of bytes to read next.
+    read_bytes: usize,
+    /// Unsent replies: `chunks`, and then `output`.
+    chunks: VecDeque<Bytes>,
+    chunk_bytes: usize,
+    output: BytesMut,
+    is_flushed: bool,
+    /// The time since which the connection has waited with little progress.
+    stall: Option<Instant>,
+    /// Bytes read and written since then.
+    progress_bytes: usize,
+    output_charge: Charge,
+    /// Covers the commands that have been received and not executed.
+    pub(super) input_charge: Charge,
+    /// Resolves when the node stops.
+    draining: BoxFuture<'static, ()>,
+    /// The node waits for this to be dropped.
+    _open: watch::Receiver<bool>,
+}
+
+impl Wire {
+    pub(super) fn new(
+        socket: Box<dyn Socket>,
+        budget: &Arc<Budget>,
+        is_draining: watch::Receiver<bool>,
+    ) -> Self {
+        let mut watched = is_draining.clone();
+        Self {
+            socket,
+            input: BytesMut::new(),
+            read_bytes: BUFFER_BYTES_MIN,
+            chunks: VecDeque::new(),
+            chunk_bytes: 0,
+            output: BytesMut::new(),
+            is_flushed: true,
+            stall: None,
+            progress_bytes: 0,
+            output_charge: Charge::new(budget),
+            input_charge: Charge::new(budget),
+            draining: async move { drop(watched.wait_for(|is_draining| *is_draining).await) }
+                .boxed(),
+            _open: is_draining,
+        }
+    }
+
+    pub(super) fn send(&mut self, reply: &Reply, protocol: Protocol) {
+        reply.encode(protocol, &mut self.output);
+        if self.output.len() >= CHUNK_BYTES {
+            self.chunk_bytes += self.output.len();
+            self.chunks
+                .push_back(std::mem::take(&mut self.output).freeze());
+            self.output_charge.set(self.unsent_bytes());
+        }
+    }
+
+    /// Returns true if enough replies are unsent to write them before the next read.
+    pub(super) fn has_backlog(&self) -> bool {
+        !self.chunks.is_empty()
+    }
+
+    fn unsent_bytes(&self) -> usize {
+        self.chunk_bytes + self.output.len()
+    }
+
+    /// Writes what the socket accepts. Waits only while the unsent replies exceed a limit.
+    pub(super) async fn make_room(&mut self) -> io::Result<()> {
+        let is_full =
+            |wire: &Self| wire.unsent_bytes() > OUTPUT_BYTES_MAX || wire.output_charge.is_needed();
+        self.wait(OUTPUT_STALL_TIMEOUT, |wire, context| {
+            match wire.poll_send(context)? {
+                Poll::Pending if is_full(wire) => Poll::Pending,
+                _ => Poll::Ready(Ok(())),
+            }
+        })
+        .await
+    }
+
+    /// Sends replies until more input has arrived. Returns false if none will.
+    pub(super) async fn receive(&mut self) -> io::Result<bool> {
+        if self.input.is_empty() && self.input.capacity() > 2 * self.read_bytes {
+            self.input = BytesMut::new();
+        }
+        self.input.reserve(self.read_bytes);
+        self.wait(Duration::MAX, |wire, context| {
+            let _ = wire.poll_send(context)?;
+            if wire.draining.poll_unpin(context).is_ready() {
+                return Poll::Ready(Ok(false));
+            }
+            let read = ready!(pin!(wire.socket.read_buf(&mut wire.input)).poll(context))?;
+            wire.progress_bytes += read;
+            wire.read_bytes = (4 * read).clamp(BUFFER_BYTES_MIN, INPUT_BYTES_MAX);
+            Poll::Ready(Ok(read > 0))
+        })
+        .await
+    }
+
+    /// Sends the remaining replies, and closes the connection.
+    pub(super) async fn close(mut self) -> io::Result<()> {
+        self.wait(OUTPUT_STALL_TIMEOUT, Self::poll_send).await?;
+        let linger = async {
+            self.socket.shutdown().await?;
+            tokio::io::copy(&mut self.socket, &mut tokio::io::sink()).await
+        };
+        timeout(LINGER, linger)
+            .await
+            .map_or(Ok(()), |copied| copied.map(drop))
+    }
+
+    /// Waits for `poll`. Fails after `patience` without progress, or sooner if others need the
+    /// connection's memory.
+    async fn wait<T>(
+        &mut self,
+        patience: Duration,
+        mut poll: impl FnMut(&mut Self, &mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> io::Result<T> {
+        if let Poll::Ready(result) = poll_fn(|context| Poll::Ready(poll(self, context))).await {
+            return result;
+        }
+        let holds_memory = self.output_charge.is_counted() || self.input_charge.is_counted();
+        if !holds_memory && patience == Duration::MAX {
+            self.stall = None;
+            return poll_fn(|context| poll(self, context)).await;
+        }
+        loop {
+            let now = Instant::now();
+            if self.progress_bytes >= PROGRESS_BYTES_MIN || self.stall.is_none() {
+                (self.stall, self.progress_bytes) = (Some(now), 0);
+            }
+            let stalled = now - self.stall.unwrap_or(now);
+            let is_needed = self.output_charge.is_needed() || self.input_charge.is_needed();
+            if stalled >= patience || (is_needed && stalled >= STALL_TIMEOUT) {
+                let why = "the client holds much memory, and neither sends nor reads";
+                return Err(io::Error::new(io::ErrorKind::TimedOut, why));
+            }
+            let polling = poll_fn(|context| poll(self, context));
+            if let Ok(result) = timeout(STALL_TIMEOUT / 8, polling).await {
+                return result;
+            }
+        }
+    }
+
+    fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.unsent_bytes() > 0 {
+            let next = self.chunks.front().map_or(&self.output[..], |chunk| chunk);
+            let written = ready!(Pin::new(&mut self.socket).poll_write(context, next))?;
+            if written == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+            (self.is_flushed, self.progress_bytes) = (false, self.progress_bytes + written);
+            let Some(chunk) = self.chunks.front_mut() else {
+                self.output.advance(written);
+                continue;
+            };
+            chunk.advance(written);
+            self.chunk_bytes -= written;
+            // A chunk's memory is freed only as a whole.
+            if self.chunks.pop_front_if(|chunk| chunk.is_empty()).is_some() {
+                self.output_charge.set(self.chunk_bytes);
+            }
+        }
+        if !self.is_flushed {
+            ready!(Pin::new(&mut self.socket).poll_flush(context))?;
+            self.is_flushed = true;
+        }
+        Poll::Ready(Ok(()))
+    }
+}

@@ -1,0 +1,47 @@
+//! The listener's limits and timeouts, each with its reason.
+
+use std::time::Duration;
+
+use catena_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, LOG_TIME_TICK_MS};
+
+/// The number of databases, as in Redis's default configuration.
+pub(crate) const DATABASES: u8 = 16;
+/// Time for which a command is retried before it gets `UNAVAILABLE` or `UNKNOWN`. It outlasts a
+/// failover, and is shorter than the 5 s after which common clients give up and resend.
+pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Maximum size of one command, or of the commands of one `MULTI` block. It leaves room for the
+/// largest batch.
+pub(crate) const COMMAND_BYTES_MAX: usize = 2 * BATCH_BYTES_MAX;
+/// Maximum size of one reply, and of the values that one transaction reads or copies.
+pub(crate) const REPLY_BYTES_MAX: usize = 64 << 20;
+/// Unsent replies at which a connection stops executing commands. Some clients send a whole
+/// pipeline before they read anything, so this must be generous.
+pub(crate) const OUTPUT_BYTES_MAX: usize = 64 << 20;
+/// Memory for the commands, values and replies of all connections together.
+pub(crate) const MEMORY_BYTES_MAX: usize = 256 << 20;
+/// Size up to which a buffer is exempt from that budget, so that small commands always run.
+pub(crate) const MEMORY_EXEMPT_BYTES: usize = 32 << 10;
+/// Time without progress after which a connection loses its memory to others that wait for it. It
+/// is shorter than [`RETRY_TIMEOUT`], so that they succeed.
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which a client at [`OUTPUT_BYTES_MAX`] may read nothing.
+pub(crate) const OUTPUT_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum number of commands that share a commit, and their conditions and changes: one batch.
+pub(crate) const GROUP_OPS_MAX: usize = BATCH_OPS_MAX;
+/// Size of the commands at which no more join a commit.
+pub(crate) const GROUP_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of concurrent reads for one connection or transaction.
+pub(crate) const CONCURRENT_READS_MAX: usize = 256;
+/// Maximum number of keys that a connection watches. Each is a condition of the batch.
+pub(crate) const WATCHED_KEYS_MAX: usize = BATCH_OPS_MAX;
+
+/// The most by which a replica overstates a TTL, in milliseconds. Its log time is that of the last
+/// record, and an idle head writes one at the first lease round after each tick.
+pub(crate) const TTL_ERROR_MS_MAX: i64 = LOG_TIME_TICK_MS as i64 + 1500;
+/// Wall-clock limit of a script, for a machine too busy to reach the limit on its work.
+pub(crate) const SCRIPT_TIMEOUT: Duration = Duration::from_secs(5);
+
+const _: () = assert!(STALL_TIMEOUT.as_millis() < RETRY_TIMEOUT.as_millis());
+const _: () = assert!(2 * REPLY_BYTES_MAX + OUTPUT_BYTES_MAX < MEMORY_BYTES_MAX);

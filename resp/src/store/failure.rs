@@ -1,0 +1,107 @@
+//! The reasons why units were not executed, and their error replies.
+
+use catena_client::{Cause, Error, SecurityFailure};
+use catena_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX};
+
+use crate::limits::{REPLY_BYTES_MAX, RETRY_TIMEOUT};
+use crate::lua::Aborted;
+use crate::reply::Reply;
+use crate::stats::Counters;
+
+#[derive(Clone, Debug)]
+pub(super) enum Failure {
+    Sdk(Error),
+    TooLarge,
+    CrossShard,
+    /// The memory budget lacks room for this many bytes.
+    NoMemory(usize),
+    /// The unit lost every race for its keys, or waited too long behind others.
+    Contended,
+    /// No thread was free for a script.
+    ScriptsBusy,
+    Script(Aborted),
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Failed(Cause::CrossShard(_)) => Self::CrossShard,
+            error => Self::Sdk(error),
+        }
+    }
+}
+
+impl Failure {
+    /// Returns true if one unit of a group may be the cause, so that the others could succeed.
+    pub(super) fn is_specific(&self) -> bool {
+        match self {
+            Self::Sdk(error) => !error.is_unknown() && !error.is_unavailable(),
+            Self::TooLarge | Self::CrossShard | Self::Script(_) => true,
+            Self::NoMemory(_) | Self::Contended | Self::ScriptsBusy => false,
+        }
+    }
+
+    pub(super) fn is_denied(&self) -> bool {
+        matches!(self, Self::Sdk(error) if error.security() == Some(SecurityFailure::PermissionDenied))
+    }
+
+    /// Returns the same failure for a unit that wrote nothing, whose outcome is never unknown.
+    pub(super) fn of_read(&self) -> Self {
+        match self {
+            Self::Sdk(Error::Unknown(cause)) => {
+                Self::Sdk(Error::Failed(Cause::Interrupted(cause.to_string())))
+            }
+            other => other.clone(),
+        }
+    }
+
+    /// Returns the reply, and counts it. `TRYAGAIN` is never used, because some clients answer it
+    /// by sending a whole pipeline again.
+    pub(super) fn reply(&self, counters: &Counters) -> Reply {
+        let unavailable = |why: &str| {
+            counters.unavailable.increment();
+            format!("UNAVAILABLE the command was not executed, and may be sent again: {why}")
+        };
+        Reply::error(match self {
+            Self::Sdk(Error::Unknown(cause)) => {
+                counters.unknown.increment();
+                format!(
+                    "UNKNOWN the command may or may not take effect, so read the key before you \
+                     send it again: {cause}"
+                )
+            }
+            Self::Sdk(error) => match error.security() {
+                Some(SecurityFailure::PermissionDenied) => format!("NOPERM {error}"),
+                Some(SecurityFailure::Unauthenticated) => format!("NOAUTH {error}"),
+                _ if error.is_unavailable() => unavailable(&error.to_string()),
+                _ => format!("ERR {error}; {}", error.help()),
+            },
+            Self::TooLarge => format!(
+                "ERR the command or transaction is too large, and changed nothing: split it. The \
+                 limits are {BATCH_OPS_MAX} keys, where one that is read and written counts twice, \
+                 {} MiB written and {} MiB read",
+                BATCH_BYTES_MAX >> 20,
+                REPLY_BYTES_MAX >> 20
+            ),
+            Self::CrossShard => "CROSSSLOT Keys in request don't belong to the same shard, so \
+                nothing was changed: `catena chain list` shows the boundaries"
+                .into(),
+            Self::NoMemory(_) => unavailable("this node has no memory for more large values"),
+            Self::Contended => unavailable(&format!(
+                "other commands kept its keys busy for {RETRY_TIMEOUT:?}"
+            )),
+            Self::ScriptsBusy => unavailable("other scripts keep this node busy"),
+            Self::Script(why) => {
+                counters.scripts_aborted.increment();
+                let limit = match why {
+                    Aborted::Memory => "used too much memory",
+                    Aborted::Instructions | Aborted::ByHost => "ran for too long",
+                };
+                format!(
+                    "ERR the script {limit} and was stopped; it changed nothing. Do less work in \
+                     one call"
+                )
+            }
+        })
+    }
+}

@@ -1,0 +1,293 @@
+//! Queues for commands on the same keys, which commit together instead of racing each other.
+//!
+//! A lane runs one group at a time, and lives while it has work. Lanes only reduce conflicts:
+//! correctness rests on the conditions of each commit, so a job that has keys in two lanes simply
+//! joins the first.
+
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
+use std::hash::{BuildHasher, RandomState};
+use std::time::Duration;
+
+use catena_client::{Cause, Error};
+use catena_proto::rng::Rng;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::Executor;
+use super::attempt::Transacted;
+use super::failure::Failure;
+use crate::commands::Effect;
+use crate::limits::{GROUP_BYTES_MAX, GROUP_OPS_MAX, RETRY_TIMEOUT};
+use crate::reply::Reply;
+use crate::transaction::Unit;
+
+/// Commits in a row after which a lane pauses, in case another node is waiting for its keys. A
+/// writer that keeps losing changes nothing, so the winner cannot see it.
+const STREAK_MAX: u32 = 16;
+/// Groups after a conflict for which a lane expects more, and pauses after every commit.
+const CONTENDED_GROUPS: u32 = 16;
+
+/// The replies to the first units of a job, and the units that were not executed.
+#[derive(Debug)]
+pub(super) struct Done {
+    pub(super) replies: Vec<Reply>,
+    pub(super) rest: Vec<Unit>,
+}
+
+/// Consecutive units of one connection. Each connection has at most one job.
+#[derive(Debug)]
+struct Job {
+    units: Vec<Unit>,
+    ops: usize,
+    bytes: usize,
+    queued: Instant,
+    /// The hashes of the rows that the job has claimed for its lane.
+    claims: Vec<u64>,
+    done: oneshot::Sender<Done>,
+}
+
+impl Job {
+    fn complete(self, replies: Vec<Reply>, rest: Vec<Unit>) {
+        // The connection may have closed.
+        let _ = self.done.send(Done { replies, rest });
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Lanes {
+    hasher: RandomState,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The lane of each claimed row, and the number of claims.
+    claimed: HashMap<u64, (u64, usize)>,
+    /// The waiting jobs of the lanes that have any.
+    waiting: HashMap<u64, VecDeque<Job>>,
+    lanes_created: u64,
+}
+
+impl State {
+    /// Claims the rows that no other lane has, and removes the others from `rows`.
+    fn claim(&mut self, lane: u64, rows: &mut Vec<u64>) {
+        rows.retain(|row| {
+            let (owner, claims) = self.claimed.entry(*row).or_insert((lane, 0));
+            *claims += usize::from(*owner == lane);
+            *owner == lane
+        });
+    }
+
+    fn release(&mut self, rows: &[u64]) {
+        for row in rows {
+            if let Entry::Occupied(mut entry) = self.claimed.entry(*row) {
+                entry.get_mut().1 -= 1;
+                if entry.get().1 == 0 {
+                    entry.remove();
+                }
+            }
+        }
+    }
+}
+
+/// The right to run a lane. Dropping it passes the lane to a task if jobs are waiting, so a closed
+/// connection cannot strand them.
+struct Turn<'a> {
+    executor: &'a Executor,
+    lane: u64,
+    claims: Vec<u64>,
+    pace: Pace,
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        let mut state = self.executor.store.0.lanes.state.lock();
+        state.release(&self.claims);
+        if state.waiting.contains_key(&self.lane) {
+            drop(state);
+            // There is no runtime while the process exits.
+            if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+                runtime.spawn(drive(self.executor.clone(), self.lane, self.pace));
+            }
+        }
+    }
+}
+
+/// The pauses with which a lane lets the writers on other nodes win too.
+#[derive(Clone, Copy, Debug, Default)]
+struct Pace {
+    streak: u32,
+    contended_groups: u32,
+    pause: Duration,
+}
+
+impl Pace {
+    fn note(&mut self, group: &Transacted, random: u64) {
+        self.contended_groups = match group.has_conflicted {
+            true => CONTENDED_GROUPS,
+            false => self.contended_groups.saturating_sub(1),
+        };
+        self.streak += 1;
+        self.pause = Duration::ZERO;
+        if let Some(time) = group.commit_time
+            && (self.streak >= STREAK_MAX || self.contended_groups > 0)
+        {
+            self.streak = 0;
+            // The jitter keeps several nodes from falling into step.
+            self.pause = time * (50 + Rng::new(random).below(100) as u32) / 100;
+        }
+    }
+}
+
+enum Admission {
+    /// No lane has the rows. The caller runs its units itself, in a new lane with these claims.
+    First(u64, Vec<u64>),
+    Queued(oneshot::Receiver<Done>),
+}
+
+impl Lanes {
+    /// Takes the units if they must wait.
+    fn admit(&self, units: &mut Vec<Unit>) -> Admission {
+        // Overwrites cannot conflict, so they claim only one row, to share commits on a hot key.
+        let (mut claims, mut others) = (Vec::new(), Vec::new());
+        for unit in units.iter() {
+            unit.visit_rows(&mut |row, effect| {
+                let is_claimed = claims.is_empty() || effect != Effect::Overwrite;
+                let list = if is_claimed { &mut claims } else { &mut others };
+                if list.len() < GROUP_OPS_MAX {
+                    list.push(self.hasher.hash_one(row));
+                }
+            });
+        }
+        let mut state = self.state.lock();
+        let owner = |row| state.claimed.get(row).map(|(lane, _)| *lane);
+        let Some(lane) = claims.iter().chain(&others).find_map(owner) else {
+            state.lanes_created += 1;
+            let lane = state.lanes_created;
+            state.claim(lane, &mut claims);
+            return Admission::First(lane, claims);
+        };
+        state.claim(lane, &mut claims);
+        let (done, receiver) = oneshot::channel();
+        state.waiting.entry(lane).or_default().push_back(Job {
+            ops: units.iter().map(Unit::ops).sum(),
+            bytes: units.iter().map(Unit::bytes).sum(),
+            units: std::mem::take(units),
+            queued: Instant::now(),
+            claims,
+            done,
+        });
+        Admission::Queued(receiver)
+    }
+}
+
+impl Executor {
+    /// Executes the first of `units`, together with the waiting commands for the same rows.
+    pub(super) async fn run_in_lane(&self, mut units: Vec<Unit>) -> Done {
+        let count = units.len();
+        let (lane, claims) = match self.store.0.lanes.admit(&mut units) {
+            Admission::First(lane, claims) => (lane, claims),
+            Admission::Queued(done) => {
+                return done.await.unwrap_or_else(|_| {
+                    let lost = Error::Unknown(Cause::Internal("the command's task ended".into()));
+                    Done {
+                        replies: vec![Failure::Sdk(lost).reply(&self.resources.counters); count],
+                        rest: Vec::new(),
+                    }
+                });
+            }
+        };
+        let mut turn = Turn {
+            executor: self,
+            lane,
+            claims,
+            pace: Pace::default(),
+        };
+        let replies = turn.transact(&mut units).await;
+        units.drain(..replies.len());
+        Done {
+            replies,
+            rest: units,
+        }
+    }
+}
+
+impl Turn<'_> {
+    async fn transact(&mut self, units: &mut Vec<Unit>) -> Vec<Reply> {
+        let is_contended = self.pace.contended_groups > 0;
+        let group = self.executor.transact(units, is_contended).await;
+        self.pace.note(&group, super::now_us().cast_unsigned());
+        group.replies
+    }
+
+    /// Removes the waiting jobs that fit one commit.
+    fn take_group(&mut self) -> VecDeque<Job> {
+        let mut state = self.executor.store.0.lanes.state.lock();
+        let Entry::Occupied(mut waiting) = state.waiting.entry(self.lane) else {
+            return VecDeque::new();
+        };
+        let (mut ops, mut bytes) = (0, 0);
+        let fits = |job: &&Job| {
+            (ops, bytes) = (ops + job.ops, bytes + job.bytes);
+            ops <= GROUP_OPS_MAX && bytes <= GROUP_BYTES_MAX
+        };
+        let count = waiting.get().iter().take_while(fits).count().max(1);
+        match count == waiting.get().len() {
+            true => waiting.remove(),
+            false => waiting.get_mut().drain(..count).collect(),
+        }
+    }
+
+    /// Puts jobs that were not begun back at the front of the queue.
+    fn put_back(&self, jobs: VecDeque<Job>) {
+        let mut state = self.executor.store.0.lanes.state.lock();
+        for mut job in jobs.into_iter().rev() {
+            state.claim(self.lane, &mut job.claims);
+            state.waiting.entry(self.lane).or_default().push_front(job);
+        }
+    }
+}
+
+/// Runs the next group of a lane. Dropping the turn starts the one after it.
+async fn drive(executor: Executor, lane: u64, pace: Pace) {
+    let mut turn = Turn {
+        executor: &executor,
+        lane,
+        claims: Vec::new(),
+        pace,
+    };
+    if !pace.pause.is_zero() {
+        tokio::time::sleep(pace.pause).await;
+    }
+    let (mut jobs, now) = (turn.take_group(), Instant::now());
+    // The turn releases the claims, even after a panic.
+    turn.claims.extend(jobs.iter().flat_map(|job| &job.claims));
+    while let Some(job) = jobs.pop_front_if(|job| now - job.queued > RETRY_TIMEOUT) {
+        let fail = |unit| executor.fail(unit, &Failure::Contended);
+        let replies = job.units.iter().map(fail).collect();
+        job.complete(replies, Vec::new());
+    }
+    let lengths: Vec<usize> = jobs.iter().map(|job| job.units.len()).collect();
+    let mut units: Vec<Unit> = jobs
+        .iter_mut()
+        .flat_map(|job| job.units.drain(..))
+        .collect();
+    if units.is_empty() {
+        return;
+    }
+    let mut replies = turn.transact(&mut units).await.into_iter();
+    let (mut units, mut unstarted) = (units.into_iter(), VecDeque::new());
+    for (mut job, length) in jobs.into_iter().zip(lengths) {
+        let own: Vec<Reply> = replies.by_ref().take(length).collect();
+        let rest = units.by_ref().take(length).skip(own.len()).collect();
+        if own.is_empty() {
+            job.units = rest;
+            unstarted.push_back(job);
+        } else {
+            job.complete(own, rest);
+        }
+    }
+    turn.put_back(unstarted);
+}

@@ -1,0 +1,157 @@
+//! Reading the rows of a transaction, within the memory budget.
+
+use bytes::Bytes;
+use catena_client::{Batch, Client, Location, Seq, Value};
+use catena_proto::limits::{BATCH_OPS_MAX, VALUE_BYTES_MAX};
+use futures::StreamExt;
+
+use super::failure::Failure;
+use super::{Executor, Store, now_us};
+use crate::limits::{CONCURRENT_READS_MAX, REPLY_BYTES_MAX};
+use crate::memory::Charge;
+use crate::transaction::{Expiry, Moment, Row, Rows};
+
+/// Size of the rows that one batch reads. It is half of a batch's limit, since they may have grown.
+const HEAD_READ_BYTES_MAX: usize = VALUE_BYTES_MAX;
+
+/// The rows of one attempt.
+#[derive(Debug)]
+pub(super) struct Loader<'a> {
+    store: &'a Store,
+    client: &'a Client,
+    pub(super) rows: Rows,
+    charge: Charge,
+    /// The shard of the first row, and a version that it had committed before the first read.
+    start: Option<(Location, Seq)>,
+}
+
+impl<'a> Loader<'a> {
+    pub(super) fn new(executor: &'a Executor, client: &'a Client) -> Self {
+        Self {
+            store: &executor.store,
+            client,
+            rows: Rows::default(),
+            charge: Charge::new(&executor.resources.budget),
+            start: None,
+        }
+    }
+
+    /// Forgets all rows.
+    pub(super) fn clear(&mut self) {
+        (self.rows, self.start) = (Rows::default(), None);
+        self.charge.set(0);
+    }
+
+    /// Charges the rows and `extra_bytes` to the budget.
+    pub(super) fn charge(&mut self, extra_bytes: usize) -> Result<(), Failure> {
+        let bytes = self.rows.bytes() + extra_bytes;
+        match self.rows.bytes() > REPLY_BYTES_MAX {
+            true => Err(Failure::TooLarge),
+            false if self.charge.try_set(bytes) => Ok(()),
+            false => Err(Failure::NoMemory(bytes)),
+        }
+    }
+
+    /// Reads rows concurrently from any member.
+    pub(super) async fn load(&mut self, mut keys: Vec<Bytes>) -> Result<(), Failure> {
+        let client = self.client;
+        if let [key] = &keys[..]
+            && self.rows.is_empty()
+        {
+            // The common case, in which there is nothing to compare moments with.
+            let value = client.get(key.clone()).await?;
+            let moment = self.rows.next_moment();
+            return self.insert(keys.swap_remove(0), value, moment, None);
+        }
+        let at = keys.first().and_then(|key| client.locate(key));
+        if self.rows.is_empty() {
+            self.start = at.map(|at| (at, self.store.committed(at)));
+        }
+        let get = |key: Bytes| async move { (client.get(key.clone()).await, key) };
+        let reads = futures::stream::iter(keys).map(get);
+        let (mut reads, mut newest) = (reads.buffer_unordered(CONCURRENT_READS_MAX), Seq::ZERO);
+        while let Some((value, key)) = reads.next().await {
+            let value = value?;
+            let version_in = |at: Location| {
+                let value = value.as_ref().filter(|value| value.shard == at.shard);
+                value.map(|value| value.version)
+            };
+            newest = newest.max(at.and_then(version_in).unwrap_or_default());
+            let moment = match self.start {
+                Some((at, committed)) if version_in(at).is_some_and(|it| it <= committed) => {
+                    Moment::Start
+                }
+                _ => self.rows.next_moment(),
+            };
+            self.insert(key, value, moment, None)?;
+        }
+        if let Some(at) = at {
+            self.store.note_committed(at, newest);
+        }
+        Ok(())
+    }
+
+    /// Returns how many of the first keys one batch can read, judged by their last known sizes.
+    pub(super) fn count_for_head(&self, keys: &[Bytes]) -> usize {
+        let mut bytes = 0;
+        let fits = |key: &&Bytes| {
+            bytes += self.rows.bytes_of(key);
+            bytes <= HEAD_READ_BYTES_MAX
+        };
+        keys.iter()
+            .take(BATCH_OPS_MAX)
+            .take_while(fits)
+            .count()
+            .max(1)
+    }
+
+    /// Reads rows of one shard at its head, where TTLs are exact. Each batch is a snapshot, and
+    /// costs a commit. A row stays as it was if the response was lost.
+    pub(super) async fn load_from_head(&mut self, mut keys: &[Bytes]) -> Result<(), Failure> {
+        while !keys.is_empty() {
+            let (part, rest) = keys.split_at(self.count_for_head(keys));
+            let batch = part.iter().cloned().fold(Batch::new(), Batch::read);
+            let sent_ms = now_us() / 1000;
+            let response = self.client.batch(batch).await;
+            let response = response.map_err(|error| Failure::from(error).of_read())?;
+            self.insert_from_head(part, response.rows.unwrap_or_default(), sent_ms)?;
+            keys = rest;
+        }
+        Ok(())
+    }
+
+    /// Adds the rows that a batch has read.
+    pub(super) fn insert_from_head(
+        &mut self,
+        keys: &[Bytes],
+        values: Vec<Option<Value>>,
+        sent_ms: i64,
+    ) -> Result<(), Failure> {
+        let moment = self.rows.next_moment();
+        let mut read = keys.iter().zip(values);
+        read.try_for_each(|(key, value)| self.insert(key.clone(), value, moment, Some(sent_ms)))
+    }
+
+    fn insert(
+        &mut self,
+        key: Bytes,
+        value: Option<Value>,
+        moment: Moment,
+        sent_to_head_ms: Option<i64>,
+    ) -> Result<(), Failure> {
+        let deadlines = &self.store.0.deadlines;
+        let row = value.map(|value| Row {
+            expiry: match (value.ttl, sent_to_head_ms) {
+                (None, _) => Expiry::Never,
+                (Some(ttl), Some(sent_ms)) => deadlines.of_head(&key, value.version, ttl, sent_ms),
+                (Some(ttl), None) => {
+                    deadlines.of_replica(&key, value.version, ttl, now_us() / 1000)
+                }
+            },
+            value: value.value,
+            version: value.version,
+        });
+        self.rows.insert(key, row, moment);
+        self.charge(0)
+    }
+}

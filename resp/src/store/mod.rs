@@ -1,0 +1,216 @@
+//! Execution of units against the cluster.
+//!
+//! ```text
+//! Executor::run ─▶ ordered (reads) ──────────▶ load ─▶ SDK
+//!               └▶ lanes ─▶ attempt (writes) ─▶ load, workers, commit
+//! ```
+
+mod attempt;
+mod deadlines;
+mod failure;
+mod lanes;
+mod load;
+mod ordered;
+mod ranges;
+mod scripts;
+mod split;
+mod workers;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use catena_client::{Cause, Client, Error, Location, Options, Seq, ShardId};
+use catena_proto::ids::Epoch;
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt};
+use parking_lot::Mutex;
+use tokio::sync::OnceCell;
+
+use self::deadlines::Deadlines;
+use self::lanes::Lanes;
+pub(crate) use self::ordered::Window;
+use self::workers::Workers;
+use crate::commands::{Call, VERSION};
+use crate::limits::{CONCURRENT_READS_MAX, GROUP_BYTES_MAX, GROUP_OPS_MAX, RETRY_TIMEOUT};
+use crate::memory::Budget;
+use crate::reply::Reply;
+use crate::stats::Counters;
+use crate::transaction::Unit;
+
+type Connect = Box<dyn Fn() -> BoxFuture<'static, Result<Client, Error>> + Send + Sync>;
+
+/// One user's SDK client, and the queues in which that user's commands share commits. Clones share
+/// them, so give all connections of a user the same store.
+#[derive(Clone)]
+pub struct Store(Arc<Inner>);
+
+struct Inner {
+    connect: Connect,
+    client: OnceCell<Client>,
+    lanes: Lanes,
+    deadlines: Deadlines,
+    /// The newest committed version seen in each shard since its last recovery.
+    committed: Mutex<BTreeMap<ShardId, (Epoch, Seq)>>,
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Store").finish_non_exhaustive()
+    }
+}
+
+impl Store {
+    /// Creates a store that calls `connect` on first use, and again after a failure.
+    #[must_use]
+    pub fn new(connect: Connect) -> Self {
+        Self(Arc::new(Inner {
+            connect,
+            client: OnceCell::new(),
+            lanes: Lanes::default(),
+            deadlines: Deadlines::default(),
+            committed: Mutex::default(),
+        }))
+    }
+
+    /// Returns the options with which to connect.
+    #[must_use]
+    pub fn client_options() -> Options {
+        Options {
+            timeout: RETRY_TIMEOUT,
+            connect_timeout: RETRY_TIMEOUT,
+            // The most that a node accepts on one pipe.
+            in_flight_max: 8192,
+            ..Options::default()
+        }
+    }
+
+    async fn client(&self) -> Result<&Client, Error> {
+        if let Some(client) = self.0.client.get() {
+            return Ok(client);
+        }
+        // Callers take turns, so each needs its own time limit.
+        let connecting = Box::pin(self.0.client.get_or_try_init(&self.0.connect));
+        let late = || Error::Failed(Cause::Unreachable("this node is not serving yet".into()));
+        tokio::time::timeout(RETRY_TIMEOUT, connecting)
+            .await
+            .map_err(|_| late())?
+    }
+
+    /// Returns the shard of a row, if its route is known.
+    fn locate(&self, row: &[u8]) -> Option<Location> {
+        self.0.client.get()?.locate(row)
+    }
+
+    /// Returns a version that the shard had committed before this call.
+    fn committed(&self, at: Location) -> Seq {
+        match self.0.committed.lock().get(&at.shard) {
+            Some((recovered, version)) if *recovered == at.recovered => *version,
+            _ => Seq::ZERO,
+        }
+    }
+
+    fn note_committed(&self, at: Location, version: Seq) {
+        let mut committed = self.0.committed.lock();
+        let newest = committed.entry(at.shard).or_default();
+        *newest = (at.recovered, version).max(*newest);
+    }
+}
+
+/// The things that the connections of all users share.
+#[derive(Debug)]
+pub(crate) struct Resources {
+    pub(crate) budget: Arc<Budget>,
+    pub(crate) counters: Counters,
+    /// The store for scripts and cursors.
+    internal: Store,
+    workers: Workers,
+}
+
+impl Resources {
+    pub(crate) fn new(internal: Store) -> Self {
+        Self {
+            budget: Arc::default(),
+            counters: Counters::default(),
+            internal,
+            workers: Workers::default(),
+        }
+    }
+}
+
+/// Runs commands as one user.
+#[derive(Clone, Debug)]
+pub(crate) struct Executor {
+    pub(crate) store: Store,
+    pub(crate) resources: Arc<Resources>,
+}
+
+impl Executor {
+    /// Removes and executes the first units of a pipeline, at least one. Returns their replies.
+    pub(crate) async fn run(&self, units: &mut VecDeque<Unit>, window: &mut Window) -> Vec<Reply> {
+        if let Some(Unit::Call(call)) = units.front()
+            && self.must_split(call)
+        {
+            let reply = Box::pin(self.run_split(call)).await;
+            units.pop_front();
+            return vec![reply];
+        }
+        let mut count = self.count_together(units);
+        let run = &units.make_contiguous()[..count];
+        if run.iter().all(Unit::is_point_read) {
+            count = count.min(window.len());
+            let replies = self.read_in_order(&run[..count], window).await;
+            if !replies.is_empty() {
+                units.drain(..replies.len());
+                return replies;
+            }
+        }
+        let done = Box::pin(self.run_in_lane(units.drain(..count).collect())).await;
+        done.rest
+            .into_iter()
+            .rev()
+            .for_each(|unit| units.push_front(unit));
+        done.replies
+    }
+
+    /// Returns the number of leading units that fit one commit of one shard.
+    fn count_together(&self, units: &VecDeque<Unit>) -> usize {
+        if units.len() == 1 {
+            return 1;
+        }
+        let (mut shard, mut ops, mut bytes) = (None, 0, 0);
+        let fits = |unit: &&Unit| {
+            (ops, bytes) = (ops + unit.ops(), bytes + unit.bytes());
+            let here = unit.first_row().map(|row| self.store.locate(row));
+            let is_same_shard = match here {
+                None => true,
+                Some(here) => here.is_some_and(|here| *shard.get_or_insert(here) == here),
+            };
+            let is_whole = !matches!(unit, Unit::Call(call) if self.must_split(call));
+            is_same_shard && is_whole && ops <= GROUP_OPS_MAX && bytes <= GROUP_BYTES_MAX
+        };
+        units.iter().take_while(fits).count().max(1)
+    }
+
+    /// Returns the version of each row, or `None` if its key does not exist or has expired.
+    pub(crate) async fn versions(&self, rows: Vec<Bytes>) -> Result<Vec<Option<Seq>>, Reply> {
+        let version = |row| async move {
+            let mut units = vec![Unit::Call(Call::of_rows(&VERSION, [row]))];
+            match self.transact(&mut units, false).await.replies.pop() {
+                Some(Reply::Integer(version)) => Ok(Some(Seq::new(version.cast_unsigned()))),
+                Some(error @ Reply::Error(_)) => Err(error),
+                _ => Ok(None),
+            }
+        };
+        let versions = futures::stream::iter(rows).map(version);
+        versions.buffered(CONCURRENT_READS_MAX).try_collect().await
+    }
+}
+
+/// Returns the Unix time in microseconds.
+fn now_us() -> i64 {
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+    since.map_or(0, |since| since.as_micros() as i64)
+}

@@ -1,0 +1,290 @@
+//! The commands that scan a database: `SCAN`, `KEYS`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
+//!
+//! A cursor must be a small number that any node accepts, so it names a row that holds the last key.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_client::{Cause, Error, ScanRange, ScanRow};
+use catena_proto::range::{KeyRange, key_after};
+use ring::rand::SystemRandom;
+
+use super::Executor;
+use super::failure::Failure;
+use crate::INTERNAL_PREFIX;
+use crate::commands::numbers::integer;
+use crate::commands::{Outcome, glob, syntax_error, word};
+use crate::keyspace::Database;
+use crate::limits::{REPLY_BYTES_MAX, TTL_ERROR_MS_MAX};
+use crate::memory::Charge;
+use crate::reply::Reply;
+
+/// Time for which a cursor stays valid.
+const CURSOR_TTL: Duration = Duration::from_secs(3600);
+/// JavaScript clients keep a cursor in a double.
+const CURSOR_BITS: u32 = 53;
+/// The default `COUNT`. It is above Redis's 10, because each cursor costs a commit.
+const COUNT_DEFAULT: usize = 100;
+/// The largest `COUNT` that is honored: one page of a scan.
+const COUNT_MAX: usize = 10_000;
+/// Keys that a `SCAN` with a pattern examines at least, unless it has found `COUNT` of them.
+const EXAMINED_MIN: usize = 1000;
+/// Maximum length of a pattern, which bounds the time to match one key.
+const PATTERN_BYTES_MAX: usize = 4096;
+/// Steps of pattern matching after which the task yields.
+const MATCH_STEPS_MAX: usize = 1 << 20;
+
+/// The keys that a command lists.
+#[derive(Debug)]
+struct Listing<'a> {
+    database: Database,
+    /// The user's readable ranges of the database, in ascending order.
+    readable: &'a [KeyRange],
+    pattern: &'a [u8],
+    after: Option<Bytes>,
+    found_max: usize,
+    examined_max: usize,
+}
+
+fn scan_range(range: KeyRange) -> ScanRange {
+    ScanRange::between(range.start, range.end).keys_only()
+}
+
+fn cursor_row(cursor: u64) -> String {
+    format!("{INTERNAL_PREFIX}cursors/{cursor}")
+}
+
+impl Executor {
+    fn fail_with(&self, error: Error) -> Reply {
+        Failure::from(error).reply(&self.resources.counters)
+    }
+
+    pub(crate) async fn scan(
+        &self,
+        args: &[Bytes],
+        database: Database,
+        readable: &[KeyRange],
+    ) -> Outcome {
+        let cursor = str::from_utf8(&args[1])
+            .ok()
+            .and_then(|text| text.parse::<u64>().ok());
+        let cursor = cursor.ok_or_else(|| Reply::error("ERR invalid cursor"))?;
+        let (mut pattern, mut count, mut wants_strings) = (&b"*"[..], COUNT_DEFAULT, true);
+        for option in args[2..].chunks(2) {
+            match (word(&option[0]).as_str(), option.get(1)) {
+                ("match", Some(value)) => pattern = value,
+                ("type", Some(value)) => wants_strings = word(value) == "string",
+                ("count", Some(value)) => {
+                    count = usize::try_from(integer(value)?)
+                        .ok()
+                        .filter(|count| *count > 0)
+                        .ok_or_else(syntax_error)?;
+                }
+                _ => return Err(syntax_error()),
+            }
+        }
+        let count = count.min(COUNT_MAX);
+        let listing = Listing {
+            database,
+            readable: if wants_strings { readable } else { &[] },
+            pattern,
+            after: self.read_cursor(cursor, database).await?,
+            found_max: count,
+            examined_max: if pattern == b"*" {
+                count
+            } else {
+                count.max(EXAMINED_MIN)
+            },
+        };
+        let (keys, last) = self.list(listing).await?;
+        let cursor = match last {
+            Some(last) => self.write_cursor(last).await?,
+            None => 0,
+        };
+        Ok(Reply::Array(vec![
+            Reply::text(cursor.to_string()),
+            Reply::Array(keys),
+        ]))
+    }
+
+    pub(crate) async fn keys(
+        &self,
+        pattern: &[u8],
+        database: Database,
+        readable: &[KeyRange],
+    ) -> Outcome {
+        let listing = Listing {
+            database,
+            readable,
+            pattern,
+            after: None,
+            found_max: usize::MAX,
+            examined_max: usize::MAX,
+        };
+        Ok(Reply::Array(self.list(listing).await?.0))
+    }
+
+    /// Counts the rows. As in Redis, that includes expired keys which have not been removed yet.
+    pub(crate) async fn count(&self, readable: &[KeyRange]) -> Outcome {
+        let counted = async {
+            let mut count = 0;
+            for range in readable {
+                let mut scan = self.store.client().await?.scan(scan_range(range.clone()));
+                while let Some(rows) = scan.next_page().await? {
+                    count += rows.len();
+                }
+            }
+            Ok(Reply::count(count))
+        };
+        counted.await.map_err(|error| self.fail_with(error))
+    }
+
+    pub(crate) async fn flush(&self, ranges: Vec<KeyRange>) -> Outcome {
+        let mut deleted = 0;
+        for range in ranges {
+            let flushed = async {
+                self.store
+                    .client()
+                    .await?
+                    .delete_range(scan_range(range))
+                    .await
+            };
+            deleted += flushed.await.map_err(|error| match error {
+                Error::Failed(cause) if deleted > 0 => self.fail_with(Error::Unknown(cause)),
+                error => self.fail_with(error),
+            })?;
+        }
+        Ok(Reply::OK)
+    }
+
+    /// Returns the number of members beside the head in the shortest chain of a database.
+    pub(crate) async fn replicas(&self, database: Database) -> Outcome {
+        let client = self
+            .store
+            .client()
+            .await
+            .map_err(|error| self.fail_with(error))?;
+        let (range, chains) = (database.range(b""), client.chains());
+        let chains = chains
+            .iter()
+            .filter(|chain| chain.range.overlap(&range).is_some());
+        let members = chains.map(|chain| chain.members.len()).min();
+        Ok(Reply::count(members.unwrap_or(0).saturating_sub(1)))
+    }
+
+    /// Returns the keys, and the last row examined if there are more.
+    async fn list(&self, listing: Listing<'_>) -> Result<(Vec<Reply>, Option<Bytes>), Reply> {
+        let Listing {
+            database, pattern, ..
+        } = listing;
+        if pattern.len() > PATTERN_BYTES_MAX {
+            let why =
+                format!("ERR the pattern is longer than {PATTERN_BYTES_MAX} bytes: shorten it");
+            return Err(Reply::error(why));
+        }
+        let mut wanted = database.range(glob::literal_prefix(pattern));
+        if let Some(after) = &listing.after {
+            wanted.start = wanted.start.max(key_after(after));
+        }
+        let client = self
+            .store
+            .client()
+            .await
+            .map_err(|error| self.fail_with(error))?;
+        let (mut found, mut last, mut has_more) = (Vec::new(), None, false);
+        let (mut examined, mut bytes, mut steps) = (0, 0, 0);
+        let mut charge = Charge::new(&self.resources.budget);
+        'ranges: for range in listing
+            .readable
+            .iter()
+            .filter_map(|range| range.overlap(&wanted))
+        {
+            let mut range = scan_range(range);
+            // One more row shows whether the scan is complete.
+            range.limit = (listing.examined_max < usize::MAX)
+                .then(|| (listing.examined_max - examined + 1) as u64);
+            let mut scan = client.scan(range);
+            while let Some(row) = scan.next().await.map_err(|error| self.fail_with(error))? {
+                if examined == listing.examined_max || found.len() == listing.found_max {
+                    has_more = true;
+                    break 'ranges;
+                }
+                examined += 1;
+                steps += pattern.len() * row.key.len();
+                if steps > MATCH_STEPS_MAX {
+                    steps = 0;
+                    tokio::task::yield_now().await;
+                }
+                if glob::matches(pattern, &row.key[database.prefix().len()..]) {
+                    bytes += row.key.len() + 2 * size_of::<Reply>();
+                    if bytes > REPLY_BYTES_MAX {
+                        return Err(Reply::error(
+                            "ERR too many keys match for one reply: use SCAN",
+                        ));
+                    }
+                    if !charge.try_set(bytes) {
+                        return Err(Failure::NoMemory(bytes).reply(&self.resources.counters));
+                    }
+                    // A copy, because the rows of a page share one buffer.
+                    found.push((Bytes::copy_from_slice(&row.key), may_have_expired(&row)));
+                }
+                last = Some(row.key);
+            }
+        }
+        let doubtful = found.iter().filter(|(_, is_doubtful)| *is_doubtful);
+        let doubtful = doubtful.map(|(row, _)| row.clone()).collect();
+        let mut versions = self.versions(doubtful).await?.into_iter();
+        found.retain(|(_, is_doubtful)| !is_doubtful || versions.next().flatten().is_some());
+        let key = |(row, _): (Bytes, bool)| Reply::Bulk(row.slice(database.prefix().len()..));
+        Ok((
+            found.into_iter().map(key).collect(),
+            last.filter(|_| has_more),
+        ))
+    }
+
+    async fn read_cursor(&self, cursor: u64, database: Database) -> Result<Option<Bytes>, Reply> {
+        if cursor == 0 {
+            return Ok(None);
+        }
+        let read = async {
+            self.resources
+                .internal
+                .client()
+                .await?
+                .get(cursor_row(cursor))
+                .await
+        };
+        match read.await.map_err(|error| self.fail_with(error))? {
+            Some(last) if last.value.starts_with(database.prefix()) => Ok(Some(last.value)),
+            _ => Err(Reply::error(
+                "ERR invalid cursor: SCAN did not return it for this database in the last hour; \
+                 start again from 0",
+            )),
+        }
+    }
+
+    async fn write_cursor(&self, last: Bytes) -> Result<u64, Reply> {
+        let written = async {
+            let random = ring::rand::generate(&SystemRandom::new());
+            let random =
+                random.map_err(|_| Error::Failed(Cause::Internal("no random numbers".into())))?;
+            let cursor = (u64::from_le_bytes(random.expose()) >> (64 - CURSOR_BITS)).max(1);
+            let client = self.resources.internal.client().await?;
+            client
+                .put_with_ttl(cursor_row(cursor), last, CURSOR_TTL)
+                .await?;
+            Ok(cursor)
+        };
+        let fail = |error: Error| {
+            Failure::from(error)
+                .of_read()
+                .reply(&self.resources.counters)
+        };
+        written.await.map_err(fail)
+    }
+}
+
+fn may_have_expired(row: &ScanRow) -> bool {
+    row.ttl
+        .is_some_and(|ttl| ttl.as_millis() as i64 <= TTL_ERROR_MS_MAX)
+}

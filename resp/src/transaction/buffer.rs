@@ -1,0 +1,243 @@
+//! The state that commands see: the rows that were read, and the transaction's own writes.
+//!
+//! The buffer never fails and never waits. If it lacks a row or a TTL, it guesses and records the
+//! need; the caller then discards the run, reads what is needed, and runs the commands again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::{Bytes, BytesMut};
+use catena_proto::ids::Seq;
+use catena_proto::limits::{BATCH_OPS_MAX, TTL_MAX};
+
+use super::rows::{Expiry, Row, Rows};
+use crate::limits::REPLY_BYTES_MAX;
+
+/// How much of a row the replies depend on. The commit has the weakest condition that covers it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Observed {
+    #[default]
+    Nothing,
+    Existence,
+    Version,
+}
+
+/// The TTL of a written key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ttl {
+    Never,
+    /// A Unix time in milliseconds.
+    At(i64),
+    /// The TTL that the key has, if any.
+    Kept,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Write {
+    Delete,
+    /// Without a value, the stored one is kept.
+    Set {
+        value: Option<Bytes>,
+        ttl: Ttl,
+    },
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Entry {
+    pub(super) observed: Observed,
+    pub(super) write: Option<Write>,
+}
+
+/// The reads without which a run is void.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Needs {
+    pub(crate) rows: BTreeSet<Bytes>,
+    /// Rows whose exact TTL is needed.
+    pub(crate) ttls: BTreeSet<Bytes>,
+}
+
+impl Needs {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.rows.is_empty() && self.ttls.is_empty()
+    }
+}
+
+/// One run of a transaction. All keys are row keys, with the prefix of their database.
+#[derive(Debug)]
+pub(crate) struct Buffer<'a> {
+    pub(super) rows: &'a Rows,
+    pub(super) entries: BTreeMap<Bytes, Entry>,
+    pub(super) needs: Needs,
+    /// The Unix time in microseconds. It stands still during a run, as in Redis.
+    now_us: i64,
+    /// Bytes of values that were copied or stored, which bounds both time and memory.
+    pub(super) copied_bytes: usize,
+    /// The number of writes so far.
+    pub(super) writes: usize,
+}
+
+impl<'a> Buffer<'a> {
+    pub(crate) fn new(rows: &'a Rows, now_us: i64) -> Self {
+        Self {
+            rows,
+            entries: BTreeMap::new(),
+            needs: Needs::default(),
+            now_us,
+            copied_bytes: 0,
+            writes: 0,
+        }
+    }
+
+    pub(crate) const fn now_us(&self) -> i64 {
+        self.now_us
+    }
+
+    pub(crate) const fn now_ms(&self) -> i64 {
+        self.now_us / 1000
+    }
+
+    /// Returns true if the run can no longer be committed.
+    pub(super) fn is_too_large(&self) -> bool {
+        self.entries.len() > BATCH_OPS_MAX || self.copied_bytes > REPLY_BYTES_MAX
+    }
+
+    pub(crate) fn contains(&mut self, key: &Bytes) -> bool {
+        match self.written(key) {
+            Some(write) => matches!(write, Write::Set { .. }),
+            None => self.stored(key, Observed::Existence).is_some(),
+        }
+    }
+
+    pub(crate) fn value(&mut self, key: &Bytes) -> Option<Bytes> {
+        match self.written(key) {
+            Some(Write::Delete) => None,
+            Some(Write::Set {
+                value: Some(value), ..
+            }) => Some(value.clone()),
+            _ => Some(self.stored(key, Observed::Version)?.value.clone()),
+        }
+    }
+
+    /// Returns true if the key exists and has a TTL.
+    pub(crate) fn has_ttl(&mut self, key: &Bytes) -> bool {
+        match self.written_ttl(key) {
+            Ttl::Kept => {
+                let row = self.stored(key, Observed::Version);
+                row.is_some_and(|row| row.expiry != Expiry::Never)
+            }
+            ttl => ttl != Ttl::Never,
+        }
+    }
+
+    /// Returns the Unix time in milliseconds at which the key expires, if it does.
+    pub(crate) fn deadline(&mut self, key: &Bytes) -> Option<i64> {
+        match self.written_ttl(key) {
+            Ttl::Never => None,
+            Ttl::At(deadline) => Some(deadline),
+            Ttl::Kept => match self.stored(key, Observed::Version)?.expiry {
+                Expiry::Never => None,
+                Expiry::At(deadline) => Some(deadline),
+                Expiry::Later | Expiry::Soon | Expiry::Passed => {
+                    self.needs.ttls.insert(key.clone());
+                    Some(i64::MAX)
+                }
+            },
+        }
+    }
+
+    /// Returns the version of a key that exists and that this transaction has not written.
+    pub(crate) fn version(&mut self, key: &Bytes) -> Option<Seq> {
+        Some(self.stored(key, Observed::Version)?.version)
+    }
+
+    pub(crate) fn is_written(&self, key: &[u8]) -> bool {
+        self.written(key).is_some()
+    }
+
+    pub(crate) fn put(&mut self, key: &Bytes, value: Bytes, ttl: Ttl) {
+        self.copied_bytes += value.len();
+        self.set(key, Some(value), ttl);
+    }
+
+    /// Changes a value, which is empty for a missing key, and keeps the TTL. Returns its length.
+    pub(crate) fn edit(&mut self, key: &Bytes, edit: impl FnOnce(&mut BytesMut)) -> usize {
+        let value = self.value(key).unwrap_or_default();
+        if let Some(Entry {
+            write: Some(Write::Set { value, .. }),
+            ..
+        }) = self.entries.get_mut(key)
+        {
+            // Without this reference, a run of appends can reuse one allocation.
+            *value = None;
+        }
+        let mut value = value.try_into_mut().unwrap_or_else(|shared| {
+            self.copied_bytes += shared.len();
+            BytesMut::from(&shared[..])
+        });
+        let before = value.len();
+        edit(&mut value);
+        let length = value.len();
+        self.copied_bytes += length.saturating_sub(before);
+        self.set(key, Some(value.freeze()), Ttl::Kept);
+        length
+    }
+
+    /// Sets the TTL of a key that exists.
+    pub(crate) fn set_ttl(&mut self, key: &Bytes, ttl: Ttl) {
+        let value = match self.written(key) {
+            Some(Write::Set { value, .. }) => value.clone(),
+            _ => None,
+        };
+        self.set(key, value, ttl);
+    }
+
+    pub(crate) fn delete(&mut self, key: &Bytes) {
+        self.write(key, Write::Delete);
+    }
+
+    fn set(&mut self, key: &Bytes, value: Option<Bytes>, ttl: Ttl) {
+        let latest = self.now_ms() + TTL_MAX.as_millis() as i64;
+        let ttl = match ttl {
+            Ttl::At(deadline) if deadline <= self.now_ms() => return self.delete(key),
+            Ttl::At(deadline) => Ttl::At(deadline.min(latest)),
+            Ttl::Kept if self.has_ttl(key) => self.written_ttl(key),
+            Ttl::Kept | Ttl::Never => Ttl::Never,
+        };
+        self.write(key, Write::Set { value, ttl });
+    }
+
+    fn write(&mut self, key: &Bytes, write: Write) {
+        self.writes += 1;
+        self.entries.entry(key.clone()).or_default().write = Some(write);
+    }
+
+    fn written(&self, key: &[u8]) -> Option<&Write> {
+        self.entries.get(key)?.write.as_ref()
+    }
+
+    fn written_ttl(&self, key: &[u8]) -> Ttl {
+        match self.written(key) {
+            None => Ttl::Kept,
+            Some(Write::Delete) => Ttl::Never,
+            Some(Write::Set { ttl, .. }) => *ttl,
+        }
+    }
+
+    /// Returns the stored row unless it has expired, and records that replies depend on it.
+    fn stored(&mut self, key: &Bytes, observed: Observed) -> Option<&'a Row> {
+        let entry = self.entries.entry(key.clone()).or_default();
+        entry.observed = entry.observed.max(observed);
+        let Some(row) = self.rows.get(key) else {
+            self.needs.rows.insert(key.clone());
+            return None;
+        };
+        match row?.expiry {
+            Expiry::Passed => {
+                entry.observed = Observed::Version;
+                return None;
+            }
+            Expiry::Soon => drop(self.needs.ttls.insert(key.clone())),
+            Expiry::Never | Expiry::At(_) | Expiry::Later => {}
+        }
+        row
+    }
+}

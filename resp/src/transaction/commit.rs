@@ -1,0 +1,135 @@
+//! The batch that commits a run: a condition for each row that was read, and the final state of
+//! each key that was written.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::batch::{Change, ChangeOp, Condition};
+use catena_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX};
+use catena_proto::op::Expect;
+
+use super::Void;
+use super::buffer::{Buffer, Entry, Observed, Ttl, Write};
+use super::rows::{Expiry, Row};
+use crate::commands::numbers::parse_integer;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Commit {
+    pub(crate) conditions: Vec<Condition>,
+    pub(crate) changes: Vec<Change>,
+    /// The known deadlines of the written keys, in Unix milliseconds.
+    pub(crate) deadlines: Vec<(Bytes, i64)>,
+    /// The number of changes that only delete an expired row.
+    pub(crate) expired: usize,
+    /// True if all conditions are known to have held at one moment.
+    pub(crate) is_snapshot: bool,
+}
+
+impl Commit {
+    pub(crate) const fn ops(&self) -> usize {
+        self.conditions.len() + self.changes.len()
+    }
+
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        let read = self.conditions.iter().map(|condition| &condition.key);
+        read.chain(self.changes.iter().map(|change| &change.key))
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        let values = self.changes.iter().map(|change| match &change.op {
+            ChangeOp::Put { value, .. } | ChangeOp::Append { suffix: value } => value.len(),
+            ChangeOp::Delete | ChangeOp::Incr { .. } | ChangeOp::SetTtl { .. } => 0,
+        });
+        self.keys().map(Bytes::len).chain(values).sum()
+    }
+}
+
+impl Buffer<'_> {
+    pub(super) fn into_commit(mut self) -> Result<Commit, Void> {
+        if self.is_too_large() {
+            return Err(Void::TooLarge);
+        }
+        let mut commit = Commit::default();
+        for (key, entry) in std::mem::take(&mut self.entries) {
+            self.add(&mut commit, key, entry);
+        }
+        if !self.needs.is_empty() {
+            return Err(Void::Needs(self.needs));
+        }
+        if commit.ops() > BATCH_OPS_MAX || commit.bytes() > BATCH_BYTES_MAX {
+            return Err(Void::TooLarge);
+        }
+        let moment = |condition: &Condition| self.rows.moment(&condition.key);
+        let mut pairs = commit.conditions.windows(2);
+        commit.is_snapshot = pairs.all(|pair| moment(&pair[0]) == moment(&pair[1]));
+        Ok(commit)
+    }
+
+    fn add(&mut self, commit: &mut Commit, key: Bytes, Entry { observed, write }: Entry) {
+        let row = self.rows.get(&key).flatten();
+        let expect = match (observed, row) {
+            (Observed::Nothing, _) => None,
+            (_, None) => Some(Expect::Absent),
+            (Observed::Existence, Some(_)) => Some(Expect::Present),
+            (Observed::Version, Some(row)) => Some(Expect::Version(row.version)),
+        };
+        let op = match write {
+            Some(Write::Delete) => Some(ChangeOp::Delete),
+            Some(Write::Set { value, ttl }) => {
+                let (op, deadline) = self.change(&key, row, value, ttl);
+                commit
+                    .deadlines
+                    .extend(deadline.map(|at| (key.clone(), at)));
+                Some(op)
+            }
+            None if self.rows.has_expired(&key) => {
+                commit.expired += 1;
+                Some(ChangeOp::Delete)
+            }
+            None => None,
+        };
+        if let Some(expect) = expect {
+            let key = key.clone();
+            commit.conditions.push(Condition { key, expect });
+        }
+        commit.changes.extend(op.map(|op| Change { key, op }));
+    }
+
+    /// Returns the operation that sets a key, and the key's deadline if it is known.
+    fn change(
+        &mut self,
+        key: &Bytes,
+        row: Option<&Row>,
+        value: Option<Bytes>,
+        ttl: Ttl,
+    ) -> (ChangeOp, Option<i64>) {
+        let deadline = match (ttl, row.map(|row| row.expiry)) {
+            (Ttl::At(deadline), _) | (Ttl::Kept, Some(Expiry::At(deadline))) => Some(deadline),
+            _ => None,
+        };
+        let left = |deadline: i64| (deadline - self.now_ms()).max(1).unsigned_abs();
+        let left = deadline.map(|deadline| Duration::from_millis(left(deadline)));
+        let Some(value) = value else {
+            return (ChangeOp::SetTtl { ttl: left }, deadline);
+        };
+        if ttl == Ttl::Kept {
+            if let Some(op) = row.and_then(|row| difference(&row.value, &value)) {
+                return (op, deadline);
+            }
+            if deadline.is_none() {
+                self.needs.ttls.insert(key.clone());
+            }
+        }
+        (ChangeOp::Put { value, ttl: left }, deadline)
+    }
+}
+
+/// Returns an operation that turns `old` into `new` and keeps the TTL, which a put would replace.
+fn difference(old: &[u8], new: &Bytes) -> Option<ChangeOp> {
+    if new.starts_with(old) {
+        let suffix = new.slice(old.len()..);
+        return Some(ChangeOp::Append { suffix });
+    }
+    let by = parse_integer(new)?.checked_sub(parse_integer(old)?)?;
+    Some(ChangeOp::Incr { by })
+}

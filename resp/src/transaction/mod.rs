@@ -1,0 +1,137 @@
+//! Optimistic transactions, as a pure function from units and rows to replies and a commit.
+//!
+//! The units of a group run one after the other against one buffer. Their replies are valid if the
+//! commit's conditions hold; the group then takes effect in that order, at the commit's position.
+
+mod buffer;
+mod commit;
+mod rows;
+mod script;
+#[cfg(test)]
+mod tests;
+mod unit;
+
+use bytes::Bytes;
+use catena_proto::ids::Seq;
+
+pub(crate) use self::buffer::{Buffer, Needs, Ttl};
+pub(crate) use self::commit::Commit;
+pub(crate) use self::rows::{Expiry, Moment, Row, Rows};
+pub(crate) use self::script::{ScriptClock, Scripting};
+pub(crate) use self::unit::{Eval, Exec, Unit};
+use crate::limits::{GROUP_BYTES_MAX, REPLY_BYTES_MAX};
+use crate::lua::Aborted;
+use crate::reply::Reply;
+
+/// A run that may be committed.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Run {
+    /// The replies of the first units, at least one. The other units have not run.
+    pub(crate) replies: Vec<Reply>,
+    /// For each reply, true if its unit wrote anything.
+    pub(crate) wrote: Vec<bool>,
+    pub(crate) commit: Commit,
+    /// The memory that the replies and the written values hold.
+    pub(crate) bytes: usize,
+}
+
+/// The reason why a run must be discarded.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Void {
+    Needs(Needs),
+    /// The run exceeds the limits of a batch or a reply.
+    TooLarge,
+    /// A script of the unit at this index exceeded a limit.
+    Aborted(usize, Aborted),
+}
+
+/// Runs units at the Unix time `now_us`. `scripting` is required if they have scripts.
+pub(crate) fn run(
+    units: &[Unit],
+    rows: &Rows,
+    now_us: i64,
+    mut scripting: Option<Scripting<'_>>,
+) -> Result<Run, Void> {
+    let mut buffer = Buffer::new(rows, now_us);
+    let (mut replies, mut wrote, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for (index, unit) in units.iter().enumerate() {
+        let writes = buffer.writes;
+        let reply = match run_unit(unit, &mut buffer, &mut scripting) {
+            Ok(reply) => reply,
+            // A script that was given a guess may run for ever, and is not at fault.
+            Err(_) if !buffer.needs.is_empty() && !buffer.is_too_large() => break,
+            Err(Stop::Script(why)) if !buffer.is_too_large() => {
+                return Err(Void::Aborted(index, why));
+            }
+            Err(_) => return Err(Void::TooLarge),
+        };
+        let weight = reply.weight();
+        if weight > REPLY_BYTES_MAX {
+            return Err(Void::TooLarge);
+        }
+        bytes += weight;
+        replies.push(reply);
+        wrote.push(buffer.writes > writes);
+        let is_slow = scripting.as_mut().is_some_and(|it| it.clock.is_turn_over());
+        if is_slow || bytes + buffer.copied_bytes > GROUP_BYTES_MAX {
+            break;
+        }
+    }
+    bytes += buffer.copied_bytes;
+    Ok(Run {
+        replies,
+        wrote,
+        commit: buffer.into_commit()?,
+        bytes,
+    })
+}
+
+/// Runs a point read. Returns `None` if it needs a transaction, for a TTL or an expired row.
+pub(crate) fn read(unit: &Unit, rows: &Rows, now_us: i64) -> Option<Reply> {
+    let mut buffer = Buffer::new(rows, now_us);
+    let reply = run_unit(unit, &mut buffer, &mut None).ok()?;
+    let has_expired = unit.first_row().is_some_and(|row| rows.has_expired(row));
+    (buffer.needs.is_empty() && !has_expired).then_some(reply)
+}
+
+enum Stop {
+    TooLarge,
+    Script(Aborted),
+}
+
+fn run_unit(
+    unit: &Unit,
+    buffer: &mut Buffer<'_>,
+    scripting: &mut Option<Scripting<'_>>,
+) -> Result<Reply, Stop> {
+    let reply = match unit {
+        Unit::Ready(reply) => reply.clone(),
+        Unit::Call(call) => call.run(buffer),
+        Unit::Eval(eval) => {
+            let scripting = scripting.as_mut().ok_or(Stop::Script(Aborted::ByHost))?;
+            scripting.run(eval, buffer).map_err(Stop::Script)?
+        }
+        Unit::Exec(exec) if !is_unchanged(&exec.watched, buffer) => Reply::NullArray,
+        Unit::Exec(exec) => {
+            let (mut replies, mut bytes) = (Vec::with_capacity(exec.units.len()), 0);
+            for unit in &exec.units {
+                let reply = run_unit(unit, buffer, scripting)?;
+                bytes += reply.weight();
+                if bytes > REPLY_BYTES_MAX {
+                    return Err(Stop::TooLarge);
+                }
+                replies.push(reply);
+            }
+            Reply::Array(replies)
+        }
+    };
+    match buffer.is_too_large() {
+        true => Err(Stop::TooLarge),
+        false => Ok(reply),
+    }
+}
+
+fn is_unchanged(watched: &[(Bytes, Option<Seq>)], buffer: &mut Buffer<'_>) -> bool {
+    let mut watched = watched.iter();
+    watched.all(|(key, version)| !buffer.is_written(key) && buffer.version(key) == *version)
+}

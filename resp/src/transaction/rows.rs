@@ -1,0 +1,90 @@
+//! The rows that a transaction has read from the cluster.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use catena_proto::ids::Seq;
+
+/// A row that exists in the cluster, though its key may have expired.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Row {
+    pub(crate) value: Bytes,
+    pub(crate) version: Seq,
+    pub(crate) expiry: Expiry,
+}
+
+/// The listener's knowledge of a row's TTL. Only the head of the chain knows it exactly.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Expiry {
+    Never,
+    /// The key was alive when it was read, and expires at this Unix time in milliseconds.
+    At(i64),
+    /// The key was alive when it was read.
+    Later,
+    /// The key may have expired.
+    Soon,
+    /// The key has expired. No reply may say so before the row is deleted, or another client could
+    /// still read it afterwards.
+    Passed,
+}
+
+/// A time at which a read's result was current. Reads with the same moment form a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Moment {
+    /// The start of the first read: the row is older than a write that was committed by then.
+    Start,
+    /// The time of one read request, by a serial number.
+    Read(u32),
+}
+
+/// The result of reading each row; `None` for one that does not exist.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Rows {
+    read: BTreeMap<Bytes, (Option<Row>, Moment)>,
+    reads: u32,
+    bytes: usize,
+}
+
+impl Rows {
+    /// Returns `None` if the row has not been read.
+    pub(crate) fn get(&self, key: &[u8]) -> Option<Option<&Row>> {
+        self.read.get(key).map(|(row, _)| row.as_ref())
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.read.is_empty()
+    }
+
+    pub(crate) fn has_expired(&self, key: &[u8]) -> bool {
+        self.get(key)
+            .flatten()
+            .is_some_and(|row| row.expiry == Expiry::Passed)
+    }
+
+    pub(crate) fn moment(&self, key: &[u8]) -> Option<Moment> {
+        self.read.get(key).map(|(_, moment)| *moment)
+    }
+
+    pub(crate) const fn next_moment(&mut self) -> Moment {
+        self.reads += 1;
+        Moment::Read(self.reads)
+    }
+
+    pub(crate) fn insert(&mut self, key: Bytes, row: Option<Row>, moment: Moment) {
+        self.bytes += key.len() + row.as_ref().map_or(0, |row| row.value.len());
+        let key_bytes = key.len();
+        if let Some((old, _)) = self.read.insert(key, (row, moment)) {
+            self.bytes -= key_bytes + old.map_or(0, |row| row.value.len());
+        }
+    }
+
+    /// Returns the size of all keys and values.
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the size of one key and its value.
+    pub(crate) fn bytes_of(&self, key: &[u8]) -> usize {
+        key.len() + self.get(key).flatten().map_or(0, |row| row.value.len())
+    }
+}

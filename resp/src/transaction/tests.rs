@@ -1,0 +1,1 @@
+//! Runs of units against fixed rows.

@@ -1,0 +1,99 @@
+//! Units: the requests that each get one reply, and take effect atomically.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use catena_proto::ids::Seq;
+
+use crate::commands::{Call, Effect};
+use crate::keyspace::Database;
+use crate::lua::Script;
+use crate::reply::Reply;
+
+#[derive(Clone, Debug)]
+pub(crate) enum Unit {
+    Call(Call),
+    Eval(Box<Eval>),
+    Exec(Box<Exec>),
+    /// A reply that needs no data. It is a unit so that it keeps its place in a pipeline.
+    Ready(Reply),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Eval {
+    pub(crate) script: Arc<Script>,
+    pub(crate) database: Database,
+    pub(crate) keys: Vec<Bytes>,
+    /// The rows of `keys`. The script may use others.
+    pub(crate) rows: Vec<Bytes>,
+    pub(crate) args: Vec<Bytes>,
+    pub(crate) is_read_only: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Exec {
+    /// The queued commands. None is an `Exec`.
+    pub(crate) units: Vec<Unit>,
+    /// The watched rows, and their versions at the time.
+    pub(crate) watched: Vec<(Bytes, Option<Seq>)>,
+}
+
+impl Unit {
+    /// Calls `visit` with each row that the unit names, and the unit's effect on it.
+    pub(crate) fn visit_rows<'a>(&'a self, visit: &mut impl FnMut(&'a Bytes, Effect)) {
+        match self {
+            Self::Call(call) => call.rows().for_each(|row| visit(row, call.effect())),
+            Self::Eval(eval) => eval.rows.iter().for_each(|row| visit(row, Effect::Update)),
+            Self::Exec(exec) => {
+                exec.units.iter().for_each(|unit| unit.visit_rows(visit));
+                exec.watched
+                    .iter()
+                    .for_each(|(row, _)| visit(row, Effect::Read));
+            }
+            Self::Ready(_) => {}
+        }
+    }
+
+    pub(crate) fn first_row(&self) -> Option<&Bytes> {
+        let mut first = None;
+        self.visit_rows(&mut |row, _| first = first.or(Some(row)));
+        first
+    }
+
+    /// Returns the most conditions and changes that the named rows can add to a batch.
+    pub(crate) fn ops(&self) -> usize {
+        let mut ops = 0;
+        self.visit_rows(&mut |_, effect| ops += 1 + usize::from(effect == Effect::Update));
+        ops.max(1)
+    }
+
+    /// Returns the size of the arguments, or of a ready reply.
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Self::Call(call) => call.args().iter().map(Bytes::len).sum(),
+            Self::Eval(eval) => {
+                let parts = [&eval.keys, &eval.rows, &eval.args].into_iter().flatten();
+                parts.map(Bytes::len).sum::<usize>() + eval.script.source.len()
+            }
+            Self::Exec(exec) => exec.units.iter().map(Self::bytes).sum(),
+            Self::Ready(reply) => reply.weight(),
+        }
+    }
+
+    pub(crate) fn has_script(&self) -> bool {
+        match self {
+            Self::Eval(_) => true,
+            Self::Exec(exec) => exec.units.iter().any(Self::has_script),
+            Self::Call(_) | Self::Ready(_) => false,
+        }
+    }
+
+    /// Returns true if the unit reads at most one row, and writes none.
+    pub(crate) fn is_point_read(&self) -> bool {
+        match self {
+            Self::Call(call) => call.effect() == Effect::Read && call.rows().nth(1).is_none(),
+            Self::Ready(_) => true,
+            Self::Eval(_) | Self::Exec(_) => false,
+        }
+    }
+}
