@@ -147,7 +147,8 @@ impl Batch {
     }
 
     /// Sets a key's TTL, or removes it with `None`, and keeps the value. A missing key stays
-    /// missing.
+    /// missing, and the batch still succeeds: add [`Expect::Present`] to detect a key that has
+    /// expired, as [`Client::set_ttl`] does.
     #[must_use]
     pub fn set_ttl(self, key: impl Into<Bytes>, ttl: Option<Duration>) -> Self {
         self.change(key, ChangeOp::SetTtl { ttl })
@@ -275,8 +276,8 @@ impl Client {
         self.batch(batch).await?.written()
     }
 
-    /// Sets a key's value and TTL if `expect` holds. With [`Expect::Absent`], this acquires a lock
-    /// that expires automatically.
+    /// Sets a key's value and TTL if `expect` holds. For a lock that is renewed and has a fencing
+    /// token, use [`Client::lock`].
     ///
     /// # Errors
     /// See [`Error`]. A failed condition is [`Swap::Mismatch`], not an error.
@@ -299,7 +300,8 @@ impl Client {
     /// Sets a key's TTL, or removes it with `None`, and keeps the value. Returns `None` if the key
     /// does not exist.
     ///
-    /// This is a write, so the key gets a new version.
+    /// This is a write, so the key gets a new version. It extends whichever value the key has, even
+    /// one that is overdue but not yet removed, so it cannot renew a lock: use [`Client::lock`].
     ///
     /// # Errors
     /// See [`Error`].

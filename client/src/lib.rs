@@ -62,6 +62,7 @@
 //! | Expiry | [`Client::put_with_ttl`], [`Client::set_ttl`] |
 //! | Ranges | [`Client::scan`], [`Client::delete_range`] |
 //! | Change streams | [`Client::watch`] |
+//! | Locks and leader election | [`Client::lock`], [`Client::election`] |
 //! | TLS and credentials | [`Client::builder`], [`Connector`], [`Error::security`] |
 //! | Administration | [`Masters`], [`status_at`], [`compact_at`] |
 
@@ -75,6 +76,7 @@ mod context;
 mod error;
 mod execute;
 mod limits;
+mod lock;
 mod node;
 mod options;
 mod pipe;
@@ -103,6 +105,7 @@ pub use client::Client;
 pub use compat::root::*;
 pub use connector::{Channel, Connector, ConnectorBuilder};
 pub use error::{Cause, Error, SecurityFailure};
+pub use lock::{Election, Holder, Leadership, Lock, LockLoss, LockRequest, Observer};
 pub use options::{Options, ReadFrom};
 pub use request::{Consistency, ScanRange};
 pub use response::{Counter, Deleted, Location, Previous, ScanRow, Swap, Value, Written};

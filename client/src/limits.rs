@@ -97,6 +97,31 @@ pub(crate) const RETRIES_PER_SECOND: u64 = 20;
 /// Capacity of the retry budget. It equals a connection's default capacity, so that all its
 /// requests can be retried at once after a failover.
 pub(crate) const RETRIES_SAVED_MAX: u64 = 4096;
+/// The TTL of a lock that sets none. A holder then survives an outage of 6 s, which is several
+/// failovers.
+pub(crate) const LOCK_TTL_DEFAULT: Duration = Duration::from_secs(10);
+/// Minimum TTL of a lock. A shorter one leaves no time for a replicated write.
+pub(crate) const LOCK_TTL_MIN: Duration = Duration::from_millis(100);
+/// Maximum TTL of a lock. Locks are renewed, so a longer one only prolongs the wait after a crash.
+pub(crate) const LOCK_TTL_MAX: Duration = Duration::from_secs(86_400);
+/// Maximum TTL of a waiter's entry in a lock's queue. A waiter that crashed blocks those behind it
+/// for this long.
+pub(crate) const LOCK_WAITER_TTL_MAX: Duration = Duration::from_secs(5);
+/// Maximum length of a lock's name. It leaves room in a key for the suffix of a waiter's entry.
+pub(crate) const LOCK_NAME_BYTES_MAX: usize = limits::KEY_BYTES_MAX - 96;
+/// Maximum length of the value of a lock, which every renewal sends and logs again.
+pub(crate) const LOCK_VALUE_BYTES_MAX: usize = 4 << 10;
+/// Longest sleep of a lock's timers. Timers stop while the machine is suspended, so this bounds the
+/// delay of the notice afterwards.
+pub(crate) const LOCK_CLOCK_INTERVAL: Duration = Duration::from_millis(250);
+/// Attempts to resolve a write to a lock with an unknown outcome, after the caller has stopped
+/// waiting. The TTL removes whatever then remains.
+pub(crate) const LOCK_RESOLVE_ATTEMPTS_MAX: u32 = 2;
+/// Maximum backoff of a contender for a lock after a failed request, before jitter.
+pub(crate) const LOCK_ACQUIRE_PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Maximum backoff before a holder restarts its watch. It is long because nodes may have no room
+/// for more watches, and the holder is safe without one.
+pub(crate) const LOCK_WATCH_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 const _: () = assert!(PIPE_REQUEST_BYTES_MAX < limits::PIPE_FRAME_BYTES_MAX);
 const _: () = assert!(PAUSE_MIN.as_millis() < PAUSE_MAX.as_millis());

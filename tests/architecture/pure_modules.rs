@@ -18,6 +18,7 @@ pub(crate) const PURE: &[&str] = &[
     "master/src/rollout",
     "client/src/error",
     "client/src/limits",
+    "client/src/lock/rules",
     "client/src/options",
     "client/src/plan",
     "client/src/request",

@@ -1,0 +1,117 @@
+//! The row of a lock: `catena-lock/1 OWNER TOKEN VALUE`. Clients in other languages depend on this
+//! format, which `docs/guide/locks.md` specifies.
+//!
+//! A contender first writes a *claim*, whose token is 0. It then *confirms* the claim by writing
+//! the claim's version as the token. The row does not change again while the lock is held, so a
+//! condition on its value identifies one holder, and every request is safe to repeat.
+
+use bytes::Bytes;
+
+use crate::response::Value;
+
+const TAG: &str = "catena-lock/1";
+/// The token of a claim that is not confirmed yet. No write has this version.
+pub(crate) const UNCONFIRMED: u64 = 0;
+
+/// The holder of a lock, or the leader of an election.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Holder {
+    /// The random ID of this acquisition.
+    pub owner: String,
+    /// The fencing token; see [`Lock::token`](crate::Lock::token).
+    pub token: u64,
+    /// The value that the holder published, such as its address.
+    pub value: Bytes,
+}
+
+impl Holder {
+    pub(crate) fn encode(&self) -> Bytes {
+        let head = format!("{TAG} {} {} ", self.owner, self.token);
+        [head.as_bytes(), &self.value].concat().into()
+    }
+
+    /// Parses a row. Returns `None` if it is not the row of a lock.
+    pub(crate) fn decode(row: &Bytes) -> Option<Self> {
+        let mut fields = row.splitn(4, |byte| *byte == b' ');
+        let mut text = || std::str::from_utf8(fields.next()?).ok();
+        let (tag, owner, token) = (text()?, text()?, text()?);
+        let value = Bytes::copy_from_slice(fields.next().unwrap_or_default());
+        let (owner, token) = (owner.to_owned(), token.parse().ok()?);
+        (tag == TAG && !owner.is_empty()).then_some(Self {
+            owner,
+            token,
+            value,
+        })
+    }
+}
+
+/// A contender's next step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// The row is the contender's own. Write this token, on the condition that the row is
+    /// unchanged.
+    Confirm { token: u64 },
+    /// Another client has the lock. Wait until the row is gone.
+    Wait,
+    /// The key holds other data that never expires, so waiting would not end.
+    NotALock,
+}
+
+/// Returns the next step of `owner`, who has found `row` under the lock's name.
+///
+/// The owner ID resolves a write whose outcome was unknown. Finding an own row is never enough to
+/// hold the lock, because its age is unknown: only a confirmation starts a lease.
+pub(crate) fn step(owner: &str, row: &Value) -> Step {
+    match Holder::decode(&row.value) {
+        Some(holder) if holder.owner == owner => Step::Confirm {
+            token: match holder.token {
+                UNCONFIRMED => row.version.get(),
+                token => token,
+            },
+        },
+        None if row.ttl.is_none() => Step::NotALock,
+        Some(_) | None => Step::Wait,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use catena_proto::ids::{Seq, ShardId};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn the_next_step_depends_on_the_owner_of_the_row() {
+        let next = |value: &'static str, has_ttl: bool| {
+            let row = Value {
+                value: value.into(),
+                version: Seq::new(40),
+                shard: ShardId::new(1),
+                ttl: has_ttl.then_some(Duration::from_secs(1)),
+                freshness: None,
+            };
+            step("me", &row)
+        };
+        let confirm = |token| Step::Confirm { token };
+        assert_eq!(next("catena-lock/1 me 0 x", true), confirm(40));
+        assert_eq!(next("catena-lock/1 me 38 x", true), confirm(38));
+        assert_eq!(next("catena-lock/1 you 0 me", true), Step::Wait);
+        assert_eq!(next("catena-lock/1 you 38", false), Step::Wait);
+        assert_eq!(next("me", true), Step::Wait);
+        assert_eq!(next("catena-lock/1 me -1 x", false), Step::NotALock);
+        assert_eq!(next("catena-lock/2 me 1 x", false), Step::NotALock);
+        assert_eq!(next("", false), Step::NotALock);
+    }
+
+    proptest! {
+        #[test]
+        fn a_row_round_trips(owner in "[!-~]{1,40}", token: u64, value: Vec<u8>) {
+            let holder = Holder { owner, token, value: value.into() };
+            prop_assert_eq!(Holder::decode(&holder.encode()), Some(holder));
+        }
+    }
+}
