@@ -25,6 +25,8 @@ pub(crate) const MEMORY_EXEMPT_BYTES: usize = 32 << 10;
 /// Time without progress after which a connection loses its memory to others that wait for it. It
 /// is shorter than [`RETRY_TIMEOUT`], so that they succeed.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which the rest of a large command stays unread while the budget has no room for it.
+pub(crate) const INPUT_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which a client at [`OUTPUT_BYTES_MAX`] may read nothing.
 pub(crate) const OUTPUT_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -33,12 +33,25 @@ impl Budget {
 pub(crate) struct Charge {
     budget: Arc<Budget>,
     bytes: usize,
+    /// The budget's use beyond which this charge cannot grow.
+    used_max: usize,
 }
 
 impl Charge {
     pub(crate) fn new(budget: &Arc<Budget>) -> Self {
-        let budget = Arc::clone(budget);
-        Self { budget, bytes: 0 }
+        Self {
+            budget: Arc::clone(budget),
+            bytes: 0,
+            used_max: MEMORY_BYTES_MAX,
+        }
+    }
+
+    /// Returns a charge for received commands. They may fill only half of the budget, because they
+    /// need more of it to finish.
+    pub(crate) fn for_input(budget: &Arc<Budget>) -> Self {
+        let mut charge = Self::new(budget);
+        charge.used_max /= 2;
+        charge
     }
 
     /// Returns true if the buffer is large enough to count, and others need the memory.
@@ -67,7 +80,7 @@ impl Charge {
             self.set(bytes);
             return true;
         }
-        let add = |used| Some(used + counted - self.bytes).filter(|sum| *sum <= MEMORY_BYTES_MAX);
+        let add = |used| Some(used + counted - self.bytes).filter(|sum| *sum <= self.used_max);
         let used = &self.budget.used;
         let added = used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
         if added.is_ok() {

@@ -12,6 +12,8 @@ use crate::transaction::Buffer;
 
 /// The version of Redis whose behavior the commands follow.
 pub(crate) const REDIS_VERSION: &str = "7.0.15";
+/// Maximum number of commands or settings that one command asks about, which bounds its time.
+const NAMES_MAX: usize = 512;
 
 pub(super) fn ping(_: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
     match args {
@@ -41,7 +43,7 @@ pub(crate) fn command(args: &[Bytes]) -> Outcome {
         ("count", []) => Reply::count(COMMANDS.len()),
         ("list", []) => Reply::Array(COMMANDS.iter().map(|spec| Reply::text(spec.name)).collect()),
         ("info", []) => all(),
-        ("info", names) if names.len() <= 1024 => {
+        ("info", names) if names.len() <= NAMES_MAX => {
             let info = |name: &Bytes| find(name).map_or(Reply::Null, describe);
             Reply::Array(names.iter().map(info).collect())
         }
@@ -124,7 +126,7 @@ fn settings() -> [(&'static str, String); 9] {
 
 pub(crate) fn config(args: &[Bytes]) -> Outcome {
     match (word(&args[1]).as_str(), &args[2..]) {
-        ("get", patterns @ [_, ..]) => {
+        ("get", patterns @ [_, ..]) if patterns.len() <= NAMES_MAX => {
             let patterns: Vec<_> = patterns.iter().map(|pattern| word(pattern)).collect();
             let is_wanted = |name: &str| {
                 (patterns.iter()).any(|pattern| glob::matches(pattern.as_bytes(), name.as_bytes()))

@@ -190,6 +190,11 @@ impl Call {
         }
     }
 
+    /// Returns true if the command has several keys, and may run in parts.
+    pub(crate) fn can_be_split(&self) -> bool {
+        self.spec.keys == Keys::All && self.args.len() > 2
+    }
+
     /// Returns the amount that the command adds, if it is `INCR` or one of its kin.
     pub(crate) fn increment(&self) -> Option<i64> {
         strings::amount(self.spec.name, &self.args)?.ok()

@@ -42,13 +42,28 @@ pub(crate) fn add_floats(left: &[u8], right: &[u8]) -> Result<String, Reply> {
     }
 }
 
+/// Returns the work of reading and writing a float, in bytes that could be copied in that time.
+/// Many digits or an exponent need arithmetic on long numbers.
+pub(crate) fn float_work(text: &[u8]) -> usize {
+    match text.len() < 40
+        && text
+            .iter()
+            .all(|byte| matches!(byte, b'-' | b'.' | b'0'..=b'9'))
+    {
+        true => 2 << 10,
+        false => 256 << 10,
+    }
+}
+
 fn parse_float(text: &[u8]) -> Option<X87DoubleExtended> {
+    if text.len() > FLOAT_BYTES_MAX {
+        return None;
+    }
     let text = str::from_utf8(text).ok()?.to_ascii_lowercase();
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(&text);
     let is_negative = text.starts_with('-');
     let magnitude = match unsigned {
         "inf" | "infinity" => X87DoubleExtended::INFINITY,
-        _ if text.len() > FLOAT_BYTES_MAX => return None,
         _ => parse_magnitude(unsigned)?,
     };
     Some(if is_negative { -magnitude } else { magnitude })

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use catena_proto::limits::VALUE_BYTES_MAX;
 
-use super::numbers::{add_floats, integer};
+use super::numbers::{add_floats, float_work, integer};
 use super::{Outcome, syntax_error, word, wrong_arity};
 use crate::reply::Reply;
 use crate::transaction::{Buffer, Ttl};
@@ -194,8 +194,9 @@ pub(super) fn add(name: &str, buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcom
 }
 
 pub(super) fn incrbyfloat(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
-    let old = buffer.value(&args[1]);
-    let sum = Bytes::from(add_floats(old.as_deref().unwrap_or(b"0"), &args[2])?);
+    let old = buffer.value(&args[1]).unwrap_or(Bytes::from_static(b"0"));
+    buffer.count_work(float_work(&old) + float_work(&args[2]));
+    let sum = Bytes::from(add_floats(&old, &args[2])?);
     buffer.put(&args[1], sum.clone(), Ttl::Kept);
     Ok(Reply::Bulk(sum))
 }

@@ -25,7 +25,9 @@ pub use self::wire::Socket;
 use self::wire::Wire;
 use crate::commands::{self, Call, Control, Handler, Local, Outcome, Spec};
 use crate::keyspace::Database;
-use crate::limits::{GROUP_BYTES_MAX, GROUP_OPS_MAX, RETRY_TIMEOUT};
+use crate::limits::{
+    GROUP_BYTES_MAX, GROUP_OPS_MAX, INPUT_WAIT_TIMEOUT, MEMORY_EXEMPT_BYTES, RETRY_TIMEOUT,
+};
 use crate::reply::Reply;
 use crate::request::{Limits, Parser, ProtocolError};
 use crate::store::{Executor, Resources, Window};
@@ -104,7 +106,6 @@ impl Connection {
     async fn run(&mut self) -> io::Result<()> {
         while !self.is_closing && self.wire.receive().await? {
             self.authorize();
-            self.recent_script = None;
             while !self.is_closing {
                 let limits = match self.executor {
                     Ok(_) => &Limits::AUTHENTICATED,
@@ -115,6 +116,9 @@ impl Connection {
                     Ok(Some(args)) => self.accept(args).await?,
                     Err(why) => {
                         self.is_closing = why.is_fatal();
+                        if self.parser.skipped_name().eq_ignore_ascii_case(b"watch") {
+                            self.multi.lose_watch();
+                        }
                         self.reject(Reply::error(why.to_string()));
                     }
                 }
@@ -123,6 +127,7 @@ impl Connection {
                 }
             }
             self.execute_pending().await?;
+            self.recent_script = None;
             let held_bytes = self.parser.held_bytes() + self.multi.bytes();
             if !self.wire.input_charge.try_set(held_bytes) {
                 Box::pin(self.wait_for_memory(held_bytes)).await;
@@ -134,11 +139,19 @@ impl Connection {
     /// Stops reading until the budget covers the incomplete command and the `MULTI` block, or else
     /// gives them up.
     async fn wait_for_memory(&mut self, bytes: usize) {
-        let deadline = Instant::now() + RETRY_TIMEOUT;
-        if !self.wire.input_charge.set_before(bytes, deadline).await {
-            self.parser.skip(ProtocolError::NoMemory);
+        let charge = &mut self.wire.input_charge;
+        // Waiters that hold memory could wait for each other.
+        let patience = if charge.is_counted() {
+            RETRY_TIMEOUT
+        } else {
+            INPUT_WAIT_TIMEOUT
+        };
+        if !charge.set_before(bytes, Instant::now() + patience).await {
+            if self.parser.held_bytes() > MEMORY_EXEMPT_BYTES {
+                self.parser.skip(ProtocolError::NoMemory);
+            }
             self.multi.fail();
-            self.wire.input_charge.set(self.multi.bytes());
+            charge.set(self.parser.held_bytes() + self.multi.bytes());
         }
     }
 

@@ -48,6 +48,10 @@ impl Multi {
         *self = Self::default();
     }
 
+    pub(super) const fn lose_watch(&mut self) {
+        self.is_watch_lost = true;
+    }
+
     /// Makes the open block, if there is one, fail at `EXEC`.
     pub(super) fn fail(&mut self) {
         if let Some(block) = &mut self.block {

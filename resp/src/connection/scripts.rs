@@ -88,6 +88,9 @@ impl Connection {
                 Ok(Reply::Array(found))
             }
             ("flush", options) if super::local::is_flush_mode(options) => {
+                // Scripts are shared, so this takes the same right as `FLUSHDB`.
+                self.access
+                    .check_delete(&self.session.database.range(b""))?;
                 self.recent_script = None;
                 self.executor()?.flush_scripts().await.map(|()| Reply::OK)
             }

@@ -81,7 +81,7 @@ impl Wire {
             stall: None,
             progress_bytes: 0,
             output_charge: Charge::new(budget),
-            input_charge: Charge::new(budget),
+            input_charge: Charge::for_input(budget),
             draining: async move { drop(watched.wait_for(|is_draining| *is_draining).await) }
                 .boxed(),
             _open: is_draining,

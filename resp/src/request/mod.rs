@@ -94,6 +94,7 @@ pub struct Parser {
     held_bytes: usize,
     /// The reason why the rest of the command is skipped.
     skipped: Option<ProtocolError>,
+    skipped_name: Bytes,
     /// Bytes at the start of the input that are known to have no line end.
     searched: usize,
 }
@@ -148,10 +149,20 @@ impl Parser {
         self.held_bytes
     }
 
+    /// Returns the name of the last command that was skipped, if it had arrived.
+    pub(crate) fn skipped_name(&self) -> &[u8] {
+        &self.skipped_name
+    }
+
     /// Discards the incomplete command, which then ends with `why`.
     pub(crate) fn skip(&mut self, why: ProtocolError) {
-        if self.args_left > 0 {
-            self.skipped.get_or_insert(why);
+        if self.args_left > 0 && self.skipped.is_none() {
+            self.skipped = Some(why);
+            let name = self
+                .args
+                .first()
+                .filter(|name| name.len() <= ARGUMENT_OVERHEAD_BYTES);
+            self.skipped_name = name.cloned().unwrap_or_default();
             (self.args, self.held_bytes) = (Vec::new(), 0);
             if let Some((bytes, _)) = &mut self.partial {
                 *bytes = Vec::new();

@@ -28,6 +28,8 @@ use crate::transaction::Unit;
 const STREAK_MAX: u32 = 16;
 /// Groups after a conflict for which a lane expects more, and pauses after every commit.
 const CONTENDED_GROUPS: u32 = 16;
+/// The longest commit that a pause is based on. A longer one has spanned a failover.
+const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// The replies to the first units of a job, and the units that were not executed.
 #[derive(Debug)]
@@ -136,7 +138,7 @@ impl Pace {
         {
             self.streak = 0;
             // The jitter keeps several nodes from falling into step.
-            self.pause = time * (50 + Rng::new(random).below(100) as u32) / 100;
+            self.pause = time.min(PAUSE_MAX) * (50 + Rng::new(random).below(100) as u32) / 100;
         }
     }
 }
@@ -205,7 +207,7 @@ impl Executor {
             claims,
             pace: Pace::default(),
         };
-        let replies = turn.transact(&mut units).await;
+        let replies = turn.transact(&mut units, Instant::now()).await;
         units.drain(..replies.len());
         Done {
             replies,
@@ -215,9 +217,9 @@ impl Executor {
 }
 
 impl Turn<'_> {
-    async fn transact(&mut self, units: &mut Vec<Unit>) -> Vec<Reply> {
+    async fn transact(&mut self, units: &mut [Unit], since: Instant) -> Vec<Reply> {
         let is_contended = self.pace.contended_groups > 0;
-        let group = self.executor.transact(units, is_contended).await;
+        let group = self.executor.transact(units, since, is_contended).await;
         self.pace.note(&group, super::now_us().cast_unsigned());
         group.replies
     }
@@ -274,10 +276,10 @@ async fn drive(executor: Executor, lane: u64, pace: Pace) {
         .iter_mut()
         .flat_map(|job| job.units.drain(..))
         .collect();
-    if units.is_empty() {
+    let Some(since) = jobs.front().map(|job| job.queued) else {
         return;
-    }
-    let mut replies = turn.transact(&mut units).await.into_iter();
+    };
+    let mut replies = turn.transact(&mut units, since).await.into_iter();
     let (mut units, mut unstarted) = (units.into_iter(), VecDeque::new());
     for (mut job, length) in jobs.into_iter().zip(lengths) {
         let own: Vec<Reply> = replies.by_ref().take(length).collect();

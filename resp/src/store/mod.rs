@@ -28,6 +28,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
+use tokio::time::Instant;
 
 use self::deadlines::Deadlines;
 use self::lanes::Lanes;
@@ -150,22 +151,21 @@ pub(crate) struct Executor {
 impl Executor {
     /// Removes and executes the first units of a pipeline, at least one. Returns their replies.
     pub(crate) async fn run(&self, units: &mut VecDeque<Unit>, window: &mut Window) -> Vec<Reply> {
-        if let Some(Unit::Call(call)) = units.front()
-            && self.must_split(call)
-        {
-            let reply = Box::pin(self.run_split(call)).await;
-            units.pop_front();
-            return vec![reply];
-        }
         let mut count = self.count_together(units);
-        let run = &units.make_contiguous()[..count];
-        if run.iter().all(Unit::is_point_read) {
-            count = count.min(window.len());
-            let replies = self.read_in_order(&run[..count], window).await;
-            if !replies.is_empty() {
-                units.drain(..replies.len());
-                return replies;
+        let run = &mut units.make_contiguous()[..count];
+        if run.iter().all(Unit::is_read) {
+            let mut replies = Vec::new();
+            if run.iter().all(Unit::is_point_read) {
+                replies = self.read_in_order(run, window).await;
+                count = count.min(window.len());
             }
+            // Reads cause no conflicts, so they need not wait in a lane.
+            if replies.is_empty() {
+                let transacted = self.transact(&mut run[..count], Instant::now(), false);
+                replies = Box::pin(transacted).await.replies;
+            }
+            units.drain(..replies.len());
+            return replies;
         }
         let done = Box::pin(self.run_in_lane(units.drain(..count).collect())).await;
         done.rest
@@ -197,10 +197,12 @@ impl Executor {
     /// Returns the version of each row, or `None` if its key does not exist or has expired.
     pub(crate) async fn versions(&self, rows: Vec<Bytes>) -> Result<Vec<Option<Seq>>, Reply> {
         let version = |row| async move {
-            let mut units = vec![Unit::Call(Call::of_rows(&VERSION, [row]))];
-            match self.transact(&mut units, false).await.replies.pop() {
-                Some(Reply::Integer(version)) => Ok(Some(Seq::new(version.cast_unsigned()))),
-                Some(error @ Reply::Error(_)) => Err(error),
+            match self
+                .transact_one(Unit::Call(Call::of_rows(&VERSION, [row])))
+                .await
+            {
+                Reply::Integer(version) => Ok(Some(Seq::new(version.cast_unsigned()))),
+                error @ Reply::Error(_) => Err(error),
                 _ => Ok(None),
             }
         };

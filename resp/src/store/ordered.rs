@@ -46,15 +46,17 @@ impl Executor {
     /// Returns the replies of the first of `units`, which are point reads of one shard. Returns
     /// none if the first unit needs the head, or the error handling of a transaction.
     pub(super) async fn read_in_order(&self, units: &[Unit], window: &mut Window) -> Vec<Reply> {
-        let (mut replies, mut bytes) = (Vec::with_capacity(units.len()), 0);
-        match self.read_twice(units, &mut replies, &mut bytes).await {
+        let started = &units[..units.len().min(window.len())];
+        let (mut replies, mut bytes) = (Vec::with_capacity(started.len()), 0);
+        match self.read_twice(started, &mut replies, &mut bytes).await {
             Err(failure @ Failure::Sdk(_)) if !failure.is_specific() => {
+                // The reads beyond the window fail too, or each window would wait as long.
                 let failed = &units[replies.len()..];
                 replies.extend(failed.iter().map(|unit| self.fail(unit, &failure)));
             }
             Err(_) => *window = Window(1),
             Ok(()) if replies.is_empty() => {}
-            Ok(()) => window.adapt(units.len(), replies.len(), bytes),
+            Ok(()) => window.adapt(started.len(), replies.len(), bytes),
         }
         replies
     }

@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use catena_client::{Cause, Error};
+use futures::FutureExt;
+use futures::future::BoxFuture;
 
 use super::Executor;
 use super::failure::Failure;
-use crate::commands::{Call, Effect, Keys};
+use crate::commands::{Call, Effect};
 use crate::limits::{GROUP_OPS_MAX, REPLY_BYTES_MAX};
 use crate::memory::Charge;
 use crate::reply::Reply;
@@ -20,18 +22,23 @@ fn keys_max(call: &Call) -> usize {
 }
 
 impl Executor {
-    /// Returns true if the command may be split, and is not known to fit one transaction.
+    /// Returns true if the command may be split, and is known not to fit one transaction.
     pub(super) fn must_split(&self, call: &Call) -> bool {
         let shard = |row: Option<&Bytes>| Some(self.store.locate(row?)?.shard);
         let keys = call.args().len() - 1;
-        call.spec().keys == Keys::All
-            && keys > 1
+        call.can_be_split()
             && (keys > keys_max(call)
                 || shard(call.rows().min())
-                    .is_none_or(|first| shard(call.rows().max()) != Some(first)))
+                    .zip(shard(call.rows().max()))
+                    .is_some_and(|(first, last)| first != last))
     }
 
-    pub(super) async fn run_split(&self, call: &Call) -> Reply {
+    /// Runs a command in parts. A part that is still too large is split again.
+    pub(super) fn run_split<'a>(&'a self, call: &'a Call) -> BoxFuture<'a, Reply> {
+        self.run_and_join(call).boxed()
+    }
+
+    async fn run_and_join(&self, call: &Call) -> Reply {
         let mut count = 0;
         let result = self.run_parts(call, &mut count).await;
         result.unwrap_or_else(|error| match error {
@@ -51,11 +58,16 @@ impl Executor {
         let rows = &call.args()[1..];
         let (mut values, mut bytes) = (Vec::new(), 0);
         let mut charge = Charge::new(&self.resources.budget);
-        for positions in self.by_shard(rows).await.map_err(fail)? {
-            for part in positions.chunks(keys_max(call)) {
+        let shards = self.by_shard(rows).await.map_err(fail)?;
+        let keys_max = match shards.len() {
+            1 => keys_max(call).min(rows.len().div_ceil(2)),
+            _ => keys_max(call),
+        };
+        for positions in shards {
+            for part in positions.chunks(keys_max) {
                 let part_rows = part.iter().map(|position| rows[*position].clone());
                 let unit = Unit::Call(Call::of_rows(call.spec(), part_rows));
-                let reply = self.run_in_lane(vec![unit]).await.replies.swap_remove(0);
+                let reply = self.transact_one(unit).await;
                 bytes += reply.weight();
                 charge.set(bytes);
                 match reply {

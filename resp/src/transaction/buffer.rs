@@ -69,8 +69,9 @@ pub(crate) struct Buffer<'a> {
     pub(super) needs: Needs,
     /// The Unix time in microseconds. It stands still during a run, as in Redis.
     now_us: i64,
-    /// Bytes of values that were copied or stored, which bounds both time and memory.
-    pub(super) copied_bytes: usize,
+    /// Bytes of values that were copied or stored, plus the equivalent of other work. Their limit
+    /// bounds both time and memory.
+    pub(super) work_bytes: usize,
     /// The number of writes so far.
     pub(super) writes: usize,
 }
@@ -82,7 +83,7 @@ impl<'a> Buffer<'a> {
             entries: BTreeMap::new(),
             needs: Needs::default(),
             now_us,
-            copied_bytes: 0,
+            work_bytes: 0,
             writes: 0,
         }
     }
@@ -97,7 +98,26 @@ impl<'a> Buffer<'a> {
 
     /// Returns true if the run can no longer be committed.
     pub(super) fn is_too_large(&self) -> bool {
-        self.entries.len() > BATCH_OPS_MAX || self.copied_bytes > REPLY_BYTES_MAX
+        self.entries.len() > BATCH_OPS_MAX || self.work_bytes > REPLY_BYTES_MAX
+    }
+
+    /// Counts work that takes as long as copying `bytes`.
+    pub(crate) const fn count_work(&mut self, bytes: usize) {
+        self.work_bytes += bytes;
+    }
+
+    /// Returns the rows that were read, unless they are known to be a snapshot.
+    pub(super) fn torn_rows(&self) -> Vec<Bytes> {
+        let read = self
+            .entries
+            .iter()
+            .filter(|(_, entry)| entry.observed > Observed::Nothing);
+        let read: Vec<Bytes> = read.map(|(key, _)| key.clone()).collect();
+        if self.rows.is_snapshot(&read) {
+            Vec::new()
+        } else {
+            read
+        }
     }
 
     pub(crate) fn contains(&mut self, key: &Bytes) -> bool {
@@ -154,7 +174,7 @@ impl<'a> Buffer<'a> {
     }
 
     pub(crate) fn put(&mut self, key: &Bytes, value: Bytes, ttl: Ttl) {
-        self.copied_bytes += value.len();
+        self.work_bytes += value.len();
         self.set(key, Some(value), ttl);
     }
 
@@ -170,13 +190,13 @@ impl<'a> Buffer<'a> {
             *value = None;
         }
         let mut value = value.try_into_mut().unwrap_or_else(|shared| {
-            self.copied_bytes += shared.len();
+            self.work_bytes += shared.len();
             BytesMut::from(&shared[..])
         });
         let before = value.len();
         edit(&mut value);
         let length = value.len();
-        self.copied_bytes += length.saturating_sub(before);
+        self.work_bytes += length.saturating_sub(before);
         self.set(key, Some(value.freeze()), Ttl::Kept);
         length
     }

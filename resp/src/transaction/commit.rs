@@ -59,9 +59,8 @@ impl Buffer<'_> {
         if commit.ops() > BATCH_OPS_MAX || commit.bytes() > BATCH_BYTES_MAX {
             return Err(Void::TooLarge);
         }
-        let moment = |condition: &Condition| self.rows.moment(&condition.key);
-        let mut pairs = commit.conditions.windows(2);
-        commit.is_snapshot = pairs.all(|pair| moment(&pair[0]) == moment(&pair[1]));
+        let read = commit.conditions.iter().map(|condition| &condition.key);
+        commit.is_snapshot = self.rows.is_snapshot(read);
         Ok(commit)
     }
 

@@ -31,7 +31,7 @@ pub(crate) struct Run {
     /// For each reply, true if its unit wrote anything.
     pub(crate) wrote: Vec<bool>,
     pub(crate) commit: Commit,
-    /// The memory that the replies and the written values hold.
+    /// The memory that the replies and the computed values hold.
     pub(crate) bytes: usize,
 }
 
@@ -41,8 +41,14 @@ pub(crate) enum Void {
     Needs(Needs),
     /// The run exceeds the limits of a batch or a reply.
     TooLarge,
-    /// A script of the unit at this index exceeded a limit.
-    Aborted(usize, Aborted),
+    /// A script exceeded a limit.
+    Aborted {
+        /// The position of its unit.
+        index: usize,
+        why: Aborted,
+        /// The rows that were read, if they may have shown it a state that never existed.
+        torn: Vec<Bytes>,
+    },
 }
 
 /// Runs units at the Unix time `now_us`. `scripting` is required if they have scripts.
@@ -61,7 +67,8 @@ pub(crate) fn run(
             // A script that was given a guess may run for ever, and is not at fault.
             Err(_) if !buffer.needs.is_empty() && !buffer.is_too_large() => break,
             Err(Stop::Script(why)) if !buffer.is_too_large() => {
-                return Err(Void::Aborted(index, why));
+                let torn = buffer.torn_rows();
+                return Err(Void::Aborted { index, why, torn });
             }
             Err(_) => return Err(Void::TooLarge),
         };
@@ -73,16 +80,18 @@ pub(crate) fn run(
         replies.push(reply);
         wrote.push(buffer.writes > writes);
         let is_slow = scripting.as_mut().is_some_and(|it| it.clock.is_turn_over());
-        if is_slow || bytes + buffer.copied_bytes > GROUP_BYTES_MAX {
+        if is_slow || bytes + buffer.work_bytes > GROUP_BYTES_MAX {
             break;
         }
     }
-    bytes += buffer.copied_bytes;
+    let commit = buffer.into_commit()?;
+    // The arguments have been charged already, and most written values are among them.
+    let argument_bytes = units[..replies.len()].iter().map(Unit::bytes).sum();
     Ok(Run {
+        bytes: bytes + commit.bytes().saturating_sub(argument_bytes),
         replies,
         wrote,
-        commit: buffer.into_commit()?,
-        bytes,
+        commit,
     })
 }
 

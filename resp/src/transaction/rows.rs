@@ -65,6 +65,14 @@ impl Rows {
         self.read.get(key).map(|(_, moment)| *moment)
     }
 
+    /// Returns true if the results for these rows were all current at one moment.
+    pub(crate) fn is_snapshot<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> bool {
+        let mut moments = keys.into_iter().map(|key| self.moment(key));
+        moments
+            .next()
+            .is_none_or(|first| moments.all(|moment| moment == first))
+    }
+
     pub(crate) const fn next_moment(&mut self) -> Moment {
         self.reads += 1;
         Moment::Read(self.reads)

@@ -1,1 +1,195 @@
-//! Runs of units against fixed rows.
+//! Runs of units against a model of a shard.
+
+use std::collections::BTreeMap;
+
+use catena_proto::batch::{Change, ChangeOp};
+use catena_proto::op::Expect;
+use proptest::prelude::*;
+
+use super::*;
+use crate::commands::{self, Call, numbers::parse_integer};
+use crate::keyspace::Database;
+
+const NOW_MS: i64 = 1_000_000;
+
+/// The rows of a shard at `NOW_MS`: value, version and deadline.
+#[derive(Clone, Debug, Default)]
+struct Shard {
+    rows: BTreeMap<Bytes, (Bytes, u64, Option<i64>)>,
+    position: u64,
+}
+
+fn unit(line: &str) -> Unit {
+    let args: Vec<Bytes> = line.split(' ').map(|word| word.to_owned().into()).collect();
+    let spec = commands::resolve(&args).expect("a command");
+    Call::new(spec, args, Database::default()).map_or_else(Unit::Ready, Unit::Call)
+}
+
+fn row(key: &str) -> Bytes {
+    format!("resp/0/{key}").into()
+}
+
+impl Shard {
+    fn with(rows: &[(&str, &'static str, Option<i64>)]) -> Self {
+        let stored =
+            |(key, value, at): &(&str, &'static str, _)| (row(key), ((*value).into(), 1, *at));
+        Self {
+            rows: rows.iter().map(stored).collect(),
+            position: 1,
+        }
+    }
+
+    /// Runs units with the reads that they ask for. A first read knows no exact TTL.
+    fn plan(&self, units: &[Unit]) -> Run {
+        let mut rows = Rows::default();
+        loop {
+            let needs = match run(units, &rows, NOW_MS * 1000, None) {
+                Err(Void::Needs(needs)) => needs,
+                run => return run.expect("the units fit a batch"),
+            };
+            for key in needs.rows.union(&needs.ttls) {
+                let read = self.rows.get(key).map(|(value, version, deadline)| Row {
+                    value: value.clone(),
+                    version: Seq::new(*version),
+                    expiry: match (deadline, needs.ttls.contains(key)) {
+                        (None, _) => Expiry::Never,
+                        (Some(..=NOW_MS), true) => Expiry::Passed,
+                        (Some(..=NOW_MS), false) => Expiry::Soon,
+                        (Some(deadline), true) => Expiry::At(*deadline),
+                        (Some(_), false) => Expiry::Later,
+                    },
+                });
+                let moment = rows.next_moment();
+                rows.insert(key.clone(), read, moment);
+            }
+        }
+    }
+
+    /// Applies a commit as the head does. Returns false if a condition fails.
+    fn commit(&mut self, commit: &Commit) -> bool {
+        let holds = commit
+            .conditions
+            .iter()
+            .all(|it| match (&it.expect, self.rows.get(&it.key)) {
+                (Expect::Version(expected), Some((_, version, _))) => expected.get() == *version,
+                (expect, row) => *expect == row.map_or(Expect::Absent, |_| Expect::Present),
+            });
+        self.position += 1;
+        for Change { key, op } in commit.changes.iter().filter(|_| holds) {
+            let (old, _, kept) = self.rows.remove(key).unwrap_or_default();
+            let at = op.ttl().map(|ttl| NOW_MS + ttl.as_millis() as i64);
+            let (value, deadline) = match op {
+                ChangeOp::Delete => continue,
+                ChangeOp::Put { value, .. } => (value.clone(), at),
+                ChangeOp::SetTtl { .. } => (old, at),
+                ChangeOp::Append { suffix } => ([&old[..], suffix].concat().into(), kept),
+                ChangeOp::Incr { by } => {
+                    let sum = parse_integer(&old).expect("an integer") + by;
+                    (sum.to_string().into(), kept)
+                }
+            };
+            self.rows
+                .insert(key.clone(), (value, self.position, deadline));
+        }
+        holds
+    }
+
+    fn execute(&mut self, units: &[Unit]) -> Vec<Reply> {
+        let run = self.plan(units);
+        assert!(self.commit(&run.commit));
+        run.replies
+    }
+
+    fn live(&self) -> Vec<(&Bytes, &Bytes, Option<i64>)> {
+        let rows = self
+            .rows
+            .iter()
+            .map(|(key, (value, _, at))| (key, value, *at));
+        rows.filter(|(_, _, at)| at.is_none_or(|at| at > NOW_MS))
+            .collect()
+    }
+}
+
+fn lines() -> impl Strategy<Value = Vec<String>> {
+    let line = "(GET|DEL|EXISTS|INCR|DECR|PTTL|PERSIST|GETDEL|STRLEN) [abcd]\
+        |SET [abcd] [19x]( NX| XX)?( GET)?( KEEPTTL| PX 70| PXAT 5)?\
+        |(APPEND|GETSET|SETNX|INCRBYFLOAT|SETRANGE) [abcd] [19]( x)?\
+        |PEXPIRE [abcd] (0|30|900)( NX| XX| GT| LT)?\
+        |GETEX [abcd]( PERSIST| PX 40)?\
+        |(RENAME|RENAMENX|COPY|MGET) [abcd] [abcd]";
+    let is_command = |line: &String| {
+        commands::resolve(&Vec::from_iter(
+            line.split(' ').map(|word| word.to_owned().into()),
+        ))
+        .is_ok()
+    };
+    prop::collection::vec(line.prop_filter("wrong arity", is_command), 1..8)
+}
+
+fn start() -> Shard {
+    Shard::with(&[
+        ("a", "5", None),
+        ("b", "9", Some(NOW_MS + 500)),
+        ("c", "7", Some(NOW_MS)),
+    ])
+}
+
+fn units(lines: &[String]) -> Vec<Unit> {
+    lines.iter().map(|line| unit(line)).collect()
+}
+
+proptest! {
+    #[test]
+    fn a_group_has_the_effect_of_its_commands_one_by_one(lines in lines()) {
+        let (mut together, mut apart) = (start(), start());
+        let replies = together.execute(&units(&lines));
+        let each = units(&lines).into_iter().flat_map(|unit| apart.execute(&[unit]));
+        prop_assert_eq!(replies, each.collect::<Vec<_>>());
+        prop_assert_eq!(together.live(), apart.live());
+    }
+
+    /// The conditions are strong enough: if they survive other writes, the result is still right.
+    #[test]
+    fn a_late_commit_fails_or_is_as_if_it_ran_late(own in lines(), others in lines()) {
+        let mut shard = start();
+        let early = shard.plan(&units(&own));
+        shard.execute(&units(&others));
+        let mut expected = shard.clone();
+        if shard.commit(&early.commit) {
+            prop_assert_eq!(early.replies, expected.execute(&units(&own)));
+            prop_assert_eq!(shard.live(), expected.live());
+        }
+    }
+}
+
+#[test]
+fn an_expired_key_is_deleted_before_it_is_reported_missing() {
+    let mut shard = start();
+    assert_eq!(shard.execute(&[unit("GET c")]), [Reply::Null]);
+    assert!(!shard.rows.contains_key(&row("c")));
+}
+
+#[test]
+fn a_write_earlier_in_the_group_fails_an_exec_that_watches_the_key() {
+    let exec = Unit::Exec(Box::new(Exec {
+        units: vec![unit("INCR d")],
+        watched: vec![(row("a"), Some(Seq::new(1)))],
+    }));
+    let replies = start().execute(&[exec.clone(), unit("SET a 5"), exec]);
+    let first = Reply::Array(vec![Reply::Integer(1)]);
+    assert_eq!(replies, [first, Reply::OK, Reply::NullArray]);
+}
+
+#[test]
+fn a_transaction_that_works_without_bound_is_stopped() {
+    is_stopped(["SETRANGE d 4000000 x", "DEL d"].repeat(100));
+    is_stopped(["INCRBYFLOAT d 1e-99", "DEL d"].repeat(1000));
+}
+
+fn is_stopped(lines: Vec<&str>) {
+    let exec = Unit::Exec(Box::new(Exec {
+        units: lines.into_iter().map(unit).collect(),
+        watched: Vec::new(),
+    }));
+    assert_eq!(run(&[exec], &Rows::default(), 0, None), Err(Void::TooLarge));
+}

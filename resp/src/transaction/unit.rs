@@ -88,6 +88,16 @@ impl Unit {
         }
     }
 
+    /// Returns true if the unit is known to write nothing.
+    pub(crate) fn is_read(&self) -> bool {
+        match self {
+            Self::Call(call) => call.effect() == Effect::Read,
+            Self::Exec(exec) => exec.units.iter().all(Self::is_read),
+            Self::Eval(eval) => eval.is_read_only,
+            Self::Ready(_) => true,
+        }
+    }
+
     /// Returns true if the unit reads at most one row, and writes none.
     pub(crate) fn is_point_read(&self) -> bool {
         match self {

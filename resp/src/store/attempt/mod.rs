@@ -1,11 +1,12 @@
 //! The loop of an optimistic transaction: read, run, commit, and start again after a conflict.
 
+mod commit;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::{Batch, BatchOutcome, Cause, Client, Error};
-use catena_proto::batch::{Change, ChangeOp, Condition};
+use catena_client::{Cause, Client, Error};
 use catena_proto::limits::BATCH_OPS_MAX;
 use tokio::time::Instant;
 
@@ -13,16 +14,18 @@ use super::failure::Failure;
 use super::load::Loader;
 use super::{Executor, now_us};
 use crate::commands::Effect;
-use crate::limits::{GROUP_BYTES_MAX, RETRY_TIMEOUT};
+use crate::limits::RETRY_TIMEOUT;
 use crate::memory::Charge;
 use crate::reply::Reply;
-use crate::transaction::{self, Commit, Needs, Run, Unit, Void};
+use crate::transaction::{self, Commit, Needs, Rows, Run, Unit, Void};
 
 /// Conflicts after which a group with several keys is halved, so that a busy key stops holding up
 /// the commands of other keys.
 const CONFLICTS_BEFORE_HALVING: u32 = 3;
 /// Runs that are allowed even after the deadline, for a script whose every run is slow.
 const RUNS_MIN: u32 = 4;
+/// Time by which a request may outlast the deadline, and the least time that any request gets.
+const GRACE: Duration = Duration::from_secs(1);
 /// Interval at which a user who may not delete an expired row checks whether the head has.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -40,7 +43,7 @@ pub(super) struct Transacted {
 struct Transaction<'a> {
     executor: &'a Executor,
     client: &'a Client,
-    units: &'a mut Vec<Unit>,
+    units: &'a mut [Unit],
     /// The number of leading units that are attempted.
     count: usize,
     loader: Loader<'a>,
@@ -48,16 +51,23 @@ struct Transaction<'a> {
     runs: u32,
     conflicts: u32,
     is_contended: bool,
+    /// True once a stopped script has been given a snapshot.
+    has_retried_script: bool,
     /// The result of the last run: which units wrote anything.
     wrote: Vec<bool>,
     commit_time: Option<Duration>,
 }
 
 impl Executor {
-    /// Executes the first of `units`, in order. `is_contended` is true if other nodes are known to
-    /// write the same keys.
-    pub(super) async fn transact(&self, units: &mut Vec<Unit>, is_contended: bool) -> Transacted {
-        let deadline = Instant::now() + RETRY_TIMEOUT;
+    /// Executes the first of `units`, in order. The oldest has waited `since` this time.
+    /// `is_contended` is true if other nodes are known to write the same keys.
+    pub(super) async fn transact(
+        &self,
+        units: &mut [Unit],
+        since: Instant,
+        is_contended: bool,
+    ) -> Transacted {
+        let deadline = since + RETRY_TIMEOUT;
         let client = match self.store.client().await {
             Ok(client) => client,
             Err(error) => {
@@ -79,6 +89,7 @@ impl Executor {
             runs: 0,
             conflicts: 0,
             is_contended,
+            has_retried_script: false,
             wrote: Vec::new(),
             commit_time: None,
         };
@@ -89,18 +100,29 @@ impl Executor {
         }
     }
 
-    /// Returns the reply of a unit that failed.
+    /// Executes one unit, without waiting in a lane.
+    pub(super) async fn transact_one(&self, unit: Unit) -> Reply {
+        let mut transacted = self.transact(&mut [unit], Instant::now(), false).await;
+        transacted.replies.swap_remove(0)
+    }
+
+    /// Returns the reply of a unit in a group that failed. One such as `PING` still succeeds.
     pub(super) fn fail(&self, unit: &Unit, failure: &Failure) -> Reply {
-        match unit {
-            Unit::Ready(reply) => reply.clone(),
-            _ => failure.reply(&self.resources.counters),
-        }
+        let needs_no_row = unit.is_point_read() && unit.first_row().is_none();
+        let reply = needs_no_row.then(|| transaction::read(unit, &Rows::default(), now_us()));
+        reply
+            .flatten()
+            .unwrap_or_else(|| failure.reply(&self.resources.counters))
     }
 }
 
 impl Transaction<'_> {
     async fn finish(&mut self) -> Vec<Reply> {
         let failure = loop {
+            if matches!(&self.units[0], Unit::Call(call) if self.executor.must_split(call)) {
+                self.count = 1;
+                break Failure::TooLarge;
+            }
             self.wrote.clear();
             match self.attempt().await {
                 Ok(Some(replies)) => return replies,
@@ -122,6 +144,13 @@ impl Transaction<'_> {
                 Err(failure) => break failure,
             }
         };
+        if let (Failure::TooLarge | Failure::CrossShard, Unit::Call(call)) =
+            (&failure, &self.units[0])
+            && call.can_be_split()
+        {
+            self.loader.clear();
+            return vec![self.executor.run_split(call).await];
+        }
         let fail = |(index, unit)| match self.wrote.get(index) {
             Some(true) => self.executor.fail(unit, &failure),
             _ => self.executor.fail(unit, &failure.of_read()),
@@ -135,20 +164,26 @@ impl Transaction<'_> {
 
     /// Runs the units once. Returns `None` if they must run again.
     async fn attempt(&mut self) -> Result<Option<Vec<Reply>>, Failure> {
-        self.load_named_rows().await?;
+        limited(self.deadline, Error::Failed, self.load_named_rows()).await?;
         self.runs += 1;
         let mut run = match self.run().await? {
             Ok(run) => run,
             Err(Void::TooLarge) => return Err(Failure::TooLarge),
-            Err(Void::Needs(needs)) => return self.load_needs(needs).await.map(|()| None),
-            Err(Void::Aborted(index, why)) => {
-                self.units[index] = Unit::Ready(
-                    self.executor
-                        .fail(&self.units[index], &Failure::Script(why)),
-                );
+            Err(Void::Needs(needs)) => {
+                let loaded = limited(self.deadline, Error::Failed, self.load_needs(needs));
+                return loaded.await.map(|()| None);
+            }
+            Err(Void::Aborted { index, why, torn }) => {
                 // The time that the script took does not count against the others.
                 self.deadline = Instant::now() + RETRY_TIMEOUT;
                 self.count = index + 1;
+                if !torn.is_empty() && !std::mem::replace(&mut self.has_retried_script, true) {
+                    return self.loader.load_from_head(&torn).await.map(|()| None);
+                }
+                let error = self
+                    .executor
+                    .fail(&self.units[index], &Failure::Script(why));
+                self.units[index] = Unit::Ready(error);
                 return Ok(None);
             }
         };
@@ -161,23 +196,24 @@ impl Transaction<'_> {
             }
             let keys: Vec<Bytes> = run.commit.keys().cloned().collect();
             if self.loader.count_for_head(&keys) == keys.len() {
-                return self.loader.load_from_head(&keys).await.map(|()| None);
+                let loaded = limited(
+                    self.deadline,
+                    Error::Failed,
+                    self.loader.load_from_head(&keys),
+                );
+                return loaded.await.map(|()| None);
             }
         }
         self.wrote = std::mem::take(&mut run.wrote);
-        let only_expires = run.commit.expired > 0 && !self.wrote.contains(&true);
-        let began = Instant::now();
-        let result = match self.counter(&run) {
-            Some((row, amounts)) => self.increment(row, &amounts).await,
-            None => self.commit(run).await,
-        };
+        let (deletes_expired, began) = (run.commit.expired > 0, Instant::now());
+        let result = limited(self.deadline, Error::Unknown, self.commit(run)).await;
         match result {
             Ok(Some(_)) => {
                 self.executor.resources.counters.commits.increment();
                 self.commit_time = Some(began.elapsed());
             }
             Ok(None) => self.note_conflict(),
-            Err(failure) if failure.is_denied() && only_expires => {
+            Err(failure) if failure.is_denied() && deletes_expired => {
                 self.loader.clear();
                 tokio::time::sleep(EXPIRY_POLL_INTERVAL).await;
                 return Ok(None);
@@ -233,11 +269,16 @@ impl Transaction<'_> {
 
     /// Refuses keys of several shards here, because a transaction that only reads may need no batch.
     fn check_one_shard(&self, commit: &Commit) -> Result<(), Failure> {
-        let shard = |row: Option<&Bytes>| Some(self.client.locate(row?)?.shard);
-        if commit.ops() < 2 {
+        let mut rows = Vec::from_iter(commit.keys());
+        for unit in &self.units[..self.count] {
+            unit.visit_rows(&mut |row, _| rows.push(row));
+        }
+        let (first, last) = (rows.iter().min(), rows.iter().max());
+        if first == last {
             return Ok(());
         }
-        match (shard(commit.keys().min()), shard(commit.keys().max())) {
+        let shard = |row: Option<&&Bytes>| Some(self.client.locate(row?)?.shard);
+        match (shard(first), shard(last)) {
             (Some(first), Some(last)) if first != last => Err(Failure::CrossShard),
             _ => Ok(()),
         }
@@ -253,111 +294,24 @@ impl Transaction<'_> {
             self.count /= 2;
         }
     }
-
-    /// Commits a run. Returns `None` after a conflict.
-    async fn commit(&mut self, run: Run) -> Result<Option<Vec<Reply>>, Failure> {
-        let Run {
-            replies, commit, ..
-        } = run;
-        // A batch that fails returns the current rows. Its retry thus has a head start on the
-        // writer that won, which must read them.
-        let mut reads: Vec<Bytes> = Vec::new();
-        if self.is_contended
-            && commit.ops() + commit.conditions.len() <= BATCH_OPS_MAX
-            && commit.bytes() + self.loader.rows.bytes() <= GROUP_BYTES_MAX
-        {
-            reads.extend(
-                commit
-                    .conditions
-                    .iter()
-                    .map(|condition| condition.key.clone()),
-            );
-        }
-        let batch = reads.iter().cloned().fold(Batch::new(), Batch::read);
-        let at = commit.keys().next().and_then(|row| self.client.locate(row));
-        let sent_ms = now_us() / 1000;
-        let response = self
-            .client
-            .batch(fill(batch, commit.conditions, commit.changes))
-            .await?;
-        let BatchOutcome::Written(written) = response.done else {
-            self.loader.clear();
-            self.loader
-                .insert_from_head(&reads, response.rows.unwrap_or_default(), sent_ms)?;
-            return Ok(None);
-        };
-        let store = &self.executor.store;
-        for (row, deadline) in commit.deadlines {
-            store.0.deadlines.insert(&row, written.version, deadline);
-        }
-        if let Some(at) = at.filter(|at| at.shard == written.shard) {
-            store.note_committed(at, written.version);
-        }
-        Ok(Some(replies))
-    }
-
-    /// Returns the row and the amounts if a contended group only counts one live key up, or down.
-    fn counter(&self, run: &Run) -> Option<(Bytes, Vec<i64>)> {
-        let ([condition], true) = (&run.commit.conditions[..], self.is_contended) else {
-            return None;
-        };
-        let amount = |(unit, reply): (&Unit, &Reply)| match (unit, reply) {
-            (Unit::Call(call), Reply::Integer(_)) => call.increment(),
-            _ => None,
-        };
-        let amounts: Vec<i64> = self
-            .units
-            .iter()
-            .zip(&run.replies)
-            .map(amount)
-            .collect::<Option<_>>()?;
-        let is_monotonic = amounts.iter().all(|by| *by >= 0) || amounts.iter().all(|by| *by <= 0);
-        let fits = amounts
-            .iter()
-            .try_fold(0_i64, |sum, by| sum.checked_add(*by))
-            .is_some();
-        (is_monotonic && fits && !self.loader.rows.has_expired(&condition.key))
-            .then(|| (condition.key.clone(), amounts))
-    }
-
-    /// Lets the head add the sum, which cannot conflict, and derives each reply from the result.
-    async fn increment(
-        &mut self,
-        row: Bytes,
-        amounts: &[i64],
-    ) -> Result<Option<Vec<Reply>>, Failure> {
-        let sum: i64 = amounts.iter().sum();
-        let mut value = match self.client.increment(row, sum).await {
-            Ok(counter) => counter.value - sum,
-            Err(Error::Failed(Cause::NotANumber | Cause::Overflow)) => {
-                self.loader.clear();
-                return Ok(None);
-            }
-            Err(error) => return Err(error.into()),
-        };
-        let reply = |by: &i64| {
-            value += by;
-            Reply::Integer(value)
-        };
-        Ok(Some(amounts.iter().map(reply).collect()))
-    }
 }
 
-fn fill(mut batch: Batch, conditions: Vec<Condition>, changes: Vec<Change>) -> Batch {
-    for Condition { key, expect } in conditions {
-        batch = batch.expect(key, expect);
+/// Ends a request soon after the deadline, because a client that gets no reply sends its command
+/// again. `outcome` says whether the request may still take effect.
+async fn limited<T>(
+    deadline: Instant,
+    outcome: fn(Cause) -> Error,
+    request: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let now = Instant::now();
+    let end = deadline.max(now) + GRACE;
+    if now + RETRY_TIMEOUT <= end {
+        // The SDK gives up in time, and knows more about the outcome.
+        return request.await;
     }
-    changes
-        .into_iter()
-        .fold(batch, |batch, Change { key, op }| match op {
-            ChangeOp::Put { value, ttl: None } => batch.put(key, value),
-            ChangeOp::Put {
-                value,
-                ttl: Some(ttl),
-            } => batch.put_with_ttl(key, value, ttl),
-            ChangeOp::Delete => batch.delete(key),
-            ChangeOp::Incr { by } => batch.increment(key, by),
-            ChangeOp::Append { suffix } => batch.append(key, suffix),
-            ChangeOp::SetTtl { ttl } => batch.set_ttl(key, ttl),
-        })
+    let (after, last) = (RETRY_TIMEOUT, None);
+    let timed_out = |_| outcome(Cause::TimedOut { after, last });
+    Box::pin(tokio::time::timeout_at(end, request))
+        .await
+        .map_err(timed_out)?
 }

@@ -1,0 +1,129 @@
+//! The write that ends an attempt: a conditional batch, or a native increment.
+
+use bytes::Bytes;
+use catena_client::{Batch, BatchOutcome, Cause, Error};
+use catena_proto::batch::{Change, ChangeOp, Condition};
+use catena_proto::limits::BATCH_OPS_MAX;
+
+use super::Transaction;
+use crate::limits::GROUP_BYTES_MAX;
+use crate::reply::Reply;
+use crate::store::failure::Failure;
+use crate::store::now_us;
+use crate::transaction::{Run, Unit};
+
+impl Transaction<'_> {
+    /// Commits a run. Returns `None` after a conflict.
+    pub(super) async fn commit(&mut self, run: Run) -> Result<Option<Vec<Reply>>, Failure> {
+        match self.counter(&run) {
+            Some((row, amounts)) => self.increment(row, &amounts).await,
+            None => self.send_batch(run).await,
+        }
+    }
+
+    async fn send_batch(&mut self, run: Run) -> Result<Option<Vec<Reply>>, Failure> {
+        let Run {
+            replies, commit, ..
+        } = run;
+        // A batch that fails returns the current rows. Its retry thus has a head start on the
+        // writer that won, which must read them.
+        let mut reads: Vec<Bytes> = Vec::new();
+        if self.is_contended
+            && commit.ops() + commit.conditions.len() <= BATCH_OPS_MAX
+            && commit.bytes() + self.loader.rows.bytes() <= GROUP_BYTES_MAX
+        {
+            reads.extend(
+                commit
+                    .conditions
+                    .iter()
+                    .map(|condition| condition.key.clone()),
+            );
+        }
+        let batch = reads.iter().cloned().fold(Batch::new(), Batch::read);
+        let at = commit.keys().next().and_then(|row| self.client.locate(row));
+        let sent_ms = now_us() / 1000;
+        let response = self
+            .client
+            .batch(fill(batch, commit.conditions, commit.changes))
+            .await?;
+        let BatchOutcome::Written(written) = response.done else {
+            self.loader.clear();
+            self.loader
+                .insert_from_head(&reads, response.rows.unwrap_or_default(), sent_ms)?;
+            return Ok(None);
+        };
+        let store = &self.executor.store;
+        for (row, deadline) in commit.deadlines {
+            store.0.deadlines.insert(&row, written.version, deadline);
+        }
+        if let Some(at) = at.filter(|at| at.shard == written.shard) {
+            store.note_committed(at, written.version);
+        }
+        Ok(Some(replies))
+    }
+
+    /// Returns the row and the amounts if a contended group only counts one live key up, or down.
+    fn counter(&self, run: &Run) -> Option<(Bytes, Vec<i64>)> {
+        let ([condition], true) = (&run.commit.conditions[..], self.is_contended) else {
+            return None;
+        };
+        let amount = |(unit, reply): (&Unit, &Reply)| match (unit, reply) {
+            (Unit::Call(call), Reply::Integer(_)) => call.increment(),
+            _ => None,
+        };
+        let amounts: Vec<i64> = self
+            .units
+            .iter()
+            .zip(&run.replies)
+            .map(amount)
+            .collect::<Option<_>>()?;
+        let is_monotonic = amounts.iter().all(|by| *by >= 0) || amounts.iter().all(|by| *by <= 0);
+        let fits = amounts
+            .iter()
+            .try_fold(0_i64, |sum, by| sum.checked_add(*by))
+            .is_some();
+        (is_monotonic && fits && !self.loader.rows.has_expired(&condition.key))
+            .then(|| (condition.key.clone(), amounts))
+    }
+
+    /// Lets the head add the sum, which cannot conflict, and derives each reply from the result.
+    async fn increment(
+        &mut self,
+        row: Bytes,
+        amounts: &[i64],
+    ) -> Result<Option<Vec<Reply>>, Failure> {
+        let sum: i64 = amounts.iter().sum();
+        let mut value = match self.client.increment(row, sum).await {
+            Ok(counter) => counter.value - sum,
+            Err(Error::Failed(Cause::NotANumber | Cause::Overflow)) => {
+                self.loader.clear();
+                return Ok(None);
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let reply = |by: &i64| {
+            value += by;
+            Reply::Integer(value)
+        };
+        Ok(Some(amounts.iter().map(reply).collect()))
+    }
+}
+
+fn fill(mut batch: Batch, conditions: Vec<Condition>, changes: Vec<Change>) -> Batch {
+    for Condition { key, expect } in conditions {
+        batch = batch.expect(key, expect);
+    }
+    changes
+        .into_iter()
+        .fold(batch, |batch, Change { key, op }| match op {
+            ChangeOp::Put { value, ttl: None } => batch.put(key, value),
+            ChangeOp::Put {
+                value,
+                ttl: Some(ttl),
+            } => batch.put_with_ttl(key, value, ttl),
+            ChangeOp::Delete => batch.delete(key),
+            ChangeOp::Incr { by } => batch.increment(key, by),
+            ChangeOp::Append { suffix } => batch.append(key, suffix),
+            ChangeOp::SetTtl { ttl } => batch.set_ttl(key, ttl),
+        })
+}
