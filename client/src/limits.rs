@@ -117,6 +117,9 @@ pub(crate) const LOCK_CLOCK_INTERVAL: Duration = Duration::from_millis(250);
 /// Attempts to resolve a write to a lock with an unknown outcome, after the caller has stopped
 /// waiting. The TTL removes whatever then remains.
 pub(crate) const LOCK_RESOLVE_ATTEMPTS_MAX: u32 = 2;
+/// Late confirmations after which a contender gives up. Its TTL is then too short for the cluster,
+/// and further attempts would only block the waiters behind it.
+pub(crate) const LOCK_LATE_CONFIRMATIONS_MAX: u32 = 8;
 /// Maximum backoff of a contender for a lock after a failed request, before jitter.
 pub(crate) const LOCK_ACQUIRE_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Maximum backoff before a holder restarts its watch. It is long because nodes may have no room

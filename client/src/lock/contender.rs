@@ -14,7 +14,9 @@ use super::queue::Queue;
 use super::rules::lease::Lease;
 use super::rules::row::{Holder, Step, UNCONFIRMED, step};
 use super::{not_a_lock, now, pauses, remove};
-use crate::limits::{LOCK_ACQUIRE_PAUSE_MAX, LOCK_RESOLVE_ATTEMPTS_MAX};
+use crate::limits::{
+    LOCK_ACQUIRE_PAUSE_MAX, LOCK_LATE_CONFIRMATIONS_MAX, LOCK_RESOLVE_ATTEMPTS_MAX,
+};
 use crate::{Batch, BatchOutcome, Cause, Client, Error, Expect, Value};
 
 /// One attempt to become the holder of a lock.
@@ -30,6 +32,8 @@ pub(super) struct Contender {
     is_claiming: bool,
     /// The row of the latest confirmation that was sent.
     confirmation: Option<Bytes>,
+    /// The number of confirmations that were too late to start a lease.
+    late_confirmations: u32,
 }
 
 enum Progress {
@@ -48,6 +52,7 @@ impl Contender {
             claim,
             is_claiming: false,
             confirmation: None,
+            late_confirmations: 0,
         }
     }
 
@@ -157,8 +162,17 @@ impl Contender {
         let sent = now();
         let response = self.client.batch(batch).await?;
         let lease = Lease::start(self.ttl, sent, now())
-            .filter(|_| matches!(response.done, BatchOutcome::Written(_)))
-            .ok_or_else(|| unresolved("the lock was not confirmed in time; use a longer TTL"))?;
+            .filter(|_| matches!(response.done, BatchOutcome::Written(_)));
+        let Some(lease) = lease else {
+            self.late_confirmations += 1;
+            if self.late_confirmations < LOCK_LATE_CONFIRMATIONS_MAX {
+                return Err(unresolved("the lock was not confirmed in time"));
+            }
+            return Err(Error::Failed(Cause::Invalid(format!(
+                "writes take more than half of the lock's TTL, {:?}; use a longer TTL",
+                self.ttl
+            ))));
+        };
         let (client, name) = (self.client.clone(), name.clone());
         Ok(Tenure::new(client, name, self.ttl, holder, lease))
     }

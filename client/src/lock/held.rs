@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::follower::Follower;
 use super::queue::Queue;
-use super::rules::lease::{Lease, LockLoss, Reading};
+use super::rules::lease::{Lease, LockLoss, Reading, margin};
 use super::rules::row::Holder;
 use super::{now, pauses, remove, runtime, task_ended};
 use crate::limits::{
@@ -192,8 +192,7 @@ impl Tenure {
         }
     }
 
-    /// Renews and watches the lock until it is lost. The row of an expired lock is left in place
-    /// until the [`Lock`] is dropped, because the rest of its TTL is the holder's time to stop.
+    /// Renews and watches the lock until it is lost.
     async fn keep(&self) {
         let loss = tokio::select! {
             biased;
@@ -203,6 +202,11 @@ impl Tenure {
         };
         self.with_lease(|lease, now| lease.on_lost(now, loss));
         self.ended.notify_waiters();
+        if loss == LockLoss::Expired {
+            // A late renewal may have extended the row. The margin is the holder's time to stop.
+            sleep(margin(self.ttl)).await;
+            drop(self.remove_row().await);
+        }
     }
 
     async fn renew_until_lost(&self) -> LockLoss {

@@ -75,8 +75,8 @@ impl LockRequest {
     /// Waits until the lock is acquired, also through outages of the cluster.
     ///
     /// # Errors
-    /// [`Cause::Invalid`] if an option is out of range or the key holds other data, and
-    /// [`Cause::Refused`] without the grants.
+    /// [`Cause::Invalid`] if an option is out of range, the key holds other data, or writes
+    /// repeatedly take half of the TTL. [`Cause::Refused`] without the grants.
     pub async fn acquire(self) -> Result<Lock, Error> {
         let lock = self.acquire_until(std::future::pending()).await?;
         lock.ok_or_else(|| Error::Failed(task_ended()))

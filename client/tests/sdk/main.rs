@@ -5,6 +5,7 @@
 mod cost;
 mod fake;
 mod faults;
+mod locks;
 mod operations;
 mod security;
 mod watches;

@@ -11,6 +11,11 @@ const MARGIN_DIVISOR: u32 = 20;
 /// Renewals per TTL. With three, a renewal may take well over half of the TTL.
 pub(crate) const RENEWALS_PER_TTL: u32 = 3;
 
+/// Returns the time from the end of a lease to the earliest expiry of its row.
+pub(crate) fn margin(ttl: Duration) -> Duration {
+    ttl / MARGIN_DIVISOR
+}
+
 /// The reason why a lock was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -74,7 +79,7 @@ impl Lease {
 
     /// Returns the time for which the lock is certain to be held, which is never zero.
     pub(crate) fn remaining(&mut self, now: Reading) -> Result<Duration, LockLoss> {
-        let length = self.ttl - self.ttl / MARGIN_DIVISOR;
+        let length = self.ttl - margin(self.ttl);
         let remaining = length.saturating_sub(now.since(self.sent));
         if remaining.is_zero() {
             self.loss.get_or_insert(LockLoss::Expired);

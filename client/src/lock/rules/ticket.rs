@@ -1,7 +1,7 @@
 //! The keys of a lock's queue: `NAME/.waiters/TICKET-OWNER`, where the ticket has 20 digits.
 //!
-//! A new waiter takes the ticket after the last one, as in Lamport's bakery, and the owner ID breaks
-//! ties. The queue only decides whose turn it is. Mutual exclusion never depends on it.
+//! A new waiter takes the ticket after the last one, as in Lamport's bakery, and the owner ID
+//! breaks ties. The queue only decides whose turn it is. Mutual exclusion never depends on it.
 
 use bytes::Bytes;
 

@@ -66,6 +66,8 @@ pub struct World {
     pub is_old: bool,
     /// The change log for watches. It is recorded only if a test sets it to `Some`.
     pub log: Option<Vec<WatchChange>>,
+    /// For each of the next batches, true if it is executed and reported as interrupted.
+    pub lose_batch_responses: VecDeque<bool>,
 }
 
 /// A node's reaction to a request.
@@ -91,6 +93,7 @@ impl World {
             scan_page_rows: 10,
             is_old: false,
             log: None,
+            lose_batch_responses: VecDeque::new(),
         }
     }
 
@@ -265,6 +268,11 @@ impl World {
         {
             slots.insert(request.slot, (request.no, outcome));
         }
+        if matches!(command, Command::Batch(_))
+            && self.lose_batch_responses.pop_front() == Some(true)
+        {
+            return CallResponse::Refused(Refusal::interrupted("lost on purpose"));
+        }
         CallResponse::Outcome(outcome)
     }
 
@@ -313,9 +321,12 @@ impl World {
             }
         }
         let version = self.seq;
-        for Change { key, .. } in &batch.changes {
+        for Change { key, op } in &batch.changes {
             if let Some(row) = self.data.get_mut(key) {
                 row.version = version;
+                if let ChangeOp::Put { ttl, .. } = op {
+                    row.ttl = *ttl;
+                }
             }
         }
         Outcome::Written { version }
