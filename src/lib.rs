@@ -38,13 +38,21 @@ use commands::Cli;
 
 /// Parses the process's arguments, runs the command, and returns its exit status.
 pub fn main() -> ExitCode {
+    if let Some(result) = commands::lock::guard::run_if_requested() {
+        return finish(Format::Table, result);
+    }
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => return report_usage(&error),
     };
     let format = cli.global.output;
     let _flush = FlushStderr;
-    commands::run(cli).unwrap_or_else(|failure| {
+    finish(format, commands::run(cli))
+}
+
+/// Prints a failure, and returns the exit status.
+fn finish(format: Format, result: Result<ExitCode, Failure>) -> ExitCode {
+    result.unwrap_or_else(|failure| {
         output::report(format, &failure);
         failure.exit_code()
     })

@@ -1,6 +1,7 @@
 //! Every system call and kernel file that only Linux has. A port to another Unix changes this crate.
 //!
 //! - [`clock`]: the clock that leases depend on;
+//! - [`family`]: the descendants of this process;
 //! - [`file`](mod@file): direct I/O and preallocation;
 //! - [`machine`]: memory limits, the boot id and the ephemeral ports;
 //! - [`process`]: statistics, signals and thread priorities;
@@ -16,6 +17,7 @@
 )]
 
 pub mod clock;
+pub mod family;
 pub mod file;
 pub mod machine;
 pub mod process;

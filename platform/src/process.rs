@@ -43,6 +43,20 @@ impl Process {
         Some(now.saturating_sub(started))
     }
 
+    /// Returns the id of the parent process.
+    #[must_use]
+    pub fn parent_id(&self) -> Option<u32> {
+        stat_field(&self.read("stat")?, 4)?.try_into().ok()
+    }
+
+    /// Returns whether the process is in the foreground process group of a terminal.
+    #[must_use]
+    pub fn is_foreground(&self) -> Option<bool> {
+        let stat = self.read("stat")?;
+        // Without a terminal, the foreground group is -1.
+        Some(Some(stat_field(&stat, 5)?) == stat_field(&stat, 8))
+    }
+
     /// Returns the resident memory.
     #[must_use]
     pub fn resident_memory_bytes(&self) -> Option<u64> {
@@ -97,7 +111,9 @@ impl Process {
     }
 
     fn read(&self, file: &str) -> Option<String> {
-        std::fs::read_to_string(self.dir.join(file)).ok()
+        // The name of a program need not be UTF-8.
+        let bytes = std::fs::read(self.dir.join(file)).ok()?;
+        Some(String::from_utf8_lossy(&bytes).into_owned())
     }
 }
 

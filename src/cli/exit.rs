@@ -24,6 +24,15 @@ pub(crate) enum Exit {
     Unknown = 6,
     /// The cluster refused the credentials, or they lack a right. Nothing was changed.
     Denied = 7,
+    /// The lock is taken, so its command did not run. This status and the next are rare among
+    /// commands, whose own statuses `catena lock` passes on.
+    NotAcquired = 75,
+    /// The lock was lost, and its command was stopped.
+    LockLost = 76,
+    /// The command of a lock cannot be executed, as in a shell.
+    CommandNotRunnable = 126,
+    /// The command of a lock does not exist, as in a shell.
+    CommandNotFound = 127,
 }
 
 /// Exit status of `catena serve`. A requested shutdown exits with 0.

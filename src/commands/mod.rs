@@ -9,6 +9,7 @@ mod init;
 mod jepsen;
 #[cfg(not(feature = "harness"))]
 mod jepsen_disabled;
+pub(crate) mod lock;
 mod man;
 mod profile;
 #[cfg(test)]
@@ -77,6 +78,10 @@ enum Command {
     Serve(serve::Command),
     #[command(flatten)]
     Data(data::Command),
+    /// Run a command under a distributed lock, or hold the lock until interrupted
+    Lock(lock::Args),
+    /// Campaign in a leader election, or show or follow its leader
+    Elect(lock::ElectArgs),
     #[command(flatten)]
     Admin(admin::Command),
     /// Manage named sets of endpoints and credentials
@@ -110,6 +115,10 @@ pub(crate) fn run(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Init(args) => init::run(&args, &mut output)?,
         Command::Serve(command) => serve::run(command)?,
         Command::Data(command) => run_single_threaded(data::run(command, &global, &mut output))?,
+        Command::Lock(args) => return run_single_threaded(lock::lock(args, &global, &mut output)),
+        Command::Elect(args) => {
+            return run_single_threaded(lock::elect(args, &global, &mut output));
+        }
         Command::Admin(command) => admin::run(command, &global, &mut output)?,
         Command::Profile(command) => profile::run(command, &global, &mut output)?,
         Command::Cert(command) => cert::run(command, &global, &mut output)?,

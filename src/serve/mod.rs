@@ -4,7 +4,7 @@ mod config;
 mod logging;
 mod master;
 mod node;
-mod parent;
+pub(crate) mod parent;
 mod security;
 mod service_manager;
 mod signals;

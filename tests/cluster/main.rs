@@ -32,6 +32,7 @@ mod duplicates;
 mod identity;
 mod idle_clients;
 mod inputs;
+mod locks;
 mod logging;
 mod malformed_input;
 mod master_membership;

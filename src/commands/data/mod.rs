@@ -55,7 +55,7 @@ pub(crate) enum Command {
     Del(del::Args),
     /// Compare-and-swap: set a key only if a condition holds, else exit with status 4
     #[command(
-        after_help = "Examples:\n  catena cas leader --expect-absent alice\n  catena cas leader --expect-value alice bob\n  catena cas leader --expect-version 17 carol\n  catena cas lock --expect-absent me --ttl 10s"
+        after_help = "Examples:\n  catena cas leader --expect-absent alice\n  catena cas leader --expect-value alice bob\n  catena cas leader --expect-version 17 carol\n  catena cas cooldown/7 --expect-absent 1 --ttl 10s"
     )]
     Cas {
         /// Key to write

@@ -1,0 +1,285 @@
+//! `catena lock` and `catena elect`: hold a lock until interrupted, or while a command runs.
+//!
+//! A command runs under a second process, the [`guard`], which stops it in time even if this
+//! process is killed or paused.
+
+mod elect;
+pub(crate) mod guard;
+mod message;
+mod run;
+mod schedule;
+mod signals;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use catena_client::{Cause, Client, Error, Lock, LockLoss, LockRequest, Options};
+use serde::Serialize;
+
+pub(crate) use self::elect::{Args as ElectArgs, run as elect};
+use self::signals::Signals;
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::output::{Output, note};
+use crate::cli::{Global, arguments};
+
+/// Time left after a signal to leave the queue or release the lock. The keys expire otherwise.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The default `--grace` as a share of the TTL. It leaves 40 % of the TTL for a slow renewal.
+const GRACE_DEFAULT_DIVISOR: u32 = 5;
+/// The longest `--grace` as a share of the TTL. A longer one would stop a healthy holder.
+const GRACE_MAX_DIVISOR: u32 = 3;
+
+/// Arguments of `catena lock`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Waits for the lock, runs COMMAND and releases the lock. COMMAND gets the fencing token in
+CATENA_LOCK_TOKEN. If the lock is lost, COMMAND and its children get SIGTERM and then SIGKILL.
+Without COMMAND, prints the token and holds the lock until interrupted.
+
+Examples:
+  catena lock locks/migrate -- ./migrate.sh
+  catena lock locks/report --no-wait -- ./nightly-report    # skip if it runs elsewhere
+  catena lock locks/deploy --wait 5m --ttl 30s -- sh -c 'deploy --fence $CATENA_LOCK_TOKEN'
+  catena lock locks/deploy --output json                    # hold until Ctrl-C
+
+Exit status:
+  COMMAND's own, or 128 + N if signal N ended it
+  1 to 7    an error before COMMAND started, as for other commands
+  75        the lock was not acquired; COMMAND did not run
+  76        the lock was lost; COMMAND was stopped
+  126, 127  COMMAND could not be run, or was not found")]
+pub(crate) struct Args {
+    /// Key of the lock
+    name: String,
+    #[command(flatten)]
+    hold: HoldArgs,
+}
+
+/// The arguments that `lock` and `elect` share.
+#[derive(Debug, clap::Args)]
+struct HoldArgs {
+    /// Time for which the lock outlives a crashed holder, from 100ms to 24h
+    #[arg(long, default_value = "10s", value_name = "DURATION", value_parser = ttl)]
+    ttl: Duration,
+    /// Give up after this time, with exit status 75 [default: wait forever]
+    #[arg(long, value_name = "DURATION", value_parser = arguments::duration)]
+    wait: Option<Duration>,
+    /// Give up at once if there is a holder or a waiter, with exit status 75
+    #[arg(long, conflicts_with = "wait")]
+    no_wait: bool,
+    /// Time from SIGTERM to SIGKILL, at most a third of the TTL [default: a fifth of the TTL]
+    #[arg(long, value_name = "DURATION", value_parser = arguments::duration, requires = "command")]
+    grace: Option<Duration>,
+    /// Command to run, with its arguments
+    #[arg(last = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+}
+
+fn ttl(text: &str) -> Result<Duration, String> {
+    let ttl = arguments::duration(text)?;
+    match (LockRequest::TTL_MIN..=LockRequest::TTL_MAX).contains(&ttl) {
+        true => Ok(ttl),
+        false => Err("the TTL of a lock must be from 100ms to 24h".into()),
+    }
+}
+
+#[derive(Serialize)]
+struct EventLine<'a> {
+    r#type: &'static str,
+    name: &'a str,
+    token: u64,
+    owner: &'a str,
+}
+
+/// One run of `lock`, or of `elect` as a candidate.
+struct Holding<'a> {
+    /// The command and the lock's name, for error messages.
+    what: String,
+    name: &'a str,
+    value: &'a str,
+    args: &'a HoldArgs,
+}
+
+/// Runs `catena lock`.
+pub(crate) async fn lock(
+    args: Args,
+    global: &Global,
+    output: &mut Output,
+) -> Result<ExitCode, Failure> {
+    let holding = Holding {
+        what: format!("lock {}", args.name),
+        name: &args.name,
+        value: "",
+        args: &args.hold,
+    };
+    holding.run(global, output).await
+}
+
+async fn connect(global: &Global) -> Result<Client, Failure> {
+    let options = Options {
+        timeout: global.timeout,
+        connect_timeout: global.timeout,
+        ..Options::default()
+    };
+    global.connect(options).await
+}
+
+impl Holding<'_> {
+    async fn run(&self, global: &Global, output: &mut Output) -> Result<ExitCode, Failure> {
+        let grace = self.grace()?;
+        let client = connect(global).await?;
+        let mut signals = Signals::listen()?;
+        let status = match self.acquire(&client, &mut signals).await {
+            Ok(Ok(lock)) => self.hold(lock, grace, &mut signals, output).await,
+            Ok(Err(interrupted)) => Ok(interrupted),
+            Err(failure) => Err(failure),
+        };
+        client.close().await;
+        status.map(ExitCode::from)
+    }
+
+    fn grace(&self) -> Result<Duration, Failure> {
+        let HoldArgs { ttl, grace, .. } = *self.args;
+        let grace = grace.unwrap_or(ttl / GRACE_DEFAULT_DIVISOR);
+        if grace > ttl / GRACE_MAX_DIVISOR {
+            let why = format!("{grace:?} is more than a third of the TTL, {ttl:?}");
+            let help = "raise --ttl: the command must be gone before the lock can expire";
+            return Err(Failure::usage("--grace", why, help));
+        }
+        Ok(grace)
+    }
+
+    /// Returns the lock, or the exit status for a signal that ended the wait.
+    async fn acquire(
+        &self,
+        client: &Client,
+        signals: &mut Signals,
+    ) -> Result<Result<Lock, u8>, Failure> {
+        let (interrupt, interrupted) = tokio::sync::oneshot::channel::<()>();
+        let give_up = async {
+            match self.args.wait {
+                _ if self.args.no_wait => {}
+                Some(wait) => drop(tokio::time::timeout(wait, interrupted).await),
+                None => drop(interrupted.await),
+            }
+        };
+        let request = client.lock(self.name.to_owned()).ttl(self.args.ttl);
+        let mut acquire = Box::pin(request.value(self.value.to_owned()).acquire_until(give_up));
+        let signal = tokio::select! {
+            result = &mut acquire => return match result {
+                Ok(Some(lock)) => Ok(Ok(lock)),
+                Ok(None) => Err(self.not_acquired()),
+                Err(error) => Err(self.acquire_failed(&error)),
+            },
+            signal = signals.next() => signal,
+        };
+        drop(interrupt);
+        let leave = async {
+            if let Ok(Some(lock)) = acquire.await {
+                drop(lock.release().await);
+            }
+        };
+        let _ = tokio::time::timeout(LEAVE_TIMEOUT, leave).await;
+        Ok(Err(signals::exit_status(signal)))
+    }
+
+    /// Holds the lock until the command ends or a signal arrives, and releases it.
+    async fn hold(
+        &self,
+        lock: Lock,
+        grace: Duration,
+        signals: &mut Signals,
+        output: &mut Output,
+    ) -> Result<u8, Failure> {
+        let (token, owner) = (lock.token(), lock.holder().owner.clone());
+        let mut print = |event| {
+            let line = EventLine {
+                r#type: event,
+                name: self.name,
+                token,
+                owner: &owner,
+            };
+            self.print(&line, output)
+        };
+        // `None` means that the lock was lost.
+        let status = match print("acquired") {
+            Err(failure) => Err(failure),
+            Ok(()) if self.args.command.is_empty() => tokio::select! {
+                biased;
+                _ = lock.lost() => Ok(None),
+                _ = signals.next() => Ok(Some(0)),
+            },
+            Ok(()) => run::guarded(&lock, self.args, grace, signals).await,
+        };
+        let loss = lock.remaining().err();
+        let released = tokio::select! {
+            released = lock.release() => Some(released),
+            () = async {
+                signals.next().await;
+                tokio::time::sleep(LEAVE_TIMEOUT).await;
+            } => None,
+        };
+        let Some(status) = status? else {
+            return Err(self.lost(loss.unwrap_or(LockLoss::Expired)));
+        };
+        match (loss, released) {
+            (None, Some(Ok(true))) => print("released")?,
+            (None, Some(Ok(false))) => return Err(self.lost(LockLoss::Removed)),
+            // The guard saw the command end in time.
+            (Some(LockLoss::Expired), _) | (None, None) => {}
+            (Some(loss), _) => return Err(self.lost(loss)),
+            (None, Some(Err(error))) => self.warn_unreleased(&error, output.is_json()),
+        }
+        Ok(status)
+    }
+
+    /// Prints an event. Stdout belongs to the command if there is one, so JSON then goes to stderr.
+    fn print(&self, line: &EventLine<'_>, output: &mut Output) -> Result<(), Failure> {
+        match (self.args.command.is_empty(), output.is_json()) {
+            (true, true) => output.json(line)?,
+            (true, false) => {
+                output.line(format!("{}: token {}", line.r#type, line.token).as_bytes())?;
+            }
+            (false, true) => note(&(serde_json::to_string(line).unwrap_or_default() + "\n")),
+            (false, false) => {}
+        }
+        output.flush()
+    }
+
+    fn warn_unreleased(&self, error: &Error, is_json: bool) {
+        let message = format!("{}: not released, so it will expire: {error}", self.what);
+        note(&match is_json {
+            true => serde_json::json!({"type": "warning", "message": message}).to_string() + "\n",
+            false => format!("warning: {message}\n"),
+        });
+    }
+
+    fn not_acquired(&self) -> Failure {
+        let why = "another client holds the lock, or is ahead in its queue";
+        let help = "try again later or wait longer; `catena elect NAME --show` shows the holder";
+        Failure {
+            retryable: true,
+            ..Failure::new(Exit::NotAcquired, "not_acquired", &self.what, why, help)
+        }
+    }
+
+    /// Converts an error of the SDK. An unknown outcome only leaves a row that expires: the lock is
+    /// certainly not held, so the failure counts as unavailable.
+    fn acquire_failed(&self, error: &Error) -> Failure {
+        let error = match error {
+            Error::Unknown(cause) if !cause.is_transient() => Cause::Interrupted(cause.to_string()),
+            error => error.cause().clone(),
+        };
+        Failure::write(&self.what, &Error::Failed(error))
+    }
+
+    fn lost(&self, loss: LockLoss) -> Failure {
+        let help = match loss {
+            LockLoss::Expired => "check `catena status`, or raise --ttl to outlast longer outages",
+            _ => "find the client that changed the key; another holder may have started early",
+        };
+        let why = format!("the lock was lost: {loss}");
+        Failure::new(Exit::LockLost, "lock_lost", &self.what, why, help)
+    }
+}
