@@ -37,7 +37,7 @@ pub(super) struct Contender {
 }
 
 enum Progress {
-    Acquired(Tenure),
+    Acquired(Box<Tenure>),
     /// The contender must wait until this key is gone.
     Blocked(Bytes),
 }
@@ -80,7 +80,7 @@ impl Contender {
         let mut resolve_attempts = 0;
         loop {
             let result = match self.attempt().await {
-                Ok(Progress::Acquired(tenure)) => return Ok(Some(tenure)),
+                Ok(Progress::Acquired(tenure)) => return Ok(Some(*tenure)),
                 Ok(Progress::Blocked(_)) if stop.has_changed().is_err() => return Ok(None),
                 Ok(Progress::Blocked(_)) if !self.queue.is_joined() => {
                     self.queue.join(&self.claim.owner, self.ttl).await
@@ -120,7 +120,9 @@ impl Contender {
         let step = step(&self.claim.owner, &row);
         self.is_claiming = matches!(step, Step::Confirm { .. });
         match step {
-            Step::Confirm { token } => self.confirm(row, token).await.map(Progress::Acquired),
+            Step::Confirm { token } => Ok(Progress::Acquired(Box::new(
+                self.confirm(row, token).await?,
+            ))),
             Step::Wait => Ok(Progress::Blocked(self.name.clone())),
             Step::NotALock => Err(not_a_lock(&self.name)),
         }

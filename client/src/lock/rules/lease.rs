@@ -185,36 +185,37 @@ mod tests {
     }
 
     proptest! {
-        /// The holder's clock is 0.2 % slow, and the head's is rounded against the holder. Each
-        /// renewal has an idle time, two network delays and a response that may be lost, in
-        /// thousandths of the TTL.
-        #[test]
-        fn a_lease_ends_before_the_row_can_expire(
-            ttl_ms in 100..60_000_u64,
-            renewals in prop::collection::vec((0..500_u64, 0..400_u64, 0..400_u64, any::<bool>()), 0..12),
-        ) {
-            let local = |real_us: u64| {
-                let time = Duration::from_micros(real_us - real_us / 500);
-                Reading { monotonic: time, wall: time }
-            };
-            let expiry_after = |executed_us: u64| executed_us + (ttl_ms - 1) * 1000;
-            let mut lease = Lease::start(ms(ttl_ms), local(0), local(0)).expect("no time passed");
-            let (mut now, mut expiry) = (0, expiry_after(0));
-            for (idle, there, back, is_acknowledged) in renewals {
-                prop_assert!({ lease }.remaining(local(expiry)).is_err());
-                let sent = now + idle * ttl_ms;
-                let executed = sent + there * ttl_ms;
-                now = executed + back * ttl_ms;
-                if is_acknowledged {
-                    lease.on_renewed(local(now), local(sent), None);
+            /// The holder's clock is 0.2 % slow, and the head's is rounded against the holder. Each
+            /// renewal has an idle time, two network delays and a response that may be lost, in
+            /// thousandths of the TTL.
+            #[test]
+            fn a_lease_ends_before_the_row_can_expire(
+                ttl_ms in 100..60_000_u64,
+                renewals in prop::collection::vec((0..500_u64, 0..400_u64, 0..400_u64, any::<bool>()), 0..12),
+            ) {
+                let local = |real_us: u64| {
+                    let time = Duration::from_micros(real_us - real_us / 500);
+                    Reading { monotonic: time, wall: time }
+                };
+                let expiry_after = |executed_us: u64| executed_us + (ttl_ms - 1) * 1000;
+                let mut lease = Lease::start(ms(ttl_ms), local(0), local(0)).expect("no time passed");
+                let (mut now, mut expiry) = (0, expiry_after(0));
+                for (idle, there, back, is_acknowledged) in renewals {
+                    let mut unrenewed = lease;
+    prop_assert!(unrenewed.remaining(local(expiry)).is_err());
+                    let sent = now + idle * ttl_ms;
+                    let executed = sent + there * ttl_ms;
+                    now = executed + back * ttl_ms;
+                    if is_acknowledged {
+                        lease.on_renewed(local(now), local(sent), None);
+                    }
+                    if executed < expiry {
+                        expiry = expiry_after(executed);
+                    } else {
+                        prop_assert!(lease.remaining(local(now)).is_err());
+                    }
                 }
-                if executed < expiry {
-                    expiry = expiry_after(executed);
-                } else {
-                    prop_assert!(lease.remaining(local(now)).is_err());
-                }
+                prop_assert!(lease.remaining(local(expiry)).is_err());
             }
-            prop_assert!(lease.remaining(local(expiry)).is_err());
         }
-    }
 }
