@@ -103,6 +103,8 @@ pub use catena_proto::watch::KeyChange;
 pub use client::Client;
 #[doc(hidden)]
 pub use compat::root::*;
+#[doc(hidden)]
+pub use connector::Transport;
 pub use connector::{Channel, Connector, ConnectorBuilder};
 pub use error::{Cause, Error, SecurityFailure};
 pub use lock::{Election, Holder, Leadership, Lock, LockLoss, LockRequest, Observer};

@@ -28,6 +28,9 @@ pub trait Access: Debug + Send {
     /// The connection has no valid credentials. It may then only authenticate.
     fn store(&mut self) -> Result<Store, Denied>;
 
+    /// Records that a command was refused with the error of [`Access::store`].
+    fn record_refusal(&self) {}
+
     /// Returns the parts of `range` that the user may read, in ascending order.
     fn readable(&self, range: &KeyRange) -> Vec<KeyRange>;
 

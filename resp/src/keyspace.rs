@@ -8,7 +8,7 @@ use crate::limits::DATABASES;
 use crate::reply::Reply;
 
 /// The prefix of the rows for scripts and cursors, which all users share.
-pub const INTERNAL_PREFIX: &str = "resp/internal/";
+pub const INTERNAL_PREFIX: &str = catena_proto::access::RESP_INTERNAL_PREFIX;
 
 const PREFIXES: [&str; DATABASES as usize] = [
     "resp/0/", "resp/1/", "resp/2/", "resp/3/", "resp/4/", "resp/5/", "resp/6/", "resp/7/",

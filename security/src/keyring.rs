@@ -38,6 +38,8 @@ pub enum Port {
     Grpc,
     /// The port of probes and metrics.
     Http,
+    /// A node's port for Redis clients.
+    Resp,
 }
 
 /// The certificates and keys in effect.
@@ -52,6 +54,7 @@ pub(crate) struct Keyring {
     pub(crate) table_signature: Mutex<Option<(AccessVersion, Bytes)>>,
     pub(crate) accept_grpc: Arc<ServerConfig>,
     pub(crate) accept_http: Arc<ServerConfig>,
+    pub(crate) accept_resp: Arc<ServerConfig>,
     pub(crate) dial_grpc: Arc<ClientConfig>,
     pub(crate) dial_link: Arc<ClientConfig>,
 }
@@ -133,6 +136,7 @@ impl Keyring {
         Ok(Self {
             accept_grpc: accept(&[ALPN_GRPC, ALPN_LINK]),
             accept_http: accept(&[ALPN_HTTP]),
+            accept_resp: accept(&[]),
             dial_grpc: dial(ALPN_GRPC),
             dial_link: dial(ALPN_LINK),
             pem,

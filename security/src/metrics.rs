@@ -22,7 +22,7 @@ struct FileLabel {
 /// The security metrics of a process. `Metrics::register` describes each one.
 #[derive(Debug, Default)]
 pub struct Metrics {
-    /// Open plaintext connections to the gRPC port.
+    /// Open plaintext connections to the ports for gRPC and Redis clients.
     pub plaintext_connections: Gauge,
     /// Open connections that have not authenticated.
     pub unauthenticated_connections: Gauge,
@@ -43,7 +43,7 @@ impl Metrics {
         let gauges = [
             (
                 "plaintext_connections",
-                "Open connections to the gRPC port that do not use TLS",
+                "Open connections to the ports for gRPC and Redis clients that do not use TLS",
                 &self.plaintext_connections,
             ),
             (

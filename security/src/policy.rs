@@ -11,6 +11,7 @@ use crate::Holder;
 use crate::deny::DenyList;
 
 static ADMIN: LazyLock<Arc<Rights>> = LazyLock::new(|| Arc::new(Rights::admin()));
+static RESP_INTERNAL: LazyLock<Arc<Rights>> = LazyLock::new(|| Arc::new(Rights::resp_internal()));
 static NONE: LazyLock<Arc<Rights>> = LazyLock::new(Arc::default);
 
 /// The evidence of who made a call.
@@ -115,6 +116,11 @@ impl Policy {
         };
         self.check_not_denied(&identity)?;
         let rights = match &identity {
+            // A node asks for these rights by naming a node as its caller. Its certificate alone
+            // gives none, because anonymous callers are forwarded with it.
+            Identity::Node(_) if matches!(proof, Proof::Forwarded { .. }) => {
+                Arc::clone(&RESP_INTERNAL)
+            }
             Identity::Node(_) | Identity::Master(_) => Arc::clone(&NONE),
             Identity::Admin(_) => Arc::clone(&ADMIN),
             Identity::User(name) => self.users()?.rights(name).ok_or_else(|| {

@@ -85,6 +85,7 @@ server_files! {
     /// The file of `catena serve node --config`.
     NodeFile {
         node_id: Scalar,
+        resp_listen: Scalar,
         zone: Scalar,
         engine: Scalar,
         memory_budget: Scalar,

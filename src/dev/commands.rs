@@ -122,6 +122,9 @@ fn node_command(
     flag("--listen", node.addr.to_string());
     flag("--advertise", node.addr.to_string());
     flag("--http", node.http.to_string());
+    if let Some(resp) = node.resp {
+        flag("--resp-listen", resp.to_string());
+    }
     if !cluster.masters.is_empty() {
         flag("--masters", addresses(&cluster.masters));
     }
@@ -174,6 +177,7 @@ mod tests {
             id,
             addr: SocketAddr::from(([127, 0, 0, 1], port)),
             http: SocketAddr::from(([127, 0, 0, 1], port + 1)),
+            resp: None,
             zone: String::new(),
         };
         let mut cluster = ClusterFile {

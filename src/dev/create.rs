@@ -53,6 +53,7 @@ pub(super) async fn create(args: &Args, layout: &Layout) -> Result<LocalCluster,
             id,
             addr: pair[0],
             http: pair[1],
+            resp: None,
             zone: String::new(),
         };
         pairs.map(entry).collect::<Vec<_>>()
@@ -65,6 +66,7 @@ pub(super) async fn create(args: &Args, layout: &Layout) -> Result<LocalCluster,
         to_bootstrap: None,
         secure: args.secure,
     };
+    assign_resp_ports(&mut cluster)?;
     let zones = args.zones.iter().flatten().cycle();
     for (node, zone) in cluster.nodes.iter_mut().zip(zones) {
         node.zone.clone_from(zone);
@@ -108,6 +110,26 @@ pub(super) async fn create(args: &Args, layout: &Layout) -> Result<LocalCluster,
         config: None,
         credentials,
     })
+}
+
+/// Gives a port for Redis clients to each node that has none, as in a directory of release 0.2, or
+/// whose port another program has taken. Returns true if a node got one.
+fn assign_resp_ports(cluster: &mut ClusterFile) -> Result<bool, Failure> {
+    let all = cluster.masters.iter().chain(&cluster.nodes);
+    let ports = all.flat_map(|entry| [entry.addr, entry.http].into_iter().chain(entry.resp));
+    let mut reserved: Vec<_> = ports.collect();
+    let mut is_changed = false;
+    for node in &mut cluster.nodes {
+        // If the gRPC port is taken too, the node of a killed `dev` is still exiting.
+        let is_ours = |resp| ports::is_free(resp) || !ports::is_free(node.addr);
+        if node.resp.is_some_and(is_ours) {
+            continue;
+        }
+        node.resp = Some(ports::free_besides(&reserved)?);
+        reserved.extend(node.resp);
+        is_changed = true;
+    }
+    Ok(is_changed)
 }
 
 fn plan(
@@ -204,7 +226,7 @@ fn creation_flags(args: &Args) -> Result<serde_json::Value, Failure> {
 pub(super) async fn reopen(
     args: &Args,
     layout: &Layout,
-    cluster: ClusterFile,
+    mut cluster: ClusterFile,
 ) -> Result<LocalCluster, Failure> {
     let differs = |given: Option<u32>, stored: usize| {
         given.is_some_and(|given| usize::try_from(given) != Ok(stored))
@@ -236,6 +258,9 @@ pub(super) async fn reopen(
             "the directory already holds a cluster that was created with a different value",
             format!("omit {flag}, or choose a new directory"),
         ));
+    }
+    if assign_resp_ports(&mut cluster)? {
+        layout.write_cluster(&cluster)?;
     }
     let credentials = credentials::prepare(layout, &cluster)?;
     let config = if cluster.masters.is_empty() {

@@ -75,6 +75,9 @@ pub(crate) struct NodeEntry {
     pub(crate) addr: SocketAddr,
     /// The HTTP address.
     pub(crate) http: SocketAddr,
+    /// A node's address for Redis clients.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) resp: Option<SocketAddr>,
     /// A node's failure domain; empty when it has none.
     #[serde(default)]
     pub(crate) zone: String,
@@ -306,6 +309,7 @@ mod tests {
                 id: 1,
                 addr: SocketAddr::from(([127, 0, 0, 1], 1)),
                 http: SocketAddr::from(([127, 0, 0, 1], 2)),
+                resp: None,
                 zone: String::new(),
             }],
         }

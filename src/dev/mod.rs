@@ -35,9 +35,9 @@ const LEFTOVERS_GRACE: Duration = Duration::from_secs(5);
 /// Arguments of `catena dev`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Starts each node and master as a child process on 127.0.0.1, and prints the endpoints once the
-cluster serves. Ctrl-C stops it. An existing --dir keeps its masters, nodes, shards, settings and
-security; flags that contradict them are an error.
+Starts each node and master as a child process on 127.0.0.1, and prints the endpoints and a
+redis-cli command once the cluster serves. Ctrl-C stops it. An existing --dir keeps its masters,
+nodes, shards, settings and security; flags that contradict them are an error.
 
 Examples:
   catena dev                          # 3 masters, 3 nodes, 1 shard, in a temporary directory

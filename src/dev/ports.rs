@@ -16,6 +16,11 @@ const EPHEMERAL_MIN: u16 = 32_768;
 /// Attempts to bind each port before giving up.
 const TRIES_MAX: u32 = 1_000;
 
+/// Returns true if nothing listens on `addr`.
+pub(super) fn is_free(addr: SocketAddr) -> bool {
+    TcpListener::bind(addr).is_ok()
+}
+
 /// Returns `count` distinct, unused loopback addresses.
 pub(crate) fn free(count: usize) -> Result<Vec<SocketAddr>, Failure> {
     let end = range_end(catena_platform::machine::first_ephemeral_port());
@@ -28,6 +33,16 @@ pub(crate) fn free(count: usize) -> Result<Vec<SocketAddr>, Failure> {
         .iter()
         .map(|listener| listener.local_addr().map_err(|why| no_free_port(&why)))
         .collect()
+}
+
+/// Returns an unused loopback address other than the `reserved` ones of stopped processes.
+pub(super) fn free_besides(reserved: &[SocketAddr]) -> Result<SocketAddr, Failure> {
+    for _ in 0..TRIES_MAX {
+        if let Some(addr) = free(1)?.into_iter().find(|addr| !reserved.contains(addr)) {
+            return Ok(addr);
+        }
+    }
+    Err(no_free_port(&std::io::ErrorKind::AddrInUse.into()))
 }
 
 fn bind_random(end: u16) -> Result<TcpListener, Failure> {

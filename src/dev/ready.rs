@@ -1,5 +1,6 @@
 //! The output of `catena dev` once the cluster serves: a table of processes, and the ready file.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
@@ -9,13 +10,15 @@ use super::process::{CLIENT_VARIABLES, Process};
 use super::{credentials, users};
 use crate::cert_dir::{ca_files, identity_files};
 use crate::cli::exit::Failure;
-use crate::cli::output::{Output, export_line};
+use crate::cli::output::{Output, export_line, shell_word};
 
 /// The contents of the ready file.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Ready {
     cluster_id: String,
     endpoints: Vec<String>,
+    /// The nodes' addresses for Redis clients.
+    resp_endpoints: Vec<SocketAddr>,
     /// The URL of the first node's web console.
     console: String,
     snapshot_store: String,
@@ -61,6 +64,9 @@ struct Entry {
     id: u64,
     addr: String,
     http: String,
+    /// A node's address for Redis clients.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    resp: Option<SocketAddr>,
     console: String,
     /// The process ID; null while the process is not running.
     pid: Option<u32>,
@@ -78,6 +84,7 @@ impl Ready {
             id: entry.id,
             addr: entry.addr.to_string(),
             http: entry.http.to_string(),
+            resp: entry.resp,
             console: console(entry),
             pid: process.pid(),
             dir: dir.display().to_string(),
@@ -92,6 +99,7 @@ impl Ready {
                 .iter()
                 .map(|node| node.addr.to_string())
                 .collect(),
+            resp_endpoints: cluster.nodes.iter().filter_map(|it| it.resp).collect(),
             console: cluster.nodes.first().map(console).unwrap_or_default(),
             snapshot_store: super::store::url(layout),
             masters: masters
@@ -143,9 +151,26 @@ impl Ready {
         };
         let exports = self.shell_lines().join("\n");
         let console = self.console_lines();
-        let text = format!("\n{exports}\n\n{console}\n{masters}{kept}; Ctrl-C stops the cluster");
+        let redis = self.redis_lines();
+        let text =
+            format!("\n{exports}\n\n{redis}{console}\n{masters}{kept}; Ctrl-C stops the cluster");
         output.line(text.as_bytes())?;
         output.flush()
+    }
+
+    /// Returns the addresses for Redis clients, and the command that connects to the first.
+    fn redis_lines(&self) -> String {
+        let Some(first) = self.resp_endpoints.first() else {
+            return String::new();
+        };
+        let mut command = format!("redis-cli -h {} -p {}", first.ip(), first.port());
+        if let Some(files) = &self.security {
+            let (token, ca) = (shell_word(&files.token_file), shell_word(&files.ca_file));
+            // The variable keeps the token out of the process list.
+            command = format!("REDISCLI_AUTH=\"$(cat {token})\" {command} --tls --cacert {ca}");
+        }
+        let all = Vec::from_iter(self.resp_endpoints.iter().map(SocketAddr::to_string));
+        format!("Redis clients: {}\n  {command}\n", all.join(", "))
     }
 
     /// Returns the console's URL, and how to log in.

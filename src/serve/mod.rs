@@ -5,6 +5,7 @@ mod logging;
 mod master;
 mod node;
 pub(crate) mod parent;
+mod resp;
 mod security;
 mod service_manager;
 mod signals;
@@ -94,6 +95,7 @@ pub(crate) fn run(command: Command) -> Result<(), Failure> {
             apply(&startup.common)?;
             let me = Identity::Node(startup.node);
             let security = security::load(&startup.common, me, &startup.advertise)?;
+            security::warn_about_resp_port(&startup.common.security, startup.resp_listen);
             run_multi_threaded(node::run(startup, security))
         }
         Command::Master(flags) => {

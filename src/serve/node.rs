@@ -7,6 +7,7 @@ use catena_security::Security;
 
 use super::config::backup::BackupConfig;
 use super::config::node::NodeStartup;
+use super::resp::{BoundListener, RunningListener};
 use super::service_manager::notify;
 use super::signals::StopSignals;
 use super::start_failure::{DUPLICATE_HELP, start_failure};
@@ -19,6 +20,10 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     let mut stop = StopSignals::of_daemon(security.clone())?;
     let what = format!("node {}", start.node);
     tracing::info!(advertise = start.advertise, zone = start.zone, dir = %start.common.dir.display(), "starting {what}");
+    let resp = tokio::select! {
+        bound = BoundListener::bind(&start, &security) => bound?,
+        () = stop.next() => return Ok(()),
+    };
     notify(
         Stage::Starting,
         &format!("{what} is reading its data directory"),
@@ -30,6 +35,10 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     let me = Identity::Node(start.node);
     options.http_routes = super::console(me, &start.advertise, &start.common, &security);
     options.security = security;
+    options.metrics = resp
+        .as_ref()
+        .map(BoundListener::metrics)
+        .unwrap_or_default();
     options.backup = start.backup.map(BackupConfig::open).transpose()?;
     let config = NodeConfig {
         cluster: start.common.cluster,
@@ -50,6 +59,7 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
         started = starting => started.map_err(|why| start_failure(&what, why.exit_status(), &why))?,
         () = stop.next() => return Ok(()),
     };
+    let resp = resp.map(BoundListener::start);
     tracing::info!(addr = %node.addr, http = %node.http, "{what} is listening");
     notify(
         Stage::Ready,
@@ -69,13 +79,21 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     tracing::info!("{what} is leaving its chains and shutting down");
     notify(Stage::Stopping, &format!("{what} is leaving its chains"));
     tokio::select! {
-        () = node.leave() => {}
+        () = leave(resp, &node) => {}
         why = node.failed() => return Err(fatal_failure(&what, &node, why)),
         // A second signal skips the handover.
         () = stop.next() => {}
     }
     node.shutdown().await;
     Ok(())
+}
+
+/// Hands the node's chains over, after the commands of Redis clients that need them have finished.
+async fn leave(resp: Option<RunningListener>, node: &RunningNode) {
+    if let Some(resp) = resp {
+        resp.stop().await;
+    }
+    node.leave().await;
 }
 
 fn fatal_failure(what: &str, node: &RunningNode, why: Fatal) -> Failure {

@@ -34,6 +34,23 @@ pub(super) fn load(
     Ok(security)
 }
 
+/// Logs a warning if the port for Redis clients is open to other machines without credentials.
+pub(super) fn warn_about_resp_port(config: &SecurityConfig, address: Option<SocketAddr>) {
+    let exposed = address.filter(|it| is_exposed(*it) && config.auth != AuthMode::Enforce);
+    if let Some(address) = exposed {
+        tracing::warn!(
+            "`resp_listen` is {address}, which is not on loopback, and `auth` is \"{}\": anyone \
+             who reaches this port can read and change the keys below resp/ and run scripts; see \
+             docs/operations/security.md",
+            config.auth
+        );
+    }
+}
+
+fn is_exposed(address: SocketAddr) -> bool {
+    !address.ip().to_canonical().is_loopback()
+}
+
 /// Describes what each port that is not on loopback gives to callers without credentials.
 fn exposed_ports(config: &SecurityConfig, grpc: SocketAddr, http: SocketAddr) -> Vec<String> {
     let (tls, auth) = (config.tls, config.auth);
@@ -54,7 +71,6 @@ fn exposed_ports(config: &SecurityConfig, grpc: SocketAddr, http: SocketAddr) ->
             "read this process's metrics and the cluster's status",
         ),
     ];
-    let is_exposed = |address: SocketAddr| !address.ip().to_canonical().is_loopback();
     let exposed = ports.iter().filter(|(_, address, _)| is_exposed(*address));
     exposed
         .map(|(key, address, exposure)| {

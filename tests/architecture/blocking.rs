@@ -72,6 +72,7 @@ const MAY_SPAWN: &[&str] = &[
     "master/src/runtime/admin/mod.rs",
     "master/src/runtime/subscriptions/mod.rs",
     "resp/src/store/lanes.rs",
+    "transport/src/resp/mod.rs",
 ];
 
 /// A function and its file. Imports are resolved in the paths of its calls.

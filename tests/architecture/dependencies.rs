@@ -123,6 +123,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
             "catena-bench",
             "catena-jepsen",
             "catena-daemon",
+            "catena-transport",
         ],
     ),
 ];

@@ -20,6 +20,7 @@ pub(crate) mod nodes;
 pub(crate) mod previous_release;
 mod processes;
 pub(crate) mod require;
+mod resp;
 pub(crate) mod segments;
 pub(crate) mod tools;
 mod waiting;
@@ -62,6 +63,9 @@ pub(crate) struct Process {
     pub(crate) id: u64,
     pub(crate) addr: String,
     pub(crate) http: String,
+    /// A node's address for Redis clients. Absent in the previous release.
+    #[serde(default)]
+    pub(crate) resp: Option<std::net::SocketAddr>,
     pub(crate) pid: u32,
     pub(crate) dir: PathBuf,
     pub(crate) cmd: Vec<String>,

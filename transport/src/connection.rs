@@ -50,9 +50,7 @@ impl ConnectionInfo {
         let revision = security.revision();
         let caller = security.admit(&self.presented, rule, headers)?;
         if caller.identity().is_some() {
-            let mut state = self.state.lock();
-            state.last = Some((caller.clone(), revision));
-            self.activity.mark_authenticated();
+            self.mark_authenticated(&caller, revision);
         } else if self.activity.is_on_probation() {
             let mut state = self.state.lock();
             state.anonymous_calls += 1;
@@ -62,6 +60,13 @@ impl ConnectionInfo {
             }
         }
         Ok(caller)
+    }
+
+    /// Lifts the limits of an unauthenticated connection, until `caller` is revoked.
+    pub(crate) fn mark_authenticated(&self, caller: &Caller, revision: u64) {
+        let mut state = self.state.lock();
+        state.last = Some((caller.clone(), revision));
+        self.activity.mark_authenticated();
     }
 }
 
@@ -88,7 +93,7 @@ impl Connection {
         if security.is_trusted(&presented) {
             stream.socket_mut().mark_authenticated();
         }
-        let is_counted = port == Port::Grpc && presented == Presented::Plaintext;
+        let is_counted = port != Port::Http && presented == Presented::Plaintext;
         if is_counted {
             security.metrics().plaintext_connections.inc();
         }
@@ -112,7 +117,7 @@ impl Connection {
     /// Limits the connection like a new one if its last credentials have been revoked. It then has
     /// time to deliver the refusals, and closes unless a call brings valid ones. An idle connection
     /// is checked when it receives the response to a ping.
-    fn check_revocation(&mut self) {
+    pub(crate) fn check_revocation(&mut self) {
         let (mut state, revision) = (self.state.lock(), self.security.revision());
         let is_revoked = |(caller, valid_at): &mut (Caller, u64)| {
             std::mem::replace(valid_at, revision) != revision && caller.is_revoked()

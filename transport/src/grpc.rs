@@ -155,7 +155,8 @@ impl http_body::Body for RecheckedRequest {
     }
 }
 
-fn changes(security: &Security) -> BoxStream<'static, ()> {
+/// Returns a stream that yields after each change of the table, the deny file or the certificates.
+pub(crate) fn changes(security: &Security) -> BoxStream<'static, ()> {
     let next = |mut changes: tokio::sync::watch::Receiver<()>| async move {
         changes.changed().await.ok().map(|()| ((), changes))
     };

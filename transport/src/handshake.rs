@@ -13,7 +13,7 @@ use crate::socket::Socket;
 use crate::stream::{Stream, buffered};
 
 /// The first byte of a TLS handshake record.
-const TLS_FIRST_BYTE: u8 = 0x16;
+pub(crate) const TLS_FIRST_BYTE: u8 = 0x16;
 /// The first byte of a plaintext link between nodes. HTTP/2 starts with `P`.
 pub const LINK_FIRST_BYTE: u8 = b'c';
 
@@ -22,14 +22,14 @@ pub const LINK_FIRST_BYTE: u8 = b'c';
 pub(crate) struct Handshakes {
     security: Security,
     port: Port,
-    /// One thread for all handshakes of the gRPC port, so that a flood of them cannot occupy the
+    /// One thread for all handshakes of the port, so that a flood of them cannot occupy the
     /// workers that renew leases. The HTTP port already has a thread of its own.
     thread: Option<Runtime>,
 }
 
 impl Handshakes {
     pub(crate) fn new(security: Security, port: Port) -> Self {
-        let is_needed = port == Port::Grpc && security.tls() != TlsMode::Off;
+        let is_needed = port != Port::Http && security.tls() != TlsMode::Off;
         let thread = is_needed.then(|| {
             // It needs no drivers: a socket and its timers belong to the runtime that accepted it.
             let mut builder = Builder::new_multi_thread();

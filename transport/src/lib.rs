@@ -4,6 +4,7 @@
 //! ```text
 //! listener ─▶ pool (a permit per socket) ─▶ handshake ─▶ connection
 //!          ─▶ grpc or http (access check per call) ─▶ admission (limits per call) ─▶ service
+//!          ─▶ resp (access check per connection) ─▶ service
 //! ```
 //!
 //! This crate knows nothing about what the services do.
@@ -15,6 +16,7 @@
 
 mod admission;
 mod connection;
+mod delegate;
 mod dial;
 mod dns;
 mod grpc;
@@ -23,11 +25,13 @@ mod http;
 mod keepalive;
 mod listener;
 mod pool;
+mod resp;
 mod socket;
 mod stream;
 
 pub use self::admission::{Admission, Callers, Guarded};
 pub use self::connection::Connection;
+pub use self::delegate::Delegate;
 pub use self::dial::{connect, connect_link, lazy_channel, root_cause};
 pub use self::dns::connect_tcp;
 pub use self::grpc::serve;
@@ -36,4 +40,5 @@ pub use self::http::serve_http;
 pub use self::keepalive::{Keepalive, endpoint, server};
 pub use self::listener::{Listener, bind};
 pub use self::pool::{Pool, open_files_max};
+pub use self::resp::{Login, RespConnection, RespLimits, RespService, serve_resp};
 pub use self::stream::Stream;

@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::connection::Connection;
 use crate::handshake::Handshakes;
-use crate::pool::{Pool, open_files_max};
+use crate::pool::{Pool, Slot, open_files_max};
 use crate::socket::{Activity, Lifetime, Probation, Socket};
 
 /// Connections that the kernel queues for `accept`. Beyond it a handshake is dropped and repeated
@@ -90,7 +90,7 @@ impl Listener {
             .boxed()
     }
 
-    async fn admit(&self) -> (Socket, SocketAddr) {
+    pub(crate) async fn admit(&self) -> (Socket, SocketAddr) {
         let (stream, from) = accept(&self.listener).await;
         let activity = Arc::new(Activity::new());
         let probation = match &self.unauthenticated {
@@ -103,15 +103,25 @@ impl Listener {
         let lifetime = match self.port {
             Port::Grpc => Lifetime::Opening { bytes_read: 0 },
             Port::Http => Lifetime::Http,
+            Port::Resp => Lifetime::Unlimited,
         };
         let (slot, lifetime) = match &self.overflow {
             None => (self.pool.admit(&activity).await, lifetime),
-            Some(overflow) => match self.pool.try_admit(&activity) {
+            Some(overflow) => match self.try_admit(&activity).await {
                 Some(slot) => (slot, lifetime),
                 None => (overflow.admit(&activity).await, Lifetime::Overflow),
             },
         };
         (Socket::new(stream, slot, lifetime, probation), from)
+    }
+
+    /// Takes a permit of the main pool. The overflow pool serves no Redis client, so on their port
+    /// unauthenticated connections must make room.
+    async fn try_admit(&self, activity: &Arc<Activity>) -> Option<Slot> {
+        match self.port {
+            Port::Resp => self.pool.admit_over_strangers(activity).await,
+            Port::Grpc | Port::Http => self.pool.try_admit(activity),
+        }
     }
 }
 

@@ -87,6 +87,23 @@ impl Pool {
         }
     }
 
+    /// Takes a permit, and evicts only unauthenticated connections for it. Returns `None` if
+    /// authenticated ones hold all permits.
+    pub(crate) async fn admit_over_strangers(&self, activity: &Arc<Activity>) -> Option<Slot> {
+        loop {
+            if let Some(slot) = self.try_admit(activity) {
+                return Some(slot);
+            }
+            if !self.members.lock().evict_stranger() {
+                return self.try_admit(activity);
+            }
+            let freed = Arc::clone(&self.permits).acquire_owned();
+            if let Ok(Ok(permit)) = tokio::time::timeout(EVICT_RETRY, freed).await {
+                return Some(self.slot(permit, activity));
+            }
+        }
+    }
+
     fn slot(&self, permit: OwnedSemaphorePermit, activity: &Arc<Activity>) -> Slot {
         activity.restart_clock();
         let activity = Arc::clone(activity);
@@ -106,23 +123,34 @@ impl Pool {
     /// the oldest idle connection, or else the oldest busy one. Never closes a peer's.
     fn evict(&self) {
         let members = self.members.lock();
-        let candidates = || {
-            let all = members.by_age.values();
-            all.filter(|one| !one.has_peer() && !one.is_evicted())
-        };
-        let unauthenticated = || candidates().filter(|one| one.is_on_probation());
-        let victim = if unauthenticated().next().is_some() {
-            unauthenticated()
-                .find(|one| !one.has_sent() && one.age() >= SILENT_MIN)
-                .or_else(|| unauthenticated().find(|one| one.age() >= IDLE_MIN))
-        } else {
-            candidates()
-                .find(|one| one.idle_for() >= IDLE_MIN)
-                .or_else(|| candidates().find(|one| one.age() >= BUSY_MIN))
-        };
+        if members.evict_stranger() {
+            return;
+        }
+        let idle = members.candidates().find(|one| one.idle_for() >= IDLE_MIN);
+        let victim = idle.or_else(|| members.candidates().find(|one| one.age() >= BUSY_MIN));
         if let Some(victim) = victim {
             victim.evict();
         }
+    }
+}
+
+impl Members {
+    /// Returns the connections that may be evicted, oldest first.
+    fn candidates(&self) -> impl Iterator<Item = &Arc<Activity>> {
+        let all = self.by_age.values();
+        all.filter(|one| !one.has_peer() && !one.is_evicted())
+    }
+
+    /// Closes an unauthenticated connection if one is old enough, a silent one first. Returns false
+    /// if there is none of any age.
+    fn evict_stranger(&self) -> bool {
+        let strangers = || self.candidates().filter(|one| one.is_on_probation());
+        let has_strangers = strangers().next().is_some();
+        let silent = strangers().find(|one| !one.has_sent() && one.age() >= SILENT_MIN);
+        if let Some(victim) = silent.or_else(|| strangers().find(|one| one.age() >= IDLE_MIN)) {
+            victim.evict();
+        }
+        has_strangers
     }
 }
 
@@ -173,5 +201,24 @@ mod tests {
         let [idle, stranger] = [(); 2].map(|()| try_admit().expect("a permit"));
         stranger.activity.mark_unauthenticated();
         replace(&pool, stranger, &[&idle]).await;
+    }
+
+    #[tokio::test]
+    async fn admission_over_strangers_evicts_no_authenticated_connection() {
+        let pool = Pool::new(2);
+        let new = || Arc::new(Activity::new());
+        let [idle, stranger] = [(); 2].map(|()| pool.try_admit(&new()).expect("a permit"));
+        stranger.activity.mark_unauthenticated();
+        let close = async move {
+            while !stranger.activity.is_evicted() {
+                tokio::task::yield_now().await;
+            }
+            drop(stranger);
+        };
+        let newer = new();
+        let (admitted, ()) = tokio::join!(pool.admit_over_strangers(&newer), close);
+        assert!(admitted.is_some());
+        assert!(pool.admit_over_strangers(&new()).await.is_none());
+        assert!(!idle.activity.is_evicted() && !newer.is_evicted());
     }
 }

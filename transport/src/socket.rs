@@ -153,6 +153,8 @@ pub(crate) enum Lifetime {
     Overflow,
     /// Closes after [`HTTP_LIFETIME`].
     Http,
+    /// Never closes: the pools of Redis clients keep connections idle for hours.
+    Unlimited,
 }
 
 /// The limits of a connection that has not authenticated.
@@ -230,17 +232,22 @@ impl Socket {
         probation: Option<Probation>,
     ) -> Self {
         let timeout = match lifetime {
-            Lifetime::Opening { .. } => OPENING_TIMEOUT,
-            Lifetime::Overflow => OVERFLOW_IDLE_MAX,
-            Lifetime::Http => HTTP_LIFETIME,
+            Lifetime::Opening { .. } => Some(OPENING_TIMEOUT),
+            Lifetime::Overflow => Some(OVERFLOW_IDLE_MAX),
+            Lifetime::Http => Some(HTTP_LIFETIME),
+            Lifetime::Unlimited => None,
         };
         Self {
             stream,
             slot,
             lifetime,
-            deadline: Some(Box::pin(tokio::time::sleep(timeout))),
+            deadline: timeout.map(|it| Box::pin(tokio::time::sleep(it))),
             probation,
         }
+    }
+
+    pub(crate) const fn tcp(&self) -> &TcpStream {
+        &self.stream
     }
 
     pub(crate) fn activity(&self) -> &Arc<Activity> {
@@ -315,7 +322,7 @@ impl Socket {
         while deadline.as_mut().poll(context).is_ready() {
             let left = match self.lifetime {
                 Lifetime::Overflow => OVERFLOW_IDLE_MAX.saturating_sub(activity.idle_for()),
-                Lifetime::Opening { .. } | Lifetime::Http => Duration::ZERO,
+                Lifetime::Opening { .. } | Lifetime::Http | Lifetime::Unlimited => Duration::ZERO,
             };
             if left.is_zero() {
                 return true;

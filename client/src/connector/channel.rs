@@ -49,6 +49,9 @@ impl Channel {
         self,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, transport::Error> {
+        if let Some(transport) = &self.0.dialer.connector.transport {
+            transport.authenticate(request.headers_mut());
+        }
         let mut config = None;
         if let Some(secure) = &self.0.dialer.connector.secure {
             if let Some(token) = &secure.token {

@@ -93,9 +93,9 @@ impl Dialer {
             .map_or("?", |it| it.as_str())
     }
 
-    /// Returns true if connections use TLS.
-    pub(crate) const fn is_tls(&self) -> bool {
-        self.connector.is_tls()
+    /// Returns true if a new connection may wait for a TLS handshake.
+    pub(crate) const fn may_handshake(&self) -> bool {
+        self.connector.is_tls() || self.connector.transport.is_some()
     }
 
     /// Returns a channel that connects when it is used.
@@ -105,17 +105,19 @@ impl Dialer {
 
     /// Connects, and returns the channel.
     pub(crate) async fn dial(&self) -> Result<Channel, transport::Error> {
-        let transport = match self.handshaker() {
-            Some(tls) => Box::pin(self.endpoint.connect_with_connector(tls)).await?,
-            None => Box::pin(self.endpoint.connect()).await?,
+        let transport = match (&self.connector.transport, self.handshaker()) {
+            (Some(custom), _) => custom.connect(&self.endpoint).await?,
+            (None, Some(tls)) => Box::pin(self.endpoint.connect_with_connector(tls)).await?,
+            (None, None) => Box::pin(self.endpoint.connect()).await?,
         };
         Ok(Channel::new(self.clone(), transport))
     }
 
     pub(super) fn lazy_transport(&self) -> transport::Channel {
-        match self.handshaker() {
-            Some(tls) => self.endpoint.connect_with_connector_lazy(tls),
-            None => self.endpoint.connect_lazy(),
+        match (&self.connector.transport, self.handshaker()) {
+            (Some(custom), _) => custom.lazy_channel(&self.endpoint),
+            (None, Some(tls)) => self.endpoint.connect_with_connector_lazy(tls),
+            (None, None) => self.endpoint.connect_lazy(),
         }
     }
 

@@ -5,6 +5,7 @@ mod channel;
 mod dial;
 mod reload;
 mod tls;
+mod transport;
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ pub use self::channel::Channel;
 pub(crate) use self::dial::Dialer;
 use self::reload::Reloading;
 use self::tls::Tls;
+pub use self::transport::Transport;
 use crate::Error;
 use crate::limits::HANDSHAKE_TIMEOUT;
 
@@ -39,6 +41,8 @@ use crate::limits::HANDSHAKE_TIMEOUT;
 pub struct Connector {
     /// `None` for plaintext.
     secure: Option<Arc<Secure>>,
+    /// Replaces the SDK's own way to connect and authenticate; only inside a node.
+    transport: Option<Arc<dyn Transport>>,
 }
 
 /// The settings of a connector with TLS. A token exists only here, so it cannot be sent without.
@@ -84,6 +88,7 @@ impl Connector {
         };
         Self {
             secure: Some(Arc::new(secure)),
+            transport: self.transport.clone(),
         }
     }
 

@@ -116,7 +116,7 @@ async fn run(pipe: &Arc<Pipe>, dial: &Dial) -> ConnectionEnd {
         biased;
         dialed = &mut dialing => dialed,
         // The node may be frozen, so requests go elsewhere while a slow handshake continues.
-        () = tokio::time::sleep(CONNECT_TIMEOUT), if dial.dialer.is_tls() => {
+        () = tokio::time::sleep(CONNECT_TIMEOUT), if dial.dialer.may_handshake() => {
             let why = format!("{addr}: no TLS connection within {CONNECT_TIMEOUT:?}").into();
             pipe.disconnect(&why, &why);
             dialing.await

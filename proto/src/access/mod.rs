@@ -12,7 +12,7 @@ mod token;
 
 pub use self::change::{AccessChange, AccessError};
 pub use self::identity::{Identity, Name, NameError, SessionOwner};
-pub use self::rights::{Action, Denied, Rights};
+pub use self::rights::{Action, Denied, RESP_INTERNAL_PREFIX, Rights};
 pub use self::routes::{GRPC_ROUTES, Route, Rule, grpc_route, http_rule, is_console_path};
 pub use self::table::{
     ADMIN_ROLE, AccessTable, AccessVersion, Grant, MONITOR_ROLE, Role, TABLE_BYTES_MAX, TOKENS_MAX,

@@ -13,6 +13,8 @@ use crate::batch::{Batch, Change, ChangeOp, Condition};
 use crate::op::{Command, WriteOp};
 use crate::range::KeyRange;
 
+/// The prefix of the rows in which the listeners for Redis clients keep scripts and cursors.
+pub const RESP_INTERNAL_PREFIX: &str = "resp/internal/";
 /// The part of a key that a refusal quotes.
 const QUOTED_BYTES_MAX: usize = 64;
 
@@ -72,6 +74,16 @@ impl Rights {
         }
     }
 
+    /// Returns the rights of a node that keeps the scripts and cursors of its Redis clients.
+    #[must_use]
+    pub fn resp_internal() -> Self {
+        Self::of_grants(&[&Grant {
+            prefix: Bytes::from_static(RESP_INTERNAL_PREFIX.as_bytes()),
+            read: true,
+            write: true,
+        }])
+    }
+
     /// Returns the rights of a user of `table`.
     #[must_use]
     pub fn of(user: &User, table: &AccessTable) -> Self {
@@ -112,6 +124,19 @@ impl Rights {
         self.admin
     }
 
+    /// Returns true if the caller may read or write some key.
+    #[must_use]
+    pub const fn has_grants(&self) -> bool {
+        !self.read.ranges.is_empty() || !self.write.ranges.is_empty()
+    }
+
+    /// Returns the parts of `range` that the caller may read, in ascending order.
+    #[must_use]
+    pub fn readable(&self, range: &KeyRange) -> Vec<KeyRange> {
+        let granted = self.read.ranges.iter();
+        granted.filter_map(|it| it.overlap(range)).collect()
+    }
+
     /// Checks that the grants cover every key that `action` may read or write.
     ///
     /// # Errors
@@ -138,7 +163,7 @@ impl Rights {
             },
             // A batch that only reads also runs in a session. The replica checks the owner.
             Action::Command(Command::OpenSession | Command::CloseSession(_)) => {
-                if self.read.ranges.is_empty() && self.write.ranges.is_empty() {
+                if !self.has_grants() {
                     return Err(Denied("read or write any key".to_owned()));
                 }
                 Ok(())
@@ -335,6 +360,17 @@ mod tests {
         assert_eq!(rights(&[(b"r", true, false)]).check(open), Ok(()));
     }
 
+    #[test]
+    fn the_rights_for_scripts_reach_no_database() {
+        let (rights, scripts) = (
+            Rights::resp_internal(),
+            KeyRange::prefix(RESP_INTERNAL_PREFIX.into()),
+        );
+        assert_eq!(rights.check(Action::DeleteRange(&scripts)), Ok(()));
+        assert_eq!(rights.readable(&KeyRange::all()), [scripts]);
+        assert!(!rights.is_monitor() && !rights.is_admin());
+    }
+
     fn key(len_max: usize) -> impl Strategy<Value = Vec<u8>> {
         prop::collection::vec(prop::sample::select(vec![0, 1, 0xff]), 0..=len_max)
     }
@@ -363,6 +399,11 @@ mod tests {
             }
             let range = KeyRange { start: start.into(), end: end.map(Bytes::from) };
             if !range.is_empty() {
+                let parts = rights.readable(&range);
+                for key in universe() {
+                    let is_listed = parts.iter().any(|part| part.contains(&key));
+                    prop_assert_eq!(is_listed, range.contains(&key) && is_granted(&key));
+                }
                 let all = universe().iter().filter(|key| range.contains(key)).all(is_granted);
                 prop_assert_eq!(rights.check(Action::Scan(&range)).is_ok(), all);
                 prop_assert_eq!(rights.check(Action::Watch(&range)).is_ok(), all);

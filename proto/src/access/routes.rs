@@ -10,7 +10,8 @@ pub enum Rule {
     Open,
     /// Any authenticated caller.
     Authenticated,
-    /// A user or admin, directly or through a forwarding node. The handler checks the keys.
+    /// A user or admin, directly or through a forwarding node, and a node with
+    /// [`Rights::resp_internal`]. The handler checks the keys.
     Data,
     /// As `Monitor`, and also nodes and masters, which detect duplicates and serve the console.
     Status,
@@ -35,7 +36,7 @@ impl Rule {
     pub const fn admits(self, identity: &Identity, rights: &Rights) -> bool {
         match self {
             Self::Open | Self::Authenticated => true,
-            Self::Data => !identity.is_process(),
+            Self::Data => !identity.is_process() || rights.has_grants(),
             Self::Status => identity.is_process() || rights.is_monitor(),
             Self::Monitor => rights.is_monitor(),
             Self::Admin | Self::AccessAdmin => rights.is_admin(),

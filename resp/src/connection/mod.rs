@@ -132,6 +132,8 @@ impl Connection {
             if !self.wire.input_charge.try_set(held_bytes) {
                 Box::pin(self.wait_for_memory(held_bytes)).await;
             }
+            // An idle connection must not keep its user's client open.
+            self.executor = Err(Denied(String::new()));
         }
         Ok(())
     }
@@ -157,13 +159,8 @@ impl Connection {
 
     /// Takes the user's current store, which also notices a revocation.
     fn authorize(&mut self) {
-        match (self.access.store(), &mut self.executor) {
-            (Ok(store), Ok(executor)) => executor.store = store,
-            (store, executor) => {
-                let resources = Arc::clone(&self.resources);
-                *executor = store.map(|store| Executor { store, resources });
-            }
-        }
+        let (store, resources) = (self.access.store(), Arc::clone(&self.resources));
+        self.executor = store.map(|store| Executor { store, resources });
     }
 
     fn executor(&self) -> Result<&Executor, Reply> {
@@ -201,7 +198,7 @@ impl Connection {
         match spec.handler {
             Handler::Local(Local::Auth | Local::Hello)
             | Handler::Control(Control::Quit | Control::Reset) => Ok(spec),
-            _ => self.executor().map(|_| spec),
+            _ => (self.executor().map(|_| spec)).inspect_err(|_| self.access.record_refusal()),
         }
     }
 

@@ -155,6 +155,7 @@ impl Security {
         Some(Arc::clone(match port {
             Port::Grpc => &keyring.accept_grpc,
             Port::Http => &keyring.accept_http,
+            Port::Resp => &keyring.accept_resp,
         }))
     }
 

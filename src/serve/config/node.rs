@@ -1,7 +1,10 @@
 //! Startup configuration of a node.
 
+use std::net::SocketAddr;
+
 use catena_chainnode::engine::EngineKind;
 use catena_chainnode::runtime::MEMORY_BUDGET_BYTES_MIN;
+use catena_input::address;
 use catena_input::quantity::size;
 use catena_proto::ids::NodeId;
 use catena_proto::limits::ZONE_BYTES_MAX;
@@ -39,6 +42,9 @@ pub(crate) struct NodeFlags {
     node_id: Option<u64>,
     #[command(flatten)]
     pub(crate) common: CommonFlags,
+    /// Address to listen on for Redis clients, such as 127.0.0.1:6379 [default: none]
+    #[arg(long, env = "CATENA_RESP_LISTEN", value_name = "ADDR", value_parser = address::listen)]
+    resp_listen: Option<SocketAddr>,
     /// Failure domain, such as a rack or availability zone; chains are spread over zones [default:
     /// none]
     #[arg(long, env = "CATENA_ZONE", value_name = "NAME")]
@@ -65,6 +71,8 @@ pub(crate) struct NodeStartup {
     pub(crate) node: NodeId,
     /// The address that clients and peers dial.
     pub(crate) advertise: String,
+    /// The address for Redis clients; `None` if their listener is off.
+    pub(crate) resp_listen: Option<SocketAddr>,
     /// The failure domain; empty if unset.
     pub(crate) zone: String,
     pub(crate) engine: EngineKind,
@@ -90,6 +98,16 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStartup, Failure> {
     let mut common = CommonConfig::resolve(flags.common, file.take_common(), DEFAULT_PORT)?;
     let backup = flags.backup.resolve(&mut file, &mut common.warnings)?;
     let node = NodeId::new(process_id("node_id", flags.node_id, file.node_id)?);
+    // Ignore the file's value if a flag overrides it, because its host name might not resolve.
+    let in_file = file.resp_listen.filter(|_| flags.resp_listen.is_none());
+    let resp_listen = key("resp_listen", flags.resp_listen, in_file, address::listen)?;
+    let taken = [("listen", common.listen), ("http", common.http)];
+    let is_same = |(_, addr): &&(_, SocketAddr)| resp_listen == Some(*addr) && addr.port() != 0;
+    if let Some((other, addr)) = taken.iter().find(is_same) {
+        let why = format!("{addr} is also the address of `{other}`");
+        let help = "give Redis clients a port of their own, such as 6379";
+        return Err(bad_config("resp_listen", why, help));
+    }
     let zone = flags.zone.or(file.zone.map(|zone| zone.to_string()));
     let zone = zone.unwrap_or_default();
     if zone.len() > ZONE_BYTES_MAX {
@@ -114,6 +132,7 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStartup, Failure> {
         common,
         node,
         advertise,
+        resp_listen,
         zone,
         engine: engine.unwrap_or_default(),
         memory_budget: key(
@@ -156,6 +175,9 @@ mod tests {
         assert_eq!(start.common.masters, ["m1:1", "m2:2"]);
         assert_eq!(start.engine, EngineKind::Memory);
         assert_eq!(start.common.http.port(), 7402);
+        assert_eq!(start.resp_listen, None);
+        let start = with("resp_listen = '127.0.0.1:6379'").expect("valid");
+        assert_eq!(start.resp_listen.map(|addr| addr.port()), Some(6379));
     }
 
     fn with(line: &str) -> Result<NodeStartup, Failure> {
@@ -193,6 +215,8 @@ mod tests {
             "node_id = 0",
             "dir = ''",
             "listen = 7000",
+            "resp_listen = 6379",
+            "resp_listen = '0.0.0.0:7000'",
             "log_format = 'xml'",
             &zone,
         ] {

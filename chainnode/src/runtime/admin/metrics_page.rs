@@ -40,6 +40,7 @@ pub(crate) struct MetricsContext {
     pub(crate) corruption: Arc<CorruptRows>,
     pub(crate) backup: Option<Arc<Shipper>>,
     pub(crate) watches: Arc<Watches>,
+    pub(crate) extra_metrics: Arc<Registry>,
 }
 
 /// Adds the open alarms to the registry of one scrape.
@@ -130,7 +131,7 @@ fn render(ctx: &MetricsContext) -> String {
     totals.register(&mut registry);
     sample_alarms(ctx, totals.fenced, &mut registry);
     engine_metrics::register(ctx.storage.engine.stats(), &mut registry);
-    metrics.encode() + &text(&registry)
+    metrics.encode() + &text(&registry) + &text(&ctx.extra_metrics)
 }
 
 /// Returns the route of `/metrics`.

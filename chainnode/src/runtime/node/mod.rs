@@ -85,6 +85,8 @@ pub struct NodeOptions {
     pub backup: Option<(catena_backup::BackupStore, catena_backup::ship::Options)>,
     /// Further routes of the HTTP port. Each path needs a rule in `catena_proto::access`.
     pub http_routes: axum::Router,
+    /// Further metrics for `/metrics`.
+    pub metrics: Arc<prometheus_client::registry::Registry>,
 }
 
 /// The reason why a node did not start.
@@ -255,9 +257,9 @@ impl Node {
         tasks::start_background(&parts, &configs, store, config.masters.clone());
 
         let (stop, stopping) = watch::channel(false);
-        let routes = limits.http_routes;
+        let extras = (limits.http_routes, limits.metrics);
         let health =
-            services::start_http(&parts, &configs, http_socket, routes, stopping.clone()).await?;
+            services::start_http(&parts, &configs, http_socket, extras, stopping.clone()).await?;
         let server = services::serve_grpc(&parts, configs, config.masters, grpc, health, stopping);
         let server = essential::spawn("grpc server", server);
         threads.push(tasks::start_spare_thread(&parts, options)?);

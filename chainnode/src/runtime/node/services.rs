@@ -6,6 +6,7 @@ use catena_daemon::health::Health;
 use catena_proto::errors::Reason;
 use catena_proto::{limits, wire};
 use catena_transport::{Admission, Callers};
+use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::service::Routes;
@@ -40,7 +41,7 @@ pub(super) async fn start_http(
     parts: &Components,
     configs: &Arc<ConfigStore>,
     socket: TcpListener,
-    extra_routes: axum::Router,
+    (extra_routes, extra_metrics): (axum::Router, Arc<Registry>),
     stop: watch::Receiver<bool>,
 ) -> Result<Health, StartError> {
     let probed = ReadinessContext {
@@ -64,6 +65,7 @@ pub(super) async fn start_http(
         corruption: Arc::clone(&parts.corruption),
         backup: parts.backup.clone(),
         watches: Arc::clone(&parts.watches),
+        extra_metrics,
     });
     #[cfg(feature = "testing")]
     let routes = routes.merge(crate::runtime::admin::failpoints::routes(

@@ -327,6 +327,7 @@ fn cluster(args: &LiveArgs, testbed: &Testbed) -> Result<ClusterFile, Failure> {
             id,
             addr: addresses.grpc,
             http: addresses.http,
+            resp: None,
             zone: String::new(),
         }
     };

@@ -122,6 +122,7 @@ fn cluster(args: &ScaleArgs, testbed: &Testbed) -> Result<ClusterFile, Failure> 
             id,
             addr: addresses.grpc,
             http: addresses.http,
+            resp: None,
             zone: String::new(),
         }
     };

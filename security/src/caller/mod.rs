@@ -2,6 +2,8 @@
 //!
 //! A caller keeps its proof and not its rights, so every check uses the current access table.
 
+mod login;
+
 use std::sync::{Arc, OnceLock};
 
 use catena_proto::access::{
@@ -52,9 +54,22 @@ impl Security {
         headers: &HeaderMap,
     ) -> Result<Caller, Refusal> {
         let is_tls = *presented != Presented::Plaintext;
-        let proof = proof(presented, rule, headers);
-        // One lookup gives both the identity and the decision, so that a table change in between
-        // cannot admit a caller who has no identity.
+        let (caller, principal) = self.caller(is_tls, rule, proof(presented, rule, headers));
+        if !is_tls && rule != Rule::Open {
+            self.metrics().plaintext_requests.inc();
+        }
+        caller.check_route(principal)?;
+        Ok(caller)
+    }
+
+    /// Returns an unchecked caller. One lookup gives both its identity and the principal for the
+    /// decision, so that a table change in between cannot admit a caller who has no identity.
+    fn caller(
+        &self,
+        is_tls: bool,
+        rule: Rule,
+        proof: Proof,
+    ) -> (Caller, Result<Principal, Refusal>) {
         let principal = self.authenticate(&proof);
         let identity = principal.as_ref().ok().map(|known| known.identity.clone());
         let caller = Caller(Arc::new(Call {
@@ -65,11 +80,7 @@ impl Security {
             identity,
             streamed: OnceLock::new(),
         }));
-        if !is_tls && rule != Rule::Open {
-            self.metrics().plaintext_requests.inc();
-        }
-        caller.check_route(principal)?;
-        Ok(caller)
+        (caller, principal)
     }
 
     /// Returns true if a connection may use the server's resources without valid credentials.
@@ -156,13 +167,20 @@ impl Caller {
     /// an anonymous caller is not one: that caller's next request may take another route.
     #[must_use]
     pub fn session_owner(&self) -> Option<SessionOwner> {
-        let caller = self.identity().filter(|caller| !caller.is_process());
-        caller.map(SessionOwner::of)
+        self.data_identity().map(SessionOwner::of)
+    }
+
+    /// Returns the identity under which the caller uses keys. A process's own certificate is none.
+    #[must_use]
+    pub fn data_identity(&self) -> Option<&Identity> {
+        let is_forwarded = matches!(self.0.proof, Proof::Forwarded { .. });
+        self.identity()
+            .filter(|caller| is_forwarded || !caller.is_process())
     }
 
     /// Names this caller in the metadata of a request that a node forwards. The token stays here.
     pub fn forward(&self, metadata: &mut MetadataMap) {
-        if let Some(Ok(value)) = self.identity().map(|caller| caller.to_string().parse()) {
+        if let Some(Ok(value)) = self.data_identity().map(|it| it.to_string().parse()) {
             metadata.insert(FORWARDED_FOR_HEADER, value);
         }
         if let Proof::Certificate(holder) = &self.0.proof
@@ -247,12 +265,18 @@ impl Caller {
     }
 
     fn check_route(&self, principal: Result<Principal, Refusal>) -> Result<(), Refusal> {
+        let objection = self.objection(principal);
+        objection.map_or(Ok(()), |(mode, why)| self.0.security.deny(mode, why))
+    }
+
+    /// Returns the refusal that the route's rule gives, and the mode in which it applies.
+    fn objection(&self, principal: Result<Principal, Refusal>) -> Option<(AuthMode, Refusal)> {
         let (security, rule) = (&self.0.security, self.0.rule);
         let always_needs_tls = matches!(rule, Rule::AccessAdmin | Rule::NodeOverTls);
         let mode = match rule {
-            Rule::Open => return Ok(()),
+            Rule::Open => return None,
             _ if !self.0.is_tls && (always_needs_tls || security.tls() == TlsMode::Require) => {
-                return security.deny(AuthMode::Enforce, tls_required(security.tls()));
+                return Some((AuthMode::Enforce, tls_required(security.tls())));
             }
             Rule::Node | Rule::Master if !self.0.is_tls => AuthMode::Off,
             Rule::Node | Rule::NodeOverTls | Rule::Master | Rule::AccessAdmin => AuthMode::Enforce,
@@ -261,18 +285,18 @@ impl Caller {
             }
         };
         if mode == AuthMode::Off {
-            return Ok(());
+            return None;
         }
         match principal {
-            Ok(Principal { identity, rights }) if rule.admits(&identity, &rights) => Ok(()),
+            Ok(Principal { identity, rights }) if rule.admits(&identity, &rights) => None,
             Ok(Principal { identity, .. }) => {
                 let why = format!(
                     "{identity} may not make this call: it needs {}",
                     rule.callers()
                 );
-                security.deny(mode, Refusal::new(Reason::PermissionDenied, why))
+                Some((mode, Refusal::new(Reason::PermissionDenied, why)))
             }
-            Err(refusal) => security.deny(mode, refusal),
+            Err(refusal) => Some((mode, refusal)),
         }
     }
 }

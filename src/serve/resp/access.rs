@@ -1,0 +1,94 @@
+//! The access of a Redis client to a node with TLS: its credentials select the user's store.
+
+use std::sync::{Arc, Weak};
+
+use catena_proto::access::{Action, Identity};
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::range::KeyRange;
+use catena_resp::{Access, Denied, Store};
+use catena_transport::Login;
+
+use super::stores::{Stores, UserStore};
+
+/// The credentials of one connection, and the store of its user.
+#[derive(Debug)]
+pub(super) struct UserAccess {
+    login: Login,
+    stores: Arc<Stores>,
+    /// The store that the connection used last. An idle connection must not keep it from closing.
+    last: Weak<UserStore>,
+}
+
+impl UserAccess {
+    pub(super) const fn new(login: Login, stores: Arc<Stores>) -> Self {
+        Self {
+            login,
+            stores,
+            last: Weak::new(),
+        }
+    }
+}
+
+impl Access for UserAccess {
+    fn authenticate(&mut self, user: Option<&[u8]>, password: &[u8]) -> Result<(), Denied> {
+        let authenticated = self.login.authenticate(user, password);
+        authenticated.map_err(|refusal| denied("WRONGPASS", &refusal))
+    }
+
+    fn reset(&mut self) {
+        self.login.reset();
+    }
+
+    fn store(&mut self) -> Result<Store, Denied> {
+        if let Err(refusal) = self.login.check() {
+            return Err(denied("NOAUTH", refusal));
+        }
+        let Some(user) = self.login.caller().data_identity() else {
+            return Ok(self.stores.anonymous());
+        };
+        if let Some(last) = self.last.upgrade()
+            && last.user == *user
+        {
+            return Ok(last.touch());
+        }
+        let found = self.stores.of_user(user).ok_or_else(|| {
+            let why = "UNAVAILABLE this node has reached its limit of active users: retry later, \
+                       use another node, or raise its open-file limit";
+            Denied(why.into())
+        })?;
+        self.last = Arc::downgrade(&found);
+        Ok(found.touch())
+    }
+
+    fn record_refusal(&self) {
+        self.login.record_refusal();
+    }
+
+    fn check_delete(&self, range: &KeyRange) -> Result<(), Denied> {
+        let checked = self.login.caller().authorize(Action::DeleteRange(range));
+        checked.map_err(|refusal| denied("NOAUTH", &refusal))
+    }
+
+    fn readable(&self, range: &KeyRange) -> Vec<KeyRange> {
+        self.login.caller().readable(range)
+    }
+
+    fn user(&self) -> String {
+        match self.login.caller().data_identity() {
+            Some(Identity::User(name)) => name.to_string(),
+            Some(other) => other.to_string(),
+            None => "default".into(),
+        }
+    }
+}
+
+/// Returns the reply for a refusal. `code` is the one for missing or invalid credentials.
+fn denied(code: &str, refusal: &Refusal) -> Denied {
+    let code = match refusal.reason {
+        Reason::Unauthenticated => code,
+        Reason::PermissionDenied => "NOPERM",
+        // The node has no table yet, so the credentials may be valid.
+        _ => "UNAVAILABLE",
+    };
+    Denied(format!("{code} {}", refusal.message))
+}

@@ -1,0 +1,188 @@
+//! The listener for Redis clients beside a node: connects `catena-transport`, which owns sockets and
+//! credentials, to `catena-resp`, which runs commands through the SDK.
+//!
+//! Release builds do not optimize this crate, so nothing here may run per command or per byte.
+
+mod access;
+mod metrics;
+mod stores;
+
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use catena_daemon::{data_dir, essential};
+use catena_resp::{Access, OpenAccess, Server};
+use catena_security::{Security, TlsMode};
+use catena_transport::{Login, RespConnection, RespLimits, RespService, open_files_max};
+use futures::future::BoxFuture;
+use prometheus_client::registry::Registry;
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
+
+use self::access::UserAccess;
+use self::stores::Stores;
+use super::config::common::bad_config;
+use super::config::node::NodeStartup;
+use super::start_failure::start_failure;
+use crate::cli::exit::{DaemonExit, Failure};
+
+/// Maximum connections, as in Redis. They also get at most an eighth of the file descriptors: the
+/// node's other ports may take eleven sixteenths, and the engine and the links need the rest.
+const CLIENTS_MAX: usize = 10_000;
+/// Maximum connections that are being refused. Each lasts a round trip or a TLS handshake.
+const REJECTED_MAX: usize = 64;
+/// Maximum users with a client of their own, which holds up to two connections to each node.
+const USERS_MAX: usize = 256;
+/// Time for which a busy port is tried again: a killed predecessor may still hold it.
+const BIND_TIMEOUT: Duration = Duration::from_secs(2);
+const BIND_RETRY: Duration = Duration::from_millis(20);
+/// Time for the commands in flight at a graceful stop. A command is retried for three seconds.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time for closing sessions at a graceful stop. Those that remain expire.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A listener that has its port, and accepts no connection yet.
+pub(super) struct BoundListener {
+    socket: TcpListener,
+    limits: RespLimits,
+    service: Arc<Service>,
+}
+
+/// A listener that accepts connections.
+pub(super) struct RunningListener {
+    accepting: JoinHandle<()>,
+    service: Arc<Service>,
+}
+
+#[derive(Debug)]
+struct Service {
+    server: Server,
+    security: Security,
+    stores: Arc<Stores>,
+    rejected: AtomicU64,
+}
+
+impl BoundListener {
+    /// Binds the port for Redis clients, if the node has one. Changes nothing in the data directory.
+    pub(super) async fn bind(
+        start: &NodeStartup,
+        security: &Security,
+    ) -> Result<Option<Self>, Failure> {
+        let Some(addr) = start.resp_listen else {
+            return Ok(None);
+        };
+        let failed = |why| bind_failure(start, addr, &why);
+        let socket = bind(addr).await.map_err(failed)?;
+        let addr = socket.local_addr().map_err(failed)?;
+        let files = open_files_max();
+        let limits = RespLimits {
+            clients_max: (files / 8).min(CLIENTS_MAX),
+            rejected_max: (files / 64).min(REJECTED_MAX),
+        };
+        let (clients, users) = (limits.clients_max, (files / 128).clamp(1, USERS_MAX));
+        tracing::info!(%addr, clients, users, "port for Redis clients");
+        let stores = Arc::new(Stores::new(start, security, users));
+        let service = Arc::new(Service {
+            server: Server::new(stores.internal(), addr),
+            security: security.clone(),
+            stores,
+            rejected: AtomicU64::new(0),
+        });
+        Ok(Some(Self {
+            socket,
+            limits,
+            service,
+        }))
+    }
+
+    /// Returns the metrics, which are sampled at each scrape.
+    pub(super) fn metrics(&self) -> Arc<Registry> {
+        let mut registry = Registry::with_prefix("catena_resp");
+        registry.register_collector(Box::new(metrics::Sampler(Arc::clone(&self.service))));
+        Arc::new(registry)
+    }
+
+    /// Starts accepting connections. The node must be listening.
+    pub(super) fn start(self) -> RunningListener {
+        let service = self.service;
+        let (security, served) = (&service.security, Arc::clone(&service));
+        let accepting = catena_transport::serve_resp(self.socket, self.limits, security, served);
+        RunningListener {
+            accepting: essential::spawn("resp listener", accepting),
+            service,
+        }
+    }
+}
+
+impl RunningListener {
+    /// Closes the port, and lets connections finish the commands that they have begun. Returns
+    /// within a time limit.
+    pub(super) async fn stop(self) {
+        self.accepting.abort();
+        let drained = timeout(DRAIN_TIMEOUT, self.service.server.drain()).await;
+        if drained.is_err() {
+            tracing::warn!("stopping before every Redis client has read its replies");
+        }
+        let _ = timeout(CLOSE_TIMEOUT, self.service.stores.close()).await;
+    }
+}
+
+impl RespService for Service {
+    fn serve(
+        &self,
+        connection: RespConnection,
+        from: SocketAddr,
+        login: Login,
+    ) -> BoxFuture<'static, ()> {
+        let access: Box<dyn Access> = match self.security.tls() {
+            TlsMode::Off => Box::new(OpenAccess(self.stores.anonymous())),
+            _ => Box::new(UserAccess::new(login, Arc::clone(&self.stores))),
+        };
+        self.server.serve(Box::new(connection), from, access)
+    }
+
+    fn record_rejection(&self) {
+        self.rejected.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+async fn bind(addr: SocketAddr) -> std::io::Result<TcpListener> {
+    let deadline = Instant::now() + BIND_TIMEOUT;
+    loop {
+        match catena_transport::bind(addr) {
+            Err(why) if why.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
+                sleep(BIND_RETRY).await;
+            }
+            bound => return bound,
+        }
+    }
+}
+
+fn bind_failure(start: &NodeStartup, addr: SocketAddr, why: &std::io::Error) -> Failure {
+    let dir = &start.common.dir;
+    if is_locked(dir) {
+        // The node was started twice, which has an exit status of its own.
+        let why = format!("another process is using {}", dir.display());
+        let what = format!("node {}", start.node);
+        return start_failure(&what, DaemonExit::AlreadyRunning as u8, &why);
+    }
+    let help = match why.kind() {
+        ErrorKind::AddrInUse => {
+            "stop the Redis server or other process on that port, or set \
+                                 `resp_listen` to a free port"
+        }
+        _ => "set `resp_listen` to an address of this machine, with a port above 1023",
+    };
+    let why = format!("cannot listen on {addr} for Redis clients: {why}");
+    bad_config("resp_listen", why, help)
+}
+
+/// Returns true if a process has locked the data directory. Does not create the directory.
+fn is_locked(dir: &Path) -> bool {
+    dir.join(data_dir::IDENTITY_FILE).exists() && matches!(data_dir::try_lock(dir), Ok(None))
+}

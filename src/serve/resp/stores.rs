@@ -1,0 +1,230 @@
+//! The SDK clients of the listener: one for each user, one for anonymous connections, and one for
+//! scripts and cursors.
+//!
+//! A client shows the node's certificate and names its user, so the nodes check that user's grants
+//! and no token is kept. It learns its routes from this node, and never contacts a master.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use catena_client::{Client, Connector, Options, Transport};
+use catena_proto::access::Identity;
+use catena_proto::ids::ClusterId;
+use catena_resp::Store;
+use catena_security::Security;
+use catena_transport::Delegate;
+use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tonic::codegen::http::HeaderMap;
+use tonic::transport::{Channel, Endpoint, Error};
+
+use crate::serve::config::node::NodeStartup;
+
+/// Time without a command before a user's client may make room for another's. It exceeds the time
+/// for which a write is retried, and bounds the rate at which clients are replaced.
+const IDLE_MIN: Duration = Duration::from_secs(5);
+
+/// The stores of one listener.
+#[derive(Debug)]
+pub(super) struct Stores {
+    cluster: LocalCluster,
+    anonymous: Upstream,
+    internal: Upstream,
+    users: Mutex<BTreeMap<Identity, Arc<UserStore>>>,
+    users_max: usize,
+}
+
+/// The store that all connections of one user share.
+#[derive(Debug)]
+pub(super) struct UserStore {
+    pub(super) user: Identity,
+    upstream: Upstream,
+    used_at: Mutex<Instant>,
+}
+
+/// A store, and its client once that has connected.
+#[derive(Debug)]
+struct Upstream {
+    store: Store,
+    client: Arc<Mutex<Option<Client>>>,
+}
+
+/// The cluster as this node reaches it.
+#[derive(Debug)]
+struct LocalCluster {
+    id: ClusterId,
+    /// The node's own gRPC port.
+    endpoint: SocketAddr,
+    security: Security,
+}
+
+impl Stores {
+    /// Creates the stores of a node. Each connects when it is first used.
+    pub(super) fn new(start: &NodeStartup, security: &Security, users_max: usize) -> Self {
+        let cluster = LocalCluster {
+            id: start.common.cluster,
+            endpoint: dialable(start.common.listen),
+            security: security.clone(),
+        };
+        Self::of(cluster, &Identity::Node(start.node), users_max)
+    }
+
+    fn of(cluster: LocalCluster, node: &Identity, users_max: usize) -> Self {
+        Self {
+            anonymous: cluster.upstream(None),
+            // A node that names itself as the caller has rights on the internal rows alone.
+            internal: cluster.upstream(Some(node)),
+            cluster,
+            users: Mutex::default(),
+            users_max,
+        }
+    }
+
+    /// Returns the store of connections without credentials.
+    pub(super) fn anonymous(&self) -> Store {
+        self.anonymous.store.clone()
+    }
+
+    /// Returns the store for the rows of scripts and cursors.
+    pub(super) fn internal(&self) -> Store {
+        self.internal.store.clone()
+    }
+
+    /// Returns the number of users who have a store.
+    pub(super) fn users(&self) -> usize {
+        self.users.lock().len()
+    }
+
+    /// Returns a user's store. At the limit it replaces the least recently used one, or returns
+    /// `None` if all are busy.
+    pub(super) fn of_user(&self, user: &Identity) -> Option<Arc<UserStore>> {
+        let mut users = self.users.lock();
+        if let Some(found) = users.get(user) {
+            return Some(Arc::clone(found));
+        }
+        if users.len() >= self.users_max {
+            let oldest = users.values().min_by_key(|it| *it.used_at.lock());
+            let idle = oldest.filter(|it| it.used_at.lock().elapsed() >= IDLE_MIN);
+            let evicted = Arc::clone(idle?);
+            users.remove(&evicted.user);
+            tokio::spawn(evicted.upstream.close());
+        }
+        let created = Arc::new(UserStore {
+            user: user.clone(),
+            upstream: self.cluster.upstream(Some(user)),
+            used_at: Mutex::new(Instant::now()),
+        });
+        users.insert(user.clone(), Arc::clone(&created));
+        Some(created)
+    }
+
+    /// Closes the sessions of all stores.
+    pub(super) async fn close(&self) {
+        let users = std::mem::take(&mut *self.users.lock());
+        let all = users.values().map(|it| &it.upstream);
+        let all = all.chain([&self.anonymous, &self.internal]);
+        join_all(all.map(Upstream::close)).await;
+    }
+}
+
+impl UserStore {
+    /// Returns the store, and records that it is in use.
+    pub(super) fn touch(&self) -> Store {
+        *self.used_at.lock() = Instant::now();
+        self.upstream.store.clone()
+    }
+}
+
+impl Upstream {
+    /// Closes the client's sessions. Its connections close with the last clone of the store.
+    fn close(&self) -> impl Future<Output = ()> + use<> {
+        let client = self.client.lock().take();
+        async move {
+            if let Some(client) = client {
+                Box::pin(client.close()).await;
+            }
+        }
+    }
+}
+
+impl LocalCluster {
+    fn upstream(&self, caller: Option<&Identity>) -> Upstream {
+        let transport = NodeTransport(Delegate::new(&self.security, caller));
+        let connector = Connector::with_transport(Arc::new(transport));
+        let options = Options {
+            cluster: Some(self.id),
+            ..Store::client_options()
+        };
+        let (endpoint, client) = (self.endpoint.to_string(), Arc::<Mutex<_>>::default());
+        let connected = Arc::clone(&client);
+        let store = Store::new(Box::new(move || {
+            let connecting = connector.connect_boxed(endpoint.clone(), options.clone());
+            let connected = Arc::clone(&connected);
+            Box::pin(async move {
+                let client = connecting.await?;
+                *connected.lock() = Some(client.clone());
+                Ok(client)
+            })
+        }));
+        Upstream { store, client }
+    }
+}
+
+/// Returns the address at which this machine reaches a port that listens on `addr`.
+fn dialable(addr: SocketAddr) -> SocketAddr {
+    match addr {
+        _ if !addr.ip().is_unspecified() => addr,
+        SocketAddr::V4(_) => (Ipv4Addr::LOCALHOST, addr.port()).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::LOCALHOST, addr.port()).into(),
+    }
+}
+
+struct NodeTransport(Delegate);
+
+impl Transport for NodeTransport {
+    fn lazy_channel(&self, endpoint: &Endpoint) -> Channel {
+        self.0.lazy_channel(endpoint)
+    }
+
+    fn connect(&self, endpoint: &Endpoint) -> BoxFuture<'static, Result<Channel, Error>> {
+        self.0.connect(endpoint)
+    }
+
+    fn authenticate(&self, headers: &mut HeaderMap) {
+        self.0.name_caller(headers);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_store_of_an_idle_user_makes_room_for_another() {
+        let identity = |text: &str| text.parse::<Identity>().expect("an identity");
+        let cluster = LocalCluster {
+            id: ClusterId::new(1),
+            endpoint: (Ipv4Addr::LOCALHOST, 1).into(),
+            security: Security::default(),
+        };
+        let stores = Stores::of(cluster, &identity("node/1"), 2);
+        let of = |user| stores.of_user(&identity(user));
+        let [alice, bob] = ["user/alice", "user/bob"].map(|user| of(user).expect("room"));
+        assert!(Arc::ptr_eq(&alice, &of("user/alice").expect("cached")));
+        assert!(of("user/carol").is_none());
+
+        for store in [&alice, &bob] {
+            *store.used_at.lock() -= IDLE_MIN;
+        }
+        alice.touch();
+        let evicted = Arc::downgrade(&bob);
+        drop(bob);
+        assert!(of("user/carol").is_some());
+        assert!(evicted.upgrade().is_none());
+        assert!(of("user/bob").is_none());
+        assert_eq!(stores.users(), 2);
+    }
+}

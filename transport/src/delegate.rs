@@ -1,0 +1,50 @@
+//! Connections on which a node sends requests of its own making for a user, to any node.
+
+use catena_proto::access::{FORWARDED_FOR_HEADER, Identity};
+use catena_security::{Peer, Security};
+use futures::future::BoxFuture;
+use tonic::codegen::http::{HeaderMap, HeaderValue};
+use tonic::transport::{Channel, Endpoint, Error};
+
+use crate::dial;
+
+/// A node acting for one caller. It shows the node's certificate and names the caller, as a
+/// forwarded call does, so the receiver checks that caller's grants.
+#[derive(Clone, Debug)]
+pub struct Delegate {
+    security: Security,
+    /// `None` for an anonymous caller.
+    caller: Option<HeaderValue>,
+}
+
+impl Delegate {
+    /// Creates the delegate of `caller`, or of anonymous callers.
+    #[must_use]
+    pub fn new(security: &Security, caller: Option<&Identity>) -> Self {
+        Self {
+            security: security.clone(),
+            caller: caller.and_then(|caller| caller.to_string().parse().ok()),
+        }
+    }
+
+    /// Returns a channel that connects when it is used.
+    #[must_use]
+    #[inline(never)]
+    pub fn lazy_channel(&self, endpoint: &Endpoint) -> Channel {
+        dial::lazy_channel(endpoint, &self.security, Peer::AnyNode)
+    }
+
+    /// Connects. The box keeps HTTP/2 and TLS in this crate, which release builds optimize.
+    #[inline(never)]
+    pub fn connect(&self, endpoint: &Endpoint) -> BoxFuture<'static, Result<Channel, Error>> {
+        let (endpoint, security) = (endpoint.clone(), self.security.clone());
+        Box::pin(async move { dial::connect(&endpoint, &security, Peer::AnyNode).await })
+    }
+
+    /// Names the caller in the headers of a call.
+    pub fn name_caller(&self, headers: &mut HeaderMap) {
+        if let Some(caller) = &self.caller {
+            headers.insert(FORWARDED_FOR_HEADER, caller.clone());
+        }
+    }
+}
