@@ -43,7 +43,7 @@ services:
   init:
     <<: *tool
     build: .
-    command: ["init", "host1", "host2", "host3", "--backup-store", "/var/backups/catena"]
+    command: ["init", "host1", "host2", "host3", "--backup-store", "/var/backups/catena", "--resp-port", "6379"]
     network_mode: none
     volumes:
       - cluster:/srv/catena

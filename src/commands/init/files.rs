@@ -207,8 +207,10 @@ fn master_config(plan: &Plan, machine: &Machine, id: u64) -> String {
 }
 
 fn node_config(plan: &Plan, machine: &Machine, id: u64) -> String {
-    let own =
-        line("zone", machine.zone.as_deref()) + &line("backup_store", plan.backup_store.as_deref());
+    let resp = plan.resp_port.map(|it| SocketAddr::new(machine.listen, it));
+    let own = line("resp_listen", resp.map(|addr| addr.to_string()))
+        + &line("zone", machine.zone.as_deref())
+        + &line("backup_store", plan.backup_store.as_deref());
     let gap = if own.is_empty() { "" } else { "\n" };
     common_config(plan, machine, &Identity::Node(NodeId::new(id)), NODE_PORT) + gap + &own
 }

@@ -32,6 +32,7 @@ Examples:
   catena init db1 db2 db3 --backup-store s3://acme/catena
   catena init 10.0.0.1,10.0.0.2,10.0.0.3 --zones a,b,c --split-keys g,p
   catena init db{1..9}.example.com --masters m1,m2,m3 --shards 32 --dir prod
+  catena init db1 db2 db3 --resp-port 6379
   catena init $(cat hosts.txt) --output json")]
 pub(crate) struct Args {
     /// DNS names or IP addresses of the machines that run a node, separated by spaces or commas.
@@ -68,6 +69,9 @@ pub(crate) struct Args {
     /// none]
     #[arg(long, value_name = "URL")]
     snapshot_store: Option<String>,
+    /// Let every node serve Redis clients on this port, usually 6379 [default: off]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    resp_port: Option<u16>,
     /// Listen on IPv6 as well as IPv4, for names that resolve to IPv6 addresses
     #[arg(long)]
     ipv6: bool,
@@ -88,6 +92,7 @@ struct InitLine<'a> {
     replicas: u32,
     shards: usize,
     endpoints: Vec<String>,
+    resp_endpoints: Vec<String>,
     hosts: Vec<HostLine<'a>>,
     warnings: &'a [String],
     steps: &'a [steps::Step],
@@ -132,6 +137,7 @@ pub(crate) fn run(args: &Args, output: &mut Output) -> Result<(), Failure> {
         replicas: plan.replicas,
         shards: plan.shards,
         endpoints: plan.endpoints(),
+        resp_endpoints: plan.resp_port.map(|it| plan.nodes(it)).unwrap_or_default(),
         hosts: hosts.collect(),
         warnings: &warnings,
         steps: &steps,

@@ -52,6 +52,8 @@ pub(super) struct Plan {
     pub(super) settings: Settings,
     pub(super) backup_store: Option<String>,
     pub(super) snapshot_store: Option<String>,
+    /// The nodes' port for Redis clients, if they have one.
+    pub(super) resp_port: Option<u16>,
     /// The validity period of the certificates; `None` for a cluster without TLS.
     pub(super) valid_for: Option<Duration>,
 }
@@ -79,6 +81,7 @@ impl Plan {
             settings: settings_file::read(args.settings.as_deref())?,
             backup_store: store("--backup-store", args.backup_store.as_deref())?,
             snapshot_store: store("--snapshot-store", args.snapshot_store.as_deref())?,
+            resp_port: resp_port(args.resp_port)?,
             valid_for: (!args.plaintext).then_some(args.valid_for),
         })
     }
@@ -245,6 +248,19 @@ fn masters(given: Option<&str>, hosts: &[Host], zones: &[String]) -> Result<Vec<
     Ok(chosen.iter().map(|at| hosts[*at].clone()).collect())
 }
 
+/// Returns the port for Redis clients, which must not be one of a node's or master's other ports.
+fn resp_port(given: Option<u16>) -> Result<Option<u16>, Failure> {
+    let taken = [NODE_PORT, NODE_PORT + 1, MASTER_PORT, MASTER_PORT + 1];
+    match given {
+        Some(port) if taken.contains(&port) => Err(Failure::usage(
+            format!("--resp-port {port}"),
+            "the nodes or masters already use this port",
+            "choose another, such as 6379",
+        )),
+        _ => Ok(given),
+    }
+}
+
 /// Returns the URL of a store. It is not opened, because only the hosts need access to it.
 fn store(flag: &str, given: Option<&str>) -> Result<Option<String>, Failure> {
     let Some(given) = given else { return Ok(None) };
@@ -304,6 +320,13 @@ mod tests {
             assert_eq!(warnings.len(), usize::from(!warning.is_empty()), "{line}");
             assert!(warnings.concat().contains(warning), "{line}: {warnings:?}");
         }
+    }
+
+    #[test]
+    fn redis_clients_get_a_port_of_their_own_and_only_on_request() {
+        assert_eq!(plan("a").resp_port, None);
+        assert_eq!(plan("a --resp-port 6379").resp_port, Some(6379));
+        assert!(resp_port(Some(NODE_PORT + 1)).is_err());
     }
 
     #[test]

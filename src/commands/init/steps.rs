@@ -17,7 +17,7 @@ const HOSTS_NAMED_MAX: usize = 7;
 /// One step for the operator.
 #[derive(Debug, Serialize)]
 pub(super) struct Step {
-    /// The stable name: `copy`, `stores`, `start`, `check`, `monitor` or `backup`.
+    /// The stable name: `copy`, `stores`, `start`, `check`, `redis`, `monitor` or `backup`.
     name: &'static str,
     text: String,
     /// The hosts on which to run the commands; empty for this machine.
@@ -67,6 +67,7 @@ pub(super) fn of(plan: &Plan) -> Vec<Step> {
             "catena put greeting hello".into(),
         ],
     ));
+    steps.extend(redis_step(plan));
     let token = path(plan, &format!("{PROMETHEUS}/{PROMETHEUS_TOKEN}"));
     let add_user = format!("catena user add prometheus --role monitor --save-token {token}");
     let (scheme, first) = match plan.is_secure() {
@@ -87,6 +88,29 @@ pub(super) fn of(plan: &Plan) -> Vec<Step> {
         steps.push(here("backup", text, vec![list]));
     }
     steps
+}
+
+/// Returns the step that connects a Redis client, if the nodes have a port for them.
+fn redis_step(plan: &Plan) -> Option<Step> {
+    let (port, host) = (plan.resp_port?, plan.machines.first()?.host.as_str());
+    let connect = format!("redis-cli -h {host} -p {port}");
+    let commands = if plan.is_secure() {
+        let token = path(plan, "redis.token");
+        let ca = path(plan, &format!("{CERTS}/ca.pem"));
+        vec![
+            "catena role add redis --read-write resp/0/".into(),
+            format!("catena user add redis --role redis --save-token {token}"),
+            format!("REDISCLI_AUTH=\"$(cat {token})\" {connect} --tls --cacert {ca} incr visits"),
+        ]
+    } else {
+        vec![format!("{connect} incr visits")]
+    };
+    Some(Step {
+        name: "redis",
+        text: "Connect a Redis client, to any node:".into(),
+        hosts: Vec::new(),
+        commands,
+    })
 }
 
 /// Returns the step that gives the daemons access to the stores, if there are any.

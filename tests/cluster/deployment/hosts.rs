@@ -46,7 +46,7 @@ fn the_printed_steps_lead_to_a_secured_cluster_that_survives_a_restart() {
     };
     let [hosts @ .., operator] = NAMES.map(|name| network.machine(name, name));
     let line = format!(
-        "catena init {} --split-keys m --output json",
+        "catena init {} --split-keys m --resp-port 6379 --output json",
         HOSTS.join(" ")
     );
     let init = operator.shell(&line).ended(0).json();
@@ -87,6 +87,12 @@ fn the_printed_steps_lead_to_a_secured_cluster_that_survives_a_restart() {
 
     admin(&(commands(&init, "monitor").concat() + " --timeout 60s")).ended(0);
     scrape(&operator);
+    if operator.shell("command -v redis-cli").status == 0 {
+        let counted = admin(&commands(&init, "redis").join(" &&\n")).ended(0);
+        assert_eq!(counted.text().lines().last(), Some("1"), "{counted:?}");
+    } else {
+        require::skip("redis", "redis-cli is not on PATH");
+    }
 
     drop(daemons);
     let _daemons = start(&hosts, systemctl);
