@@ -143,6 +143,11 @@ impl SecureCluster {
         format!("{}:{}", self.host, Self::port(process) + 1)
     }
 
+    /// Returns a node's address for Redis clients.
+    pub(crate) fn resp(&self, node: &str) -> String {
+        format!("{}:{}", self.host, Self::port(node) + 100)
+    }
+
     fn port(process: &str) -> usize {
         7500 + 2 * NODES.iter().position(|node| *node == process).unwrap_or(3)
     }
@@ -179,6 +184,7 @@ impl SecureCluster {
             .arg(self.path(process))
             .arg("--snapshot-store")
             .arg(format!("file://{}", self.path("snapshots").display()))
+            .env("CATENA_RESP_LISTEN", self.resp(process))
             .envs([("CATENA_TLS", "require"), ("CATENA_AUTH", "enforce")])
             .env("CATENA_TLS_CERT", self.path(&format!("{process}.pem")))
             .env("CATENA_TLS_KEY", self.path(&format!("{process}.key")))

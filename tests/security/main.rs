@@ -9,6 +9,8 @@
 
 #[path = "../harness/mod.rs"]
 mod harness;
+#[path = "../resp/wire.rs"]
+mod wire;
 
 mod certificates;
 mod client;
@@ -17,6 +19,7 @@ mod console;
 mod errors;
 mod grants;
 mod readiness;
+mod resp;
 mod revocation;
 mod routes;
 mod tools;

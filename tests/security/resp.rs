@@ -1,0 +1,346 @@
+//! Redis clients: TLS, `AUTH`, grants, revocation and the modes.
+
+use std::net::TcpStream;
+
+use rustls::{ClientConnection, StreamOwned};
+
+use crate::client::Credentials;
+use crate::cluster::{MASTER, NODES, SecureCluster, YEAR, expired};
+use crate::harness::wait_until;
+use crate::wire::{self, Value, encode};
+
+type Connection = wire::Connection<StreamOwned<ClientConnection, TcpStream>>;
+
+/// Reads a key that the call does not declare.
+const READ_ARGUMENT: &str = "return redis.call('GET', ARGV[1])";
+
+impl SecureCluster {
+    fn redis(&self, node: &str, credentials: &Credentials) -> Connection {
+        // The port ignores ALPN.
+        let stream = credentials.stream(&self.resp(node), b"any");
+        Connection::over(stream.expect("the port accepts"))
+    }
+
+    fn plaintext_redis(&self, node: &str) -> wire::Connection {
+        wire::Connection::open(self.resp(node).parse().expect("an address"))
+    }
+
+    #[track_caller]
+    fn logged_in(&self, node: &str, token: &str) -> Connection {
+        let mut connection = self.redis(node, &self.anonymous());
+        assert_eq!(connection.call(&["AUTH", token]), Value::ok());
+        connection
+    }
+
+    fn denials(&self, node: &str) -> i64 {
+        self.metric(node, "access_denied_total").expect("a metric")
+    }
+
+    /// Restarts every process in other modes.
+    fn restart_in(&mut self, tls: &str, auth: &str) {
+        let all = || [MASTER].into_iter().chain(NODES);
+        all().for_each(|process| self.kill(process));
+        let modes = [("CATENA_TLS", tls), ("CATENA_AUTH", auth)];
+        all().for_each(|process| self.spawn_with(process, &modes));
+        self.wait_serving();
+    }
+}
+
+/// Returns all keys that `SCAN` lists.
+fn scan(connection: &mut Connection) -> Value {
+    let (mut cursor, mut keys) = ("0".to_owned(), Vec::new());
+    loop {
+        let page = connection.call(&["SCAN", &cursor, "COUNT", "1"]);
+        cursor = page.items()[0].text();
+        keys.extend_from_slice(page.items()[1].items());
+        if cursor == "0" {
+            return Value::Array(keys);
+        }
+    }
+}
+
+#[test]
+fn only_valid_credentials_over_tls_log_in() {
+    let cluster = SecureCluster::start();
+    let node = NODES[0];
+    let mut silent = cluster.redis(node, &cluster.anonymous());
+    assert!(silent.run("PING").is_error("NOAUTH"));
+    let token = cluster.add_user("alice", "--read-write resp/");
+
+    let before = cluster.denials(node);
+    let mut plaintext = cluster.plaintext_redis(node);
+    let refusal = plaintext.call(&["AUTH", &token]);
+    refusal.expect_error("ERR this port requires TLS");
+    assert!(plaintext.is_closed());
+    let mut client = cluster.redis(node, &cluster.anonymous());
+    client.run("GET key").expect_error("NOAUTH");
+    let unknown = format!("catena_{}", "0".repeat(64));
+    for words in [
+        &["AUTH", "hunter2"][..],
+        &["AUTH", &unknown],
+        &["AUTH", "bob", &token],
+        &["AUTH", &token, "alice"],
+        &["HELLO", "3", "AUTH", "bob", &token],
+    ] {
+        let refusal = client.call(words).expect_error("WRONGPASS");
+        assert!(!refusal.contains(&token) && !refusal.contains("hunter2"));
+    }
+    assert_eq!(cluster.denials(node), before + 7);
+
+    for words in [
+        &["AUTH", &token][..],
+        &["AUTH", "alice", &token],
+        &["AUTH", "default", &token],
+        &["HELLO", "3", "AUTH", "alice", &token],
+    ] {
+        assert!(!client.call(words).is_error(""), "{}", words.len());
+        // A failure keeps the user.
+        client.run("AUTH hunter2").expect_error("WRONGPASS");
+        assert_eq!(client.run("SET key 1"), Value::ok());
+        assert!(client.run("CLIENT INFO").text().contains("user=alice"));
+        assert_eq!(client.run("RESET"), Value::simple("RESET"));
+        client.run("GET key").expect_error("NOAUTH");
+    }
+
+    // A login is no refusal, and lifts the limit on bytes for the command that follows it.
+    let before = cluster.denials(node);
+    let mut client = cluster.redis(node, &cluster.anonymous());
+    let large = encode(&["SET", "large", &"x".repeat(200_000)]);
+    client.send_raw(&[encode(&["AUTH", &token]), large].concat());
+    assert_eq!([client.read(), client.read()], [Value::ok(), Value::ok()]);
+    assert_eq!(cluster.denials(node), before);
+
+    let old = cluster.issue_by(&cluster.ca, "user/alice", expired());
+    for (credentials, reply) in [
+        (cluster.holder("user/alice"), "1"),
+        (cluster.holder("admin/root"), "1"),
+        (cluster.holder("user/nobody"), "NOAUTH the user nobody"),
+        (cluster.holder("node/2"), "NOPERM node/2 may not"),
+        (cluster.anonymous().certificate(old), "NOAUTH the client"),
+    ] {
+        let replied = cluster.redis(node, &credentials).run("GET key").text();
+        assert!(replied.starts_with(reply), "{replied}");
+    }
+
+    // New connections get a reloaded certificate, here one of another CA that the node trusts.
+    let (ca, ca_files) = crate::cluster::new_ca(crate::cluster::CLUSTER);
+    cluster.write("ca.pem", &(cluster.read("ca.pem") + &ca_files.cert_pem));
+    let validity = catena_security::issue::Validity::from_now(YEAR);
+    cluster.install(node, &cluster.issue_by(&ca, node, validity));
+    wait_until("the new certificate is in use", || {
+        let stream = Credentials::trusting(ca_files.cert_pem.clone());
+        let mut stream = stream.stream(&cluster.resp(node), b"any").expect("open");
+        stream.conn.complete_io(&mut stream.sock).is_ok()
+    });
+
+    assert!(silent.is_closed(), "it never logged in");
+    assert_eq!(client.run("STRLEN large"), Value::Integer(200_000));
+    let log = cluster.read(&format!("{node}.log"));
+    assert!(log.contains("the token belongs to another user"));
+    assert!(!log.contains(&token) && !log.contains("hunter2"));
+}
+
+#[test]
+fn every_command_has_the_rights_of_its_own_user() {
+    let cluster = SecureCluster::start();
+    let grants = [
+        ("owner", "--read-write resp/0/"),
+        ("reader", "--read resp/0/"),
+        ("tenant", "--read-write resp/0/a: --read resp/0/c:"),
+        ("other", "--read-write orders/"),
+    ];
+    let tokens = grants.map(|(name, grants)| cluster.add_user(name, grants));
+    let log_in = |token: &String| cluster.logged_in(NODES[1], token);
+    let [mut owner, mut reader, mut tenant, mut other] = tokens.each_ref().map(log_in);
+    assert_eq!(owner.run("MSET a:1 1 b:1 secret c:1 3 d:1 4"), Value::ok());
+
+    for line in ["GET b:1", "SET b:1 x", "INCR n", "EXISTS b:1", "FLUSHDB"] {
+        other.run(line).expect_error("NOPERM");
+    }
+    assert_eq!(other.run("KEYS *"), Value::bulks(&[]));
+    assert_eq!(reader.run("GET b:1"), Value::bulk("secret"));
+    for line in [
+        "SET b:1 x",
+        "DEL b:1",
+        "GETDEL b:1",
+        "EXPIRE b:1 1",
+        "FLUSHDB",
+    ] {
+        reader.run(line).expect_error("NOPERM");
+    }
+
+    let visible = Value::bulks(&["a:1", "c:1"]);
+    assert_eq!(tenant.run("KEYS *"), visible);
+    assert_eq!(scan(&mut tenant), visible);
+    assert_eq!(tenant.run("DBSIZE"), Value::Integer(2));
+    for line in [
+        "MGET a:1 b:1",
+        "MSET a:1 x b:1 x",
+        "COPY b:1 a:2",
+        "RENAME a:1 c:2",
+        "WATCH b:1",
+        "FLUSHDB",
+    ] {
+        tenant.run(line).expect_error("NOPERM");
+    }
+    for forbidden in ["GET b:1", "SET c:1 x"] {
+        for line in ["MULTI", "SET a:1 x", forbidden] {
+            assert!(!tenant.run(line).is_error(""));
+        }
+        tenant.run("EXEC").expect_error("NOPERM");
+    }
+    // The owner of one database cannot begin to empty them all.
+    owner.run("FLUSHALL").expect_error("NOPERM");
+
+    // Scripts need no grant of their own, and lend none.
+    let sha = other.call(&["SCRIPT", "LOAD", READ_ARGUMENT]).text();
+    let mut elsewhere = cluster.logged_in(NODES[2], &tokens[2]);
+    let mut read = |key| elsewhere.call(&["EVALSHA", &sha, "0", key]);
+    assert_eq!(read("a:1"), Value::bulk("1"));
+    assert!(read("b:1").expect_error("").contains("NOPERM"));
+    let write = "redis.call('SET', 'a:1', 'x') return redis.call('SET', 'b:1', 'x')";
+    let refusal = tenant.call(&["EVAL", write, "0"]).expect_error("");
+    assert!(refusal.contains("NOPERM"), "{refusal}");
+    let unchanged = Value::bulks(&["1", "secret", "3", "4"]);
+    assert_eq!(owner.run("MGET a:1 b:1 c:1 d:1"), unchanged);
+
+    // Commands on a hot key share commits, but never with those of another user.
+    const COUNT: usize = 200;
+    for connection in [&mut owner, &mut reader, &mut tenant] {
+        connection.send_raw(&encode(&["INCR", "a:hot"]).repeat(COUNT));
+    }
+    let mut counts = Vec::new();
+    for _ in 0..COUNT {
+        counts.extend([owner.read().integer(), tenant.read().integer()]);
+        reader.read().expect_error("NOPERM");
+    }
+    counts.sort_unstable();
+    assert_eq!(counts, Vec::from_iter(1..=2 * COUNT as i64));
+
+    // Another login on the same connection changes the rights.
+    assert_eq!(owner.call(&["AUTH", &tokens[1]]), Value::ok());
+    owner.run("FLUSHDB").expect_error("NOPERM");
+    assert_eq!(owner.call(&["AUTH", &tokens[0]]), Value::ok());
+    assert_eq!(owner.run("FLUSHDB"), Value::ok());
+    assert_eq!(reader.run("DBSIZE"), Value::Integer(0));
+}
+
+#[test]
+fn a_node_that_names_a_node_as_its_caller_reaches_only_the_scripts() {
+    use catena_proto::access::FORWARDED_FOR_HEADER;
+    use catena_proto::wire::PutRequest;
+
+    let cluster = SecureCluster::start();
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let may_put = |credentials: &Credentials, key: &'static str| {
+        let request = PutRequest {
+            key: key.into(),
+            ..PutRequest::default()
+        };
+        // Two of the three nodes forward it to the head.
+        NODES.map(|node| {
+            let put = async {
+                credentials
+                    .kv(&cluster.addr(node))
+                    .put(request.clone())
+                    .await
+            };
+            runtime.block_on(put).is_ok()
+        })
+    };
+    let as_node = |holder| {
+        cluster
+            .holder(holder)
+            .header(FORWARDED_FOR_HEADER, "node/1")
+    };
+    assert_eq!(may_put(&as_node("node/1"), "resp/internal/a"), [true; 3]);
+    assert_eq!(may_put(&as_node("node/1"), "resp/0/a"), [false; 3]);
+    for credentials in [as_node(MASTER), cluster.holder("node/1")] {
+        assert_eq!(may_put(&credentials, "resp/internal/a"), [false; 3]);
+    }
+}
+
+#[test]
+fn revocation_reaches_open_connections_and_outlasts_the_masters() {
+    let mut cluster = SecureCluster::start();
+    let node = NODES[2];
+    let alice = cluster.add_user("alice", "--read-write resp/0/");
+    let old = cluster.add_user("bob", "--read-write resp/0/");
+    let new = cluster.admin("user token add bob");
+    let [mut with_old, mut idle, mut with_new, mut of_alice] =
+        [&old, &old, &new, &alice].map(|token| cluster.logged_in(node, token));
+    let issued = cluster.issue("user/bob");
+    let [certificate, _] = cluster.install("bob", &issued);
+    let mut with_certificate = cluster.redis(node, &cluster.anonymous().certificate(issued));
+    for connection in [&mut with_old, &mut with_certificate, &mut of_alice] {
+        assert_eq!(connection.run("SET key 1"), Value::ok());
+    }
+
+    // All of bob's connections share one client, but each has its own credentials.
+    cluster.admin("user token revoke bob --oldest");
+    with_old.run("GET key").expect_error("NOAUTH the token");
+    assert_eq!(with_certificate.run("GET key"), Value::bulk("1"));
+    cluster.admin(&format!("cert revoke {certificate}"));
+    let refusal = with_certificate.run("GET key");
+    refusal.expect_error("NOAUTH the certificate");
+    assert_eq!(with_new.run("GET key"), Value::bulk("1"));
+    assert_eq!(with_old.call(&["AUTH", &new]), Value::ok());
+
+    cluster.admin("role revoke alice --write resp/0/");
+    of_alice.run("SET key 2").expect_error("NOPERM");
+    cluster.admin("role revoke alice --read resp/0/");
+    assert_eq!(of_alice.run("KEYS *"), Value::bulks(&[]));
+    cluster.admin("role grant alice --read-write resp/0/");
+    assert_eq!(of_alice.run("INCR key"), Value::Integer(2));
+
+    cluster.kill(MASTER);
+    assert!(idle.is_closed(), "a revoked connection needs no command");
+    assert_eq!(with_old.run("GET key"), Value::bulk("2"));
+    NODES.into_iter().for_each(|node| cluster.kill(node));
+    NODES.into_iter().for_each(|node| cluster.spawn(node));
+    cluster.wait_serving();
+    let mut client = cluster.logged_in(node, &alice);
+    assert_eq!(client.run("INCR key"), Value::Integer(3));
+    let replied = client.call(&["EVAL", READ_ARGUMENT, "0", "key"]);
+    assert_eq!(replied, Value::bulk("3"));
+    client.call(&["AUTH", &old]).expect_error("WRONGPASS");
+    cluster.write("deny", "user/alice\n");
+    let deny_file = cluster.path(node).join("deny.txt");
+    std::fs::rename(cluster.path("deny"), deny_file).expect("moved");
+    wait_until("the deny file applies", || {
+        client.run("GET key").is_error("NOAUTH")
+    });
+}
+
+#[test]
+fn the_other_modes_refuse_no_command() {
+    let mut cluster = SecureCluster::start();
+    let (node, token) = (NODES[0], cluster.add_user("alice", "--read resp/0/a"));
+    let modes = [("require", "off"), ("dial", "audit"), ("accept", "off")];
+    for (tls, auth) in modes {
+        cluster.restart_in(tls, auth);
+        let denials = |cluster: &SecureCluster| NODES.map(|it| cluster.denials(it)).iter().sum();
+        let mut plaintext = cluster.plaintext_redis(node);
+        if tls == "require" {
+            plaintext
+                .run("GET b")
+                .expect_error("ERR this port requires");
+        } else {
+            let refusal = plaintext.call(&["AUTH", &token]);
+            refusal.expect_error("WRONGPASS a token is accepted only over TLS");
+            assert_eq!(plaintext.run("SET b 1"), Value::ok(), "{tls}");
+        }
+        let anonymous = cluster.redis(node, &cluster.anonymous());
+        let [alice, stranger] = [&token, "hunter2"].map(|it| cluster.logged_in(node, it));
+        for mut connection in [anonymous, alice, stranger] {
+            let before: i64 = denials(&cluster);
+            assert_eq!(connection.run("SET b 2"), Value::ok(), "{tls} {auth}");
+            assert_eq!(connection.run("KEYS *"), Value::bulks(&["b"]));
+            let replied = connection.call(&["EVAL", READ_ARGUMENT, "0", "b"]);
+            assert_eq!(replied, Value::bulk("2"));
+            assert_eq!(denials(&cluster) > before, auth == "audit", "{tls} {auth}");
+        }
+    }
+    let logs = NODES.map(|node| cluster.read(&format!("{node}.log")));
+    assert!(logs.concat().contains("user/alice has no grant to write"));
+}
