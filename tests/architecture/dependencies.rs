@@ -104,6 +104,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
         "bench",
         &["catena-platform", "catena-proto", "catena-client"],
     ),
+    ("catena-gateway", "examples/gateway", &["catena-client"]),
     (
         "catena",
         ".",
@@ -121,6 +122,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
             "catena-console",
             "catena-resp",
             "catena-bench",
+            "catena-gateway",
             "catena-jepsen",
             "catena-daemon",
             "catena-transport",

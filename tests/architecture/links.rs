@@ -6,6 +6,7 @@ use crate::{assert_none, repository};
 
 fn pages() -> Vec<String> {
     let mut pages = repository::files("docs", "md");
+    pages.extend(repository::files("examples", "md"));
     pages.extend(["README.md", "CHANGELOG.md", "CONTRIBUTING.md"].map(str::to_owned));
     pages
 }
@@ -88,6 +89,8 @@ fn links_and_paths_in_the_manual_resolve() {
         broken.extend(
             missing_files(&page, &roots)
                 .iter()
+                // The README of an example names files relative to itself.
+                .filter(|it| !repository::root().join(&path).with_file_name(it).exists())
                 .map(|it| format!("{path}: {it}")),
         );
     }

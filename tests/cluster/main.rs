@@ -29,6 +29,7 @@ mod deletion;
 mod deployment;
 mod dev;
 mod duplicates;
+mod gateway;
 mod identity;
 mod idle_clients;
 mod inputs;
