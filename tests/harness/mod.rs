@@ -464,8 +464,15 @@ impl Drop for Cluster {
             let _ = child.kill();
             let _ = child.wait();
         }
-        signal(self.dev.id(), Signal::TERM);
-        let ended = poll_until(|| !matches!(self.dev.try_wait(), Ok(None)));
+        // A second signal makes `dev` kill its children, which saves the 1.5 s of their graceful
+        // shutdown. It still removes its temporary directory.
+        let ended = poll_until(|| {
+            let is_running = matches!(self.dev.try_wait(), Ok(None));
+            if is_running {
+                signal(self.dev.id(), Signal::TERM);
+            }
+            !is_running
+        });
         if !ended {
             let _ = self.dev.kill();
             let _ = self.dev.wait();
