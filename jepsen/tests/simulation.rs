@@ -3,12 +3,13 @@
 #![allow(
     clippy::disallowed_methods,
     missing_docs,
-    reason = "a test reads its scripts"
+    reason = "a test reads its scripts and starts threads"
 )]
 
 use std::ops::Range;
 
 use catena_jepsen::sim::{ConfigSource, Fault, Faults, Setup, Summary, Trace, run, simulate};
+use parking_lot::Mutex;
 
 fn setup(config_source: ConfigSource, steps: u64) -> Setup {
     Setup {
@@ -17,14 +18,30 @@ fn setup(config_source: ConfigSource, steps: u64) -> Setup {
     }
 }
 
+/// Runs the seeds on all cores, because one test would otherwise run alone for over a minute.
 fn assert_passes(seeds: Range<u64>, setup: &Setup) -> Summary {
-    match run(seeds, setup) {
-        Ok(summary) => summary,
-        Err(failure) => {
-            let failure = failure.shrunk();
-            panic!("{failure}\n{}", failure.details());
+    let count = seeds.end - seeds.start;
+    let (seeds, summary) = (Mutex::new(seeds), Mutex::new(Summary::default()));
+    let next_seed = || seeds.lock().next();
+    let work = || {
+        while let Some(seed) = next_seed() {
+            let outcome = simulate(seed, setup).unwrap_or_else(|failure| {
+                // Stop the other threads.
+                *seeds.lock() = 0..0;
+                let failure = failure.shrunk();
+                panic!("{failure}\n{}", failure.details());
+            });
+            summary.lock().record(&outcome);
         }
-    }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(work);
+        }
+    });
+    let summary = summary.into_inner();
+    assert_eq!(summary.seeds, count);
+    summary
 }
 
 #[test]
@@ -69,7 +86,7 @@ fn only_the_selected_faults_are_injected() {
         faults,
         ..Setup::new(800)
     };
-    let summary = assert_passes(0..20, &setup);
+    let summary = run(0..20, &setup).unwrap_or_else(|failure| panic!("{failure}"));
     let kinds: Vec<Fault> = summary.faults.into_keys().collect();
     assert_eq!(kinds, [Fault::Crash, Fault::Pause]);
 }

@@ -163,33 +163,40 @@ fn wait_applied(cluster: &Cluster) {
 
 #[test]
 fn a_corrupt_row_is_never_served_and_is_repaired_from_a_peer() {
+    // Each role waits for two passes of the scrub, 5 s apart, so they run side by side.
+    std::thread::scope(|scope| {
+        for role in ["head", "middle", "tail"] {
+            scope.spawn(move || corrupt_rows_are_repaired(role));
+        }
+    });
+}
+
+fn corrupt_rows_are_repaired(role: &str) {
     const REPAIRED: &str = "catena_rows_repaired_total";
     let cluster = Cluster::start(&[]);
     let contents = Contents::write(&cluster, "d/", KEYS);
     wait_applied(&cluster);
-    for role in ["head", "middle", "tail"] {
-        let id = cluster.with_role(1, role);
-        // Reads may reach these rows before the scrub does.
-        for no in 0..20 {
-            corrupt_row(&cluster, id, &format!("d/{no:06}"), None);
-        }
-        contents.check(&cluster);
-        wait_until("all corrupt rows are repaired", || {
-            metric(&cluster, id, REPAIRED) == 20
-        });
-        // No client reads this row, so only the scrub can find it.
-        corrupt_row(&cluster, id, "d/000150", None);
-        wait_until("the scrub has repaired the row", || {
-            metric(&cluster, id, REPAIRED) == 21
-        });
-        assert_eq!(metric(&cluster, id, "catena_rows_damaged"), 0);
-        // The head evaluates an append against its own copy of the row.
-        let appended = cluster.run(&["append", "d/000150", "!"]).ended(0);
-        assert!(appended.stderr.is_empty(), "{appended:?}");
-        let put = ["put", "d/000150", "d/ value 150"];
-        cluster.run(&put).ended(0);
-        wait_applied(&cluster);
+    let id = cluster.with_role(1, role);
+    // Reads may reach these rows before the scrub does.
+    for no in 0..20 {
+        corrupt_row(&cluster, id, &format!("d/{no:06}"), None);
     }
+    contents.check(&cluster);
+    wait_until(&format!("the {role} has repaired all corrupt rows"), || {
+        metric(&cluster, id, REPAIRED) == 20
+    });
+    // No client reads this row, so only the scrub can find it.
+    corrupt_row(&cluster, id, "d/000150", None);
+    wait_until(&format!("the {role}'s scrub has repaired the row"), || {
+        metric(&cluster, id, REPAIRED) == 21
+    });
+    assert_eq!(metric(&cluster, id, "catena_rows_damaged"), 0);
+    // The head evaluates an append against its own copy of the row.
+    let appended = cluster.run(&["append", "d/000150", "!"]).ended(0);
+    assert!(appended.stderr.is_empty(), "{appended:?}");
+    let put = ["put", "d/000150", "d/ value 150"];
+    cluster.run(&put).ended(0);
+    wait_applied(&cluster);
     contents.check(&cluster);
 }
 

@@ -24,6 +24,8 @@ const END_HEADERS: u8 = 4;
 const HALF_OPEN: usize = 200;
 /// The time to wait for a response to malformed input; none is required.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
+/// The threads that share one node's inputs. Most inputs wait out [`RESPONSE_TIMEOUT`].
+const SENDERS: usize = 8;
 /// The maximum bytes of a response to read.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
@@ -247,14 +249,17 @@ fn malformed_bytes_on_both_ports_cause_at_most_an_error() {
         "no response to a valid call: {good:?}"
     );
     std::thread::scope(|scope| {
-        for node in &cluster.ready().nodes {
+        let nodes = cluster.ready().nodes.iter();
+        for (node, sender) in nodes.flat_map(|node| (0..SENDERS).map(move |no| (node, no))) {
             scope.spawn(move || {
                 let mut garbage = Garbage(SEED + node.id);
-                for bytes in malformed_calls(&mut garbage) {
-                    send(&node.addr, &bytes);
+                let calls = malformed_calls(&mut garbage);
+                for bytes in calls.iter().skip(sender).step_by(SENDERS) {
+                    send(&node.addr, bytes);
                 }
-                for bytes in malformed_requests(&mut garbage) {
-                    send(&node.http, &bytes);
+                let requests = malformed_requests(&mut garbage);
+                for bytes in requests.iter().skip(sender).step_by(SENDERS) {
+                    send(&node.http, bytes);
                 }
             });
         }

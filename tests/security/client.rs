@@ -154,6 +154,8 @@ pub(crate) fn reason<T>(result: &Result<T, Status>) -> Option<Reason> {
 
 pub(crate) fn socket(addr: &str) -> io::Result<std::net::TcpStream> {
     let socket = std::net::TcpStream::connect(addr)?;
+    // Otherwise a request after a TLS handshake waits 40 ms for a delayed ACK.
+    socket.set_nodelay(true)?;
     socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
     socket.set_write_timeout(Some(WAIT_TIMEOUT))?;
     Ok(socket)
