@@ -240,15 +240,20 @@ impl Report {
             unknown,
         } = self.outcomes;
         let mut text = format!(
-            "{}\n  model {}, {} keys, {ok} operations ok, {failed} failed, {unknown} unknown\n",
+            "{}\n  model {}, {}, {} ok, {failed} failed, {unknown} unknown\n",
             self.verdict().name(),
             self.model,
-            self.keys,
+            counted(self.keys, "key", "keys"),
+            counted(ok, "operation", "operations"),
         );
         if self.reads_not_checked > 0 {
             text += &format!(
-                "  {} scans and watches were not checked\n",
-                self.reads_not_checked
+                "  {} not checked\n",
+                counted(
+                    self.reads_not_checked,
+                    "scan or watch was",
+                    "scans and watches were"
+                )
             );
         }
         for violation in &self.violations {
@@ -257,8 +262,8 @@ impl Report {
         }
         if self.violations_not_shown > 0 {
             text += &format!(
-                "\n{} more keys are not linearizable\n",
-                self.violations_not_shown
+                "\n{} not linearizable\n",
+                counted(self.violations_not_shown, "more key is", "more keys are")
             );
         }
         for undecided in &self.undecided {
@@ -303,4 +308,10 @@ pub(super) fn outcome_text(outcome: &Outcome) -> String {
         Outcome::Failed => "failed".to_owned(),
         Outcome::Unknown => "unknown".to_owned(),
     }
+}
+
+/// Formats a count with the words that agree with it.
+fn counted(count: impl std::fmt::Display, one: &str, many: &str) -> String {
+    let count = count.to_string();
+    format!("{count} {}", if count == "1" { one } else { many })
 }
