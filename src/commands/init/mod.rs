@@ -108,8 +108,29 @@ struct HostLine<'a> {
     listen: IpAddr,
 }
 
+/// Refuses `--split-keys g p`, in which `p` would silently become a host. Shards and hosts are hard
+/// to change later. The parsed arguments no longer show the order of the words.
+fn refuse_spaced_keys() -> Result<(), Failure> {
+    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
+    let mut words = words.skip_while(|word| word != "--split-keys").skip(1);
+    match (words.next(), words.next()) {
+        (Some(key), Some(next)) if !key.contains(',') && !next.starts_with('-') => {
+            Err(Failure::usage(
+                format!("--split-keys {key} {next}"),
+                format!("{next:?} could be a key or a host"),
+                format!(
+                    "separate keys with commas: --split-keys {key},{next}; before a host, write \
+                     --split-keys={key}"
+                ),
+            ))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Runs `catena init`.
 pub(crate) fn run(args: &Args, output: &mut Output) -> Result<(), Failure> {
+    refuse_spaced_keys()?;
     let plan = Plan::new(args)?;
     let (steps, warnings) = (steps::of(&plan), plan.warnings());
     let text = steps::describe(&plan, &steps);

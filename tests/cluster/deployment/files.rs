@@ -112,6 +112,8 @@ fn bad_input_is_refused_before_anything_is_written() {
         ("a b --zones x", "1 zones for 2 hosts"),
         ("a b --zones x,", "printable"),
         ("a --split-keys p,g", "ascending"),
+        ("a b --split-keys g p", "--split-keys g,p"),
+        ("--split-keys g p a b", "--split-keys=g"),
         (&format!("a --split-keys {}", "k".repeat(5000)), "longer"),
         ("a --settings missing.toml", "missing.toml"),
         ("a --backup-store backups", "relative"),
@@ -123,5 +125,8 @@ fn bad_input_is_refused_before_anything_is_written() {
         assert!(refused.stderr.contains(expected), "{refused:?}");
         assert!(!refused.stderr.contains("secret"), "{refused:?}");
         assert_eq!(scratch.path().read_dir().expect("listed").count(), 0);
+    }
+    for (no, keys) in ["--split-keys=g", "--split-keys g,p"].iter().enumerate() {
+        catena(scratch.path(), &format!("init {keys} a b --dir {no}")).ended(0);
     }
 }
