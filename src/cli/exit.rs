@@ -158,9 +158,21 @@ impl Failure {
         };
         let help = error.security().filter(|_| !error.is_unknown());
         let help = help.and_then(security_help).unwrap_or(error.help());
+        let (why, help) = match error {
+            // The SDK has no cause of its own for nodes that respond but know no route.
+            catena_client::Error::Failed(catena_client::Cause::Unreachable(why))
+                if why.starts_with("the chain that holds the ") =>
+            {
+                (
+                    format!("{why}: the cluster is not bootstrapped, or the nodes have no config"),
+                    "try again later; `catena status` shows what the cluster is waiting for",
+                )
+            }
+            _ => (error.to_string(), help),
+        };
         Self {
             retryable: error.is_retryable(),
-            ..Self::new(exit, error.code(), what, error.to_string(), help)
+            ..Self::new(exit, error.code(), what, why, help)
         }
     }
 

@@ -108,6 +108,12 @@ fn status_says_what_a_new_cluster_waits_for() {
     let mut site = Site::new(2);
     site.start("node", 1, "");
     site.wait_output("status", "waiting: no master responds");
+    let mut refused = String::new();
+    wait_until("`put` reaches the node", || {
+        refused = site.run("put k v --timeout 300ms").ended(5).stderr;
+        refused.contains("is not known yet")
+    });
+    assert!(refused.contains("is not bootstrapped"), "{refused}");
     site.start("master", 2, LAYOUT);
     let missing = format!("master 1 at {}1:7501 is missing", site.prefix);
     let text = site.wait_output("status", &missing);
