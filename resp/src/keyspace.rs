@@ -21,6 +21,11 @@ pub(crate) struct Database(u8);
 
 impl Database {
     pub(crate) fn new(index: i64) -> Result<Self, Reply> {
+        if i32::try_from(index).is_err() {
+            // The text is Redis's.
+            let why = "ERR value is out of range, value must between -2147483648 and 2147483647";
+            return Err(Reply::error(why));
+        }
         let index = u8::try_from(index).ok().filter(|index| *index < DATABASES);
         index
             .map(Self)

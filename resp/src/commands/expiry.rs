@@ -32,10 +32,8 @@ impl Conditions {
                 "gt" => it.gt = true,
                 "lt" => it.lt = true,
                 _ => {
-                    return Err(Reply::error(format!(
-                        "ERR Unsupported option {}",
-                        quoted(option)
-                    )));
+                    let why = format!("ERR Unsupported option {}", quoted(option));
+                    return Err(Reply::error(why.trim_end_matches(['\r', '\n'])));
                 }
             }
         }

@@ -2,6 +2,10 @@
 
 /// Returns true if `pattern` matches all of `text`. The cost is at most the product of the lengths.
 pub(crate) fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
+    // Redis matches the empty key with a single star, but not with several.
+    if text.is_empty() {
+        return matches!(pattern, b"" | b"*");
+    }
     // Only the last star needs a retry: it can absorb whatever an earlier one could.
     let mut retry = None;
     while let [byte, after @ ..] = text {
@@ -70,6 +74,7 @@ mod tests {
             ("a\\*", "a*", "ab"),
             ("a[b", "ab", "a["),
             ("", "", "a"),
+            ("**", "a", ""),
             (&stars, &("a".repeat(50) + "b"), &"a".repeat(200)),
         ] {
             let (pattern, matching) = (pattern.as_bytes(), matching.as_bytes());
