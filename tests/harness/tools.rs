@@ -12,7 +12,8 @@ use super::require::skip;
 pub(crate) fn python() -> Option<Command> {
     let dir = installed("python-clients", "python")?;
     let mut python = Command::new(dir.join("bin/python"));
-    // Keeps compiled files out of the source tree.
+    // Caches compiled modules, which take seconds to compile, outside the source tree.
+    python.env_remove("PYTHONDONTWRITEBYTECODE");
     python.env("PYTHONPYCACHEPREFIX", dir.join("pycache"));
     Some(python)
 }
