@@ -54,6 +54,7 @@ impl ClientContext {
         let request = wire::OpenSessionRequest {
             header: Some(self.header().into()),
             shard_id: chain.shard.get(),
+            key: Bytes::new(),
         };
         let mut kv = node.kv();
         let response = unary_call(node, until, kv.open_session(timed(request, until))).await?;

@@ -1627,10 +1627,14 @@ pub struct SessionRef {
     /// 0 to 1023. Use a different slot for each concurrent write.
     #[prost(uint32, tag = "2")]
     pub slot: u32,
-    /// At least 1, and higher for each new write in the slot. Start at a random number: after `catena
-    /// chain recover`, two clients can hold the same session ID.
+    /// At least 1, and higher for each new write in the slot. Start at the random number that
+    /// `OpenSession` returns: after `catena chain recover`, two clients can hold the same session ID.
     #[prost(uint64, tag = "3")]
     pub request_no: u64,
+    /// The session's shard. If set, a `Kv` write to a key of another shard fails with INVALID. There,
+    /// the same `session_id` may belong to another client.
+    #[prost(uint64, tag = "4")]
+    pub shard_id: u64,
 }
 impl ::prost::Name for SessionRef {
     const NAME: &'static str = "SessionRef";
@@ -1730,6 +1734,10 @@ pub struct GetManyRequest {
     /// Allows a stale read. If absent, the read is linearizable.
     #[prost(message, optional, tag = "3")]
     pub stale: ::core::option::Option<Stale>,
+    /// Returns only as many rows as fit in a response of 4 MiB, and at least one. Request the
+    /// remaining keys in another call. Nodes before 0.3 ignore it.
+    #[prost(bool, tag = "4")]
+    pub allow_partial: bool,
 }
 impl ::prost::Name for GetManyRequest {
     const NAME: &'static str = "GetManyRequest";
@@ -1743,7 +1751,8 @@ impl ::prost::Name for GetManyRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetManyResponse {
-    /// One entry per requested key, in request order.
+    /// One entry per requested key, in request order. With `allow_partial`, the last keys may have
+    /// none.
     #[prost(message, repeated, tag = "1")]
     pub rows: ::prost::alloc::vec::Vec<GetResponse>,
 }
@@ -2243,7 +2252,8 @@ impl ::prost::Name for ScanRow {
         "/catena.v1.ScanRow".into()
     }
 }
-/// One page of a scan: up to 10,000 rows and about 1 MiB, read atomically from one shard.
+/// One page of a scan: up to 10,000 rows and about 1 MiB, read atomically from one shard. A larger
+/// row has a page of its own.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ScanResponse {
     #[prost(message, repeated, tag = "1")]
@@ -2296,6 +2306,11 @@ pub struct WatchRequest {
     /// at the first such change.
     #[prost(bool, tag = "7")]
     pub appends_known: bool,
+    /// Keeps each response within 4 MiB, unless one new value cannot fit. The changes of a large batch
+    /// then span several responses (see `WatchResponse.partial`), and a change has no `previous` if
+    /// the two do not fit together. Nodes before 0.3 ignore it.
+    #[prost(bool, tag = "8")]
+    pub allow_partial: bool,
 }
 impl ::prost::Name for WatchRequest {
     const NAME: &'static str = "WatchRequest";
@@ -2336,10 +2351,15 @@ pub struct WatchResponse {
     /// The position to resume from after this message.
     #[prost(message, optional, tag = "1")]
     pub position: ::core::option::Option<WatchPosition>,
-    /// Ordered by `seq`; changes with the same `seq` are never split across messages. An empty list is
-    /// a progress notification, sent about once a second.
+    /// Ordered by `seq`. Changes with the same `seq` are in one message, unless `partial` is set. An
+    /// empty list is a progress notification, sent about once a second.
     #[prost(message, repeated, tag = "2")]
     pub changes: ::prost::alloc::vec::Vec<WatchChange>,
+    /// Only with `allow_partial`: all `changes` have one `seq`, and the next message has more of them.
+    /// `position` is still before that `seq`, so a watch that resumes from it receives these changes
+    /// again.
+    #[prost(bool, tag = "3")]
+    pub partial: bool,
 }
 impl ::prost::Name for WatchResponse {
     const NAME: &'static str = "WatchResponse";
@@ -2388,9 +2408,12 @@ pub struct OpenSessionRequest {
     /// Optional.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<RequestHeader>,
-    /// From `Routes`, or from the `shard_id` of an earlier response.
+    /// From `Routes`, or from the `shard_id` of an earlier response. Set either this or `key`.
     #[prost(uint64, tag = "2")]
     pub shard_id: u64,
+    /// Selects the shard that holds this key. It need not exist. Nodes before 0.3 need `shard_id`.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub key: ::prost::bytes::Bytes,
 }
 impl ::prost::Name for OpenSessionRequest {
     const NAME: &'static str = "OpenSessionRequest";
@@ -2409,6 +2432,9 @@ pub struct OpenSessionResponse {
     /// Valid in this shard only.
     #[prost(uint64, tag = "2")]
     pub session_id: u64,
+    /// The request ID for the session's first write. Add 1 to its `request_no` for each further write.
+    #[prost(message, optional, tag = "3")]
+    pub session: ::core::option::Option<SessionRef>,
 }
 impl ::prost::Name for OpenSessionResponse {
     const NAME: &'static str = "OpenSessionResponse";
@@ -3117,6 +3143,10 @@ pub mod kv_client {
     /// to wait before a retry. A failed condition is not an error: see `Outcome`.
     ///
     /// Nodes honor the gRPC deadline. The default is 5 seconds and the maximum 10 minutes.
+    ///
+    /// gRPC clients accept responses of up to 4 MiB by default. Set `allow_partial` in `GetMany` and
+    /// `Watch` to stay within that. A response then exceeds it only for a row whose key and value have
+    /// more than 4,194,176 bytes together, or for a `Batch` whose `reads` return about 4 MiB or more.
     #[derive(Debug, Clone)]
     pub struct KvClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -3418,8 +3448,8 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("catena.v1.Kv", "Watch"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Opens a session in one shard, for exactly-once retries of writes: see `SessionRef`. A session
-        /// is closed after ten idle minutes, or earlier if the shard needs the capacity.
+        /// Opens a session in the shard of a key, for exactly-once retries of writes: see `SessionRef`. A
+        /// session is closed after ten idle minutes, or earlier if the shard needs the capacity.
         pub async fn open_session(
             &mut self,
             request: impl tonic::IntoRequest<super::OpenSessionRequest>,
@@ -3578,8 +3608,8 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::WatchRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
-        /// Opens a session in one shard, for exactly-once retries of writes: see `SessionRef`. A session
-        /// is closed after ten idle minutes, or earlier if the shard needs the capacity.
+        /// Opens a session in the shard of a key, for exactly-once retries of writes: see `SessionRef`. A
+        /// session is closed after ten idle minutes, or earlier if the shard needs the capacity.
         async fn open_session(
             &self,
             request: tonic::Request<super::OpenSessionRequest>,
@@ -3611,6 +3641,10 @@ pub mod kv_server {
     /// to wait before a retry. A failed condition is not an error: see `Outcome`.
     ///
     /// Nodes honor the gRPC deadline. The default is 5 seconds and the maximum 10 minutes.
+    ///
+    /// gRPC clients accept responses of up to 4 MiB by default. Set `allow_partial` in `GetMany` and
+    /// `Watch` to stay within that. A response then exceeds it only for a row whose key and value have
+    /// more than 4,194,176 bytes together, or for a `Batch` whose `reads` return about 4 MiB or more.
     #[derive(Debug)]
     pub struct KvServer<T> {
         inner: Arc<T>,

@@ -54,6 +54,12 @@ pub const LINK_FRAME_BYTES_MAX: usize = LINK_FRAME_BYTES_TARGET + GROUP_BYTES_MA
 pub const PIPE_FRAME_BYTES_MAX: usize = 256 << 10;
 /// Maximum size of a unary request or response in bytes: one batch and its envelope.
 pub const UNARY_BYTES_MAX: usize = RECORD_BYTES_MAX + (64 << 10);
+/// The largest message that gRPC libraries receive by default, in bytes. Responses that can be
+/// split stay within it.
+pub const STOCK_RESPONSE_BYTES_MAX: usize = 4 << 20;
+/// Maximum size of a row's key and value that fits in any response of
+/// [`STOCK_RESPONSE_BYTES_MAX`]. The rest is for tags, lengths, versions and positions.
+pub const STOCK_ROW_BYTES_MAX: usize = STOCK_RESPONSE_BYTES_MAX - 128;
 /// Maximum number of nested messages, strings and byte strings in one request. Each takes as little
 /// as two bytes on the wire and about 250 in memory. No pipe frame or batch within the other limits
 /// reaches it.
@@ -217,11 +223,19 @@ const EFFECT_OVERHEAD_BYTES_MAX: usize = 1 + 2 + 4 + 10 + 14;
 const _: () = assert!(BATCH_OPS_MAX * EFFECT_OVERHEAD_BYTES_MAX + 128 < RECORD_OVERHEAD_BYTES_MAX);
 const _: () = assert!(EXPIRY_BATCH_KEYS_MAX <= BATCH_OPS_MAX && BATCH_OPS_MAX <= u16::MAX as usize);
 const _: () = assert!(EXPIRY_BATCH_KEYS_MAX * KEY_BYTES_MAX <= BATCH_BYTES_MAX);
-/// Maximum wire overhead per condition or change: tags, lengths and numbers.
+/// Maximum wire overhead per condition, change or row: tags, lengths and numbers.
 const WIRE_OP_OVERHEAD_BYTES_MAX: usize = 48;
 const _: () =
     assert!(BATCH_BYTES_MAX + BATCH_OPS_MAX * WIRE_OP_OVERHEAD_BYTES_MAX + 1024 < UNARY_BYTES_MAX);
 const _: () = assert!(WATCH_BATCH_BYTES_TARGET < UNARY_BYTES_MAX);
+const _: () = assert!(
+    SCAN_PAGE_BYTES_MAX + SCAN_PAGE_ROWS_MAX * WIRE_OP_OVERHEAD_BYTES_MAX < STOCK_ROW_BYTES_MAX,
+    "a page of several rows fits in a stock client's limit"
+);
+const _: () = assert!(
+    NODES_MAX * (ADDR_BYTES_MAX + 3) < STOCK_RESPONSE_BYTES_MAX,
+    "the response to `ListNodes` fits in a stock client's limit"
+);
 const _: () = assert!(CALLS_BYTES_MAX > UNARY_BYTES_MAX);
 const _: () = assert!(CALLS_PER_CONNECTION_MAX >= WATCHES_PER_NODE_MAX);
 const _: () = assert!(PIPE_RESPONSES_BYTES_MAX > PIPE_FRAME_BYTES_MAX);

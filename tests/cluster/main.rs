@@ -55,5 +55,6 @@ mod service_manager;
 mod sessions;
 mod snapshot_store;
 mod startup;
+mod stock_grpc;
 mod upgrades;
 mod watch;

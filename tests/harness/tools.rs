@@ -52,11 +52,26 @@ pub(crate) fn redis_suite() -> Option<PathBuf> {
     Some(dir)
 }
 
+/// Returns the `grpcurl` that `.ci/run tools` installs, or the one in `PATH`.
+#[track_caller]
+pub(crate) fn grpcurl() -> Option<PathBuf> {
+    let runs = |path: &PathBuf| Command::new(path).arg("-version").output().is_ok();
+    let programs = [tools_dir().join("grpcurl/bin/grpcurl"), "grpcurl".into()];
+    let found = programs.into_iter().find(runs);
+    if found.is_none() {
+        skip("grpcurl", "run .ci/run tools");
+    }
+    found
+}
+
+fn tools_dir() -> PathBuf {
+    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent();
+    target.expect("the target directory").join("ci-tools")
+}
+
 #[track_caller]
 fn installed(requirement: &str, name: &str) -> Option<PathBuf> {
-    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent();
-    let dir = target.expect("the target directory").join("ci-tools");
-    let dir = dir.join(name);
+    let dir = tools_dir().join(name);
     if !dir.join("installed").exists() {
         skip(
             requirement,

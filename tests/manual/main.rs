@@ -15,5 +15,6 @@ mod cli;
 mod generated;
 mod grpc;
 mod metrics;
+mod python;
 mod settings;
 mod tutorial;

@@ -286,7 +286,7 @@ async fn a_session_serves_only_its_owner_also_after_a_restart() {
         .kv(&addrs[0])
         .open_session(wire::OpenSessionRequest {
             shard_id,
-            header: None,
+            ..Default::default()
         })
         .await;
     let session_id = opened.expect("opened").into_inner().session_id;
@@ -295,6 +295,7 @@ async fn a_session_serves_only_its_owner_also_after_a_restart() {
             session_id,
             slot: 0,
             request_no,
+            shard_id,
         }),
         key: "b/x".into(),
         by: 1,

@@ -21,7 +21,10 @@ use crate::client::{Authenticated, Credentials};
 use crate::cluster::{CLUSTER, MASTER, NODES, SecureCluster, YEAR, expired, new_ca};
 
 const PAGE: &str = "docs/reference/access-rules.md";
-const REFLECTION: &str = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
+const REFLECTION: [&str; 2] = [
+    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+];
 
 /// The identity that a set of credentials must be taken for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +63,7 @@ const fn admitted(rule: Rule) -> &'static [Kind] {
 
 /// Returns each gRPC path, and true if its response is a stream.
 fn grpc_methods() -> BTreeSet<(String, bool)> {
-    let mut methods = BTreeSet::from([(REFLECTION.to_owned(), true)]);
+    let mut methods = BTreeSet::from(REFLECTION.map(|path| (path.to_owned(), true)));
     for set in [wire::DESCRIPTORS, tonic_health::pb::FILE_DESCRIPTOR_SET] {
         for file in FileDescriptorSet::decode(set).expect("descriptors").file {
             for service in &file.service {

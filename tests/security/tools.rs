@@ -1,7 +1,6 @@
 //! Standard tools against a secured cluster: `openssl` as the CA, `grpcurl`, `curl` and Python's
 //! `grpcio`.
 
-use std::path::Path;
 use std::process::Command;
 
 use crate::cluster::{CLUSTER, MASTER, NODES, SecureCluster};
@@ -63,12 +62,8 @@ fn grpcurl_curl_and_python_connect_with_tokens_and_certificates() {
         format!("authorization: Bearer {token}"),
     );
 
-    let installed = Path::new(env!("CARGO_TARGET_TMPDIR")).join("../ci-tools/grpcurl/bin/grpcurl");
-    if let Some(grpcurl) = find(
-        "grpcurl",
-        &[&installed.to_string_lossy(), "grpcurl"],
-        &["-version"],
-    ) {
+    if let Some(grpcurl) = crate::harness::tools::grpcurl() {
+        let grpcurl = grpcurl.to_string_lossy();
         let get = |flags: &[&str]| {
             let call = ["-d", r#"{"key": "YS8x"}"#, &addr, "catena.v1.Kv/Get"];
             run(&cluster, &grpcurl, &[flags, &call].concat())

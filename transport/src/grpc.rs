@@ -32,16 +32,26 @@ pub fn serve(
 ) -> BoxFuture<'static, Result<(), Error>> {
     let auth = wire::auth_server::AuthServer::new(AuthService(security.clone()));
     let mut routes = routes.add_service(auth);
-    let reflection = tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(wire::DESCRIPTORS)
-        .build_v1();
-    match reflection {
-        Ok(reflection) => routes = routes.add_service(reflection),
-        Err(why) => tracing::warn!(%why, "cannot start gRPC reflection; continuing without it"),
+    match (reflection().build_v1(), reflection().build_v1alpha()) {
+        (Ok(v1), Ok(v1alpha)) => routes = routes.add_service(v1).add_service(v1alpha),
+        (Err(why), _) | (_, Err(why)) => {
+            tracing::warn!(%why, "cannot start gRPC reflection; continuing without it");
+        }
     }
     let routes = routes.prepare();
     let incoming = incoming.map(Ok::<_, std::io::Error>);
     Box::pin(server.serve_with_incoming_shutdown(Gate { routes, security }, incoming, stop))
+}
+
+/// Returns a builder for either version of reflection. Many clients know only v1alpha, and tools
+/// need the `google.rpc` types to print the details of an error.
+fn reflection() -> tonic_reflection::server::Builder<'static> {
+    tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(wire::DESCRIPTORS)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+        .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
+        .register_encoded_file_descriptor_set(tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET)
+        .register_encoded_file_descriptor_set(tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET)
 }
 
 #[derive(Clone, Debug)]

@@ -32,7 +32,7 @@ mod stream;
 pub use self::admission::{Admission, Callers, Guarded};
 pub use self::connection::Connection;
 pub use self::delegate::Delegate;
-pub use self::dial::{connect, connect_link, lazy_channel, root_cause};
+pub use self::dial::{connect, connect_failure, connect_link, lazy_channel, root_cause};
 pub use self::dns::connect_tcp;
 pub use self::grpc::serve;
 pub use self::handshake::LINK_FIRST_BYTE;

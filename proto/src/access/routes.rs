@@ -150,6 +150,7 @@ routes! {
     "/grpc.health.v1.Health/Check" Open;
     "/grpc.health.v1.Health/Watch" Open stream;
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo" Authenticated stream;
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo" Authenticated stream;
 }
 
 /// Returns the rule of a path on the HTTP port.

@@ -2,13 +2,24 @@
 
 use std::time::Duration;
 
-use super::{ParseError, counted, each, key, value};
+use super::expect::expect;
+use super::{ParseError, elements, invalid, key, one_of, value};
 use crate::batch::{Batch, Change, ChangeOp, Condition};
 use crate::{limits, wire};
 
 /// Parses a requested TTL, where 0 means none.
 pub(super) fn ttl(ms: u64) -> Option<Duration> {
     (ms > 0).then(|| Duration::from_millis(ms))
+}
+
+/// Like [`ttl`], and checks the limit.
+pub(super) fn bounded_ttl(field: &'static str, ms: u64) -> Result<Option<Duration>, ParseError> {
+    let max = limits::TTL_MAX.as_millis();
+    if u128::from(ms) > max {
+        let why = format!("it is {ms}; send 1 to {max} milliseconds (100 years), or 0 for no TTL");
+        return Err(invalid(field, why));
+    }
+    Ok(ttl(ms))
 }
 
 /// Encodes a requested TTL. TTLs below one millisecond were rejected earlier.
@@ -43,13 +54,10 @@ impl TryFrom<wire::Batch> for Batch {
     fn try_from(from: wire::Batch) -> Result<Self, ParseError> {
         let max = limits::BATCH_OPS_MAX;
         let batch = Self {
-            conditions: each(counted("conditions", from.conditions, max)?)?,
-            changes: each(counted("changes", from.changes, max)?)?,
-            otherwise: each(counted("otherwise", from.otherwise, max)?)?,
-            reads: counted("reads", from.reads, max)?
-                .into_iter()
-                .map(key)
-                .collect::<Result<_, _>>()?,
+            conditions: elements("conditions", from.conditions, max, Condition::try_from)?,
+            changes: elements("changes", from.changes, max, Change::try_from)?,
+            otherwise: elements("otherwise", from.otherwise, max, Change::try_from)?,
+            reads: elements("reads", from.reads, max, key)?,
         };
         batch.check()?;
         Ok(batch)
@@ -69,10 +77,9 @@ impl TryFrom<wire::BatchCondition> for Condition {
     type Error = ParseError;
 
     fn try_from(from: wire::BatchCondition) -> Result<Self, ParseError> {
-        let expect = from.expect.ok_or(ParseError::Missing("expect"))?;
         Ok(Self {
             key: key(from.key)?,
-            expect: expect.try_into()?,
+            expect: expect(from.expect)?,
         })
     }
 }
@@ -101,19 +108,22 @@ impl TryFrom<wire::BatchChange> for Change {
 
     fn try_from(from: wire::BatchChange) -> Result<Self, ParseError> {
         use wire::batch_change::Op;
+        let members = "`put`, `delete`, `increment`, `append` or `set_ttl_ms`";
         Ok(Self {
             key: key(from.key)?,
-            op: match from.op.ok_or(ParseError::Missing("op"))? {
+            op: match one_of("op", from.op, members)? {
                 Op::Put(put) => ChangeOp::Put {
-                    value: value("put", put.value)?,
-                    ttl: ttl(put.ttl_ms),
+                    value: value("put.value", put.value)?,
+                    ttl: bounded_ttl("put.ttl_ms", put.ttl_ms)?,
                 },
                 Op::Delete(_) => ChangeOp::Delete,
                 Op::Increment(by) => ChangeOp::Incr { by },
                 Op::Append(suffix) => ChangeOp::Append {
                     suffix: value("append", suffix)?,
                 },
-                Op::SetTtlMs(ms) => ChangeOp::SetTtl { ttl: ttl(ms) },
+                Op::SetTtlMs(ms) => ChangeOp::SetTtl {
+                    ttl: bounded_ttl("set_ttl_ms", ms)?,
+                },
             },
         })
     }

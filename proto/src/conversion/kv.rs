@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::batch::{left, left_ms};
-use super::{ParseError, bounded, counted, each, id_bytes, key, value};
+use super::{ParseError, bounded, counted, each, elements, id_bytes, invalid, key, value};
 use crate::call::{
     CloseSessionCall, DeleteRangeCall, Freshness, GetCall, GetResponse, Header, OpenSessionCall,
     RoutesCall, RoutesPage, ScanCall, ScanPage, ScanRow, StaleBound,
@@ -33,7 +33,11 @@ pub fn cluster_id(bytes: &[u8]) -> Result<Option<ClusterId>, ParseError> {
     if bytes.is_empty() {
         return Ok(None);
     }
-    Ok(Some(ClusterId::from_slice(bytes)?))
+    ClusterId::from_slice(bytes).map(Some).map_err(|_| {
+        let count = bytes.len();
+        let why = format!("it has {count} bytes; send the 16 bytes from `Routes`, or none");
+        invalid("cluster_id", why)
+    })
 }
 
 pub(super) fn header(from: Option<wire::RequestHeader>) -> Result<Header, ParseError> {
@@ -41,10 +45,8 @@ pub(super) fn header(from: Option<wire::RequestHeader>) -> Result<Header, ParseE
         return Ok(Header::default());
     };
     if from.hops > 1 {
-        return Err(ParseError::Invalid {
-            field: "hops",
-            why: format!("{} hops; a request is forwarded at most once", from.hops),
-        });
+        let why = format!("it is {}; send 0, or 1 to disable forwarding", from.hops);
+        return Err(invalid("header.hops", why));
     }
     Ok(Header {
         cluster: cluster_id(&from.cluster_id)?,
@@ -58,6 +60,7 @@ impl From<RequestId> for wire::SessionRef {
             session_id: request.session.get(),
             slot: request.slot.get().into(),
             request_no: request.no.get(),
+            shard_id: 0,
         }
     }
 }
@@ -69,12 +72,17 @@ impl TryFrom<wire::SessionRef> for RequestId {
         let slot = u16::try_from(from.slot)
             .ok()
             .filter(|slot| *slot < limits::SESSION_SLOTS_MAX)
-            .ok_or_else(|| ParseError::Invalid {
-                field: "slot",
-                why: format!("{} is outside 0..{}", from.slot, limits::SESSION_SLOTS_MAX),
+            .ok_or_else(|| {
+                let (slot, last) = (from.slot, limits::SESSION_SLOTS_MAX - 1);
+                invalid("session.slot", format!("it is {slot}; use 0 to {last}"))
             })?;
-        if from.session_id == 0 || from.request_no == 0 {
-            return Err(ParseError::Missing("session_id or request_no"));
+        if from.session_id == 0 {
+            let why = "it is 0; send the ID from `OpenSession`, or no `session`";
+            return Err(invalid("session.session_id", why));
+        }
+        if from.request_no == 0 {
+            let why = "it is 0; send at least 1, and a higher number for each new write";
+            return Err(invalid("session.request_no", why));
         }
         Ok(Self {
             session: SessionId::new(from.session_id),
@@ -230,15 +238,13 @@ impl TryFrom<wire::DeleteRangeRequest> for DeleteRangeCall {
 pub fn get_calls(from: wire::GetManyRequest) -> Result<Vec<GetCall>, ParseError> {
     let header = header(from.header)?;
     let stale = from.stale.map(StaleBound::from);
-    let keys = counted("keys", from.keys, limits::GET_MANY_KEYS_MAX)?;
-    let calls = keys.into_iter().map(|name| {
+    elements("keys", from.keys, limits::GET_MANY_KEYS_MAX, |name| {
         Ok(GetCall {
             header,
             key: key(name)?,
             stale,
         })
-    });
-    calls.collect()
+    })
 }
 
 /// Checks a range bound. It may be one byte longer than a key, to express "just after this key".
@@ -300,7 +306,25 @@ impl From<OpenSessionCall> for wire::OpenSessionRequest {
         Self {
             header: Some(call.header.into()),
             shard_id: call.shard.get(),
+            key: Bytes::new(),
         }
+    }
+}
+
+/// Returns the key by which an `OpenSession` request selects its shard, or `None` if it names the
+/// shard.
+///
+/// # Errors
+/// The request has both or neither, or the key is too long.
+pub fn session_key(from: &wire::OpenSessionRequest) -> Result<Option<Bytes>, ParseError> {
+    match (from.key.is_empty(), from.shard_id) {
+        (true, 0) => Err(invalid(
+            "key",
+            "it is empty; set either `key` or `shard_id`",
+        )),
+        (true, _) => Ok(None),
+        (false, 0) => key(from.key.clone()).map(Some),
+        (false, _) => Err(invalid("key", "it cannot be combined with `shard_id`")),
     }
 }
 

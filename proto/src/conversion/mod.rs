@@ -29,7 +29,7 @@ use crate::limits;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     /// A required field is missing, or has a variant that this release does not know.
-    #[error("`{0}` is missing or unknown; the sender may run a newer release")]
+    #[error("`{0}` is not set, or has a value that this release does not know")]
     Missing(&'static str),
     /// A field has too many bytes.
     #[error("`{field}` has {bytes} bytes; at most {max} are allowed")]
@@ -93,12 +93,36 @@ where
     parts.into_iter().map(D::try_from).collect()
 }
 
+/// Parses the at most `max` elements of a client's repeated field. An error names the element.
+fn elements<W, D>(
+    field: &'static str,
+    parts: Vec<W>,
+    max: usize,
+    parse: impl Fn(W) -> Result<D, ParseError>,
+) -> Result<Vec<D>, ParseError> {
+    let parts = counted(field, parts, max)?.into_iter().enumerate();
+    let parsed = parts.map(|(at, part)| {
+        parse(part).map_err(|why| invalid(field, format!("at index {at}, {why}")))
+    });
+    parsed.collect()
+}
+
+#[cold]
+fn invalid(field: &'static str, why: impl Into<String>) -> ParseError {
+    let why = why.into();
+    ParseError::Invalid { field, why }
+}
+
+/// Returns the value of a client's required oneof. `members` lists its fields for the error.
+fn one_of<T>(field: &'static str, part: Option<T>, members: &str) -> Result<T, ParseError> {
+    part.ok_or_else(|| invalid(field, format!("it is not set; set one of {members}")))
+}
+
 fn key(key: Bytes) -> Result<Bytes, ParseError> {
     if key.is_empty() {
-        return Err(ParseError::Invalid {
-            field: "key",
-            why: "it is empty".into(),
-        });
+        let max = limits::KEY_BYTES_MAX;
+        let why = format!("it is empty; a key has 1 to {max} bytes");
+        return Err(invalid("key", why));
     }
     bounded("key", key, limits::KEY_BYTES_MAX)
 }

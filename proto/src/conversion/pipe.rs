@@ -5,8 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::batch::{left, left_ms};
+use super::expect::expect;
 use super::kv::request;
-use super::{ParseError, key, value};
+use super::{ParseError, key, one_of, value};
 use crate::call::{Call, CallBody, CallId, CallResponse, Freshness, StaleBound};
 use crate::errors::Refusal;
 use crate::ids::{Epoch, Seq, SessionId, ShardId};
@@ -81,7 +82,9 @@ impl TryFrom<wire::Request> for Call {
 
     fn try_from(from: wire::Request) -> Result<Self, ParseError> {
         use wire::request::Op;
-        let op = from.op.ok_or(ParseError::Missing("op"))?;
+        let members = "`get`, `put`, `delete`, `cas`, `increment`, `append`, `open_session`, \
+                       `close_session` or `batch`";
+        let op = one_of("op", from.op, members)?;
         let body = match op {
             Op::Get(get) => CallBody::Get {
                 key: key(from.key)?,
@@ -125,10 +128,7 @@ fn parse_write_op(op: wire::request::Op) -> Result<WriteOp, ParseError> {
         },
         Op::Delete(_) => WriteOp::Delete,
         Op::Cas(cas) => WriteOp::Cas {
-            expect: cas
-                .expect
-                .ok_or(ParseError::Missing("expect"))?
-                .try_into()?,
+            expect: expect(cas.expect)?,
             value: value("value", cas.value)?,
         },
         Op::Increment(by) => WriteOp::Incr { by },

@@ -42,6 +42,7 @@ impl From<WatchCall> for wire::WatchRequest {
             after_seq,
             previous_wanted: call.previous_wanted,
             appends_known: call.appends_known,
+            allow_partial: false,
         }
     }
 }
@@ -124,6 +125,7 @@ impl From<WatchBatch> for wire::WatchResponse {
         Self {
             position: Some(batch.position.into()),
             changes: changes.collect(),
+            partial: false,
         }
     }
 }

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::batch::{left, left_ms, ttl};
+use super::batch::{bounded_ttl, left, left_ms};
+use super::expect::expect;
 use super::kv::{header, request};
-use super::{ParseError, counted, key, value};
+use super::{ParseError, counted, invalid, key, value};
 use crate::batch::{Batch, Change, ChangeOp, Condition};
 use crate::call::{BatchCall, WriteCall, WriteResponse};
 use crate::ids::{Seq, SessionId, ShardId};
@@ -108,9 +109,8 @@ impl TryFrom<wire::CompareAndSwapRequest> for WriteCall {
     type Error = ParseError;
 
     fn try_from(from: wire::CompareAndSwapRequest) -> Result<Self, ParseError> {
-        let expect = from.expect.ok_or(ParseError::Missing("expect"))?;
         let op = WriteOp::Cas {
-            expect: expect.try_into()?,
+            expect: expect(from.expect)?,
             value: value("value", from.value)?,
         };
         write_call(from.header, from.session, from.key, op)
@@ -157,11 +157,11 @@ struct WriteOptions {
 }
 
 impl WriteOptions {
-    fn new(ttl_ms: u64, previous_wanted: bool) -> Self {
-        Self {
-            ttl: ttl(ttl_ms),
+    fn new(ttl_ms: u64, previous_wanted: bool) -> Result<Self, ParseError> {
+        Ok(Self {
+            ttl: bounded_ttl("ttl_ms", ttl_ms)?,
             previous_wanted,
-        }
+        })
     }
 
     /// Applies the options to `call`, converting it to a batch if any is set.
@@ -211,7 +211,7 @@ impl TryFrom<wire::PutRequest> for WriteOrBatch {
     type Error = ParseError;
 
     fn try_from(from: wire::PutRequest) -> Result<Self, ParseError> {
-        let options = WriteOptions::new(from.ttl_ms, from.previous_wanted);
+        let options = WriteOptions::new(from.ttl_ms, from.previous_wanted)?;
         options.apply_to(from.try_into()?)
     }
 }
@@ -220,7 +220,7 @@ impl TryFrom<wire::CompareAndSwapRequest> for WriteOrBatch {
     type Error = ParseError;
 
     fn try_from(from: wire::CompareAndSwapRequest) -> Result<Self, ParseError> {
-        let options = WriteOptions::new(from.ttl_ms, from.previous_wanted);
+        let options = WriteOptions::new(from.ttl_ms, from.previous_wanted)?;
         options.apply_to(from.try_into()?)
     }
 }
@@ -229,7 +229,7 @@ impl TryFrom<wire::DeleteRequest> for WriteOrBatch {
     type Error = ParseError;
 
     fn try_from(from: wire::DeleteRequest) -> Result<Self, ParseError> {
-        let options = WriteOptions::new(0, from.previous_wanted);
+        let options = WriteOptions::new(0, from.previous_wanted)?;
         options.apply_to(from.try_into()?)
     }
 }
@@ -264,10 +264,14 @@ impl TryFrom<wire::BatchRequest> for BatchCall {
     type Error = ParseError;
 
     fn try_from(from: wire::BatchRequest) -> Result<Self, ParseError> {
+        let unset = || {
+            let why = "it is not set; send `conditions`, `changes` or `reads` in it";
+            invalid("batch", why)
+        };
         Ok(Self {
             header: header(from.header)?,
             request: request(from.session)?,
-            batch: from.batch.ok_or(ParseError::Missing("batch"))?.try_into()?,
+            batch: from.batch.ok_or_else(unset)?.try_into()?,
         })
     }
 }

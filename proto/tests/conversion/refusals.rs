@@ -51,6 +51,7 @@ fn keys_values_and_slots_beyond_their_limits_are_refused_by_name() {
             session_id,
             slot,
             request_no,
+            shard_id: 0,
         };
         refused_call(|r| r.session = Some(session));
     }

@@ -140,6 +140,7 @@ async fn call_every_method(node: &Process) -> Result<(), tonic::Status> {
         session_id,
         slot: 0,
         request_no: 1,
+        shard_id: 0,
     });
     let late = request!(PutRequest {
         key: KEY,

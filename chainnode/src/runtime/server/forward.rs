@@ -12,6 +12,7 @@ use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::NodeId;
 use catena_proto::{limits, wire};
 use catena_security::Security;
+use catena_transport::connect_failure;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tonic::transport::Channel;
@@ -139,6 +140,12 @@ impl Forwarder {
 
     /// Converts the remote node's error, or the transport's, to a refusal that names the node.
     fn relay_error(&self, to: NodeId, status: Status) -> Status {
+        if let Some(why) = connect_failure(&status) {
+            let me = self.node;
+            let why =
+                format!("node {me} cannot connect to node {to}: {why}; nothing was sent, retry");
+            return Refusal::new(Reason::NotReady, why).to_status();
+        }
         let (me, refusal) = (self.node, Refusal::from_status(&status));
         let (reason, source) = match refusal.reason {
             // This is about the connection between the nodes. The client can try another node.
@@ -159,11 +166,12 @@ impl Forwarder {
         .to_status()
     }
 
-    /// Like [`Self::relay_error`] for a refusal of credentials or rights. Other errors stay as they
-    /// are.
+    /// Like [`Self::relay_error`] for a failure to connect, and for a refusal of credentials or
+    /// rights. Other errors stay as they are.
     pub(crate) fn relay_access_error(&self, to: NodeId, status: Status) -> Status {
         match status.code() {
             Code::Unauthenticated | Code::PermissionDenied => self.relay_error(to, status),
+            _ if connect_failure(&status).is_some() => self.relay_error(to, status),
             _ => status,
         }
     }

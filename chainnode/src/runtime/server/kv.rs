@@ -7,8 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use catena_proto::access::Action;
 use catena_proto::call::{
-    BatchCall, CloseSessionCall, DeleteRangeCall, Freshness, GetCall, GetResponse, Header,
-    OpenSessionCall, RoutesCall, RoutesPage, ScanCall, WriteCall, WriteResponse,
+    BatchCall, DeleteRangeCall, Freshness, GetCall, GetResponse, Header, RoutesCall, RoutesPage,
+    ScanCall, WriteCall, WriteResponse,
 };
 use catena_proto::config::ChainConfig;
 use catena_proto::conversion::ParseError;
@@ -27,6 +27,7 @@ use tonic::{Request, Response, Status};
 use super::ServerContext;
 use super::forward::Forwarder;
 use super::requester::Requester;
+use super::response_size::{element_bytes, split_watch};
 use super::watch::WatchStream;
 use crate::replica::{Refusal as ReplicaRefusal, Request as ReplicaRequest, Submission};
 use crate::runtime::base::clock;
@@ -39,6 +40,12 @@ use crate::runtime::state::work::{Work, request_bytes};
 const CONCURRENT_GETS_MAX: usize = 64;
 /// Maximum chains in one page of routes.
 const ROUTES_MAX: usize = 256;
+/// Maximum size of a chain and its members' addresses in a page of routes, in bytes. Each 128 is
+/// for IDs, epochs, tags and lengths.
+const ROUTE_BYTES_MAX: usize = 2 * limits::KEY_BYTES_MAX
+    + 128
+    + limits::CHAIN_MEMBERS_MAX * (2 * limits::ADDR_BYTES_MAX + limits::ZONE_BYTES_MAX + 128);
+const _: () = assert!((ROUTES_MAX + 1) * ROUTE_BYTES_MAX < limits::STOCK_RESPONSE_BYTES_MAX);
 const READ_AGAIN_MAX: usize = 16;
 
 /// The `Kv` service.
@@ -66,14 +73,14 @@ impl KvService {
 
     pub(super) fn chain_of_shard(&self, shard: ShardId) -> Result<ChainConfig, Status> {
         let Some(chain) = self.ctx.topology.config().chains.get(&shard).cloned() else {
-            let why = format!("there is no shard {shard}");
+            let why = format!("there is no shard {shard}: send a `shard_id` that `Routes` lists");
             return Err(Refusal::new(Reason::WrongChain, why).to_status());
         };
         Ok(self.ctx.topology.newest_chain(chain))
     }
 
     /// Submits a write to the driver and waits for its outcome.
-    async fn execute(
+    pub(super) async fn execute(
         &self,
         shard: ShardId,
         id: Option<RequestId>,
@@ -147,7 +154,7 @@ impl KvService {
 
     /// Returns `Ok(shard)` if this node is the chain's head, or `Err(head)` if the request may
     /// still be forwarded.
-    fn route_to_head(
+    pub(super) fn route_to_head(
         &self,
         chain: &ChainConfig,
         forwarded: bool,
@@ -216,6 +223,7 @@ impl KvService {
     /// Parses and authorizes a write, then executes it here or forwards it to the head.
     async fn parsed_write<T>(
         &self,
+        session: Option<wire::SessionRef>,
         request: Request<T>,
     ) -> Result<Response<wire::WriteResponse>, Status>
     where
@@ -224,6 +232,7 @@ impl KvService {
         let by = &Requester::of(&request);
         let call = WriteOrBatch::try_from(request.into_inner()).map_err(invalid)?;
         by.authorize_write(&call)?;
+        self.check_session_shard(session, &call)?;
         let response = match call {
             WriteOrBatch::Write(call) => self.write(call, by).await,
             WriteOrBatch::Batch(call) => self.write_batch(call, by).await,
@@ -299,22 +308,6 @@ impl KvService {
             None => Err(refused.to_status()),
         }
     }
-
-    async fn session(
-        &self,
-        shard: ShardId,
-        forwarded: bool,
-        command: Command,
-        by: &Requester,
-    ) -> Result<Result<Outcome, catena_proto::ids::NodeId>, Status> {
-        by.caller.authorize(Action::Command(&command))?;
-        if let Err(head) = self.route_to_head(&self.chain_of_shard(shard)?, forwarded)? {
-            return Ok(Err(head));
-        }
-        let done = self.execute(shard, None, command, by).await;
-        done.map(|(outcome, _)| Ok(outcome))
-            .map_err(|r| r.to_status())
-    }
 }
 
 #[tonic::async_trait]
@@ -335,14 +328,16 @@ impl wire::kv_server::Kv for KvService {
         &self,
         request: Request<wire::PutRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
-        self.parsed_write(request).await
+        self.parsed_write(request.get_ref().session, request).await
     }
 
     async fn delete(
         &self,
         request: Request<wire::DeleteRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
-        let mut response = self.parsed_write(request).await?;
+        let mut response = self
+            .parsed_write(request.get_ref().session, request)
+            .await?;
         // A delete that returns the previous value ran as a conditional batch. Map its outcome
         // back.
         if let Some(outcome) = &mut response.get_mut().outcome {
@@ -360,6 +355,7 @@ impl wire::kv_server::Kv for KvService {
         request: Request<wire::GetManyRequest>,
     ) -> Result<Response<wire::GetManyResponse>, Status> {
         let by = &Requester::of(&request);
+        let allow_partial = request.get_ref().allow_partial;
         let calls = get_calls(request.into_inner()).map_err(invalid)?;
         let permissions = by.caller.permissions();
         for call in &calls {
@@ -367,17 +363,22 @@ impl wire::kv_server::Kv for KvService {
         }
         let reads = calls.into_iter().map(|call| self.get_one(call, by));
         let mut reads = futures::stream::iter(reads).buffered(CONCURRENT_GETS_MAX);
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let (mut rows, mut value_bytes, mut encoded_bytes) = (Vec::new(), 0, 0);
         while let Some(row) = reads.next().await {
-            let row = row?;
-            bytes += row.row.as_ref().map_or(0, |row| row.value.len());
-            if bytes > limits::BATCH_BYTES_MAX {
+            let row = wire::GetResponse::from(row?);
+            value_bytes += row.value.len();
+            encoded_bytes += element_bytes(&row);
+            if allow_partial && encoded_bytes > limits::STOCK_RESPONSE_BYTES_MAX && !rows.is_empty()
+            {
+                break;
+            }
+            if value_bytes > limits::BATCH_BYTES_MAX {
                 let most = limits::BATCH_BYTES_MAX;
                 return Err(invalid(format_args!(
-                    "the values exceed {most} bytes: read fewer keys per call"
+                    "the values of `keys` exceed {most} bytes: read fewer keys, or set `allow_partial`"
                 )));
             }
-            rows.push(row.into());
+            rows.push(row);
         }
         Ok(Response::new(wire::GetManyResponse { rows }))
     }
@@ -397,7 +398,9 @@ impl wire::kv_server::Kv for KvService {
         &self,
         request: Request<wire::CompareAndSwapRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
-        let mut response = self.parsed_write(request).await?;
+        let mut response = self
+            .parsed_write(request.get_ref().session, request)
+            .await?;
         // A compare-and-swap with a TTL ran as a conditional batch. Map its outcome back.
         if let Some(outcome) = &mut response.get_mut().outcome
             && outcome.kind() == wire::OutcomeKind::ConditionFailed
@@ -411,21 +414,21 @@ impl wire::kv_server::Kv for KvService {
         &self,
         request: Request<wire::IncrementRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
-        self.parsed_write(request).await
+        self.parsed_write(request.get_ref().session, request).await
     }
 
     async fn append(
         &self,
         request: Request<wire::AppendRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
-        self.parsed_write(request).await
+        self.parsed_write(request.get_ref().session, request).await
     }
 
     async fn batch(
         &self,
         request: Request<wire::BatchRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
-        self.parsed_write(request).await
+        self.parsed_write(request.get_ref().session, request).await
     }
 
     async fn scan(
@@ -437,7 +440,7 @@ impl wire::kv_server::Kv for KvService {
         by.caller.authorize(Action::Scan(&call.range))?;
         self.check(call.header.cluster)?;
         if call.one_moment && call.reverse {
-            return Err(invalid("a snapshot scan cannot run in reverse"));
+            return Err(invalid("`one_moment` cannot be combined with `reverse`"));
         }
         self.begin_scan(call, by).map(Response::new)
     }
@@ -449,10 +452,12 @@ impl wire::kv_server::Kv for KvService {
         request: Request<wire::WatchRequest>,
     ) -> Result<Response<WatchStream>, Status> {
         let caller = Caller::of(&request);
+        let allow_partial = request.get_ref().allow_partial;
         let call = WatchCall::try_from(request.into_inner()).map_err(invalid)?;
         caller.authorize(Action::Watch(&call.range))?;
         self.check(call.header.cluster)?;
-        Ok(Response::new(self.begin_watch(call, caller)?))
+        let messages = self.begin_watch(call, caller)?;
+        Ok(Response::new(split_watch(messages, allow_partial)))
     }
 
     async fn open_session(
@@ -460,28 +465,8 @@ impl wire::kv_server::Kv for KvService {
         request: Request<wire::OpenSessionRequest>,
     ) -> Result<Response<wire::OpenSessionResponse>, Status> {
         let by = &Requester::of(&request);
-        let call = OpenSessionCall::try_from(request.into_inner()).map_err(invalid)?;
-        self.check(call.header.cluster)?;
-        let (shard, forwarded) = (call.shard, call.header.forwarded);
-        match self
-            .session(shard, forwarded, Command::OpenSession, by)
-            .await?
-        {
-            Ok(Outcome::SessionOpened { session }) => {
-                Ok(Response::new(wire::OpenSessionResponse {
-                    shard_id: shard.get(),
-                    session_id: session.get(),
-                }))
-            }
-            Ok(_) => Err(Status::internal(
-                "opening a session returned an unexpected outcome",
-            )),
-            Err(head) => self
-                .forwarder
-                .open_session(head, call, by)
-                .await
-                .map(Response::new),
-        }
+        let opened = self.open(request.into_inner(), by).await;
+        opened.map(Response::new)
     }
 
     async fn close_session(
@@ -489,18 +474,8 @@ impl wire::kv_server::Kv for KvService {
         request: Request<wire::CloseSessionRequest>,
     ) -> Result<Response<wire::CloseSessionResponse>, Status> {
         let by = &Requester::of(&request);
-        let call = CloseSessionCall::try_from(request.into_inner()).map_err(invalid)?;
-        self.check(call.header.cluster)?;
-        let (shard, forwarded) = (call.shard, call.header.forwarded);
-        let command = Command::CloseSession(call.session);
-        match self.session(shard, forwarded, command, by).await? {
-            Ok(_) => Ok(Response::new(wire::CloseSessionResponse {})),
-            Err(head) => self
-                .forwarder
-                .close_session(head, call, by)
-                .await
-                .map(Response::new),
-        }
+        let closed = self.close(request.into_inner(), by).await;
+        closed.map(Response::new)
     }
 
     async fn routes(

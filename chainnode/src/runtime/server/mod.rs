@@ -12,8 +12,10 @@ pub(crate) mod listener;
 pub(crate) mod measured;
 pub(crate) mod pipe;
 mod requester;
+mod response_size;
 mod restore;
 pub(crate) mod scans;
+mod sessions;
 pub(crate) mod watch;
 
 use std::sync::Arc;

@@ -13,7 +13,6 @@ use std::time::Duration;
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, Seq, ShardId};
-use catena_proto::op::Row;
 use catena_proto::record::Group;
 use catena_proto::watch::{
     KeyChange, WatchBatch, WatchCall, WatchChange, WatchFrom, WatchPosition,
@@ -29,6 +28,7 @@ use tonic::{Request, Status};
 
 use super::kv::KvService;
 use super::measured::mark_forwarded;
+use super::response_size::add_previous;
 use crate::replica::{WATCH_READ_BYTES, Watch, WatchEnd, WatchStep};
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::WATCH_MESSAGES_MAX;
@@ -186,12 +186,13 @@ impl KvService {
         to: &mpsc::Sender<wire::WatchResponse>,
     ) -> Result<Vec<ShardWatch>, Refusal> {
         if call.range.is_empty() {
-            return Err(Refusal::new(Reason::Invalid, "the range is empty"));
+            let why = "the range is empty: `end_key` must be greater than `start_key`, or absent";
+            return Err(Refusal::new(Reason::Invalid, why));
         }
         let chains = self.ctx.topology.chains_covering(&call.range)?;
         if matches!(call.from, WatchFrom::Seq(_)) && chains.len() > 1 {
             let why = format!(
-                "the range spans {} shards, but a seq is a position in one: start from positions instead",
+                "the range spans {} shards, but `after_seq` is a position in one: use `after` instead",
                 chains.len()
             );
             return Err(Refusal::new(Reason::Invalid, why));
@@ -416,51 +417,6 @@ impl KvService {
     }
 }
 
-/// Adds the previous values from `known`, and splits the batch between records to respect the
-/// message limit. Within one record, values that do not fit are reported as unknown.
-fn add_previous(
-    batch: WatchBatch,
-    known: impl Fn(&WatchChange) -> Option<Option<Row>>,
-) -> Vec<WatchBatch> {
-    const BYTES_MAX: usize = limits::BATCH_BYTES_MAX;
-    let WatchBatch { position, changes } = batch;
-    let mut made = Vec::new();
-    let (mut part, mut part_bytes): (Vec<WatchChange>, usize) = (Vec::new(), 0);
-    for record in changes.chunk_by(|a, b| a.seq == b.seq) {
-        let mut record = record.to_vec();
-        let result = record.iter().map(|change| change.now.value_bytes());
-        let mut bytes: usize = result.sum();
-        for change in &mut record {
-            let row = known(change);
-            let more = row
-                .iter()
-                .flatten()
-                .map(|row| row.value.len())
-                .sum::<usize>();
-            if bytes + more <= BYTES_MAX {
-                bytes += more;
-                change.previous = row;
-            }
-        }
-        if let Some(last) = part.last().filter(|_| part_bytes + bytes > BYTES_MAX) {
-            let position = WatchPosition {
-                seq: last.seq,
-                ..position
-            };
-            let changes = std::mem::take(&mut part);
-            made.push(WatchBatch { position, changes });
-            part_bytes = 0;
-        }
-        part.append(&mut record);
-        part_bytes += bytes;
-    }
-    made.push(WatchBatch {
-        position,
-        changes: part,
-    });
-    made
-}
-
 /// Refuses a batch with an append unless the client supports those. A client of release 0.1 would
 /// treat the change as a broken connection and retry forever.
 fn check_client_support(call: &WatchCall, batch: &WatchBatch) -> Result<(), Refusal> {
@@ -503,7 +459,6 @@ fn final_refusal(refused: BTreeMap<NodeId, Refusal>) -> Option<Refusal> {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use catena_proto::call::Header;
 
     use super::*;
@@ -539,39 +494,6 @@ mod tests {
         assert!(refusal.message.contains("upgrade"), "{refusal}");
         call.appends_known = true;
         assert_eq!(check_client_support(&call, &append), Ok(()));
-    }
-
-    #[test]
-    fn large_previous_values_split_the_batch() {
-        let change = |seq: u64| WatchChange {
-            seq: Seq::new(seq),
-            key: Bytes::from(format!("{seq}")),
-            now: KeyChange::Deleted,
-            previous: None,
-        };
-        let position = WatchPosition {
-            shard: ShardId::new(1),
-            seq: Seq::new(9),
-            recovered: None,
-        };
-        let row = Row {
-            value: Bytes::from(vec![0; limits::VALUE_BYTES_MAX]),
-            version: Seq::new(1),
-            ttl: None,
-        };
-        // Record 3 deleted three keys, and one of their rows does not fit into the message.
-        let changes = [1, 2, 3, 3, 3, 4].map(change).to_vec();
-        let result = add_previous(WatchBatch { position, changes }, |_| {
-            Some(Some(row.clone()))
-        });
-        let ends: Vec<u64> = result
-            .iter()
-            .map(|batch| batch.position.seq.get())
-            .collect();
-        assert_eq!(ends, [2, 3, 9]);
-        let known = result.iter().flat_map(|batch| &batch.changes);
-        let known: Vec<bool> = known.map(|change| change.previous.is_some()).collect();
-        assert_eq!(known, [true, true, true, true, false, true]);
     }
 
     #[test]

@@ -399,6 +399,7 @@ impl Kv for Node {
                 Ok(Response::new(wire::OpenSessionResponse {
                     shard_id,
                     session_id,
+                    session: None,
                 }))
             }
             _ => Err(Status::internal("no session")),

@@ -324,6 +324,7 @@ fn parse_session_fast(mut fields: Fields<'_>) -> Option<RequestId> {
         session_id: fields.number(session)?,
         slot: fields.number(slot)?.try_into().ok()?,
         request_no: fields.number(no)?,
+        shard_id: 0,
     };
     fields.end()?;
     session.try_into().ok()
