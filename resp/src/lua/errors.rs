@@ -3,7 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use mlua::{Error, Lua, Result, Value};
+use mlua::{Error, Lua, LuaString, Result, Value};
 
 use super::run::Run;
 use super::{Aborted, library, number, source};
@@ -54,7 +54,19 @@ fn cause(mut error: &Error) -> &Error {
 
 /// Returns the value as which a script sees an error. This is the message handler of every
 /// protected call, so it runs while the stack of the failed code still exists.
-pub(super) fn describe(lua: &Lua, run: &Run, error: Value) -> Result<Value> {
+///
+/// It must not fail, or Lua would call it again for its own error. The message `overflow` is for a
+/// stack so full that no string can be created.
+pub(super) fn describe(lua: &Lua, run: &Run, error: Value, overflow: &LuaString) -> Value {
+    try_describe(lua, run, error).unwrap_or_else(|failure| {
+        if matches!(failure, Error::MemoryError(_)) {
+            run.abort(Aborted::Memory);
+        }
+        Value::String(overflow.clone())
+    })
+}
+
+fn try_describe(lua: &Lua, run: &Run, error: Value) -> Result<Value> {
     run.charge(ERROR_WORK)?;
     let line = script_line(lua);
     run.settings.borrow_mut().error_line = line;

@@ -84,7 +84,7 @@ impl Limits {
 /// An interpreter with its cache of compiled scripts. It needs a thread with 8 MiB of stack.
 pub(crate) struct Interpreter {
     limits: Limits,
-    /// Created on first use, and again after a run that was aborted or left much memory behind.
+    /// Created on first use, and again after a run that exceeded a limit or left much memory behind.
     state: Option<State>,
 }
 
@@ -116,12 +116,17 @@ impl Interpreter {
             Ok(state) => state,
             Err(error) => return Ok(error),
         };
-        let reply = match state.compile(script) {
-            Ok(compiled) => state.run(&compiled, &script.sha, keys, argv, host)?,
-            Err(error) => error,
+        let result = match state.compile(script) {
+            Ok(compiled) => state.run(&compiled, &script.sha, keys, argv, host),
+            Err(error) => Ok(error),
         };
-        self.state = state.recycle();
-        Ok(reply)
+        self.state = match result {
+            Ok(_) => state.recycle(),
+            // Hosts stop runs routinely, to retry them, so this must not cost the cache.
+            Err(Aborted::ByHost) => state.recover(),
+            Err(Aborted::Instructions | Aborted::Memory) => None,
+        };
+        result
     }
 
     fn take_state(&mut self) -> Result<State, Reply> {

@@ -94,6 +94,10 @@ impl Run {
         Error::runtime("script aborted")
     }
 
+    pub(super) fn is_aborted(&self) -> bool {
+        self.aborted.get().is_some()
+    }
+
     /// Counts work. Call it before the work where the amount is known.
     pub(super) fn charge(&self, units: u64) -> Result<()> {
         let work = self.work.get().saturating_add(units);
@@ -101,7 +105,7 @@ impl Run {
         if work >= self.poll_at.get() && work <= self.limits.work {
             self.poll();
         }
-        if work > self.limits.work || self.aborted.get().is_some() {
+        if work > self.limits.work || self.is_aborted() {
             return Err(self.abort(Aborted::Instructions));
         }
         Ok(())
@@ -128,6 +132,10 @@ impl Run {
     }
 
     pub(super) fn on_hook(&self, lua: &Lua) -> Result<()> {
+        // Compilation runs a few instructions outside of any run.
+        if self.bridge.borrow().is_none() {
+            return Ok(());
+        }
         let sooner = (lua.used_memory() / POLL_HEAP_BYTES) as u64;
         self.poll_at.set(self.poll_at.get().saturating_sub(sooner));
         self.charge(HOOK_INSTRUCTIONS.into())
@@ -147,7 +155,7 @@ impl Run {
 
     /// Runs the waiting command, if there is one, and asks the host whether to go on.
     pub(super) fn serve(&self, host: &mut dyn Host) {
-        if self.aborted.get().is_some() {
+        if self.is_aborted() {
             return;
         }
         if let Some(args) = self.command.take() {

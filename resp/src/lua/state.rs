@@ -30,6 +30,8 @@ pub(super) struct Compiled {
 pub(super) struct State {
     /// The library's function that runs a compiled script.
     execute: Function,
+    /// The cleanup that `execute` skips when it is aborted.
+    clear: Function,
     /// Keyed by the text, because two users could submit different scripts with the same SHA-1.
     pub(super) cache: BTreeMap<Bytes, Compiled>,
     cache_source_bytes: usize,
@@ -44,7 +46,7 @@ impl State {
         let libraries = StdLib::COROUTINE | StdLib::MATH | StdLib::STRING | StdLib::TABLE;
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         let run = Rc::new(Run::new(limits));
-        let execute = library::install(&lua, &run)?;
+        let (execute, clear) = library::install(&lua, &run)?;
         let hooked = Rc::clone(&run);
         // Only a global hook also fires in coroutines.
         lua.set_global_hook(
@@ -53,6 +55,7 @@ impl State {
         )?;
         Ok(Self {
             execute,
+            clear,
             cache: BTreeMap::new(),
             cache_source_bytes: 0,
             collected_bytes: lua.used_memory(),
@@ -88,7 +91,7 @@ impl State {
         Ok(compiled)
     }
 
-    /// Runs a script. The state must not be used again after an `Err`.
+    /// Runs a script. After an `Err`, only [`State::recover`] makes the state usable again.
     pub(super) fn run(
         &self,
         script: &Compiled,
@@ -117,6 +120,13 @@ impl State {
         // The script's own errors were caught above, so only exhausted memory is left.
         let lifted = |reply| lua.set_memory_limit(0).map(|_| reply);
         reply.and_then(lifted).map_err(|_: Error| Aborted::Memory)
+    }
+
+    /// Cleans up after an aborted run, and then recycles the state.
+    pub(super) fn recover(self) -> Option<Self> {
+        self.lua.set_memory_limit(0).ok()?;
+        self.clear.call::<()>(()).ok()?;
+        self.recycle()
     }
 
     /// Returns the state, unless it holds too much memory to be kept.

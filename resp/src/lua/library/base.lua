@@ -12,7 +12,7 @@ local COROUTINE_WORK = 200
 local function checked(ok, ...)
   if not ok then
     if ... == "not enough memory" then internal.out_of_memory() end
-    charge(0)
+    if internal.is_aborted() then error() end
   end
   return ok, ...
 end

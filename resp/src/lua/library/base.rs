@@ -1,22 +1,34 @@
 //! The functions in Rust on which the library's Lua code builds.
 
-use mlua::{Error, MultiValue, Result, Value};
+use std::rc::Rc;
+
+use mlua::{Error, Lua, MultiValue, Result, Table, Value};
 use ring::rand::SystemRandom;
 
 use super::{Args, Native};
+use crate::lua::run::Run;
 use crate::lua::{Aborted, errors, source};
 
 pub(super) const FUNCTIONS: &[(&str, Native)] = &[
     ("charge", charge),
     ("compile", compile),
-    ("describe", |args| {
-        args.give(errors::describe(args.lua, args.run, args.get(1).clone())?)
-    }),
     ("out_of_memory", |args| Err(args.run.abort(Aborted::Memory))),
     ("parse", |args| args.give(args.try_number(1)?)),
     ("random", random),
     ("randomseed", randomseed),
 ];
+
+/// Adds the functions that unwind an aborted run. Unlike the others, they are not charged, and so
+/// cannot fail: an error from Rust takes time in proportion to the depth of the stack.
+pub(super) fn add_unwinding(lua: &Lua, run: &Rc<Run>, internal: &Table) -> Result<()> {
+    let shared = Rc::clone(run);
+    let overflow = lua.create_string("C stack overflow")?;
+    let describe = move |lua: &Lua, error| Ok(errors::describe(lua, &shared, error, &overflow));
+    internal.raw_set("describe", lua.create_function(describe)?)?;
+    let shared = Rc::clone(run);
+    let is_aborted = move |_: &Lua, ()| Ok(shared.is_aborted());
+    internal.raw_set("is_aborted", lua.create_function(is_aborted)?)
+}
 
 /// The work of compiling an empty chunk, and of each byte more.
 const COMPILE_WORK: u64 = 2_000;

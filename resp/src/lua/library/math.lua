@@ -38,7 +38,9 @@ for name, operation in pairs {
   fmod = math.fmod,
   mod = math.fmod,
   pow = function(x, y) return x ^ y end,
-  ldexp = function(x, exponent) return x * 2 ^ (exponent // 2) * 2 ^ floor(exponent - exponent // 2) end,
+  ldexp = function(x, exponent)
+    return x * 2 ^ (exponent // 2) * 2 ^ floor(exponent - exponent // 2)
+  end,
 } do
   library[name] = function(x, y) return operation(as_number(x, 1, name), as_number(y, 2, name)) end
 end

@@ -4,7 +4,7 @@
 -- `__gc` and `__close` can run while the hook is off, and `__mode` can make one step of the
 -- collector quadratic. The table gets `dispatcher` instead, which forwards the events of Lua 5.1.
 local internal, globals = ...
-local error, next, rawget, rawset, setmetatable, type = error, next, rawget, rawset, setmetatable, type
+local next, rawget, rawset, setmetatable, type = next, rawget, rawset, setmetatable, type
 local check_table, equal = internal.check_table, internal.equal
 
 local dispatcher = {}

@@ -43,8 +43,8 @@ const CHUNKS: [&str; 7] = [
 /// A library function in Rust.
 type Native = fn(&Args<'_>) -> Result<MultiValue>;
 
-/// Builds the library, and returns the function `execute` of `sandbox.lua`.
-pub(super) fn install(lua: &Lua, run: &Rc<Run>) -> Result<Function> {
+/// Builds the library, and returns the functions `execute` and `clear` of `sandbox.lua`.
+pub(super) fn install(lua: &Lua, run: &Rc<Run>) -> Result<(Function, Function)> {
     let library = |functions: &[(&'static str, Native)]| {
         let table = lua.create_table()?;
         for &(name, function) in functions {
@@ -65,13 +65,14 @@ pub(super) fn install(lua: &Lua, run: &Rc<Run>) -> Result<Function> {
     ])?;
     // The chunks share their helpers through this table, which scripts never see.
     let internal: Table = library(base::FUNCTIONS)?;
+    base::add_unwinding(lua, run, &internal)?;
     internal.raw_set("BYTES_PER_UNIT", BYTES_PER_UNIT)?;
     internal.raw_set("RESULTS_MAX", RESULTS_MAX)?;
     for chunk in CHUNKS {
         let chunk = lua.load(chunk).set_name(format!("={NAME}"));
         chunk.call::<()>((&internal, &globals))?;
     }
-    internal.raw_get("execute")
+    Ok((internal.raw_get("execute")?, internal.raw_get("clear")?))
 }
 
 fn wrap(lua: &Lua, run: &Rc<Run>, name: &'static str, function: Native) -> Result<Function> {

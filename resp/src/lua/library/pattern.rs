@@ -65,7 +65,7 @@ impl<'a> Matcher<'a> {
         }
         let depth = depth + 1;
         loop {
-            self.run.charge(1)?;
+            self.run.charge(2)?;
             let (next, rest) = match pattern {
                 [] => return Ok(Some(at)),
                 [b'$'] => return Ok((at == self.text.len()).then_some(at)),

@@ -1,6 +1,6 @@
 -- Seals the library, and runs scripts in it.
 local internal, globals = ...
-local checked, describe, read_only, xpcall = internal.checked, internal.describe, internal.read_only, xpcall
+local checked, describe, read_only = internal.checked, internal.describe, internal.read_only
 local concat, equal, order = internal.concat, internal.equal, internal.order
 
 getmetatable("").__index = globals.string
@@ -19,11 +19,16 @@ globals._G = environment
 internal.visible_metatables[environment] = read_only({})
 internal.visible_metatables.string = read_only({ __index = globals.string })
 
+-- Drops what the library holds of a run.
+function internal.clear()
+  globals.KEYS, globals.ARGV = false, false
+  internal.forget_metatables()
+end
+
 -- Returns true and the script's result, or false and its error.
 function internal.execute(script, keys, argv)
   globals.KEYS, globals.ARGV = keys, argv
   local ok, result = checked(xpcall(script, describe, environment, concat, equal, order))
-  globals.KEYS, globals.ARGV = false, false
-  internal.forget_metatables()
+  internal.clear()
   return ok, result
 end

@@ -14,7 +14,8 @@ function library.len(text)
 end
 
 function library.sub(text, first, last)
-  local part = sub(as_string(text, 1, "sub"), as_integer(first, 2, "sub"), as_integer(last, 3, "sub", -1))
+  text = as_string(text, 1, "sub")
+  local part = sub(text, as_integer(first, 2, "sub"), as_integer(last, 3, "sub", -1))
   charge_bytes(#part)
   return part
 end
@@ -111,7 +112,9 @@ library.gfind = library.gmatch
 
 function library.gsub(text, pattern, replacement, most)
   local kind = type(replacement)
-  if kind == "string" or kind == "number" then return substitute(text, pattern, replacement, most) end
+  if kind == "string" or kind == "number" then
+    return substitute(text, pattern, replacement, most)
+  end
   text, pattern = as_string(text, 1, "gsub"), as_string(pattern, 2, "gsub")
   if kind == "table" then
     local entries = replacement

@@ -54,7 +54,8 @@ function library.concat(list, separator, first, last)
     local item = rawget(list, index)
     if type(item) ~= "string" then
       if type(item) ~= "number" then
-        error(string.format("invalid value (%s) at index %d in table for 'concat'", type(item), index))
+        local template = "invalid value (%s) at index %d in table for 'concat'"
+        error(string.format(template, type(item), index))
       end
       item = internal.number_text(item)
     end

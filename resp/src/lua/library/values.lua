@@ -51,7 +51,9 @@ local function as_integer(value, position, name, default)
     if value == nil and default then return default end
     value = as_number(value, position, name)
   end
-  return tointeger(value) or tointeger(value < 0 and -(-value // 1) or value // 1) or math.mininteger
+  return tointeger(value)
+    or tointeger(value < 0 and -(-value // 1) or value // 1)
+    or math.mininteger
 end
 
 local function check_table(value, position, name)

@@ -128,7 +128,7 @@ impl<'a> Parser<'a> {
             let token = self.peek();
             match token.text {
                 b"" | b"end" | b"until" | b")" | b"]" | b"}" => return self.advance(),
-                b"do" | b"if" | b"repeat" => {
+                b"do" | b"if" | b"repeat" | b"[" => {
                     self.advance();
                     self.block();
                 }
