@@ -33,6 +33,10 @@ use prost::Message;
 #[path = "../src/config/schema.rs"]
 #[allow(dead_code, reason = "only the binary uses the parsed values")]
 mod files;
+#[path = "resp_request.rs"]
+mod resp;
+
+pub use self::resp::resp_request;
 
 /// A fuzz target.
 pub type Decoder = fn(&[u8]);
@@ -52,6 +56,7 @@ pub const ALL: &[(&str, Decoder)] = &[
     ("log", log),
     ("metadata", metadata),
     ("files", files),
+    ("resp_request", resp_request),
 ];
 
 /// Asserts that an accepted value survives a round trip through its wire type.
