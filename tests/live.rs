@@ -7,6 +7,7 @@
 
 mod harness;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use harness::require;
@@ -199,6 +200,41 @@ fn a_plaintext_cluster_migrates_to_enforced_auth_without_a_failed_write() {
     ));
 }
 
+/// One run for both kinds of client, which shares the cost of the cluster and its failovers.
+#[test]
+fn redis_clients_and_paused_lock_holders_stay_correct_through_failovers() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let history = dir.path().join("history.jsonl").display().to_string();
+    let flags = "--seed 11 --faults kill,stop --workload resp,lock --history".split(' ');
+    let flags: Vec<&str> = flags.chain([history.as_str()]).collect();
+    let (stderr, summary) = live(&flags);
+    assert!(stderr.contains("kill: node"), "{stderr}");
+    assert_eq!(summary["verdicts"].as_array().map(Vec::len), Some(5));
+    assert!(has_kept(
+        &summary,
+        "Redis clients got only expected replies"
+    ));
+
+    // A command that always failed, or a listener that never served, would be linearizable too.
+    let text = std::fs::read_to_string(&history).expect("the history file exists");
+    let mut in_flight = BTreeMap::new();
+    let (mut commands, mut nodes) = (BTreeSet::new(), BTreeSet::new());
+    for line in text.lines() {
+        let event: Value = serde_json::from_str(line).expect("a line is JSON");
+        let has_succeeded = event["type"] == "ok" && event["matched"] != false;
+        let call = in_flight.insert(event["process"].as_u64(), event);
+        if let Some(call) = call.filter(|_| has_succeeded) {
+            commands.extend(call["command"].as_str().map(String::from));
+            nodes.extend(call["node"].as_u64());
+        }
+    }
+    assert_eq!((commands.len(), nodes.len()), (14, 3), "{commands:?}");
+    for model in ["lock", "pipeline"] {
+        let (status, stdout, _) = catena(&["jepsen", "check", "--model", model, &history]);
+        assert_eq!(status, 0, "{stdout}");
+    }
+}
+
 /// Five phases of the run that `docs/internals/testing.md` describes, on the smallest disks.
 #[test]
 fn ageing_keeps_the_contents_right_and_resources_bounded() {
@@ -232,6 +268,7 @@ fn flags_that_do_not_fit_the_kind_of_run_are_refused_by_name() {
         ("--workload ageing --secure", "--secure"),
         ("--secure=migrate --faults kill", "--faults"),
         ("--secure=migrate --without masters", "--without"),
+        ("--workload resp-bank --secure", "plaintext"),
         ("--phases queue", "--workload ageing"),
     ] {
         let line = format!("jepsen live {flags}");

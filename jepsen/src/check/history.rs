@@ -11,6 +11,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use catena_proto::ids::Seq;
 
+use super::lock::{LockOp, LockOperation, LockResponse};
 use super::operation::{EventIndex, Op, Operation, Outcome, Process, Response};
 use super::scan::{CompletedScan, Row, Scan};
 use super::watch::WatchRecord;
@@ -64,6 +65,10 @@ pub struct History {
     /// Values with a TTL, by the earliest time at which they can expire, in nanoseconds.
     expiring: BTreeMap<(u64, usize), Expiring>,
     reads_not_checked: u64,
+    pipelined: Vec<(EventIndex, EventIndex)>,
+    lock_operations: Vec<LockOperation>,
+    /// The index in `lock_operations` of the operation that each process has in flight.
+    open_locks: BTreeMap<Process, usize>,
 }
 
 /// A value that was written with a TTL.
@@ -161,6 +166,20 @@ impl History {
     #[must_use]
     pub fn in_flight(&self, process: Process) -> Option<&Operation> {
         self.operations.get(*self.open.get(&process)?)
+    }
+
+    /// Records that the operation of `later` was sent behind that of `earlier`, on one connection.
+    /// Returns false unless both are in flight and were invoked in that order.
+    pub(super) fn record_behind(&mut self, earlier: Process, later: Process) -> bool {
+        let call = |process| Some(self.in_flight(process)?.call);
+        let calls = call(earlier).zip(call(later)).filter(|(a, b)| a < b);
+        self.pipelined.extend(calls);
+        calls.is_some()
+    }
+
+    /// Returns the invocations of each two operations that followed each other on a connection.
+    pub(super) fn pipelined(&self) -> &[(EventIndex, EventIndex)] {
+        &self.pipelined
     }
 
     /// Records that `process` invokes a batch, as one operation per key with that key's condition.
@@ -343,11 +362,58 @@ impl History {
         &self.watches
     }
 
+    /// Records that `process` invokes an operation on the lock `key`.
+    pub(super) fn invoke_lock(
+        &mut self,
+        process: Process,
+        key: Bytes,
+        op: LockOp,
+        ttl_ms: Option<u64>,
+        time_ns: Option<u64>,
+    ) -> Result<(), HistoryError> {
+        let call = self.call(process)?;
+        self.open_locks.insert(process, self.lock_operations.len());
+        self.lock_operations.push(LockOperation {
+            process,
+            key,
+            op,
+            ttl_ms,
+            call,
+            call_time_ns: time_ns,
+            end_time_ns: None,
+            end: None,
+        });
+        Ok(())
+    }
+
+    /// Records the end of the `op` that `process` has in flight; without a response if it failed.
+    pub(super) fn complete_lock(
+        &mut self,
+        process: Process,
+        op: LockOp,
+        response: Option<LockResponse>,
+        time_ns: Option<u64>,
+    ) -> Result<(), HistoryError> {
+        let end = self.next_event()?;
+        let open = self.open_locks.remove(&process);
+        let open = open.and_then(|at| self.lock_operations.get_mut(at));
+        let open = open.filter(|operation| operation.op == op);
+        let operation = open.ok_or(HistoryError::NotOpen(process.get()))?;
+        operation.end = response.map(|response| (end, response));
+        operation.end_time_ns = time_ns;
+        Ok(())
+    }
+
+    /// Returns the operations on locks in invocation order.
+    pub(crate) fn lock_operations(&self) -> &[LockOperation] {
+        &self.lock_operations
+    }
+
     /// Returns the operations, scans and watches on keys with `prefix`, to be checked separately.
     #[must_use]
     pub fn with_prefix(&self, prefix: &[u8]) -> Self {
         let operations = self.operations.iter();
-        let scans = self.scans.iter();
+        let (scans, locks) = (self.scans.iter(), self.lock_operations.iter());
         Self {
             operations: operations
                 .filter(|operation| operation.key.starts_with(prefix))
@@ -364,6 +430,11 @@ impl History {
                 .cloned()
                 .collect(),
             event_count: self.event_count,
+            pipelined: self.pipelined.clone(),
+            lock_operations: locks
+                .filter(|it| it.key.starts_with(prefix))
+                .cloned()
+                .collect(),
             ..Self::default()
         }
     }
@@ -399,6 +470,7 @@ impl History {
     fn call(&mut self, process: Process) -> Result<EventIndex, HistoryError> {
         let is_open = self.open.contains_key(&process)
             || self.open_scans.contains_key(&process)
+            || self.open_locks.contains_key(&process)
             || self.open_batches.contains_key(&process);
         if is_open {
             return Err(HistoryError::StillOpen(process.get()));

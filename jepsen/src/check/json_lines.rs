@@ -22,9 +22,10 @@ use serde_json::{Map, Value, json};
 
 use super::history::History;
 use super::json_bytes::{from_json, to_json};
+use super::lock::LockOp;
 use super::operation::{Expect, Op, Outcome, Process, Response};
 use super::parse::{EVENT_VALUES_MAX, LineError, ParseError};
-use super::{json_batch, json_scan, json_watch};
+use super::{json_batch, json_lock, json_scan, json_watch};
 
 /// Parses a history in Catena's format.
 ///
@@ -154,6 +155,12 @@ pub fn to_json_lines(history: &History) -> String {
     events.into_iter().map(|(_, line)| line + "\n").collect()
 }
 
+/// Adds the fields of the non-empty object `fields` to a formatted event.
+pub(crate) fn with_fields(line: &str, fields: &Value) -> String {
+    let (line, fields) = (line.strip_suffix('}').unwrap_or(line), fields.to_string());
+    format!("{line},{}", fields.strip_prefix('{').unwrap_or(&fields))
+}
+
 pub(super) fn finish(mut event: Value, time_ns: Option<u64>) -> String {
     if let Some(time_ns) = time_ns {
         event["time"] = json!(time_ns);
@@ -196,6 +203,12 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineError> {
             .ok_or(LineError::Missing("process"))?,
     );
     let time_ns = fields.count("time")?;
+    let lock_op = LockOp::ALL
+        .iter()
+        .find(|op| event.get("op").is_some_and(|it| it == op.name()));
+    if let ("invoke" | "ok" | "fail" | "info", Some(op)) = (kind, lock_op) {
+        return json_lock::parse_event(history, process, kind, *op, &fields);
+    }
     match kind {
         "invoke" if fields.text("op")? == "scan" => {
             Ok(history.invoke_scan(process, json_scan::parse_scan(&fields)?)?)
@@ -223,7 +236,16 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineError> {
             if let (Some(ttl_ms), Op::Put { value } | Op::Cas { value, .. }) = (ttl_ms, &op) {
                 history.record_ttl(process, key.clone(), value.clone(), time_ns, ttl_ms);
             }
-            Ok(history.invoke(process, key, op, time_ns)?)
+            history.invoke(process, key, op, time_ns)?;
+            match fields.count("behind")?.map(Process::new) {
+                Some(earlier) if !history.record_behind(earlier, process) => {
+                    Err(LineError::Field {
+                        name: "behind",
+                        wanted: "another process with an operation in flight",
+                    })
+                }
+                _ => Ok(()),
+            }
         }
         "ok" => {
             let op = match history.in_flight(process) {

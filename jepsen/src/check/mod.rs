@@ -1,4 +1,5 @@
-//! History checkers: linearizability per key, and properties of scans, batches and watches.
+//! History checkers: linearizability per key, and properties of scans, batches, watches, pipelines
+//! and locks.
 //!
 //! `catena jepsen check` calls [`run_file`]; the simulation calls [`check_history`]. The checkers
 //! must stay pure: no clock, files or randomness. A check is limited by steps and bytes, and one
@@ -11,7 +12,7 @@
 //! | sequential specifications | [`model`], `key_state` |
 //! | linearizability search | `search`, with `lineage`, `timeline`, `pruning` and `visited` |
 //! | counterexamples | `shrink`, `violation_text` |
-//! | checks without a search | [`page`] (snapshots), [`bank`] (atomicity), [`watch`], [`exactly_once`] |
+//! | checks without a search | [`page`] (snapshots), [`bank`] (atomicity), [`watch`], [`pipeline`], [`lock`], [`exactly_once`] |
 //! | results | [`report`], [`property`] |
 //! | all checks by name | [`specification`] |
 //!
@@ -32,14 +33,17 @@ pub mod jepsen_log;
 pub mod json_batch;
 mod json_bytes;
 pub mod json_lines;
+pub(crate) mod json_lock;
 pub mod json_scan;
 pub mod json_watch;
 mod key_state;
 mod lineage;
+pub mod lock;
 pub mod model;
 pub mod operation;
 pub mod page;
 pub mod parse;
+pub mod pipeline;
 pub mod property;
 mod pruning;
 pub mod report;

@@ -9,7 +9,7 @@ use super::history::History;
 use super::model::{Model, ModelError};
 use super::property::PropertyReport;
 use super::report::{Report, Verdict};
-use super::{Options, bank, check_history, page, watch};
+use super::{Options, bank, check_history, lock, page, pipeline, watch};
 
 #[doc(hidden)]
 pub use crate::compat::check_specification::*;
@@ -25,6 +25,10 @@ pub enum Specification {
     Watch,
     /// Transfers in batches conserve the total of all accounts.
     Bank,
+    /// Operations that share a connection take effect in the order sent.
+    Pipeline,
+    /// A lock has one holder at a time, and its tokens rise.
+    Lock,
 }
 
 /// The error for an unknown specification name.
@@ -43,7 +47,7 @@ pub enum CheckResult {
 
 impl Specification {
     /// All specifications, in the order of the documentation.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 9] = [
         Self::Keys(Model::Register),
         Self::Keys(Model::KvAppend),
         Self::Keys(Model::Counter),
@@ -51,6 +55,8 @@ impl Specification {
         Self::Scan,
         Self::Watch,
         Self::Bank,
+        Self::Pipeline,
+        Self::Lock,
     ];
 
     /// Returns the name used on the command line.
@@ -61,6 +67,8 @@ impl Specification {
             Self::Scan => "scan",
             Self::Watch => "watch",
             Self::Bank => "bank",
+            Self::Pipeline => "pipeline",
+            Self::Lock => "lock",
         }
     }
 
@@ -80,6 +88,8 @@ impl Specification {
             Self::Scan => Ok(CheckResult::Property(page::check(history))),
             Self::Watch => Ok(CheckResult::Property(watch::check_history(history))),
             Self::Bank => Ok(CheckResult::Property(bank::check(history))),
+            Self::Pipeline => Ok(CheckResult::Property(pipeline::check(history))),
+            Self::Lock => Ok(CheckResult::Property(lock::check(history))),
         }
     }
 }

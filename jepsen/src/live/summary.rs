@@ -138,9 +138,11 @@ impl Summary {
             counts.join(", ")
         };
         text += &format!("  faults    {counts}\n\n");
+        let names = self.standings.keys().map(|workload| workload.name().len());
+        let width = names.fold(9, usize::max);
         for (workload, result) in &self.standings {
             text += &format!(
-                "  {:<9} {}: {} operations on {} keys\n",
+                "  {:<width$} {}: {} operations on {} keys\n",
                 workload.name(),
                 result.verdict.name(),
                 result.operations,

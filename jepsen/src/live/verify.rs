@@ -42,6 +42,9 @@ impl Workload {
         const KEYS: Specification = Specification::Keys(Model::Catena);
         match self {
             Self::Register | Self::Counter | Self::Append | Self::Ttl => &[KEYS],
+            Self::RespRegister | Self::RespBank => &[KEYS],
+            Self::RespCounter | Self::RespPipeline => &[KEYS, Specification::Pipeline],
+            Self::Lock => &[KEYS, Specification::Lock],
             Self::Scan => &[KEYS, Specification::Scan],
             Self::Watch => &[KEYS, Specification::Watch],
             Self::Bank => &[KEYS, Specification::Scan, Specification::Bank],
@@ -66,10 +69,12 @@ pub fn check_history(history: &Path, workloads: &[Workload]) -> io::Result<Workl
     };
     let mut results = WorkloadResults::new();
     for workload in workloads {
-        let part = parsed.with_prefix(format!("{workload}/").as_bytes());
+        let part = parsed.with_prefix(workload.prefix().as_bytes());
         let mut result = WorkloadResult {
             verdict: Verdict::Linearizable,
-            operations: (part.operations().len() + part.scans().len()) as u64,
+            operations: (part.operations().len()
+                + part.scans().len()
+                + part.lock_operations().len()) as u64,
             keys: part.by_key().len() as u64,
             texts: Vec::new(),
         };

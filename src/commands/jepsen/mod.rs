@@ -46,7 +46,8 @@ Exit status:
 Examples:
   catena jepsen check --model catena history.jsonl")]
     Check {
-        /// Model to check the history against: register, kv-append, counter, catena, scan, bank or watch
+        /// Model to check the history against: register, kv-append, counter, catena, scan, bank,
+        /// watch, pipeline or lock
         #[arg(long, value_name = "MODEL")]
         model: Specification,
         /// Maximum number of search steps before the result is `undecided`

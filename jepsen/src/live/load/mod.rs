@@ -10,7 +10,8 @@
 //! | `worker` | one client, which records each request and its outcome |
 //! | `keys` | rotates keys, so that each has a history short enough to check |
 //! | `recorder` | writes the history file in event order |
-//! | `register`, `counter`, `append`, `scan`, `bank`, `ttl`, `watch` | the workloads |
+//! | `register`, `counter`, `append`, `scan`, `bank`, `ttl`, `watch`, `lock` | the workloads |
+//! | `resp` | the workloads of Redis clients |
 //! | `ledger` | the versions that retired keys must keep until the end of the run |
 
 mod append;
@@ -18,8 +19,10 @@ mod bank;
 mod counter;
 mod keys;
 pub mod ledger;
+mod lock;
 mod recorder;
 mod register;
+mod resp;
 mod scan;
 pub mod segment;
 mod ttl;
@@ -29,6 +32,7 @@ mod worker;
 use std::fmt;
 use std::str::FromStr;
 
+pub(crate) use self::resp::ReplyStats;
 #[doc(hidden)]
 pub use crate::compat::harness::chapter;
 
@@ -49,10 +53,20 @@ pub enum Workload {
     Ttl,
     /// Writes and deletes that another client watches.
     Watch,
+    /// Locks whose holders stall, and a resource that they fence.
+    Lock,
+    /// Redis clients' reads, writes, deletes, and compare-and-set by `NX`, `WATCH` and script.
+    RespRegister,
+    /// Redis clients' increments of hot keys, also in pipelines.
+    RespCounter,
+    /// Redis clients' transactions on several keys.
+    RespBank,
+    /// Redis clients' pipelines on keys of two shards.
+    RespPipeline,
 }
 
 impl Workload {
-    /// All workloads.
+    /// All workloads of plain key-value operations, which run by default.
     pub const ALL: [Self; 7] = [
         Self::Register,
         Self::Counter,
@@ -63,7 +77,41 @@ impl Workload {
         Self::Watch,
     ];
 
-    /// Returns the name for `--workload`, which is also the prefix of the workload's keys.
+    /// The workloads of Redis clients. Every node must listen at its
+    /// [`resp_address`](super::testbed::resp_address).
+    pub const RESP: [Self; 4] = [
+        Self::RespRegister,
+        Self::RespCounter,
+        Self::RespBank,
+        Self::RespPipeline,
+    ];
+
+    /// Returns every workload that has a name.
+    pub(crate) fn named() -> impl Iterator<Item = Self> {
+        Self::ALL.into_iter().chain([Self::Lock]).chain(Self::RESP)
+    }
+
+    /// Returns true for a workload of Redis clients.
+    #[must_use]
+    pub fn is_resp(self) -> bool {
+        Self::RESP.contains(&self)
+    }
+
+    /// Returns the key at which the workload needs a shard boundary, if any.
+    #[must_use]
+    pub fn split_key(self) -> Option<&'static str> {
+        (self == Self::RespPipeline).then_some(resp::pipeline::SPLIT_KEY)
+    }
+
+    /// Returns the prefix of the workload's keys.
+    pub(crate) fn prefix(self) -> String {
+        match self.name().strip_prefix("resp-") {
+            Some(name) => format!("{}{name}/", resp::DATABASE),
+            None => format!("{self}/"),
+        }
+    }
+
+    /// Returns the name for `--workload`.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -74,6 +122,11 @@ impl Workload {
             Self::Bank => "bank",
             Self::Ttl => "ttl",
             Self::Watch => "watch",
+            Self::Lock => "lock",
+            Self::RespRegister => "resp-register",
+            Self::RespCounter => "resp-counter",
+            Self::RespBank => "resp-bank",
+            Self::RespPipeline => "resp-pipeline",
         }
     }
 }
@@ -88,10 +141,10 @@ impl FromStr for Workload {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        if let Some(found) = Self::ALL.into_iter().find(|known| known.name() == name) {
+        if let Some(found) = Self::named().find(|known| known.name() == name) {
             return Ok(found);
         }
-        let all = Self::ALL.map(Self::name).join(", ");
+        let all = Self::named().map(Self::name).collect::<Vec<_>>().join(", ");
         Err(format!("unknown workload `{name}`: expected any of {all}"))
     }
 }
@@ -102,7 +155,7 @@ mod tests {
 
     #[test]
     fn workload_names_round_trip() {
-        for workload in Workload::ALL {
+        for workload in Workload::named() {
             assert_eq!(workload.name().parse(), Ok(workload));
         }
         assert!("dance".parse::<Workload>().is_err());

@@ -19,7 +19,7 @@ use super::keys::Keys;
 use super::ledger::Ledger;
 use super::recorder::Recorder;
 use super::worker::{SharedState, Worker};
-use super::{Workload, append, bank, counter, register, scan, ttl, watch};
+use super::{ReplyStats, Workload, append, bank, counter, lock, register, resp, scan, ttl, watch};
 use crate::check::operation::{Op, Outcome, Response};
 use crate::live::testbed::Credentials;
 use crate::live::timeline::Timeline;
@@ -65,12 +65,13 @@ impl Segment {
     /// # Errors
     /// The history file cannot be created.
     pub fn begin(spec: &SegmentSpec, timeline: Arc<Timeline>) -> io::Result<Self> {
-        Self::begin_with(Credentials::default(), spec, timeline)
+        Self::begin_with(Credentials::default(), Arc::default(), spec, timeline)
     }
 
     /// Starts the segment's clients, which follow changes of `credentials`.
     pub(crate) fn begin_with(
         credentials: Credentials,
+        replies: Arc<Mutex<ReplyStats>>,
         spec: &SegmentSpec,
         timeline: Arc<Timeline>,
     ) -> io::Result<Self> {
@@ -80,6 +81,7 @@ impl Segment {
             recorder: Recorder::create(&spec.history, spec.began)?,
             timeline,
             uncertain: Mutex::default(),
+            replies,
             stop: AtomicBool::new(false),
         });
         let seed = spec.seed ^ spec.number.rotate_left(32);
@@ -94,20 +96,26 @@ impl Segment {
                 seed.wrapping_add(process),
             )
         };
-        let mut all_keys = Vec::new();
+        let (mut all_keys, takeovers) = (Vec::new(), Arc::<lock::Takeovers>::default());
         for workload in &spec.workloads {
             let (slots, uses_max) = match workload {
-                Workload::Register => (register::ACTIVE_KEYS, register::USES_MAX),
-                Workload::Counter => (counter::ACTIVE_KEYS, counter::USES_MAX),
+                Workload::Register | Workload::RespRegister => {
+                    (register::ACTIVE_KEYS, register::USES_MAX)
+                }
+                Workload::Counter | Workload::RespCounter => {
+                    (counter::ACTIVE_KEYS, counter::USES_MAX)
+                }
                 Workload::Append => (append::ACTIVE_KEYS, append::USES_MAX),
                 Workload::Scan => (scan::ACTIVE_KEYS, scan::USES_MAX),
-                Workload::Bank => (bank::ACTIVE_KEYS, bank::USES_MAX),
+                Workload::Bank | Workload::RespBank => (bank::ACTIVE_KEYS, bank::USES_MAX),
                 Workload::Ttl => (ttl::ACTIVE_KEYS, ttl::USES_MAX),
                 Workload::Watch => (watch::ACTIVE_KEYS, watch::USES_MAX),
+                Workload::Lock => (lock::ACTIVE_KEYS, lock::USES_MAX),
+                Workload::RespPipeline => (resp::pipeline::ACTIVE_KEYS, resp::pipeline::USES_MAX),
             };
-            let prefix = format!("{workload}/{:05}/", spec.number);
+            let prefix = format!("{}{:05}/", workload.prefix(), spec.number);
             let keys = Arc::new(Keys::new(prefix, slots, uses_max));
-            for _ in 0..spec.clients {
+            for client in 0..spec.clients {
                 let (worker, keys) = (worker(Some(*workload)), Arc::clone(&keys));
                 match workload {
                     Workload::Register => clients.spawn(register::run(worker, keys)),
@@ -117,6 +125,15 @@ impl Segment {
                     Workload::Bank => clients.spawn(bank::run(worker, keys)),
                     Workload::Ttl => clients.spawn(ttl::run(worker, keys)),
                     Workload::Watch => clients.spawn(watch::run(worker, keys)),
+                    Workload::Lock => {
+                        clients.spawn(lock::run(worker, keys, Arc::clone(&takeovers)))
+                    }
+                    Workload::RespRegister => clients.spawn(resp::register::run(worker, keys)),
+                    Workload::RespCounter => clients.spawn(resp::counter::run(worker, keys)),
+                    Workload::RespBank => clients.spawn(resp::bank::run(worker, keys)),
+                    Workload::RespPipeline => {
+                        clients.spawn(resp::pipeline::run(worker, keys, client == 0))
+                    }
                 };
             }
             if *workload == Workload::Watch {
@@ -164,12 +181,27 @@ impl Segment {
                         self.read_last(account, ledger, false).await;
                     }
                 }
+                Workload::Lock => {
+                    for resource in keys.iter().map(lock::resource) {
+                        self.read_last(resource, ledger, false).await;
+                    }
+                }
                 Workload::Ttl => {
                     for key in &keys {
                         self.write_last(key, Some(LAST_TTL)).await;
                     }
                     for key in keys {
                         self.read_last(key, ledger, true).await;
+                    }
+                }
+                Workload::RespRegister
+                | Workload::RespCounter
+                | Workload::RespBank
+                | Workload::RespPipeline => {
+                    for (row, key) in resp::read_last(&mut self.finalizer, workload, keys).await {
+                        let version = self.finalizer.version_of(&row).await;
+                        let is_certain = !self.shared.uncertain.lock().contains(&key);
+                        ledger.lock().add(self.number, row, version, is_certain);
                     }
                 }
                 Workload::Register

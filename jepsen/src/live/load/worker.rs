@@ -11,12 +11,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use catena_client::{Client, Error, Expect as SdkExpect, Options, ReadFrom, Swap, Written};
+use catena_client::{Client, Error, Expect as SdkExpect, Options, ReadFrom, Seq, Swap, Written};
 use catena_proto::rng::Rng;
 use parking_lot::Mutex;
 
-use super::Workload;
 use super::recorder::Recorder;
+use super::{ReplyStats, Workload};
 use crate::check::json_lines::{end_line, invoke_line};
 use crate::check::json_watch::watch_line;
 use crate::check::operation::{Expect, Op, Outcome, Process, Response};
@@ -32,6 +32,8 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(3);
 const PAUSE_MS_MAX: u64 = 16;
 /// A client reconnects about once in this many operations, which exercises cluster discovery.
 const RECONNECT_ONE_IN: u64 = 400;
+/// Distance between the process numbers of one client. It exceeds the number of clients.
+const PROCESS_STRIDE: u64 = 10_000;
 
 /// State shared by the clients of a segment.
 #[derive(Debug)]
@@ -43,6 +45,8 @@ pub(super) struct SharedState {
     pub(super) timeline: Arc<Timeline>,
     /// Keys that a write with an unknown outcome may change at any later time.
     pub(super) uncertain: Mutex<BTreeSet<Bytes>>,
+    /// The replies to Redis clients, over all segments.
+    pub(super) replies: Arc<Mutex<ReplyStats>>,
     pub(super) stop: AtomicBool,
 }
 
@@ -78,6 +82,12 @@ impl Worker {
             client: None,
             writes: 0,
         }
+    }
+
+    /// Returns the process for one of several concurrent operations, since a process has at most
+    /// one in flight. Slot 0 is `self.process`.
+    pub(super) const fn process_for(&self, slot: u64) -> Process {
+        Process::new(self.process.get() + slot * PROCESS_STRIDE)
     }
 
     /// Pauses before the next operation. Returns false once the segment is stopping.
@@ -172,6 +182,18 @@ impl Worker {
             self.client = builder.connector(connector).connect().await.ok();
         }
         self.client.clone()
+    }
+
+    /// Returns the version of a key without recording the read, retrying until it succeeds.
+    pub(super) async fn version_of(&mut self, key: &Bytes) -> Option<Seq> {
+        loop {
+            if let Some(client) = self.client().await
+                && let Ok(read) = client.get(key.clone()).await
+            {
+                return read.map(|read| read.version);
+            }
+            self.pause().await;
+        }
     }
 
     /// Drops the connection, so that the next operation rediscovers the cluster.

@@ -68,7 +68,7 @@ impl Run<'_> {
         let written = async {
             let client = self.client().await?;
             for workload in &self.plan.workloads {
-                let key = format!("{workload}/after");
+                let key = format!("{}after", workload.prefix());
                 let written = client.put(key.clone(), "healed").await?;
                 let read = client.get(key.clone()).await?;
                 if read.is_none_or(|read| read.version != written.version) {
@@ -164,6 +164,17 @@ impl Run<'_> {
             .connector(self.context.lab.connector())
             .connect()
             .await
+    }
+
+    /// Checks the replies to Redis clients, if the run had any.
+    pub(super) fn check_replies(&self) -> Option<FinalCheck> {
+        let judged = self.replies.lock().judge();
+        let has_clients = self.plan.workloads.iter().any(|it| it.is_resp());
+        has_clients.then(|| FinalCheck {
+            promise: "Redis clients got only expected replies",
+            is_kept: judged.is_ok(),
+            detail: judged.unwrap_or_else(|why| why),
+        })
     }
 
     /// Checks that no process exited unexpectedly. In a run with disk faults, a node may exit with

@@ -18,9 +18,9 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use super::load::Workload;
 use super::load::ledger::Ledger;
 use super::load::segment::{Segment, SegmentSpec};
+use super::load::{ReplyStats, Workload};
 use super::nemesis::{self, FaultContext, FaultEvent, Kind, Phase, Topology};
 use super::probe;
 use super::secure::{Journal, Secured};
@@ -93,6 +93,7 @@ struct Run<'a> {
     members: Vec<(Member, String)>,
     timeline: Arc<Timeline>,
     ledger: Arc<Mutex<Ledger>>,
+    replies: Arc<Mutex<ReplyStats>>,
     /// The running checks of finished segments.
     checks: JoinSet<Result<SegmentResults, RunError>>,
     segments: u64,
@@ -154,6 +155,7 @@ pub async fn run_with(
         members: members.clone(),
         timeline: Arc::clone(&timeline),
         ledger: Arc::default(),
+        replies: Arc::default(),
         checks: JoinSet::new(),
         segments: 0,
         results: WorkloadResults::new(),
@@ -193,6 +195,7 @@ impl Run<'_> {
             let checks = secured.final_checks(self.plan, self.journal, &writes, self.is_cut_short);
             final_checks.extend(Box::pin(checks).await);
         }
+        final_checks.extend(self.check_replies());
         final_checks.push(self.check_exits());
         let mut faults: Vec<FaultRecord> = self.faults.into_values().collect();
         faults.extend(self.journal.records());
@@ -378,7 +381,8 @@ impl Run<'_> {
             began: self.began,
         };
         let credentials = self.context.lab.credentials().clone();
-        let segment = Segment::begin_with(credentials, &spec, Arc::clone(&self.timeline))
+        let (replies, timeline) = (Arc::clone(&self.replies), Arc::clone(&self.timeline));
+        let segment = Segment::begin_with(credentials, replies, &spec, timeline)
             .map_err(|why| failed(history, why))?;
         segment.note(&format!(
             "seed {}, segment {}; {} processes and their clients",

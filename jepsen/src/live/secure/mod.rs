@@ -157,7 +157,8 @@ impl<'a> Secured<'a> {
                 files.write_bundle(member, &ca.pem)?;
                 files.write_certificate(member, &ca.issue(member, testbed)?)?;
             }
-            let tokens = Workload::ALL.map(|it| Ok((it.name(), users::new_token()?)));
+            let tokens = Workload::named().filter(|it| !it.is_resp());
+            let tokens = tokens.map(|it| Ok((it.name(), users::new_token()?)));
             let secured = Self {
                 mode,
                 testbed,
@@ -165,7 +166,7 @@ impl<'a> Secured<'a> {
                 files,
                 bundle: Mutex::new(ca.pem.clone()),
                 ca: Mutex::new(Arc::new(ca)),
-                tokens: tokens.into_iter().collect::<Result<_, String>>()?,
+                tokens: tokens.collect::<Result<_, String>>()?,
                 revocations: Mutex::default(),
             };
             if mode == Mode::Rotate {

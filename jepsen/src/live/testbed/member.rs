@@ -77,6 +77,14 @@ pub(super) const CLIENTS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 const GRPC: u16 = 7401;
 /// The HTTP port of every member.
 const HTTP: u16 = 7402;
+/// The port of a node's listener for Redis clients.
+const RESP: u16 = 7403;
+
+/// Returns the address for Redis clients of the node with the gRPC address `grpc`.
+#[must_use]
+pub const fn resp_address(grpc: SocketAddr) -> SocketAddr {
+    SocketAddr::new(grpc.ip(), RESP)
+}
 
 /// Assigns each member an address: on its own host if `isolated`, or else on loopback.
 pub(super) fn addresses(members: &[Member], isolated: bool) -> BTreeMap<Member, Addresses> {

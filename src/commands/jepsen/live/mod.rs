@@ -4,7 +4,7 @@
 mod ageing;
 mod secure;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -30,7 +30,8 @@ use crate::serve::engine_parser;
 /// Replicas per shard, if there are enough nodes.
 const REPLICAS: u32 = 3;
 /// The boundary between the cluster's two shards, whose chains share nodes. The `append`, `bank`
-/// and `counter` workloads use the first shard, and all others the second.
+/// and `counter` workloads use the first shard, and all others the second. A workload may add
+/// a boundary above this one.
 const SPLIT_KEYS: [&str; 1] = ["m"];
 /// The default of `--history`.
 const HISTORY: &str = "live-history.jsonl";
@@ -51,12 +52,13 @@ Exit status:
   6  a check was inconclusive, which is not a pass
 
 Examples:
-  catena jepsen live --seconds 60                        # all faults, all workloads
+  catena jepsen live --seconds 60                        # all faults, default workloads
   catena jepsen live --faults kill,partition --workload register,counter --history h.jsonl
   catena jepsen check --model catena h.jsonl             # check that history again
   catena jepsen live --hours 10 --report night.html
   catena jepsen live --seed 7 --dir run7                 # repeat seed 7; keep data and logs
   catena jepsen live --without masters,store --faults kill,power-cut,rolling-restart
+  catena jepsen live --workload resp,lock                # Redis clients, and paused lock holders
   catena jepsen live --secure                            # with TLS, users and CA rotations
   catena jepsen live --secure=migrate --seconds 1        # from plaintext, with no failed write
   catena jepsen live --workload ageing --seconds 1200    # deletes, expiry and full disks")]
@@ -82,8 +84,9 @@ pub(crate) struct LiveArgs {
     /// List the faults, and whether this machine supports each
     #[arg(long)]
     list_faults: bool,
-    /// Comma-separated client workloads, or `ageing`, which runs alone [default: register, counter,
-    /// append, scan, bank, ttl, watch]
+    /// Comma-separated client workloads: the default ones; `lock`; `resp-register`, `resp-counter`,
+    /// `resp-bank` and `resp-pipeline`, or `resp` for these four; or `ageing`, which runs alone
+    /// [default: register, counter, append, scan, bank, ttl, watch]
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = workload)]
     workload: Option<Vec<WorkloadArg>>,
     /// Clients per workload, each with one operation in flight
@@ -126,11 +129,19 @@ impl LiveArgs {
         let Some(chosen) = &self.workload else {
             return Workload::ALL.to_vec();
         };
-        let recorded = chosen.iter().filter_map(|workload| match workload {
-            WorkloadArg::Recorded(workload) => Some(*workload),
-            WorkloadArg::Ageing => None,
+        let recorded = chosen.iter().flat_map(|workload| match workload {
+            WorkloadArg::Recorded(workload) => std::slice::from_ref(workload),
+            WorkloadArg::Resp => &Workload::RESP,
+            WorkloadArg::Ageing => &[],
         });
-        recorded.collect()
+        // Two groups of clients of one workload would share keys, and both count as its only
+        // writer.
+        let mut seen = BTreeSet::new();
+        recorded.copied().filter(|it| seen.insert(*it)).collect()
+    }
+
+    fn has_resp(&self) -> bool {
+        self.recorded_workloads().into_iter().any(Workload::is_resp)
     }
 
     fn replicas(&self) -> usize {
@@ -138,19 +149,22 @@ impl LiveArgs {
     }
 }
 
-/// One entry of the `--workload` list: a workload that records a history, or `ageing`.
+/// One entry of the `--workload` list: a workload that records a history, all those of Redis
+/// clients, or `ageing`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WorkloadArg {
     Recorded(Workload),
+    Resp,
     Ageing,
 }
 
 fn workload(name: &str) -> Result<WorkloadArg, String> {
-    if name == "ageing" {
-        return Ok(WorkloadArg::Ageing);
-    }
-    let recorded = name.parse().map(WorkloadArg::Recorded);
-    recorded.map_err(|why| format!("{why}; or ageing"))
+    let parsed = match name {
+        "resp" => Ok(WorkloadArg::Resp),
+        "ageing" => Ok(WorkloadArg::Ageing),
+        name => name.parse().map(WorkloadArg::Recorded),
+    };
+    parsed.map_err(|why| format!("{why}; or resp, or ageing"))
 }
 
 /// The value of `--faults`.
@@ -323,14 +337,19 @@ fn disks(
 fn cluster(args: &LiveArgs, testbed: &Testbed) -> Result<ClusterFile, Failure> {
     let entry = |member: Member, id: u64| {
         let addresses = testbed.address(member);
+        let has_listener = args.has_resp() && matches!(member, Member::Node(_));
         NodeEntry {
             id,
             addr: addresses.grpc,
             http: addresses.http,
-            resp: None,
+            resp: has_listener.then(|| testbed::resp_address(addresses.grpc)),
             zone: String::new(),
         }
     };
+    let workloads = args.recorded_workloads().into_iter();
+    let split_keys = SPLIT_KEYS
+        .into_iter()
+        .chain(workloads.filter_map(Workload::split_key));
     Ok(ClusterFile {
         secure: false,
         cluster_id: randomness::cluster_id()?,
@@ -345,7 +364,7 @@ fn cluster(args: &LiveArgs, testbed: &Testbed) -> Result<ClusterFile, Failure> {
             replicas: REPLICAS.min(args.nodes),
             // Use only the first three nodes, and leave the others as spares.
             nodes: 0,
-            split_keys: SPLIT_KEYS.map(String::from).to_vec(),
+            split_keys: split_keys.map(String::from).collect(),
             settings: false,
         }),
     })

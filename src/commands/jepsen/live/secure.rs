@@ -13,8 +13,15 @@ pub(super) fn mode_parser() -> impl TypedValueParser<Value = Mode> {
     PossibleValuesParser::new(names).try_map(|name| name.parse::<Mode>())
 }
 
-/// Refuses flags that do not fit a migration.
+/// Refuses flags that do not fit a secured run.
 pub(super) fn check_flags(args: &LiveArgs) -> Result<(), Failure> {
+    if args.secure.is_some() && args.has_resp() {
+        return Err(Failure::usage(
+            "jepsen live",
+            "the resp workloads cannot be combined with --secure: their clients use plaintext",
+            "omit one of them",
+        ));
+    }
     let has_faults = args.faults.as_ref().is_some_and(|it| !it.0.is_empty());
     let flags = [
         ("--faults", has_faults),
