@@ -20,16 +20,18 @@ fn every_node_serves_and_restarts_with_every_master_dead() {
     }
     let row = cluster.run(&["get", "resp/0/visits"]).ended(0);
     assert_eq!(row.text().trim(), "4");
+    let status = cluster.status().expect("a status");
+    assert_eq!(
+        status["chains"][0]["members"].as_array().map(Vec::len),
+        Some(3)
+    );
     assert!(cluster.gauge(1, "catena_resp_commands_total") >= 1.0);
 
     cluster.kill_master(1);
     cluster.kill_all();
     (1..=4).for_each(|node| cluster.restart(node));
     for node in 1..=4 {
-        let mut connection = open(&cluster, node);
-        wait_until("the chain serves again", || {
-            !connection.run("GET visits").is_error("UNAVAILABLE")
-        });
+        let mut connection = Connection::open_when_serving(cluster.resp_addr(node));
         let counted = connection.run("INCR visits");
         assert_eq!(counted, Value::Integer(4 + node as i64));
     }
@@ -102,11 +104,7 @@ fn a_graceful_stop_replies_to_every_write_that_it_executes() {
     cluster.stop_node(1);
 
     cluster.restart(1);
-    let (mut connection, mut count) = (Connection::open(cluster.resp_addr(1)), Value::Null);
-    wait_until("the chain serves again", || {
-        count = connection.run("GET count");
-        !count.is_error("UNAVAILABLE")
-    });
+    let count = Connection::open_when_serving(cluster.resp_addr(1)).run("GET count");
     assert_eq!(count, Value::bulk(last.to_string()));
     // A second process finds the port in use too, but must be reported as a duplicate.
     let second = cluster.restart_command(1).status().expect("it runs");

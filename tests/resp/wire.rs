@@ -153,6 +153,21 @@ impl Connection {
     pub(crate) fn open(addr: SocketAddr) -> Self {
         Self::over(socket(addr))
     }
+
+    /// Connects once the node serves reads, as after a restart. A killed process may keep its port
+    /// for a moment, and then reset the connection.
+    #[track_caller]
+    pub(crate) fn open_when_serving(addr: SocketAddr) -> Self {
+        let mut serving = None;
+        wait_until(&format!("{addr} serves reads"), || {
+            let mut connection = Self::open(addr);
+            let sent = connection.stream().write_all(&encode(&["EXISTS", "key"]));
+            let reply = sent.and_then(|()| connection.try_read());
+            serving = matches!(reply, Ok(Value::Integer(_))).then_some(connection);
+            serving.is_some()
+        });
+        serving.expect("connected")
+    }
 }
 
 impl<S: Read + Write> Connection<S> {

@@ -63,8 +63,6 @@ fn scan(connection: &mut Connection) -> Value {
 fn only_valid_credentials_over_tls_log_in() {
     let cluster = SecureCluster::start();
     let node = NODES[0];
-    let mut silent = cluster.redis(node, &cluster.anonymous());
-    assert!(silent.run("PING").is_error("NOAUTH"));
     let token = cluster.add_user("alice", "--read-write resp/");
 
     let before = cluster.denials(node);
@@ -133,7 +131,6 @@ fn only_valid_credentials_over_tls_log_in() {
         stream.conn.complete_io(&mut stream.sock).is_ok()
     });
 
-    assert!(silent.is_closed(), "it never logged in");
     assert_eq!(client.run("STRLEN large"), Value::Integer(200_000));
     let log = cluster.read(&format!("{node}.log"));
     assert!(log.contains("the token belongs to another user"));
@@ -183,6 +180,7 @@ fn every_command_has_the_rights_of_its_own_user() {
     ] {
         tenant.run(line).expect_error("NOPERM");
     }
+    assert_eq!(tenant.run("UNWATCH"), Value::ok());
     for forbidden in ["GET b:1", "SET c:1 x"] {
         for line in ["MULTI", "SET a:1 x", forbidden] {
             assert!(!tenant.run(line).is_error(""));
@@ -269,6 +267,8 @@ fn revocation_reaches_open_connections_and_outlasts_the_masters() {
     let new = cluster.admin("user token add bob");
     let [mut with_old, mut idle, mut with_new, mut of_alice] =
         [&old, &old, &new, &alice].map(|token| cluster.logged_in(node, token));
+    let mut stranger = cluster.redis(node, &cluster.anonymous());
+    stranger.run("PING").expect_error("NOAUTH");
     let issued = cluster.issue("user/bob");
     let [certificate, _] = cluster.install("bob", &issued);
     let mut with_certificate = cluster.redis(node, &cluster.anonymous().certificate(issued));
@@ -279,12 +279,12 @@ fn revocation_reaches_open_connections_and_outlasts_the_masters() {
     // All of bob's connections share one client, but each has its own credentials.
     cluster.admin("user token revoke bob --oldest");
     with_old.run("GET key").expect_error("NOAUTH the token");
+    assert_eq!(with_old.call(&["AUTH", &new]), Value::ok());
     assert_eq!(with_certificate.run("GET key"), Value::bulk("1"));
     cluster.admin(&format!("cert revoke {certificate}"));
     let refusal = with_certificate.run("GET key");
     refusal.expect_error("NOAUTH the certificate");
     assert_eq!(with_new.run("GET key"), Value::bulk("1"));
-    assert_eq!(with_old.call(&["AUTH", &new]), Value::ok());
 
     cluster.admin("role revoke alice --write resp/0/");
     of_alice.run("SET key 2").expect_error("NOPERM");
@@ -295,6 +295,7 @@ fn revocation_reaches_open_connections_and_outlasts_the_masters() {
 
     cluster.kill(MASTER);
     assert!(idle.is_closed(), "a revoked connection needs no command");
+    assert!(stranger.is_closed());
     assert_eq!(with_old.run("GET key"), Value::bulk("2"));
     NODES.into_iter().for_each(|node| cluster.kill(node));
     NODES.into_iter().for_each(|node| cluster.spawn(node));

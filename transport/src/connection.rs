@@ -75,6 +75,7 @@ impl ConnectionInfo {
 pub struct Connection {
     stream: Stream<Socket>,
     security: Security,
+    port: Port,
     presented: Presented,
     state: Arc<Mutex<Authentication>>,
     is_link: bool,
@@ -100,6 +101,7 @@ impl Connection {
         let connection = Self {
             stream,
             security,
+            port,
             presented,
             state: Arc::default(),
             is_link,
@@ -123,7 +125,9 @@ impl Connection {
             std::mem::replace(valid_at, revision) != revision && caller.is_revoked()
         };
         if state.last.take_if(is_revoked).is_some() {
-            self.stream.socket_mut().mark_revoked(&self.security);
+            self.stream
+                .socket_mut()
+                .mark_revoked(&self.security, self.port);
         }
     }
 

@@ -96,7 +96,12 @@ impl Listener {
         let probation = match &self.unauthenticated {
             Some(pool) => {
                 let slot = pool.admit(&activity).await;
-                Some(Probation::new(&self.security, &activity, Some(slot)))
+                Some(Probation::new(
+                    &self.security,
+                    self.port,
+                    &activity,
+                    Some(slot),
+                ))
             }
             None => None,
         };

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use catena_security::Security;
+use catena_security::{Port, Security};
 use futures::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -30,6 +30,9 @@ const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes read before authentication: enough for a handshake with a long certificate chain, and the
 /// headers of the first call.
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
+/// Further bytes for a Redis client, which may send its token and its first commands in one TLS
+/// record. A record is decrypted only once it is complete.
+const TLS_RECORD_BYTES_MAX: usize = 18 << 10;
 /// Time left to a connection that has used up its bytes. They may include a valid token that has
 /// not been checked yet, followed by a large request.
 const UNAUTHENTICATED_GRACE: Duration = Duration::from_secs(2);
@@ -168,13 +171,21 @@ pub(crate) struct Probation {
 }
 
 impl Probation {
-    pub(crate) fn new(security: &Security, activity: &Activity, slot: Option<Slot>) -> Self {
+    pub(crate) fn new(
+        security: &Security,
+        port: Port,
+        activity: &Activity,
+        slot: Option<Slot>,
+    ) -> Self {
         activity.mark_unauthenticated();
         security.metrics().unauthenticated_connections.inc();
         Self {
             security: security.clone(),
             _slot: slot,
-            bytes_left: UNAUTHENTICATED_BYTES_MAX,
+            bytes_left: match port {
+                Port::Grpc | Port::Http => UNAUTHENTICATED_BYTES_MAX,
+                Port::Resp => UNAUTHENTICATED_BYTES_MAX + TLS_RECORD_BYTES_MAX,
+            },
             deadline: Box::pin(tokio::time::sleep(UNAUTHENTICATED_TIMEOUT)),
         }
     }
@@ -265,8 +276,8 @@ impl Socket {
     }
 
     /// Puts a connection whose credentials were revoked under the limits of a new one.
-    pub(crate) fn mark_revoked(&mut self, security: &Security) {
-        self.probation = Some(Probation::new(security, &self.slot.activity, None));
+    pub(crate) fn mark_revoked(&mut self, security: &Security, port: Port) {
+        self.probation = Some(Probation::new(security, port, &self.slot.activity, None));
     }
 
     /// Counts decrypted bytes toward the HTTP/2 preface.
