@@ -1,5 +1,10 @@
 //! Locks and leader election, through the SDK and through `catena lock` and `catena elect`.
 
+#![allow(
+    clippy::unwrap_used,
+    reason = "the scenarios are tests that share a cluster, so they lack `#[test]`"
+)]
+
 mod cli;
 mod faults;
 mod sdk;

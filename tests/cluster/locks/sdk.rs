@@ -11,7 +11,7 @@ use super::{HOUR, connect, one_node, soon, until, until_keys};
 
 #[tokio::test]
 async fn locks_and_elections_work_through_the_sdk() {
-    let mut cluster = one_node();
+    let cluster = one_node();
     let client = &connect(&cluster, Options::default()).await;
     let all = async {
         tokio::join!(
@@ -28,8 +28,6 @@ async fn locks_and_elections_work_through_the_sdk() {
         )
     };
     soon("all scenarios end", all).await;
-    // A graceful stop would wait for this client, whose only thread it blocks.
-    cluster.kill_all();
 }
 
 async fn renewals_keep_the_token(client: &Client) {
