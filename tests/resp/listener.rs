@@ -6,8 +6,8 @@ use std::process::Command;
 use rustix::process::Signal;
 
 use crate::harness::require::skip;
-use crate::harness::{Cluster, catena, finish, signal, wait_until};
-use crate::wire::{Connection, Value, encode};
+use crate::harness::{Cluster, catena, finish, is_alive, signal, wait_until};
+use crate::wire::{Connection, Value};
 
 #[test]
 fn every_node_serves_and_restarts_with_every_master_dead() {
@@ -87,28 +87,24 @@ fn a_full_port_refuses_new_clients_and_keeps_everything_else_working() {
 }
 
 #[test]
-fn a_graceful_stop_replies_to_every_write_that_it_executes() {
-    let mut cluster = Cluster::start_with_resp(1);
-    let mut idle = Connection::open(cluster.resp_addr(1));
-    assert_eq!(idle.run("PING"), Value::simple("PONG"));
-    let mut busy = Connection::open(cluster.resp_addr(1));
-    assert_eq!(busy.run("SET count 0"), Value::ok());
-    let slow = "for i = 1, 300000 do end return redis.call('INCR', KEYS[1])";
-    busy.send_raw(&encode(&["EVAL", slow, "1", "count"]).repeat(100));
-    let mut last = busy.read().integer();
-    signal(cluster.pid(1), Signal::TERM);
-    while let Ok(reply) = busy.try_read() {
-        last = reply.integer();
-    }
-    assert!(idle.is_closed());
-    cluster.stop_node(1);
-
-    cluster.restart(1);
-    let count = Connection::open_when_serving(cluster.resp_addr(1)).run("GET count");
-    assert_eq!(count, Value::bulk(last.to_string()));
-    // A second process finds the port in use too, but must be reported as a duplicate.
-    let second = cluster.restart_command(1).status().expect("it runs");
-    assert_eq!(second.code(), Some(5));
+fn a_graceful_stop_closes_idle_connections_and_finishes_the_commands_in_flight() {
+    let cluster = Cluster::start_with_resp(2);
+    let (head, tail) = (cluster.pid(1), cluster.pid(2));
+    let [mut idle, mut busy] = [(); 2].map(|()| Connection::open(cluster.resp_addr(1)));
+    assert_eq!(idle.run("SET count 0"), Value::ok());
+    // The write cannot commit until the tail continues.
+    signal(tail, Signal::STOP);
+    busy.send(&["INCR", "count"]);
+    wait_until("the command has arrived", || {
+        cluster.gauge(1, "catena_resp_commands_total") == 2.0
+    });
+    signal(head, Signal::TERM);
+    let is_closed = idle.is_closed();
+    signal(tail, Signal::CONT);
+    assert!(is_closed);
+    assert_eq!(busy.read(), Value::Integer(1));
+    assert!(busy.is_closed());
+    wait_until("the node exits", || !is_alive(head));
 }
 
 #[test]

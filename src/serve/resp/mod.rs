@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use catena_chainnode::runtime::data_dir::DataDirError;
 use catena_daemon::{data_dir, essential};
 use catena_resp::{Access, OpenAccess, Server};
 use catena_security::{Security, TlsMode};
@@ -167,7 +168,7 @@ fn bind_failure(start: &NodeStartup, addr: SocketAddr, why: &std::io::Error) -> 
     let dir = &start.common.dir;
     if is_locked(dir) {
         // The node was started twice, which has an exit status of its own.
-        let why = format!("another process is using {}", dir.display());
+        let why = DataDirError::InUse { dir: dir.clone() };
         let what = format!("node {}", start.node);
         return start_failure(&what, DaemonExit::AlreadyRunning as u8, &why);
     }
