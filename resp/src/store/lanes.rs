@@ -106,13 +106,18 @@ struct Turn<'a> {
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
         let mut state = self.executor.store.0.lanes.state.lock();
-        state.release(&self.claims);
-        if state.waiting.contains_key(&self.lane) {
-            drop(state);
-            // There is no runtime while the process exits.
-            if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-                runtime.spawn(drive(self.executor.clone(), self.lane, self.pace));
+        // A lane keeps its rows during a pause, so that a lone client's next command waits too.
+        let mut claims = std::mem::take(&mut self.claims);
+        if self.pace.pause.is_zero() {
+            state.release(&std::mem::take(&mut claims));
+            if !state.waiting.contains_key(&self.lane) {
+                return;
             }
+        }
+        drop(state);
+        // There is no runtime while the process exits.
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(drive(self.executor.clone(), self.lane, claims, self.pace));
         }
     }
 }
@@ -253,15 +258,16 @@ impl Turn<'_> {
 }
 
 /// Runs the next group of a lane. Dropping the turn starts the one after it.
-async fn drive(executor: Executor, lane: u64, pace: Pace) {
+async fn drive(executor: Executor, lane: u64, claims: Vec<u64>, mut pace: Pace) {
+    let pause = std::mem::take(&mut pace.pause);
     let mut turn = Turn {
         executor: &executor,
         lane,
-        claims: Vec::new(),
+        claims,
         pace,
     };
-    if !pace.pause.is_zero() {
-        tokio::time::sleep(pace.pause).await;
+    if !pause.is_zero() {
+        tokio::time::sleep(pause).await;
     }
     let (mut jobs, now) = (turn.take_group(), Instant::now());
     // The turn releases the claims, even after a panic.

@@ -21,7 +21,7 @@ use crate::transaction::{self, Commit, Needs, Rows, Run, Unit, Void};
 
 /// Conflicts after which a group with several keys is halved, so that a busy key stops holding up
 /// the commands of other keys.
-const CONFLICTS_BEFORE_HALVING: u32 = 3;
+const CONFLICTS_BEFORE_HALVING: u32 = 8;
 /// Runs that are allowed even after the deadline, for a script whose every run is slow.
 const RUNS_MIN: u32 = 4;
 /// Time by which a request may outlast the deadline, and the least time that any request gets.
