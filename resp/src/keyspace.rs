@@ -16,7 +16,7 @@ const PREFIXES: [&str; DATABASES as usize] = [
 ];
 
 /// A Redis database, which is a prefix of rows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Database(u8);
 
 impl Database {

@@ -10,6 +10,9 @@
 #[path = "../harness/mod.rs"]
 mod harness;
 
+mod bounds;
+mod concurrency;
+mod failures;
 mod interop;
 mod listener;
 mod wire;

@@ -107,9 +107,9 @@ impl Connection {
         while !self.is_closing && self.wire.receive().await? {
             self.authorize();
             while !self.is_closing {
-                let limits = match self.executor {
-                    Ok(_) => &Limits::AUTHENTICATED,
-                    Err(_) => &Limits::UNAUTHENTICATED,
+                let limits = match self.is_denied() {
+                    false => &Limits::AUTHENTICATED,
+                    true => &Limits::UNAUTHENTICATED,
                 };
                 match self.parser.next(&mut self.wire.input, limits) {
                     Ok(None) => break,
@@ -163,6 +163,13 @@ impl Connection {
         self.executor = store.map(|store| Executor { store, resources });
     }
 
+    /// Returns true if the credentials are at fault, and not just the node's capacity.
+    fn is_denied(&self) -> bool {
+        self.executor
+            .as_ref()
+            .is_err_and(|why| !why.0.starts_with("UNAVAILABLE"))
+    }
+
     fn executor(&self) -> Result<&Executor, Reply> {
         self.executor.as_ref().map_err(|why| why.clone().into())
     }
@@ -198,6 +205,12 @@ impl Connection {
         match spec.handler {
             Handler::Local(Local::Auth | Local::Hello)
             | Handler::Control(Control::Quit | Control::Reset) => Ok(spec),
+            // If these were refused, a block's commands could later run outside it.
+            Handler::Control(Control::Multi | Control::Discard | Control::Watch)
+                if !self.is_denied() =>
+            {
+                Ok(spec)
+            }
             _ => (self.executor().map(|_| spec)).inspect_err(|_| self.access.record_refusal()),
         }
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use catena_proto::range::KeyRange;
 
 use super::Connection;
 use crate::commands::introspection::script_keys;
@@ -53,6 +54,7 @@ impl Connection {
             args: args[3 + keys.len()..].to_vec(),
             keys,
             is_read_only,
+            readable: self.access.readable(&KeyRange::all()),
         })))
     }
 

@@ -20,6 +20,8 @@ pub(super) enum Failure {
     /// No thread was free for a script.
     ScriptsBusy,
     Script(Aborted),
+    /// The error of a script's `KEYS`.
+    Listing(Reply),
 }
 
 impl From<Error> for Failure {
@@ -37,6 +39,7 @@ impl Failure {
         match self {
             Self::Sdk(error) => !error.is_unknown() && !error.is_unavailable(),
             Self::TooLarge | Self::CrossShard | Self::Script(_) => true,
+            Self::Listing(error) => !error.has_code("UNAVAILABLE"),
             Self::NoMemory(_) | Self::Contended | Self::ScriptsBusy => false,
         }
     }
@@ -90,7 +93,8 @@ impl Failure {
             Self::Contended => unavailable(&format!(
                 "other commands kept its keys busy for {RETRY_TIMEOUT:?}"
             )),
-            Self::ScriptsBusy => unavailable("other scripts keep this node busy"),
+            Self::Listing(error) => return error.clone(),
+            Self::ScriptsBusy => unavailable("scripts keep this node busy"),
             Self::Script(why) => {
                 counters.scripts_aborted.increment();
                 let limit = match why {

@@ -7,6 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_client::{Cause, Error, ScanRange, ScanRow};
 use catena_proto::range::{KeyRange, key_after};
+use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
 use ring::rand::SystemRandom;
 
 use super::Executor;
@@ -18,6 +20,7 @@ use crate::keyspace::Database;
 use crate::limits::{REPLY_BYTES_MAX, TTL_ERROR_MS_MAX};
 use crate::memory::Charge;
 use crate::reply::Reply;
+use crate::transaction::Pattern;
 
 /// Time for which a cursor stays valid.
 const CURSOR_TTL: Duration = Duration::from_secs(3600);
@@ -38,7 +41,7 @@ const MATCH_STEPS_MAX: usize = 1 << 20;
 #[derive(Debug)]
 struct Listing<'a> {
     database: Database,
-    /// The user's readable ranges of the database, in ascending order.
+    /// The user's readable ranges, in ascending order.
     readable: &'a [KeyRange],
     pattern: &'a [u8],
     after: Option<Bytes>,
@@ -48,6 +51,11 @@ struct Listing<'a> {
 
 fn scan_range(range: KeyRange) -> ScanRange {
     ScanRange::between(range.start, range.end).keys_only()
+}
+
+fn keys_of(rows: Vec<Bytes>, database: Database) -> Reply {
+    let key = |row: Bytes| Reply::Bulk(row.slice(database.prefix().len()..));
+    Reply::Array(rows.into_iter().map(key).collect())
 }
 
 fn cursor_row(cursor: u64) -> String {
@@ -96,32 +104,46 @@ impl Executor {
                 count.max(EXAMINED_MIN)
             },
         };
-        let (keys, last) = self.list(listing).await?;
+        let (rows, last) = self.list(listing).await?;
         let cursor = match last {
             Some(last) => self.write_cursor(last).await?,
             None => 0,
         };
         Ok(Reply::Array(vec![
             Reply::text(cursor.to_string()),
-            Reply::Array(keys),
+            keys_of(rows, database),
         ]))
     }
 
     pub(crate) async fn keys(
         &self,
-        pattern: &[u8],
+        pattern: &Bytes,
         database: Database,
         readable: &[KeyRange],
     ) -> Outcome {
-        let listing = Listing {
+        let pattern = (database, pattern.clone());
+        Ok(keys_of(
+            self.matching_rows(&pattern, readable).await?,
             database,
+        ))
+    }
+
+    /// Returns the rows whose keys match. The future is boxed because it can run transactions,
+    /// which in turn call this.
+    pub(super) fn matching_rows<'a>(
+        &'a self,
+        (database, pattern): &'a Pattern,
+        readable: &'a [KeyRange],
+    ) -> BoxFuture<'a, Result<Vec<Bytes>, Reply>> {
+        let listing = Listing {
+            database: *database,
             readable,
             pattern,
             after: None,
             found_max: usize::MAX,
             examined_max: usize::MAX,
         };
-        Ok(Reply::Array(self.list(listing).await?.0))
+        self.list(listing).map_ok(|(rows, _)| rows).boxed()
     }
 
     /// Counts the rows. As in Redis, that includes expired keys which have not been removed yet.
@@ -172,8 +194,8 @@ impl Executor {
         Ok(Reply::count(members.unwrap_or(0).saturating_sub(1)))
     }
 
-    /// Returns the keys, and the last row examined if there are more.
-    async fn list(&self, listing: Listing<'_>) -> Result<(Vec<Reply>, Option<Bytes>), Reply> {
+    /// Returns the matching rows, and the last row examined if there are more.
+    async fn list(&self, listing: Listing<'_>) -> Result<(Vec<Bytes>, Option<Bytes>), Reply> {
         let Listing {
             database, pattern, ..
         } = listing;
@@ -235,9 +257,8 @@ impl Executor {
         let doubtful = doubtful.map(|(row, _)| row.clone()).collect();
         let mut versions = self.versions(doubtful).await?.into_iter();
         found.retain(|(_, is_doubtful)| !is_doubtful || versions.next().flatten().is_some());
-        let key = |(row, _): (Bytes, bool)| Reply::Bulk(row.slice(database.prefix().len()..));
         Ok((
-            found.into_iter().map(key).collect(),
+            found.into_iter().map(|(row, _)| row).collect(),
             last.filter(|_| has_more),
         ))
     }

@@ -71,7 +71,12 @@ impl Workers {
         };
         // Without a thread, the task is dropped, and so is the sender of its result.
         let _ = self.tasks.get_or_init(start_threads).send(Box::new(task));
-        result.await.map_err(|_| Failure::ScriptsBusy)
+        // One instruction cannot be interrupted, and colliding table keys can make it take minutes.
+        // The thread is then lost for that long, but the lane continues.
+        match tokio::time::timeout(2 * SCRIPT_TIMEOUT, result).await {
+            Ok(Ok(result)) => Ok(result),
+            _ => Err(Failure::ScriptsBusy),
+        }
     }
 }
 

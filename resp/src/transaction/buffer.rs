@@ -9,7 +9,8 @@ use bytes::{Bytes, BytesMut};
 use catena_proto::ids::Seq;
 use catena_proto::limits::{BATCH_OPS_MAX, TTL_MAX};
 
-use super::rows::{Expiry, Row, Rows};
+use super::rows::{Expiry, Pattern, Row, Rows};
+use crate::commands::glob;
 use crate::limits::REPLY_BYTES_MAX;
 
 /// How much of a row the replies depend on. The commit has the weakest condition that covers it.
@@ -53,11 +54,12 @@ pub(crate) struct Needs {
     pub(crate) rows: BTreeSet<Bytes>,
     /// Rows whose exact TTL is needed.
     pub(crate) ttls: BTreeSet<Bytes>,
+    pub(crate) listing: Option<Pattern>,
 }
 
 impl Needs {
     pub(crate) fn is_empty(&self) -> bool {
-        self.rows.is_empty() && self.ttls.is_empty()
+        self.rows.is_empty() && self.ttls.is_empty() && self.listing.is_none()
     }
 }
 
@@ -167,6 +169,31 @@ impl<'a> Buffer<'a> {
     /// Returns the version of a key that exists and that this transaction has not written.
     pub(crate) fn version(&mut self, key: &Bytes) -> Option<Seq> {
         Some(self.stored(key, Observed::Version)?.version)
+    }
+
+    /// Returns the keys that match, without their prefix. No condition covers a listing, so it can
+    /// miss what another client changes before the commit.
+    pub(super) fn keys(&mut self, pattern: Pattern) -> Vec<Bytes> {
+        let Some(listed) = self.rows.listing(&pattern) else {
+            self.needs.listing.get_or_insert(pattern);
+            return Vec::new();
+        };
+        let (prefix, pattern) = (pattern.0.prefix(), pattern.1);
+        let mut rows = BTreeSet::from_iter(listed);
+        for (row, entry) in &self.entries {
+            self.work_bytes += row.len() * pattern.len();
+            let is_match = |key| self.work_bytes <= REPLY_BYTES_MAX && glob::matches(&pattern, key);
+            match entry.write {
+                Some(Write::Delete) => rows.remove(row),
+                Some(_) if row.strip_prefix(prefix).is_some_and(is_match) => rows.insert(row),
+                _ => false,
+            };
+        }
+        self.work_bytes += rows
+            .iter()
+            .map(|row| row.len() + size_of::<Bytes>())
+            .sum::<usize>();
+        rows.iter().map(|row| row.slice(prefix.len()..)).collect()
     }
 
     pub(crate) fn is_written(&self, key: &[u8]) -> bool {

@@ -16,7 +16,7 @@ use catena_proto::ids::Seq;
 
 pub(crate) use self::buffer::{Buffer, Needs, Ttl};
 pub(crate) use self::commit::Commit;
-pub(crate) use self::rows::{Expiry, Moment, Row, Rows};
+pub(crate) use self::rows::{Expiry, Moment, Pattern, Row, Rows};
 pub(crate) use self::script::{ScriptClock, Scripting};
 pub(crate) use self::unit::{Eval, Exec, Unit};
 use crate::limits::{GROUP_BYTES_MAX, REPLY_BYTES_MAX};

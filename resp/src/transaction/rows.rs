@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::ids::Seq;
 
+use crate::keyspace::Database;
+
 /// A row that exists in the cluster, though its key may have expired.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Row {
@@ -37,10 +39,15 @@ pub(crate) enum Moment {
     Read(u32),
 }
 
+/// A glob pattern for the keys of a database.
+pub(crate) type Pattern = (Database, Bytes);
+
 /// The result of reading each row; `None` for one that does not exist.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rows {
     read: BTreeMap<Bytes, (Option<Row>, Moment)>,
+    /// The rows that match each pattern for which a script has called `KEYS`.
+    listings: BTreeMap<Pattern, Vec<Bytes>>,
     reads: u32,
     bytes: usize,
 }
@@ -84,6 +91,19 @@ impl Rows {
         if let Some((old, _)) = self.read.insert(key, (row, moment)) {
             self.bytes -= key_bytes + old.map_or(0, |row| row.value.len());
         }
+    }
+
+    pub(super) fn listing(&self, pattern: &Pattern) -> Option<&[Bytes]> {
+        self.listings.get(pattern).map(Vec::as_slice)
+    }
+
+    pub(crate) fn insert_listing(&mut self, pattern: Pattern, rows: Vec<Bytes>) {
+        self.bytes += pattern.1.len();
+        self.bytes += rows
+            .iter()
+            .map(|row| row.len() + size_of::<Bytes>())
+            .sum::<usize>();
+        self.listings.insert(pattern, rows);
     }
 
     /// Returns the size of all keys and values.

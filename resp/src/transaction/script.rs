@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::buffer::Buffer;
 use super::unit::Eval;
 use crate::commands::numbers::integer;
-use crate::commands::{self, Call, Handler, Local};
+use crate::commands::{self, Call, Handler, Local, Range};
 use crate::keyspace::Database;
 use crate::lua::{Aborted, Host, Interpreter};
 use crate::reply::Reply;
@@ -66,6 +66,10 @@ impl ScriptHost<'_, '_> {
             Handler::Local(Local::Select) => {
                 self.database = Database::new(integer(&args[1])?)?;
                 Ok(Reply::OK)
+            }
+            Handler::Range(Range::Keys) => {
+                let keys = self.buffer.keys((self.database, args[1].clone()));
+                Ok(Reply::Array(keys.into_iter().map(Reply::Bulk).collect()))
             }
             Handler::Range(_) => Err(commands::not_atomic(spec)),
             _ => Err(Reply::error(

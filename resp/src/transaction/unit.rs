@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_proto::ids::Seq;
+use catena_proto::range::KeyRange;
 
 use crate::commands::{Call, Effect};
 use crate::keyspace::Database;
@@ -28,6 +29,8 @@ pub(crate) struct Eval {
     pub(crate) rows: Vec<Bytes>,
     pub(crate) args: Vec<Bytes>,
     pub(crate) is_read_only: bool,
+    /// The rows that the user may list with `KEYS`, in any database.
+    pub(crate) readable: Vec<KeyRange>,
 }
 
 #[derive(Clone, Debug)]
@@ -80,11 +83,11 @@ impl Unit {
         }
     }
 
-    pub(crate) fn has_script(&self) -> bool {
+    pub(crate) fn first_script(&self) -> Option<&Eval> {
         match self {
-            Self::Eval(_) => true,
-            Self::Exec(exec) => exec.units.iter().any(Self::has_script),
-            Self::Call(_) | Self::Ready(_) => false,
+            Self::Eval(eval) => Some(eval),
+            Self::Exec(exec) => exec.units.iter().find_map(Self::first_script),
+            Self::Call(_) | Self::Ready(_) => None,
         }
     }
 

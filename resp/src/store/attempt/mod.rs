@@ -245,6 +245,17 @@ impl Transaction<'_> {
     }
 
     async fn load_needs(&mut self, needs: Needs) -> Result<(), Failure> {
+        let script = self.units.iter().find_map(Unit::first_script);
+        if let Some((pattern, script)) = needs.listing.zip(script) {
+            let rows = self
+                .executor
+                .matching_rows(&pattern, &script.readable)
+                .await;
+            self.loader
+                .rows
+                .insert_listing(pattern, rows.map_err(Failure::Listing)?);
+            return self.loader.charge(0);
+        }
         match needs.rows.is_empty() {
             true => {
                 self.loader
@@ -257,7 +268,7 @@ impl Transaction<'_> {
 
     async fn run(&mut self) -> Result<Result<Run, Void>, Failure> {
         let units = &self.units[..self.count];
-        if !units.iter().any(Unit::has_script) {
+        if units.iter().all(|unit| unit.first_script().is_none()) {
             return Ok(transaction::run(units, &self.loader.rows, now_us(), None));
         }
         let (units, rows) = (units.to_vec(), self.loader.rows.clone());

@@ -1,0 +1,217 @@
+//! Order, atomicity and fairness, with clients on several nodes.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use crate::harness::Cluster;
+use crate::wire::{Connection, Value};
+
+const INCREMENT: &str = "local n = (redis.call('get', KEYS[1]) or 0) + 1 \
+    redis.call('set', KEYS[1], n) return n";
+
+fn total(cluster: &Cluster, metric: &str) -> f64 {
+    (1..=3).map(|node| cluster.gauge(node, metric)).sum()
+}
+
+/// Runs `background` again and again on node 1, until `foreground` has returned.
+fn beside(
+    cluster: &Cluster,
+    background: impl Fn(&mut Connection) + Sync,
+    foreground: impl FnOnce(),
+) {
+    struct Stop<'a>(&'a AtomicBool);
+    impl Drop for Stop<'_> {
+        fn drop(&mut self) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+    let (addr, is_done) = (cluster.resp_addr(1), AtomicBool::new(false));
+    thread::scope(|scope| {
+        let _stop = Stop(&is_done);
+        for _ in 0..3 {
+            scope.spawn(|| {
+                let mut connection = Connection::open(addr);
+                while !is_done.load(Ordering::Relaxed) {
+                    background(&mut connection);
+                }
+            });
+        }
+        foreground();
+    });
+}
+
+#[test]
+fn a_deep_pipeline_keeps_its_order_and_shares_commits() {
+    let cluster = Cluster::start_with_resp(3);
+    let mut connection = Connection::open(cluster.resp_addr(1));
+    let lines =
+        (0..3000).map(|no| format!("SET k{} {no}\r\nGET k{}\r\nINCR n\r\n", no % 7, no % 7));
+    connection.send_raw(lines.collect::<String>().as_bytes());
+    for no in 0..3000 {
+        let replies = [(); 3].map(|()| connection.read());
+        assert_eq!(
+            replies,
+            [
+                Value::ok(),
+                Value::bulk(no.to_string()),
+                Value::Integer(no + 1)
+            ]
+        );
+    }
+    let commits = total(&cluster, "catena_resp_commits_total");
+    assert!((1.0..100.0).contains(&commits), "{commits} commits");
+    assert_eq!(cluster.json(&["get", "resp/0/n"])["value"], "3000");
+}
+
+#[test]
+fn hot_keys_count_each_command_once_from_every_node() {
+    let cluster = Cluster::start_with_resp(3);
+    for command in [
+        &["INCR", "counter"][..],
+        &["EVAL", INCREMENT, "1", "scripted"],
+    ] {
+        let counts: BTreeSet<i64> = thread::scope(|scope| {
+            let client = |no: u64| {
+                let mut connection = Connection::open(cluster.resp_addr(no % 3 + 1));
+                scope.spawn(move || [(); 20].map(|()| connection.call(command).integer()))
+            };
+            let clients = Vec::from_iter((0..30).map(client));
+            clients
+                .into_iter()
+                .flat_map(|it| it.join().expect("no error"))
+                .collect()
+        });
+        assert!(counts.into_iter().eq(1..=600), "{command:?}");
+    }
+    let commits = total(&cluster, "catena_resp_commits_total");
+    assert!(commits < 900.0, "{commits} commits for 1200 commands");
+}
+
+#[test]
+fn a_node_that_never_rests_does_not_starve_another() {
+    let cluster = Cluster::start_with_resp(3);
+    let mut connection = Connection::open(cluster.resp_addr(2));
+    let command = ["EVAL", INCREMENT, "1", "hot"];
+    for busy in [&command[..], &["SET", "hot", "1"], &["INCR", "hot"]] {
+        let background = |connection: &mut Connection| assert!(!connection.call(busy).is_error(""));
+        beside(&cluster, background, || {
+            (0..10).for_each(|_| assert!(connection.call(&command).integer() > 0));
+        });
+    }
+}
+
+#[test]
+fn reads_of_several_keys_are_atomic_and_pipelined_reads_are_in_order() {
+    let cluster = Cluster::start_with_resp(3);
+    let mut reader = Connection::open(cluster.resp_addr(2));
+    reader.run("MSET left token first 0 second 0");
+    let write = |writer: &mut Connection| {
+        writer.send_raw(b"MULTI\nRENAME left right\nINCR first\nINCR second\nEXEC\n");
+        (0..5).for_each(|_| drop(writer.read()));
+        writer.run("RENAME right left");
+    };
+    beside(&cluster, write, || {
+        for _ in 0..100 {
+            assert_eq!(reader.run("EXISTS left right"), Value::Integer(1));
+            let both = reader.run("MGET first second");
+            assert_eq!(both.items()[0], both.items()[1]);
+            reader.send_raw("GET second\nGET first\n".repeat(4).as_bytes());
+            let counts = [(); 8].map(|()| reader.read().text().parse::<u64>().expect("a count"));
+            assert!(counts.is_sorted(), "{counts:?}");
+        }
+    });
+}
+
+#[test]
+fn only_commands_without_atomicity_span_shards() {
+    let cluster = Cluster::start_with_resp_split(1, &["resp/0/m"]);
+    let mut connection = Connection::open(cluster.resp_addr(1));
+    connection.send_raw(b"SET a 1\nSET z 2\nINCR a\nMGET z nothing a\n");
+    let values = Value::Array(vec![Value::bulk("2"), Value::NullBulk, Value::bulk("2")]);
+    let replies = [(); 4].map(|()| connection.read());
+    assert_eq!(
+        replies,
+        [Value::ok(), Value::ok(), Value::Integer(2), values.clone()]
+    );
+
+    let script = "redis.call('del', 'a') return redis.call('get', 'z')";
+    connection
+        .call(&["EVAL", script, "0"])
+        .expect_error("CROSSSLOT");
+    for line in ["MSET a 0 z 0", "RENAME a z", "MSETNX a 0 z 0"] {
+        connection.run(line).expect_error("CROSSSLOT");
+    }
+    connection.send_raw(b"SET b 1\nMULTI\nGET a\nGET z\nEXEC\nINCR b\n");
+    let replies = [(); 6].map(|()| connection.read());
+    assert!(
+        replies[4].is_error("CROSSSLOT") && replies[5] == Value::Integer(2),
+        "{replies:?}"
+    );
+    assert_eq!(connection.run("MGET z nothing a"), values);
+
+    let keys = Vec::from_iter((0..3000).map(|no| format!("k{no}")));
+    connection.send_raw(
+        keys.iter()
+            .map(|key| format!("SET {key} v\n"))
+            .collect::<String>()
+            .as_bytes(),
+    );
+    keys.iter()
+        .for_each(|_| assert_eq!(connection.read(), Value::ok()));
+    let keys = keys.join(" ");
+    connection
+        .run(&format!("MSET {keys}"))
+        .expect_error("ERR the command or transaction is too large");
+    assert_eq!(
+        connection.run(&format!("EXISTS z {keys} z")),
+        Value::Integer(3002)
+    );
+    assert_eq!(
+        connection.run(&format!("DEL z {keys} z")),
+        Value::Integer(3001)
+    );
+}
+
+#[test]
+fn cursors_and_scripts_work_on_every_node() {
+    let cluster = Cluster::start_with_resp_split(3, &["resp/0/k5"]);
+    let mut nodes = [1, 2, 3].map(|node| Connection::open(cluster.resp_addr(node)));
+    let expected = Vec::from_iter((10..99).map(|no| Value::bulk(format!("k{no}"))));
+    for key in expected.iter().map(Value::text).chain(["other".into()]) {
+        nodes[0].call(&["SET", &key, "v"]);
+    }
+    let (mut cursor, mut found) = ("0".to_owned(), Vec::new());
+    for turn in 0.. {
+        let page = nodes[turn % 3].run(&format!("SCAN {cursor} MATCH k?? COUNT 10"));
+        cursor = page.items()[0].text();
+        assert!(cursor.parse::<u64>().is_ok_and(|cursor| cursor < 1 << 53));
+        found.extend_from_slice(page.items()[1].items());
+        if cursor == "0" {
+            assert_eq!(turn, 8);
+            break;
+        }
+    }
+    assert_eq!(found, expected);
+    nodes[0]
+        .run("SCAN 12345")
+        .expect_error("ERR invalid cursor");
+
+    let clear = "redis.call('set', 'k1x', 1) redis.call('del', 'k10') \
+        local keys = redis.call('keys', 'k1?') redis.call('del', unpack(keys)) return keys";
+    let cleared = nodes[1].call(&["EVAL", clear, "0"]);
+    assert_eq!(
+        cleared.items(),
+        [&expected[1..10], &[Value::bulk("k1x")]].concat()
+    );
+    assert_eq!(nodes[2].run("KEYS k1*"), Value::Array(Vec::new()));
+
+    let sha = nodes[0].call(&["SCRIPT", "LOAD", "return 7"]).text();
+    assert_eq!(nodes[1].call(&["EVALSHA", &sha, "0"]), Value::Integer(7));
+    assert_eq!(nodes[2].run("SCRIPT FLUSH"), Value::ok());
+    nodes[1]
+        .call(&["EVALSHA", &sha, "0"])
+        .expect_error("NOSCRIPT");
+    nodes[2].call(&["EVAL", "return 7", "0"]);
+    assert_eq!(nodes[0].call(&["EVALSHA", &sha, "0"]), Value::Integer(7));
+}
