@@ -40,4 +40,6 @@ assert 3000 < int(get(second, "ada").headers["Retry-After"]) <= 3601
 
 assert get(first, "bob").headers["X-RateLimit-Remaining"] == "24"
 assert get(second, "bob").headers["X-RateLimit-Remaining"] == "23"
+limiter.reset()
+assert get(second, "ada").status_code == 200
 print("ok")
