@@ -28,6 +28,9 @@ use crate::cli::runtime::run_single_threaded;
 const NAME: &str = "lock-guard";
 /// Longest sleep. Timers stop while the machine is suspended, and the deadline's clock does not.
 const CLOCK_INTERVAL: Duration = Duration::from_millis(100);
+/// Time that killed processes get to disappear. One that belongs to another user, or hangs in the
+/// kernel, may never do so.
+pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Internal to `catena lock`. Without `--pipes`, the process becomes the command.
 #[derive(Debug, Parser)]
@@ -104,6 +107,11 @@ async fn guard(args: &Args, orders: RawFd, report: RawFd) -> Result<ExitCode, Fa
     let failed = |why| Failure::local("guarding the command", why, "check that /proc is mounted");
     // Signals to the whole process group must not end the guard before the command.
     let _handlers = Signals::listen()?;
+    // Nor may Ctrl-Z pause it: the command may be in a process group of its own, and keep running.
+    for pause in [Signal::TSTP, Signal::TTIN, Signal::TTOU] {
+        // The handler stays installed when its stream is dropped.
+        drop(signals::stream(pause)?);
+    }
     let children = signals::stream(Signal::CHILD)?;
     family::adopt_orphans().map_err(failed)?;
     let path = |descriptor| family::descriptor_path(args.parent, descriptor);
@@ -146,9 +154,11 @@ async fn supervise(
     mut orders: Orders,
     mut children: tokio::signal::unix::Signal,
 ) -> Report {
-    let (mut status, mut is_listening) = (None, true);
+    let (mut status, mut is_listening, mut killed_at) = (None, true, None);
     loop {
         let now = nanos_since_boot();
+        // A process of another user cannot be killed, and must not hold the lock for ever.
+        let is_stuck = killed_at.is_some_and(|at| now - at > nanos(KILL_TIMEOUT));
         match family::reap() {
             Reaped::Child { pid, status: it } if pid == command && status.is_none() => {
                 status = Some(it);
@@ -156,14 +166,15 @@ async fn supervise(
                 continue;
             }
             Reaped::Child { .. } => continue,
-            Reaped::NoChildren => {
+            Reaped::Running if status.is_none() || !is_stuck => {}
+            Reaped::NoChildren | Reaped::Running => {
                 let status = status.filter(|_| !schedule.is_interrupted);
                 return status.map_or(Report::Stopped, Report::Exited);
             }
-            Reaped::Running => {}
         }
         let (signal, wait) = schedule.poll(now);
         if let Some(signal) = signal {
+            killed_at = killed_at.or((signal == Signal::KILL).then_some(now));
             for pid in descendants(Vec::new()).await {
                 family::send(pid, signal);
             }

@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
-use catena_client::Lock;
+use catena_client::{Lock, LockLoss};
 use catena_platform::clock::nanos_since_boot;
 use catena_platform::family::{self, Reaped};
 use rustix::process::Signal;
@@ -15,7 +15,7 @@ use tokio::net::unix::pipe;
 use tokio::time::{Instant, sleep};
 
 use super::HoldArgs;
-use super::guard;
+use super::guard::{self, KILL_TIMEOUT};
 use super::message::{Order, Report, encode};
 use super::schedule::KILL_INTERVAL;
 use super::signals::{self, Signals};
@@ -23,9 +23,6 @@ use crate::cli::exit::Failure;
 
 /// Updates of the guard's deadline per TTL. The guard learns of a renewal that much later.
 const UPDATES_PER_TTL: u32 = 30;
-/// Time that killed processes get to disappear. One that belongs to another user, or hangs in the
-/// kernel, may never do so.
-const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Size of the buffer for the guard's report, which is one short line.
 const REPORT_BYTES_MAX: usize = 64;
 
@@ -80,7 +77,13 @@ pub(super) async fn guarded(
     let stop = async {
         lock.expiring(grace).await;
         send(Order::Stop);
-        sleep(lock.remaining().map_or(grace, |left| left.min(grace))).await;
+        let left = match lock.remaining() {
+            Ok(left) => left.min(grace),
+            // After a jump of the clock, the next holder may start at any moment.
+            Err(LockLoss::Expired) => Duration::ZERO,
+            Err(_) => grace,
+        };
+        sleep(left).await;
     };
     let ended = tokio::select! {
         biased;
