@@ -9,7 +9,7 @@ use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
-use catena_client::{Cause, Error};
+use catena_client::{Cause, Error, ShardId};
 use catena_proto::rng::Rng;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -28,6 +28,11 @@ use crate::transaction::Unit;
 const STREAK_MAX: u32 = 16;
 /// Groups after a conflict for which a lane expects more, and pauses after every commit.
 const CONTENDED_GROUPS: u32 = 16;
+/// Rows in use from which overwrites of different rows share commits. With fewer, waiting for a
+/// lane would cost more time than it saves.
+const BUSY_ROWS_MIN: usize = 16;
+/// Lanes for those overwrites in each shard. Several keep the chain's pipeline full.
+const SHARED_LANES: u64 = 3;
 /// The longest commit that a pause is based on. A longer one has spanned a failover.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
@@ -155,8 +160,8 @@ enum Admission {
 }
 
 impl Lanes {
-    /// Takes the units if they must wait.
-    fn admit(&self, units: &mut Vec<Unit>) -> Admission {
+    /// Takes the units if they must wait. `shard` is given if they only overwrite rows of it.
+    fn admit(&self, units: &mut Vec<Unit>, shard: Option<ShardId>) -> Admission {
         // Overwrites cannot conflict, so they claim only one row, to share commits on a hot key.
         let (mut claims, mut others) = (Vec::new(), Vec::new());
         for unit in units.iter() {
@@ -169,8 +174,17 @@ impl Lanes {
             });
         }
         let mut state = self.state.lock();
-        let owner = |row| state.claimed.get(row).map(|(lane, _)| *lane);
-        let Some(lane) = claims.iter().chain(&others).find_map(owner) else {
+        let owner = |row: &u64| state.claimed.get(row).map(|(lane, _)| *lane);
+        let mut lane = claims.iter().chain(&others).find_map(owner);
+        // On a busy node, overwrites of any rows share commits, by claiming a row that stands for
+        // their shard.
+        if let (None, Some(shard), [row]) = (lane, shard, &mut claims[..])
+            && state.claimed.len() >= BUSY_ROWS_MIN
+        {
+            *row = self.hasher.hash_one((shard, *row % SHARED_LANES));
+            lane = owner(row);
+        }
+        let Some(lane) = lane else {
             state.lanes_created += 1;
             let lane = state.lanes_created;
             state.claim(lane, &mut claims);
@@ -194,7 +208,10 @@ impl Executor {
     /// Executes the first of `units`, together with the waiting commands for the same rows.
     pub(super) async fn run_in_lane(&self, mut units: Vec<Unit>) -> Done {
         let count = units.len();
-        let (lane, claims) = match self.store.0.lanes.admit(&mut units) {
+        let row = units.first().and_then(Unit::first_row);
+        let row = row.filter(|_| units.iter().all(Unit::is_overwrite));
+        let shard = row.and_then(|row| Some(self.store.locate(row)?.shard));
+        let (lane, claims) = match self.store.0.lanes.admit(&mut units, shard) {
             Admission::First(lane, claims) => (lane, claims),
             Admission::Queued(done) => {
                 return done.await.unwrap_or_else(|_| {

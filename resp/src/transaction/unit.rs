@@ -91,6 +91,11 @@ impl Unit {
         }
     }
 
+    /// Returns true if the unit writes without reading.
+    pub(crate) fn is_overwrite(&self) -> bool {
+        matches!(self, Self::Call(call) if call.effect() == Effect::Overwrite)
+    }
+
     /// Returns true if the unit is known to write nothing.
     pub(crate) fn is_read(&self) -> bool {
         match self {
