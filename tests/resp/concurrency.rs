@@ -124,6 +124,23 @@ fn reads_of_several_keys_are_atomic_and_pipelined_reads_are_in_order() {
 }
 
 #[test]
+fn exec_fails_if_its_connection_saw_a_watched_key_come_and_go() {
+    let cluster = Cluster::start_with_resp(1);
+    let [mut own, mut other] = [(); 2].map(|()| Connection::open(cluster.resp_addr(1)));
+    for is_created in [true, false] {
+        own.run("WATCH k");
+        if is_created {
+            other.run("SET k 1");
+        }
+        assert_eq!(own.run("GET k").is_nil(), !is_created);
+        other.run("DEL k");
+        own.run("MULTI");
+        own.run("SET k 2");
+        assert_eq!(own.run("EXEC").is_nil(), is_created);
+    }
+}
+
+#[test]
 fn only_commands_without_atomicity_span_shards() {
     let cluster = Cluster::start_with_resp_split(1, &["resp/0/m"]);
     let mut connection = Connection::open(cluster.resp_addr(1));

@@ -195,7 +195,11 @@ impl Connection {
                 return Ok(());
             }
         };
-        self.push(unit.unwrap_or_else(Unit::Ready));
+        let unit = unit.unwrap_or_else(Unit::Ready);
+        if self.multi.is_watching() {
+            return Box::pin(self.run_while_watching(unit)).await;
+        }
+        self.push(unit);
         Ok(())
     }
 

@@ -40,6 +40,10 @@ impl Multi {
         self.block.is_some()
     }
 
+    pub(super) fn is_watching(&self) -> bool {
+        !self.watched.is_empty()
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.watched_bytes + self.block.as_ref().map_or(0, |block| block.bytes)
     }
@@ -152,6 +156,37 @@ impl Connection {
             .sum::<usize>();
         self.multi.watched.extend(rows.into_iter().zip(versions));
         Ok(Reply::OK)
+    }
+
+    /// Runs a command between `WATCH` and `MULTI`. A key that was missing at the `WATCH` has no
+    /// version, so `EXEC` cannot tell that it was created and deleted again. The command therefore
+    /// checks that such keys are still missing, and breaks the watch before it shows one.
+    pub(super) async fn run_while_watching(&mut self, unit: Unit) -> io::Result<()> {
+        let mut watched = Vec::new();
+        unit.visit_rows(&mut |row, _| {
+            if self.multi.watched.get(row) == Some(&None) {
+                watched.push((row.clone(), None));
+            }
+        });
+        if let Some((row, _)) = watched.first().cloned() {
+            self.execute_pending().await?;
+            let units = vec![unit.clone()];
+            let guarded = Unit::Exec(Box::new(Exec { units, watched }));
+            match self.exec_with_locals(guarded, Vec::new()).await {
+                Ok(Reply::Array(mut replies)) => {
+                    self.push(Unit::Ready(replies.swap_remove(0)));
+                    return Ok(());
+                }
+                Ok(error) if error.has_code("UNKNOWN") || error.has_code("UNAVAILABLE") => {
+                    self.push(Unit::Ready(error));
+                    return Ok(());
+                }
+                // Nothing was executed. No row has version zero.
+                _ => drop(self.multi.watched.insert(row, Some(Seq::ZERO))),
+            }
+        }
+        self.push(unit);
+        Ok(())
     }
 
     async fn exec(&mut self) -> io::Result<()> {

@@ -27,7 +27,10 @@ pub(in crate::live::load) async fn run(mut worker: Worker, keys: Arc<Keys>) {
             6..10 => Request::set(key, value),
             10..12 => delete(key),
             12..14 => set_if_absent(key, value),
-            14..17 => match watch_existing(&mut client, &key).await {
+            14..17 => match client
+                .watch(&[name_of(&key)], Request::get(key.clone()))
+                .await
+            {
                 Some(seen) => set_watched(key, seen, value),
                 None => continue,
             },
@@ -38,19 +41,6 @@ pub(in crate::live::load) async fn run(mut worker: Worker, keys: Arc<Keys>) {
         };
         client.invoke(request).await;
     }
-}
-
-/// Watches and reads a key, like [`RespClient::watch`]. Gives up if the value that it reads may not
-/// have existed at the `WATCH`, which misses a key that is created and then deleted.
-async fn watch_existing(client: &mut RespClient<'_>, key: &Bytes) -> Option<Option<Bytes>> {
-    let before = client.invoke(Request::get(key.clone())).await;
-    let get = Request::get(key.clone());
-    let seen = client.watch(&[name_of(key)], get).await?;
-    if seen.is_some() && before != read(seen.clone()) {
-        client.unwatch();
-        return None;
-    }
-    Some(seen)
 }
 
 fn delete(key: Bytes) -> Request {
