@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::client::RespClient;
 use super::connection::Reply;
-use super::request::{Request, command, eval, executed, multi, name_of, read, written};
+use super::request::{Request, command, eval, executed, multi, name_of, written};
 use crate::check::operation::{Expect, Op, Outcome, Response};
 use crate::live::load::keys::Keys;
 use crate::live::load::worker::Worker;
