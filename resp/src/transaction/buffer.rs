@@ -13,7 +13,7 @@ use super::rows::{Expiry, Pattern, Row, Rows};
 use crate::commands::glob;
 use crate::limits::REPLY_BYTES_MAX;
 
-/// How much of a row the replies depend on. The commit has the weakest condition that covers it.
+/// The part of a row that the replies depend on. The commit has the weakest condition for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Observed {
     #[default]
