@@ -257,7 +257,7 @@ impl Holding<'_> {
 
     fn not_acquired(&self) -> Failure {
         let why = "another client holds the lock, or is ahead in its queue";
-        let help = "try again later or wait longer; `catena elect NAME --show` shows the holder";
+        let help = "try again later or wait longer; `catena elect NAME --show --output json` shows the holder";
         Failure {
             retryable: true,
             ..Failure::new(Exit::NotAcquired, "not_acquired", &self.what, why, help)
