@@ -133,6 +133,8 @@ fn node_command(
     if !node.zone.is_empty() {
         flag("--zone", node.zone.clone());
     }
+    // Tools for release 0.2 run copies of this command, and change only the ports that they know.
+    cmd.extend(node.resp.map(|_| "--resp-optional".to_owned()));
     cmd
 }
 

@@ -46,9 +46,6 @@ impl Duplicate {
                 None => args.extend([flag.to_owned(), value]),
             }
         }
-        if let Some(at) = args.iter().position(|arg| arg == "--resp-listen") {
-            args[at + 1] = moved(&args[at + 1]);
-        }
         let log = dir.with_extension("copy-log");
         let mut command = catena();
         command.args(args).stdin(Stdio::null());

@@ -45,6 +45,9 @@ pub(crate) struct NodeFlags {
     /// Address to listen on for Redis clients, such as 127.0.0.1:6379 [default: none]
     #[arg(long, env = "CATENA_RESP_LISTEN", value_name = "ADDR", value_parser = address::listen)]
     resp_listen: Option<SocketAddr>,
+    /// Run without Redis clients if their port is not free
+    #[arg(long, hide = true)]
+    resp_optional: bool,
     /// Failure domain, such as a rack or availability zone; chains are spread over zones [default:
     /// none]
     #[arg(long, env = "CATENA_ZONE", value_name = "NAME")]
@@ -73,6 +76,8 @@ pub(crate) struct NodeStartup {
     pub(crate) advertise: String,
     /// The address for Redis clients; `None` if their listener is off.
     pub(crate) resp_listen: Option<SocketAddr>,
+    /// True if the node also starts when it cannot listen there.
+    pub(crate) resp_optional: bool,
     /// The failure domain; empty if unset.
     pub(crate) zone: String,
     pub(crate) engine: EngineKind,
@@ -133,6 +138,7 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStartup, Failure> {
         node,
         advertise,
         resp_listen,
+        resp_optional: flags.resp_optional,
         zone,
         engine: engine.unwrap_or_default(),
         memory_budget: key(

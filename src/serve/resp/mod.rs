@@ -78,7 +78,13 @@ impl BoundListener {
             return Ok(None);
         };
         let failed = |why| bind_failure(start, addr, &why);
-        let socket = bind(addr).await.map_err(failed)?;
+        let socket = match bind(addr).await {
+            Err(why) if start.resp_optional => {
+                tracing::warn!(%addr, %why, "cannot listen for Redis clients; continuing without");
+                return Ok(None);
+            }
+            bound => bound.map_err(failed)?,
+        };
         let addr = socket.local_addr().map_err(failed)?;
         let files = open_files_max();
         let limits = RespLimits {
