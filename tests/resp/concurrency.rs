@@ -106,15 +106,17 @@ fn reads_of_several_keys_are_atomic_and_pipelined_reads_are_in_order() {
     let cluster = Cluster::start_with_resp(3);
     let mut reader = Connection::open(cluster.resp_addr(2));
     reader.run("MSET left token first 0 second 0");
+    // These sort between the two counters, which are then read in different frames.
+    let between = String::from_iter((0..700).map(|no| format!(" m{no}")));
     let write = |writer: &mut Connection| {
         writer.send_raw(b"MULTI\nRENAME left right\nINCR first\nINCR second\nEXEC\n");
         (0..5).for_each(|_| drop(writer.read()));
         writer.run("RENAME right left");
     };
     beside(&cluster, write, || {
-        for _ in 0..100 {
+        for _ in 0..30 {
             assert_eq!(reader.run("EXISTS left right"), Value::Integer(1));
-            let both = reader.run("MGET first second");
+            let both = reader.run(&format!("MGET first second{between}"));
             assert_eq!(both.items()[0], both.items()[1]);
             reader.send_raw("GET second\nGET first\n".repeat(4).as_bytes());
             let counts = [(); 8].map(|()| reader.read().text().parse::<u64>().expect("a count"));
