@@ -292,6 +292,9 @@ pub struct ClusterConfig {
     /// The protocol level that every process in the cluster supports. 0 means 1.
     #[prost(uint32, tag = "9")]
     pub level: u32,
+    /// The shards that were created by a split.
+    #[prost(message, repeated, tag = "10")]
+    pub parents: ::prost::alloc::vec::Vec<ShardParent>,
 }
 impl ::prost::Name for ClusterConfig {
     const NAME: &'static str = "ClusterConfig";
@@ -303,10 +306,28 @@ impl ::prost::Name for ClusterConfig {
         "/catena.v1.ClusterConfig".into()
     }
 }
+/// Names the shard from which another one was split off.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardParent {
+    #[prost(uint64, tag = "1")]
+    pub child_shard_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub parent_shard_id: u64,
+}
+impl ::prost::Name for ShardParent {
+    const NAME: &'static str = "ShardParent";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ShardParent".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ShardParent".into()
+    }
+}
 /// One change to the cluster configuration. A node accepts or rejects each item independently.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DeltaItem {
-    #[prost(oneof = "delta_item::Item", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "delta_item::Item", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
     pub item: ::core::option::Option<delta_item::Item>,
 }
 /// Nested message and enum types in `DeltaItem`.
@@ -335,6 +356,9 @@ pub mod delta_item {
         /// Raises the protocol level, which never decreases.
         #[prost(uint32, tag = "8")]
         Level(u32),
+        /// Records that a shard was created by a split.
+        #[prost(message, tag = "9")]
+        Parent(super::ShardParent),
     }
 }
 impl ::prost::Name for DeltaItem {

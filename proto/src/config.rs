@@ -266,6 +266,9 @@ pub struct ClusterConfig {
     /// The protocol level that every process in the cluster supports. It never decreases.
     #[serde(default)]
     pub level: Level,
+    /// For each shard that a split created, the shard that it was split off from.
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub parents: SharedMap<ShardId, ShardId>,
 }
 
 /// One change within a [`Delta`]. Each item is accepted or rejected independently.
@@ -287,6 +290,13 @@ pub enum DeltaItem {
     Candidate(Option<Candidate>),
     /// Every process in the cluster supports this protocol level.
     Level(Level),
+    /// A split created a shard. Sent only at level 3.
+    Parent {
+        /// The new shard, which took the upper part of the range.
+        child: ShardId,
+        /// The shard that was split.
+        parent: ShardId,
+    },
 }
 
 /// The changes from one version of the cluster configuration to a later one.
@@ -353,6 +363,7 @@ impl ClusterConfig {
             masters: Vec::new(),
             candidate: None,
             level: Level::default(),
+            parents: SharedMap::new(),
         }
     }
 
@@ -375,6 +386,13 @@ impl ClusterConfig {
     #[must_use]
     pub fn chain_of(&self, key: &[u8]) -> Option<&ChainConfig> {
         self.chains.values().find(|c| c.range.contains(key))
+    }
+
+    /// Returns the shards that `shard` descends from by splits, its parent first.
+    pub fn ancestors(&self, shard: ShardId) -> impl Iterator<Item = ShardId> {
+        // A parent has a lower ID than its child, so the walk ends.
+        let parent = |child: &ShardId| self.parents.get(child).copied().filter(|p| p < child);
+        std::iter::successors(parent(&shard), parent)
     }
 
     /// Validates the configuration: sizes, chains, key ranges and settings.
@@ -463,6 +481,11 @@ impl ClusterConfig {
             }
             DeltaItem::Level(level) if *level <= self.level => return Ok(Acceptance::Same),
             DeltaItem::Level(level) => self.level = *level,
+            DeltaItem::Parent { child, parent } => {
+                if self.parents.insert(*child, *parent) == Some(*parent) {
+                    return Ok(Acceptance::Same);
+                }
+            }
         }
         Ok(Acceptance::Newer)
     }
@@ -505,6 +528,11 @@ impl ClusterConfig {
         for (shard, chain) in &later.chains {
             if self.chains.get(shard) != Some(chain) {
                 items.push(DeltaItem::Chain(chain.clone()));
+            }
+        }
+        for (&child, &parent) in &later.parents {
+            if self.parents.get(&child) != Some(&parent) {
+                items.push(DeltaItem::Parent { child, parent });
             }
         }
         for shard in later.chains.keys().chain(self.chains.keys()) {

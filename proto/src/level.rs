@@ -93,6 +93,8 @@ pub const LEVELS: &[(Level, &[&str])] = &[
             "the owner of a session, in its opening record, the engine and state transfers",
             "wall-clock stamps in records, skips over log positions, and restored rows that keep \
              their version",
+            "shard splits: `parents` in the cluster config, the split record, a replica's data range \
+             in its metadata, and session IDs that differ from their record's position",
         ],
     ),
 ];

@@ -5,10 +5,12 @@
 //! resent.
 //!
 //! A group has one record per position, except for a *skip* (rule V1): its only record has no
-//! effects and stands at the group's last position.
+//! effects and stands at the group's last position. A *split record* (rule P3) is a group of its
+//! own too.
 
 mod outcome;
 mod read;
+mod split;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
@@ -171,7 +173,7 @@ pub enum SessionChange {
     /// No change, apart from the result stored in the request's slot.
     #[default]
     None,
-    /// Opens a session whose ID is the record's `seq`.
+    /// Opens the session that the record's outcome names.
     Open,
     /// Closes a session and discards its results.
     Close(SessionId),
@@ -332,7 +334,7 @@ impl GroupBuilder {
 
     /// Appends a record and returns its `seq`.
     pub fn push(&mut self, record: &Record) -> Seq {
-        self.push_with_flags(record, 0)
+        self.push_with_flags(record, 0, &[])
     }
 
     /// Returns a skip from the next position to `last`, and continues after it. Skips need level 3.
@@ -349,18 +351,19 @@ impl GroupBuilder {
             effects: Effects::new(),
             session: SessionChange::None,
         };
-        self.push_with_flags(&record, SKIPS);
+        self.push_with_flags(&record, SKIPS, &[]);
         self.next = last.next();
         self.finish_group()
     }
 
     #[inline]
-    fn push_with_flags(&mut self, record: &Record, flags: u8) -> Seq {
+    fn push_with_flags(&mut self, record: &Record, flags: u8, trailer: &[u8]) -> Seq {
         // Reserve two bytes for the length prefix, the common case. Any other size moves the
         // record.
         let reserved = self.bytes.len()..self.bytes.len() + 2;
         self.bytes.resize(reserved.end, 0);
         record.encode(flags, self.wall_ms, &mut self.bytes);
+        self.bytes.extend_from_slice(trailer);
         let (len, mut prefix) = (self.bytes.len() - reserved.end, [0; 10]);
         let mut unused = &mut prefix[..];
         put_varint(&mut unused, len as u64);
@@ -420,6 +423,8 @@ const OPENS_OWNED_SESSION: u8 = 8;
 const HAS_WALL_MS: u8 = 16;
 // The record is the only one of its group, and stands at the group's last position.
 const SKIPS: u8 = 32;
+// The record is the only one of its group and has no effects. A chain config follows it.
+const SPLITS: u8 = 64;
 const EFFECT_VALUE: u8 = 1;
 const EFFECT_EXPIRES: u8 = 2;
 const EFFECT_APPEND: u8 = 4;

@@ -161,6 +161,8 @@ pub fn is_large_config(config: &ClusterConfig) -> bool {
 pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
     let chains = config.chains.values().cloned().map(DeltaItem::Chain);
     let nodes = config.nodes.values().cloned().map(DeltaItem::Node);
+    let parents = config.parents.iter();
+    let parents = parents.map(|(&child, &parent)| DeltaItem::Parent { child, parent });
     let rest = [
         DeltaItem::Settings(config.settings.clone()),
         DeltaItem::Candidate(config.candidate.clone()),
@@ -178,6 +180,7 @@ pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
         to: config.position,
         items: nodes
             .chain(chains)
+            .chain(parents)
             .chain(learners)
             .chain(rest)
             .chain(level)

@@ -119,6 +119,7 @@ impl History {
 #[derive(Default)]
 struct Merged<'a> {
     chains: BTreeMap<u64, &'a DeltaItem>,
+    parents: BTreeMap<u64, &'a DeltaItem>,
     learners: BTreeMap<u64, &'a DeltaItem>,
     nodes: BTreeMap<u64, &'a DeltaItem>,
     settings: Option<&'a DeltaItem>,
@@ -131,6 +132,7 @@ impl<'a> Merged<'a> {
     fn add(&mut self, item: &'a DeltaItem) {
         match item {
             DeltaItem::Chain(chain) => self.chains.entry(chain.shard.get()).or_insert(item),
+            DeltaItem::Parent { child, .. } => self.parents.entry(child.get()).or_insert(item),
             DeltaItem::Learners(shard, _) => self.learners.entry(shard.get()).or_insert(item),
             DeltaItem::Node(info) => self.nodes.entry(info.node.get()).or_insert(item),
             DeltaItem::NodeForgotten(node) => self.nodes.entry(node.get()).or_insert(item),
@@ -142,7 +144,7 @@ impl<'a> Merged<'a> {
     }
 
     fn items(&self) -> impl Iterator<Item = &'a DeltaItem> {
-        let maps = [&self.chains, &self.learners, &self.nodes];
+        let maps = [&self.chains, &self.parents, &self.learners, &self.nodes];
         maps.into_iter()
             .flat_map(BTreeMap::values)
             .copied()

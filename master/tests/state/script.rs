@@ -542,6 +542,7 @@ fn format_item(item: &DeltaItem) -> String {
             format!("masters {}", words.join(", "))
         }
         DeltaItem::Level(level) => format!("level {level}"),
+        DeltaItem::Parent { child, parent } => format!("shard {child} from {parent}"),
         DeltaItem::Candidate(None) => "nothing rolled out".into(),
         DeltaItem::Candidate(Some(candidate)) => {
             let nodes: Vec<NodeId> = candidate.nodes.iter().copied().collect();

@@ -333,7 +333,15 @@ impl From<&ClusterConfig> for wire::ClusterConfig {
             masters: config.masters.iter().map(wire::MasterInfo::from).collect(),
             candidate: config.candidate.as_ref().map(wire::Candidate::from),
             level: config.level.get(),
+            parents: config.parents.iter().map(shard_parent).collect(),
         }
+    }
+}
+
+const fn shard_parent((child, parent): (&ShardId, &ShardId)) -> wire::ShardParent {
+    wire::ShardParent {
+        child_shard_id: child.get(),
+        parent_shard_id: parent.get(),
     }
 }
 
@@ -374,6 +382,11 @@ impl TryFrom<wire::ClusterConfig> for ClusterConfig {
             masters: masters(from.masters)?,
             candidate: from.candidate.map_or(Ok(None), candidate)?,
             level: Level::new(from.level),
+            parents: counted("parents", from.parents, limits::SHARDS_MAX)?
+                .iter()
+                .map(|it| (it.child_shard_id, it.parent_shard_id))
+                .map(|(child, parent)| (ShardId::new(child), ShardId::new(parent)))
+                .collect(),
         };
         config.check()?;
         Ok(config)
@@ -410,6 +423,7 @@ impl From<&DeltaItem> for wire::DeltaItem {
                         .unwrap_or_default(),
                 ),
                 DeltaItem::Level(level) => Item::Level(level.get()),
+                DeltaItem::Parent { child, parent } => Item::Parent(shard_parent((child, parent))),
             }),
         }
     }
@@ -443,6 +457,10 @@ impl TryFrom<wire::DeltaItem> for DeltaItem {
             Item::Masters(set) => Self::Masters(masters(set.masters)?),
             Item::Candidate(from) => Self::Candidate(candidate(from)?),
             Item::Level(level) => Self::Level(Level::new(level)),
+            Item::Parent(split) => Self::Parent {
+                child: ShardId::new(split.child_shard_id),
+                parent: ShardId::new(split.parent_shard_id),
+            },
         })
     }
 }

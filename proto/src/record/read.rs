@@ -10,7 +10,7 @@ use super::{
 };
 use super::{
     CLOSES_SESSION, EFFECT_APPEND, EFFECT_EXPIRES, EFFECT_RESTORED, EFFECT_VALUE, HAS_REQUEST,
-    HAS_WALL_MS, OPENS_OWNED_SESSION, OPENS_SESSION, SKIPS,
+    HAS_WALL_MS, OPENS_OWNED_SESSION, OPENS_SESSION, SKIPS, SPLITS,
 };
 use crate::access::SessionOwner;
 use crate::ids::{LogTime, RequestNo, Seq, SessionId, SlotNo};
@@ -70,6 +70,9 @@ impl Group {
         if bytes > max {
             return Err(RecordError::TooLarge { bytes, max });
         }
+        if self.is_split() {
+            return self.read_split().map(drop);
+        }
         if self.is_skip() {
             return self.check_skip();
         }
@@ -80,8 +83,10 @@ impl Group {
         let mut rest = &self.records[..];
         for seq in self.first.get()..=self.last.get() {
             let mut record = get_record(&mut rest)?;
-            if has_skip_flag(record) {
-                return Err(RecordError::Malformed("a skip among other records"));
+            match record.first().map_or(0, |flags| flags & (SKIPS | SPLITS)) {
+                0 => {}
+                SKIPS => return Err(RecordError::Malformed("a skip among other records")),
+                _ => return Err(RecordError::Malformed("a split among other records")),
             }
             get_header(&mut record)?;
             for _ in 0..get_varint(&mut record)? {
@@ -125,7 +130,10 @@ impl Group {
             let bytes = get_record(&mut rest).ok()?;
             let mut record = bytes;
             let header = get_header(&mut record).ok()?;
-            get_varint(&mut record).ok()?;
+            if get_varint(&mut record).ok()? == 0 {
+                // What follows in a split record is no effect.
+                record = &[];
+            }
             Some(RecordView {
                 seq: Seq::new(seq),
                 header,
@@ -196,6 +204,18 @@ impl<'a> RecordView<'a> {
     }
 }
 
+impl Header {
+    /// Returns the ID of the session that this record, at `seq`, opens. It is in the outcome; every
+    /// release before level 3 wrote the record's position there.
+    #[must_use]
+    pub const fn opened_session(&self, seq: Seq) -> SessionId {
+        match self.outcome {
+            Outcome::SessionOpened { session } => session,
+            _ => SessionId::new(seq.get()),
+        }
+    }
+}
+
 impl From<&Record> for Header {
     fn from(record: &Record) -> Self {
         Self {
@@ -258,10 +278,10 @@ pub(super) fn get_record<'a>(from: &mut &'a [u8]) -> Result<&'a [u8], RecordErro
 }
 
 #[inline(always)]
-fn get_header(from: &mut &[u8]) -> Result<Header, RecordError> {
+pub(super) fn get_header(from: &mut &[u8]) -> Result<Header, RecordError> {
     const SESSION_FLAGS: u8 = OPENS_SESSION | CLOSES_SESSION | OPENS_OWNED_SESSION;
     let flags = get_u8(from)?;
-    if flags & !(HAS_REQUEST | SESSION_FLAGS | HAS_WALL_MS | SKIPS) != 0 {
+    if flags & !(HAS_REQUEST | SESSION_FLAGS | HAS_WALL_MS | SKIPS | SPLITS) != 0 {
         return Err(RecordError::Malformed("unknown record flags"));
     }
     let (at, _) = get_times(from, flags)?;

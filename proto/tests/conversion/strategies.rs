@@ -171,6 +171,9 @@ pub(crate) fn cluster_config() -> impl Strategy<Value = ClusterConfig> {
             masters: rest.3,
             candidate: rest.1,
             level: Level::new(rest.4),
+            parents: (3..rest.4.into())
+                .map(|child| (ShardId::new(child), ShardId::new(child / 2)))
+                .collect(),
         },
     )
 }
@@ -186,6 +189,10 @@ pub(crate) fn delta_item() -> impl Strategy<Value = DeltaItem> {
         prop::collection::vec(master(), 0..=7).prop_map(DeltaItem::Masters),
         candidate().prop_map(DeltaItem::Candidate),
         (1..9_u32).prop_map(|level| DeltaItem::Level(Level::new(level))),
+        (2..9_u64).prop_map(|child| DeltaItem::Parent {
+            child: ShardId::new(child),
+            parent: ShardId::new(child / 2),
+        }),
     ]
 }
 
