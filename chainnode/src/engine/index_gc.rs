@@ -7,6 +7,8 @@
 //! - The other makes a pass over the whole index whenever there have been enough writes to leave
 //!   as much garbage as there are live entries. It finds stale entries with distant deadlines, and
 //!   those behind a backlog.
+//!
+//! The collector also drives the handover of index entries after a split to its end.
 
 use catena_proto::ids::{LogTime, ShardId};
 use catena_proto::record::Effect;
@@ -84,6 +86,7 @@ impl IndexGc {
             };
             engine.search_expiry_index(shard, &search)
         };
+        let is_handing_over = engine.continue_handover(shard)?;
         let now = engine.view()?.progress(shard)?.log_time;
         let end = ExpiryPosition::first_at(now.plus_ms(1));
         // A wipe resets log time.
@@ -109,7 +112,7 @@ impl IndexGc {
             self.live += found.keys.len() as u64;
             removed += found.removed;
         }
-        let more = has_moved || self.pass.is_some() || self.needs_pass();
+        let more = is_handing_over || has_moved || self.pass.is_some() || self.needs_pass();
         Ok(Collected { removed, more })
     }
 

@@ -1,5 +1,5 @@
 //! Encoding of the metadata key space: the format version, and each shard's progress, sessions,
-//! expiry index and unfinished wipe.
+//! expiry index, unfinished wipe and unfinished handovers.
 //!
 //! A key is a tag followed by big-endian numbers, so that a shard's sessions are adjacent and
 //! ordered, each before its owner and its slots. An entry is `crc32 | payload`; the checksum also
@@ -25,6 +25,7 @@ const TAG_PROGRESS: u8 = 1;
 const TAG_SESSION: u8 = 2;
 const TAG_WIPE: u8 = 3;
 const TAG_EXPIRY: u8 = 4;
+const TAG_HANDOVER: u8 = 6;
 
 /// The byte that follows a session's key in the key of its owner. A slot's number has two bytes.
 const OWNER_SUFFIX: u8 = 0;
@@ -47,6 +48,8 @@ pub(super) enum MetaKey {
     Slot(ShardId, SessionId, SlotNo),
     /// A wipe that has begun and not finished.
     Wipe(ShardId),
+    /// Expiry entries that `child` has yet to take from the index of `source` after a split.
+    Handover { child: ShardId, source: ShardId },
 }
 
 impl MetaKey {
@@ -76,6 +79,11 @@ impl MetaKey {
                 key.put_u8(TAG_WIPE);
                 key.put_u64(shard.get());
             }
+            Self::Handover { child, source } => {
+                key.put_u8(TAG_HANDOVER);
+                key.put_u64(child.get());
+                key.put_u64(source.get());
+            }
         }
         key
     }
@@ -90,6 +98,10 @@ impl MetaKey {
         let found = match tag {
             TAG_PROGRESS => Self::Progress(shard),
             TAG_WIPE => Self::Wipe(shard),
+            TAG_HANDOVER => Self::Handover {
+                child: shard,
+                source: ShardId::new(key.try_get_u64().ok()?),
+            },
             TAG_SESSION => {
                 let session = SessionId::new(key.try_get_u64().ok()?);
                 if key.is_empty() {
@@ -128,6 +140,11 @@ pub(super) fn sessions_prefix(shard: ShardId) -> Vec<u8> {
 /// Returns the prefix of all unfinished wipes.
 pub(super) fn wipes_prefix() -> Vec<u8> {
     vec![TAG_WIPE]
+}
+
+/// Returns the prefix of all unfinished handovers.
+pub(super) fn handovers_prefix() -> Vec<u8> {
+    vec![TAG_HANDOVER]
 }
 
 /// Returns the prefix of a shard's expiry index, which is ordered by deadline and then by key.
@@ -176,6 +193,9 @@ pub(super) fn corrupt(key: &[u8]) -> EngineError {
             format!("slot {} of session {session} of shard {shard}", slot.get())
         }
         Some(MetaKey::Wipe(shard)) => format!("the unfinished wipe of shard {shard}"),
+        Some(MetaKey::Handover { child, source }) => {
+            format!("the handover from shard {source} to shard {child}")
+        }
         None if key.first() == Some(&TAG_EXPIRY) => "the expiry index".to_owned(),
         None => format!("the engine's metadata key \"{}\"", key.escape_ascii()),
     };
@@ -481,6 +501,10 @@ mod tests {
             MetaKey::Slot(shard, session, SlotNo::new(u16::MAX)),
             MetaKey::Session(shard, session.next()),
             MetaKey::Wipe(shard),
+            MetaKey::Handover {
+                child: ShardId::new(3),
+                source: shard,
+            },
         ];
         for pair in keys.windows(2) {
             assert!(pair[0].encode() < pair[1].encode(), "{pair:?}");

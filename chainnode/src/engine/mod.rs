@@ -9,6 +9,7 @@
 //! `docs/internals/storage.md`.
 
 mod blocking;
+mod error;
 pub(crate) mod index_gc;
 mod legacy_fjall;
 mod lsm;
@@ -39,6 +40,8 @@ use catena_proto::repair::RowDigest;
 
 #[cfg(feature = "testing")]
 pub use self::blocking::hold::hold_reads;
+pub use self::error::EngineError;
+use self::error::MIGRATION;
 pub use self::open::{EngineKind, EngineOptions};
 pub use self::rows::{digest, row_digest};
 pub use self::stats::EngineStats;
@@ -270,94 +273,6 @@ pub struct CompactionProgress {
     pub total_bytes: u64,
 }
 
-/// The operation name shown in errors from migrating a state of format level 2 (catena 0.2).
-const MIGRATION: &str = "migrate the state";
-
-/// Returns the advice for an operator whose disk was too full for the operation `what`. Deleting
-/// keys is not an option before the engine is open.
-fn remedy_for_full(what: &str) -> &'static str {
-    match what {
-        MIGRATION => {
-            "free space for a second copy of the live data and start the node again; the old state is intact"
-        }
-        "open" => "free some space and start the node again",
-        _ => "free some space or delete keys",
-    }
-}
-
-/// A failure of a storage engine.
-#[derive(Debug, thiserror::Error)]
-pub enum EngineError {
-    /// The disk or the engine's files failed: the process must stop.
-    #[error("the {engine} engine failed to {what}: {why}; the node stops, and its log is intact")]
-    Failed {
-        /// The engine's name.
-        engine: &'static str,
-        /// The operation that failed.
-        what: &'static str,
-        /// The underlying error.
-        why: String,
-    },
-    /// The disk has no space for the operation. Nothing is lost, reads work, and the call can be
-    /// repeated.
-    #[error(
-        "the {engine} engine cannot {what}: the disk is full; {}",
-        remedy_for_full(what)
-    )]
-    Full {
-        /// The engine's name.
-        engine: &'static str,
-        /// The operation that failed.
-        what: &'static str,
-    },
-    /// Stored data fails its checksum, and must be repaired from a peer: row by row, or by a state
-    /// transfer that begins with [`Engine::wipe`].
-    #[error("the data at {key} is corrupt: its replica will be repaired from a peer")]
-    Damaged {
-        /// The key, escaped and truncated, or a description of the corrupt metadata.
-        key: String,
-        /// The key at or after which the corruption is; `None` if it is in the metadata.
-        row: Option<Bytes>,
-    },
-    /// The engine's files are inconsistent, as after a power cut on a disk that loses synced
-    /// writes. Only the state is lost; the log is unaffected.
-    #[error(
-        "the files of the {engine} engine are inconsistent: {why}; the node moves them aside, \
-         and its replicas rebuild their state from the log or from their peers"
-    )]
-    Unusable {
-        /// The engine's name.
-        engine: &'static str,
-        /// The underlying error.
-        why: String,
-    },
-    /// More data was overwritten during a view's lifetime than the engine retains. No engine
-    /// returns this any more; the variant is part of the released API.
-    #[error(
-        "more than {kept_mib} MiB were overwritten during a snapshot read, which is all that \
-         the {engine} engine retains: read a smaller range, or retry under less write load"
-    )]
-    Overwritten {
-        /// The engine's name.
-        engine: &'static str,
-        /// The retention limit, in MiB.
-        kept_mib: usize,
-    },
-    /// The files have another format version.
-    #[error(
-        "the {engine} directory has format {found}, but this build reads format {known}: use \
-         the release that wrote it"
-    )]
-    Format {
-        /// The engine's name.
-        engine: &'static str,
-        /// The format version of the files.
-        found: u32,
-        /// The format version that this build supports.
-        known: u32,
-    },
-}
-
 /// A snapshot of the whole engine. It is cheap to take and never blocks writers.
 ///
 /// While a view is held, the engine cannot drop overwritten data.
@@ -464,6 +379,40 @@ pub trait Engine: Send + Sync {
     /// [`EngineError`].
     fn apply(&self, shard: ShardId, batch: Batch) -> Result<(), EngineError>;
 
+    /// Applies the `parent`'s batch that ends with a split record, and in the same atomic write
+    /// starts `child` with the resulting progress and a copy of the parent's sessions, in place of
+    /// any that the child had. `range` holds the keys that the child takes.
+    ///
+    /// The cost does not depend on the number of rows: both shards use the same rows, and their
+    /// expiry entries are handed over later, by searches and [`Engine::continue_handover`]. From
+    /// now on the child's searches find the keys of `range`, and the parent's do not. The split is
+    /// durable only after [`Engine::flush`].
+    ///
+    /// # Errors
+    /// [`EngineError`]. The default suits an engine that cannot split, and always fails.
+    fn split(
+        &self,
+        _parent: ShardId,
+        _batch: Batch,
+        _child: ShardId,
+        _range: &KeyRange,
+    ) -> Result<(), EngineError> {
+        Err(EngineError::Failed {
+            engine: self.name(),
+            what: "split a shard",
+            why: "the engine does not support splits".to_owned(),
+        })
+    }
+
+    /// Moves a bounded number of the expiry entries that a split has left to hand over to or from
+    /// `shard`. Returns true if some remain.
+    ///
+    /// # Errors
+    /// [`EngineError`].
+    fn continue_handover(&self, _shard: ShardId) -> Result<bool, EngineError> {
+        Ok(false)
+    }
+
     /// Returns the number of wipes begun since the engine was opened.
     fn wipes(&self) -> u64;
 
@@ -497,7 +446,7 @@ pub trait Engine: Send + Sync {
     ///
     /// Removed data is not decoded, so corrupt rows can be wiped. `progress` is written first, and
     /// a wipe that a crash interrupted is finished when the engine opens again. The default engine
-    /// reads none of the rows.
+    /// reads none of the rows. A handover to or from the shard is finished first.
     ///
     /// # Errors
     /// [`EngineError`].
@@ -508,7 +457,8 @@ pub trait Engine: Send + Sync {
     /// only a record removes a key.
     ///
     /// A row that is overwritten or removed leaves a stale entry in the index, so that no write has
-    /// to read first. This call removes the stale entries that it meets.
+    /// to read first. This call removes the stale entries that it meets. After a split, the part of
+    /// the span that has not been handed over to the shard yet counts as not searched.
     ///
     /// # Errors
     /// [`EngineError`].

@@ -80,7 +80,8 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-fn copy_of(dir: &Path) -> TempDir {
+/// Copies an engine's directory: what a crash at this point would leave.
+pub(crate) fn copy_of(dir: &Path) -> TempDir {
     let copy = tempfile::tempdir().expect("a temporary directory");
     for file in files(dir) {
         let to = copy

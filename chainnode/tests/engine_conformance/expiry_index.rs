@@ -6,7 +6,8 @@ use catena_proto::ids::{LogTime, Seq};
 
 use crate::fixtures::{SHARD, batch, delete, key, new_engine, put};
 
-fn put_expiring(key: &Bytes, seq: u64, expires: u64) -> RowChange {
+/// Returns the change that writes a row with this deadline.
+pub(crate) fn put_expiring(key: &Bytes, seq: u64, expires: u64) -> RowChange {
     let row = StoredRow {
         value: "v".into(),
         version: Seq::new(seq),

@@ -3,6 +3,7 @@
 //! - `views`: snapshot isolation during concurrent writes;
 //! - `pages`: limits, directions and edge cases of range reads;
 //! - `expiry_index`: searches for expired rows;
+//! - `split`: the child's state, and the handover of expiry entries;
 //! - `crash`: recovery after a kill, and detection of corruption.
 //!
 //! Random histories, with restarts and power cuts, are in `jepsen/tests/engine_model`.
@@ -20,6 +21,7 @@ mod crash;
 mod expiry_index;
 mod fixtures;
 mod pages;
+mod split;
 mod views;
 
 /// Runs each test on each engine: `fjall::pages::…`, `sled::pages::…`, `memory::pages::…`.
@@ -45,6 +47,12 @@ conforms! {
     expiry_index: stale_entries_are_removed_and_expired_rows_stay;
     pages: a_page_ends_at_its_limit_and_reports_more, empty_and_reversed_ranges_give_empty_pages, a_long_range_is_wiped_and_its_neighbours_stay,
         steps_over_deleted_keys_add_up_to_the_range;
+    split: the_child_starts_with_the_progress_and_sessions_of_its_parent,
+        each_half_finds_exactly_its_own_expired_keys,
+        a_key_that_is_rewritten_with_the_same_deadline_still_expires,
+        both_halves_can_split_again_during_a_handover,
+        a_wipe_of_one_half_leaves_the_other_its_keys,
+        a_crash_keeps_all_of_a_split_or_none_and_the_handover_resumes;
     views: a_view_does_not_change, rows_and_progress_are_from_one_snapshot;
     crash: a_killed_process_keeps_a_prefix,
         a_flipped_bit_is_never_read,

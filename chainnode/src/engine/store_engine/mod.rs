@@ -1,6 +1,8 @@
 //! Implements [`Engine`] on top of any [`Store`]: rows, sessions, progress, wipes and repairs.
 
 mod expiry_index;
+mod handover;
+mod split;
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -12,6 +14,7 @@ use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, SessionId, ShardId};
 use parking_lot::Mutex;
 
+use self::handover::Handover;
 use super::blocking::{self, WriterLock};
 use super::meta::{self, MetaKey};
 use super::row_cache::RowCache;
@@ -26,6 +29,9 @@ use super::{CompactionProgress, DiskUsage, EngineStats, PageStep, StoredRow, Sto
 /// Typical size of a metadata entry with its key, for preallocation.
 const META_ENTRY_BYTES: usize = 64;
 
+/// Payloads of metadata entries by key. A `None` payload removes the key.
+type MetaEntries = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
+
 /// An [`Engine`] backed by a store.
 pub(super) struct StoreEngine<S> {
     store: S,
@@ -37,6 +43,8 @@ pub(super) struct StoreEngine<S> {
     /// The key that a repair is checking; cleared when it is written. Lock order: `writer`, then
     /// `watched_key`.
     watched_key: Mutex<Option<Bytes>>,
+    /// The unfinished handovers, as they are in the store. Changed only under `writer`.
+    handovers: Mutex<Vec<Handover>>,
 }
 
 impl<S: Store> StoreEngine<S> {
@@ -51,8 +59,10 @@ impl<S: Store> StoreEngine<S> {
             writer: WriterLock::default(),
             wipes: AtomicU64::new(0),
             watched_key: Mutex::new(None),
+            handovers: Mutex::default(),
         };
         engine.check_format()?;
+        engine.load_handovers()?;
         for (shard, range) in engine.unfinished_wipes()? {
             engine.finish_wipe(shard, &range)?;
         }
@@ -153,12 +163,56 @@ impl<S: Store> StoreEngine<S> {
         }
     }
 
-    /// Converts session changes to metadata entries. A `None` payload removes the key.
+    /// Encodes a shard's batch, whose session changes are `sessions`.
+    fn encode_batch(
+        &self,
+        shard: ShardId,
+        batch: &Batch,
+        sessions: &MetaEntries,
+    ) -> Result<ChangeList, EngineError> {
+        let size = |c: &RowChange| c.key.len() + c.row.as_ref().map_or(0, rows::row_len);
+        let bytes =
+            batch.rows.iter().map(size).sum::<usize>() + META_ENTRY_BYTES * (sessions.len() + 2);
+        let mut changes = ChangeList::with_capacity(batch.rows.len() + sessions.len() + 1, bytes);
+        for change in &batch.rows {
+            if batch.merge && self.is_newer_than(change)? {
+                continue;
+            }
+            put_row(&mut changes, shard, &change.key, change.row.as_ref());
+        }
+        for (key, payload) in sessions {
+            changes.meta(key, payload.as_deref());
+        }
+        put_progress(&mut changes, shard, &batch.progress);
+        for (key, seq) in &batch.unknown {
+            changes.unknown(key, *seq);
+        }
+        Ok(changes)
+    }
+
+    /// Commits `changes`, which include the encoded `batch`, and updates the row cache.
+    fn commit_batch(&self, batch: &Batch, changes: ChangeList) -> Result<(), EngineError> {
+        let rows = || batch.rows.iter().map(|change| &change.key);
+        let unknown = || batch.unknown.iter().map(|(key, _)| key);
+        self.watched_key
+            .lock()
+            .take_if(|key| rows().chain(unknown()).any(|other| other == key));
+        changes.commit_to(&self.store)?;
+        match &self.cache {
+            // A merge may have skipped rows, so its keys are invalidated instead.
+            Some(cache) if !batch.merge => cache.update(&batch.rows),
+            _ => self.invalidate(rows()),
+        }
+        self.invalidate(unknown());
+        Ok(())
+    }
+
+    /// Converts session changes to metadata entries.
     fn session_entries(
         &self,
         shard: ShardId,
         changes: &[SessionRowChange],
-    ) -> Result<BTreeMap<Vec<u8>, Option<Vec<u8>>>, EngineError> {
+    ) -> Result<MetaEntries, EngineError> {
         let mut entries = BTreeMap::new();
         for change in changes {
             match change {
@@ -243,36 +297,22 @@ impl<S: Store> Engine for StoreEngine<S> {
     fn apply(&self, shard: ShardId, batch: Batch) -> Result<(), EngineError> {
         let _writer = self.writer.lock();
         let sessions = self.session_entries(shard, &batch.sessions)?;
-        let size = |c: &RowChange| c.key.len() + c.row.as_ref().map_or(0, rows::row_len);
-        let bytes =
-            batch.rows.iter().map(size).sum::<usize>() + META_ENTRY_BYTES * (sessions.len() + 2);
-        let mut changes = ChangeList::with_capacity(batch.rows.len() + sessions.len() + 1, bytes);
-        for change in &batch.rows {
-            if batch.merge && self.is_newer_than(change)? {
-                continue;
-            }
-            put_row(&mut changes, shard, &change.key, change.row.as_ref());
-        }
-        for (key, payload) in &sessions {
-            changes.meta(key, payload.as_deref());
-        }
-        put_progress(&mut changes, shard, &batch.progress);
-        for (key, seq) in &batch.unknown {
-            changes.unknown(key, *seq);
-        }
-        let rows = || batch.rows.iter().map(|change| &change.key);
-        let unknown = || batch.unknown.iter().map(|(key, _)| key);
-        self.watched_key
-            .lock()
-            .take_if(|key| rows().chain(unknown()).any(|other| other == key));
-        changes.commit_to(&self.store)?;
-        match &self.cache {
-            // A merge may have skipped rows, so its keys are invalidated instead.
-            Some(cache) if !batch.merge => cache.update(&batch.rows),
-            _ => self.invalidate(rows()),
-        }
-        self.invalidate(unknown());
-        Ok(())
+        let changes = self.encode_batch(shard, &batch, &sessions)?;
+        self.commit_batch(&batch, changes)
+    }
+
+    fn split(
+        &self,
+        parent: ShardId,
+        batch: Batch,
+        child: ShardId,
+        range: &KeyRange,
+    ) -> Result<(), EngineError> {
+        self.split_shard(parent, &batch, child, range)
+    }
+
+    fn continue_handover(&self, shard: ShardId) -> Result<bool, EngineError> {
+        self.step_handovers(shard)
     }
 
     fn wipes(&self) -> u64 {
@@ -334,6 +374,7 @@ impl<S: Store> Engine for StoreEngine<S> {
     ) -> Result<(), EngineError> {
         let _writer = self.writer.lock();
         self.wipes.fetch_add(1, Ordering::SeqCst);
+        self.finish_handovers(shard)?;
         let mut changes = ChangeList::with_capacity(2, 2 * META_ENTRY_BYTES);
         put_progress(&mut changes, shard, &progress);
         changes.meta(

@@ -45,7 +45,7 @@ pub struct ExpirySearchResult {
     pub rest: Option<Range<ExpiryPosition>>,
     /// A lower bound of the deadlines after the span; `None` if there are none.
     pub next: Option<LogTime>,
-    /// Stale entries that the search removed from the index.
+    /// Entries that the search removed from the index: stale ones, and those handed over.
     pub removed: usize,
 }
 

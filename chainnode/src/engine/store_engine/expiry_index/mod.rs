@@ -11,41 +11,41 @@ use crate::engine::store::{ChangeList, Reads, Space, Span, Store};
 use crate::engine::{EngineError, ExpiryPosition, ExpirySearch, ExpirySearchResult, View, meta};
 
 /// Maximum index entries that one search visits. Each needs a read of its row, about 10 ms in all.
-const ENTRIES_MAX: usize = 4096;
+pub(super) const ENTRIES_MAX: usize = 4096;
 /// Bytes of values after which a search stops reading rows.
 const VALUE_BYTES_MAX: usize = 16 << 20;
 /// Index entries that are read ahead of their rows. A search wastes less than one such chunk.
-const CHUNK_ENTRIES: usize = 128;
+pub(super) const CHUNK_ENTRIES: usize = 128;
 /// Maximum tombstones skipped while reading one chunk of the index. A search skips at most 32 times
 /// as many.
 const CHUNK_TOMBSTONES_MAX: usize = 1024;
 
 /// An entry of the index.
-struct Entry {
-    position: ExpiryPosition,
+pub(super) struct Entry {
+    pub(super) position: ExpiryPosition,
     /// The version of the row for which the entry was written.
-    version: Seq,
+    pub(super) version: Seq,
 }
 
 /// Consecutive index entries, read from one end of the span that is being searched.
-struct Chunk {
-    entries: Vec<Entry>,
+pub(super) struct Chunk {
+    pub(super) entries: Vec<Entry>,
     /// The last position that was read, if the span may hold more.
-    stopped_at: Option<ExpiryPosition>,
+    pub(super) stopped_at: Option<ExpiryPosition>,
 }
 
 /// The index of one shard in a snapshot.
-struct Index<R> {
-    reads: R,
-    shard: ShardId,
+pub(super) struct Index<R> {
+    pub(super) reads: R,
+    pub(super) shard: ShardId,
 }
 
 impl<R: Reads> Index<R> {
-    fn key(&self, position: &ExpiryPosition) -> Vec<u8> {
+    pub(super) fn key(&self, position: &ExpiryPosition) -> Vec<u8> {
         meta::expiry_key(self.shard, position.expires, &position.key)
     }
 
-    fn chunk(
+    pub(super) fn chunk(
         &self,
         span: &Range<ExpiryPosition>,
         reverse: bool,
@@ -58,9 +58,7 @@ impl<R: Reads> Index<R> {
         };
         let (mut entries, mut stopped_at) = (Vec::new(), None);
         let mut visit = |key: Bytes, raw: Bytes| {
-            let version = meta::payload(&key, &raw)?;
-            let version = <[u8; 8]>::try_from(&version[..]).map_err(|_| meta::corrupt(&key))?;
-            let version = Seq::new(u64::from_le_bytes(version));
+            let version = version_of(&key, &raw)?;
             let position = position_of(&key)?;
             stopped_at = (entries.len() + 1 == entries_max).then(|| position.clone());
             entries.push(Entry { position, version });
@@ -90,6 +88,13 @@ impl<R: Reads> Index<R> {
     }
 }
 
+/// Decodes the version that an index entry stores.
+pub(super) fn version_of(index_key: &[u8], raw: &Bytes) -> Result<Seq, EngineError> {
+    let version = meta::payload(index_key, raw)?;
+    let version = <[u8; 8]>::try_from(&version[..]).map_err(|_| meta::corrupt(index_key))?;
+    Ok(Seq::new(u64::from_le_bytes(version)))
+}
+
 fn position_of(index_key: &Bytes) -> Result<ExpiryPosition, EngineError> {
     let (expires, key) =
         meta::decode_expiry_key(index_key).ok_or_else(|| meta::corrupt(index_key))?;
@@ -97,7 +102,11 @@ fn position_of(index_key: &Bytes) -> Result<ExpiryPosition, EngineError> {
 }
 
 /// Shrinks `span` so that the search continues just past `position`, in its direction.
-fn advance(span: &mut Range<ExpiryPosition>, mut position: ExpiryPosition, reverse: bool) {
+pub(super) fn advance(
+    span: &mut Range<ExpiryPosition>,
+    mut position: ExpiryPosition,
+    reverse: bool,
+) {
     if reverse {
         span.end = position;
     } else {
@@ -115,6 +124,49 @@ impl<S: Store> StoreEngine<S> {
     ) -> Result<ExpirySearchResult, EngineError> {
         // Excludes concurrent batches, so the result matches `as_of` and a stale entry stays stale.
         let _writer = self.writer.lock();
+        match self.hand_over_before(shard, &search.span.end)? {
+            None => self.search_own_entries(shard, search),
+            Some(cursor) => self.search_during_handover(shard, search, cursor),
+        }
+    }
+
+    /// Searches a shard whose index may lack entries from `cursor` on.
+    fn search_during_handover(
+        &self,
+        shard: ShardId,
+        search: &ExpirySearch,
+        cursor: ExpiryPosition,
+    ) -> Result<ExpirySearchResult, EngineError> {
+        let Range { start, end } = search.span.clone();
+        if cursor >= end {
+            let mut found = self.search_own_entries(shard, search)?;
+            found.next = found.next.into_iter().chain([cursor.expires]).min();
+            return Ok(found);
+        }
+        let cursor = cursor.max(start.clone());
+        let mut found;
+        if search.newest_first {
+            // Keys written since the split do not wait for the handover.
+            found = self.search_own_entries(shard, search)?;
+            found.rest = Some(start..end.clone());
+        } else {
+            let handed_over = ExpirySearch {
+                span: start..cursor.clone(),
+                ..search.clone()
+            };
+            found = self.search_own_entries(shard, &handed_over)?;
+            found.rest = Some(found.rest.map_or(cursor, |rest| rest.start)..end.clone());
+        }
+        found.next = Some(end.expires);
+        Ok(found)
+    }
+
+    /// Searches the entries that are in the shard's index now. The caller holds the writer lock.
+    fn search_own_entries(
+        &self,
+        shard: ShardId,
+        search: &ExpirySearch,
+    ) -> Result<ExpirySearchResult, EngineError> {
         let view = StoreView(self.store.snapshot());
         let as_of = view.progress(shard)?.applied;
         let index = Index {
@@ -149,12 +201,20 @@ impl<S: Store> StoreEngine<S> {
     ) -> Result<Option<Range<ExpiryPosition>>, EngineError> {
         let (mut rest, reverse) = (search.span.clone(), search.newest_first);
         let mut value_bytes = 0;
+        let outgoing = self.handovers_from(index.shard);
         for _ in 0..ENTRIES_MAX / CHUNK_ENTRIES {
             let chunk = index.chunk(&rest, reverse, CHUNK_ENTRIES)?;
-            for Entry { position, version } in chunk.entries {
+            for entry in chunk.entries {
                 if value_bytes >= VALUE_BYTES_MAX {
                     return Ok(Some(rest));
                 }
+                if let Some(handover) = outgoing.iter().find(|handover| handover.covers(&entry)) {
+                    handover.move_entry(&index.reads, &entry, stale)?;
+                    found.removed += 1;
+                    advance(&mut rest, entry.position, reverse);
+                    continue;
+                }
+                let Entry { position, version } = entry;
                 let row = self.stored(&position.key);
                 value_bytes += row
                     .iter()
