@@ -5053,6 +5053,69 @@ pub mod restore_server {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SampleShardRequest {
+    /// The expected cluster, 16 bytes. Optional.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub shard_id: u64,
+}
+impl ::prost::Name for SampleShardRequest {
+    const NAME: &'static str = "SampleShardRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SampleShardRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SampleShardRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SampleShardResponse {
+    /// The chain configuration whose key range was measured.
+    #[prost(message, optional, tag = "1")]
+    pub chain: ::core::option::Option<ChainConfig>,
+    /// See `ShardUsage.bytes`.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// True if every row was read, and false if the sizes are estimates.
+    #[prost(bool, tag = "3")]
+    pub exact: bool,
+    /// Up to 63 ascending keys that divide the data into parts of about equal size. Empty if the shard
+    /// has fewer than two keys.
+    #[prost(message, repeated, tag = "4")]
+    pub samples: ::prost::alloc::vec::Vec<SizeSample>,
+}
+impl ::prost::Name for SampleShardResponse {
+    const NAME: &'static str = "SampleShardResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SampleShardResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SampleShardResponse".into()
+    }
+}
+/// A key and its position in a shard's data.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SizeSample {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The size of the shard's rows with a smaller key; never 0.
+    #[prost(uint64, tag = "2")]
+    pub bytes_before: u64,
+}
+impl ::prost::Name for SizeSample {
+    const NAME: &'static str = "SizeSample";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SizeSample".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SizeSample".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CompactRequest {
     /// The expected cluster, 16 bytes. Optional.
     #[prost(bytes = "bytes", tag = "1")]
@@ -5456,6 +5519,9 @@ pub struct ReplicaStatus {
     /// Bytes received by state transfer since the process started.
     #[prost(uint64, tag = "15")]
     pub copied_state_bytes: u64,
+    /// Absent before catena 0.3, and until the replica has been measured in its current key range.
+    #[prost(message, optional, tag = "16")]
+    pub usage: ::core::option::Option<ShardUsage>,
 }
 impl ::prost::Name for ReplicaStatus {
     const NAME: &'static str = "ReplicaStatus";
@@ -5465,6 +5531,27 @@ impl ::prost::Name for ReplicaStatus {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.ReplicaStatus".into()
+    }
+}
+/// The size of a shard or replica, and its request rates over the last few seconds.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardUsage {
+    /// The size of keys and values, plus about 24 bytes per row. An estimate for a large shard.
+    #[prost(uint64, tag = "1")]
+    pub bytes: u64,
+    #[prost(uint64, tag = "2")]
+    pub writes_per_s: u64,
+    #[prost(uint64, tag = "3")]
+    pub reads_per_s: u64,
+}
+impl ::prost::Name for ShardUsage {
+    const NAME: &'static str = "ShardUsage";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ShardUsage".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ShardUsage".into()
     }
 }
 /// The catch-up progress of a new or returning replica.
@@ -5650,6 +5737,10 @@ pub struct ChainView {
     /// A requested member order that is not reached yet; empty if there is none.
     #[prost(uint64, repeated, tag = "7")]
     pub order_node_ids: ::prost::alloc::vec::Vec<u64>,
+    /// The size on the largest member, the head's writes, and the reads of all members. Absent before
+    /// catena 0.3, and until the head has reported them in the chain's current epoch.
+    #[prost(message, optional, tag = "8")]
+    pub usage: ::core::option::Option<ShardUsage>,
 }
 impl ::prost::Name for ChainView {
     const NAME: &'static str = "ChainView";
@@ -7883,6 +7974,34 @@ pub mod maintenance_client {
                 .insert(GrpcMethod::new("catena.v1.Maintenance", "Compact"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Returns the size of a shard and keys that divide it by size, to choose a split key. The work
+        /// does not grow with the shard: a small shard is read, and a large one is estimated.
+        ///
+        /// Errors: NOT_FOUND if the node has no complete replica of the shard.
+        pub async fn sample_shard(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SampleShardRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SampleShardResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Maintenance/SampleShard",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Maintenance", "SampleShard"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -7914,6 +8033,17 @@ pub mod maintenance_server {
             &self,
             request: tonic::Request<super::CompactRequest>,
         ) -> std::result::Result<tonic::Response<Self::CompactStream>, tonic::Status>;
+        /// Returns the size of a shard and keys that divide it by size, to choose a split key. The work
+        /// does not grow with the shard: a small shard is read, and a large one is estimated.
+        ///
+        /// Errors: NOT_FOUND if the node has no complete replica of the shard.
+        async fn sample_shard(
+            &self,
+            request: tonic::Request<super::SampleShardRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SampleShardResponse>,
+            tonic::Status,
+        >;
     }
     /// Storage maintenance on one node. It needs no master. Nodes before 0.3 return UNIMPLEMENTED.
     #[derive(Debug)]
@@ -8034,6 +8164,51 @@ pub mod maintenance_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Maintenance/SampleShard" => {
+                    #[allow(non_camel_case_types)]
+                    struct SampleShardSvc<T: Maintenance>(pub Arc<T>);
+                    impl<
+                        T: Maintenance,
+                    > tonic::server::UnaryService<super::SampleShardRequest>
+                    for SampleShardSvc<T> {
+                        type Response = super::SampleShardResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SampleShardRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Maintenance>::sample_shard(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SampleShardSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -8333,6 +8508,9 @@ pub struct Report {
     /// True if the node is shutting down and asks to be removed from its chains first.
     #[prost(bool, tag = "12")]
     pub leaving: bool,
+    /// Absent before catena 0.3.
+    #[prost(message, optional, tag = "13")]
+    pub load: ::core::option::Option<NodeLoad>,
 }
 impl ::prost::Name for Report {
     const NAME: &'static str = "Report";
@@ -8342,6 +8520,59 @@ impl ::prost::Name for Report {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.Report".into()
+    }
+}
+/// A node's disk space, and the size and request rates of its replicas.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeLoad {
+    /// The space on the file system of the data directory that is available to the node.
+    #[prost(uint64, tag = "1")]
+    pub disk_free_bytes: u64,
+    /// The size of that file system; 0 until it is measured.
+    #[prost(uint64, tag = "2")]
+    pub disk_total_bytes: u64,
+    /// The replicas that have been measured in their current key range.
+    #[prost(message, repeated, tag = "3")]
+    pub shards: ::prost::alloc::vec::Vec<ShardLoad>,
+}
+impl ::prost::Name for NodeLoad {
+    const NAME: &'static str = "NodeLoad";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.NodeLoad".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.NodeLoad".into()
+    }
+}
+/// The size and request rates of one replica. Only a head sends samples, for at most 16 shards per
+/// report, with keys truncated to 256 bytes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardLoad {
+    #[prost(uint64, tag = "1")]
+    pub shard_id: u64,
+    /// See `ShardUsage.bytes`.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    #[prost(uint64, tag = "3")]
+    pub writes_per_s: u64,
+    #[prost(uint64, tag = "4")]
+    pub reads_per_s: u64,
+    /// Up to 15 sorted keys that divide the data into parts of equal size.
+    #[prost(bytes = "bytes", repeated, tag = "5")]
+    pub size_samples: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Up to 32 keys of recent requests, with repeats.
+    #[prost(bytes = "bytes", repeated, tag = "6")]
+    pub request_samples: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+impl ::prost::Name for ShardLoad {
+    const NAME: &'static str = "ShardLoad";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ShardLoad".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ShardLoad".into()
     }
 }
 /// The settings that a node uses.

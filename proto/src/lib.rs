@@ -15,6 +15,7 @@ pub mod errors;
 pub mod ids;
 pub mod level;
 pub mod limits;
+pub mod load;
 pub mod masters;
 pub mod message;
 pub mod named;

@@ -12,6 +12,7 @@ use crate::ids::{
     ShardId,
 };
 use crate::level::ProtocolRange;
+use crate::load::NodeLoad;
 use crate::stats::RequestStats;
 
 #[doc(hidden)]
@@ -199,6 +200,8 @@ pub struct Report {
     pub settings: SettingsReport,
     /// True if the node is shutting down and asks to be removed from its chains first.
     pub leaving: bool,
+    /// The disk space, and the size and request rates of the replicas.
+    pub load: NodeLoad,
 }
 
 /// A delta item that a node rejected.

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use super::EngineError;
+use super::row_sample::RowSample;
 use super::store::{ChangeList, Reads, Space, Span, Store};
 use super::versions::{CommitNo, OpenViews, VersionedMap};
 
@@ -19,6 +20,7 @@ pub(super) struct MemoryStore {
     state: RwLock<State>,
     /// Number of open views at each commit. Lock order: `state`, then `views`.
     views: Mutex<BTreeMap<CommitNo, usize>>,
+    sample: RowSample,
 }
 
 #[derive(Debug, Default)]
@@ -61,6 +63,7 @@ impl Store for MemoryStore {
     }
 
     fn commit(&self, changes: ChangeList) -> Result<(), EngineError> {
+        self.sample.observe(&changes);
         let mut state = self.state.write();
         let open = {
             let views = self.views.lock();
@@ -84,6 +87,10 @@ impl Store for MemoryStore {
             space.set(change.key, value, no, open);
         }
         Ok(())
+    }
+
+    fn sampled_rows(&self, span: Span<'_>) -> Vec<(Bytes, u64)> {
+        self.sample.rows(span)
     }
 
     fn flush(&self) -> Result<(), EngineError> {

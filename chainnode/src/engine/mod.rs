@@ -19,6 +19,7 @@ mod meta;
 pub mod open;
 mod prefetch;
 mod row_cache;
+mod row_sample;
 mod rows;
 mod sled;
 mod stats;
@@ -34,6 +35,7 @@ use bytes::Bytes;
 use catena_proto::access::SessionOwner;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, RequestNo, Seq, SessionId, ShardId, SlotNo};
+use catena_proto::load::SizeProfile;
 use catena_proto::message::StateRow;
 use catena_proto::op::{Outcome, Row};
 use catena_proto::repair::RowDigest;
@@ -341,7 +343,7 @@ pub trait View: Send {
 /// A storage engine. Writes are serialized, and reads run concurrently with them.
 ///
 /// Calls may wait for the disk, so async tasks must not make them. The exceptions are `name`,
-/// `get_cached`, `prefetch`, `wipes`, `is_untouched`, `disk_usage` and `stats`.
+/// `get_cached`, `prefetch`, `wipes`, `is_untouched`, `estimate_size`, `disk_usage` and `stats`.
 pub trait Engine: Send + Sync {
     /// Returns the name used in settings and errors.
     fn name(&self) -> &'static str;
@@ -497,6 +499,24 @@ pub trait Engine: Send + Sync {
     /// # Errors
     /// [`EngineError`]. After [`EngineError::Full`] the applied batches remain readable in memory.
     fn flush(&self) -> Result<(), EngineError>;
+
+    /// Estimates the size of the rows in `range` from a sample in memory, with bounded work. The
+    /// standard error is 25 % at 4 MiB, 10 % at 25 MiB, and at most 3 % from 256 MiB.
+    fn estimate_size(&self, _range: &KeyRange) -> SizeProfile {
+        SizeProfile::default()
+    }
+
+    /// Like [`Engine::estimate_size`], but reads the first rows of a small range, up to `limit`.
+    ///
+    /// # Errors
+    /// [`EngineError`].
+    fn measure_size(
+        &self,
+        range: &KeyRange,
+        _limit: PageLimit,
+    ) -> Result<SizeProfile, EngineError> {
+        Ok(self.estimate_size(range))
+    }
 
     /// Returns the engine's use of the disk, without reading from it.
     fn disk_usage(&self) -> DiskUsage {

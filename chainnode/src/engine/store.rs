@@ -181,6 +181,12 @@ pub(super) trait Store: Send + Sync {
     /// Makes all earlier commits durable. No commit may run at the same time.
     fn flush(&self) -> Result<(), EngineError>;
 
+    /// Returns a sample of the rows of `span` in key order, each with the bytes that it stands for.
+    /// Never waits for the disk.
+    fn sampled_rows(&self, _span: Span<'_>) -> Vec<(Bytes, u64)> {
+        Vec::new()
+    }
+
     /// See [`super::Engine::disk_usage`].
     fn disk_usage(&self) -> DiskUsage {
         DiskUsage::default()

@@ -367,7 +367,7 @@ impl Replica {
         self.own_entry.map(|(_, role)| role)
     }
 
-    fn is_head(&self) -> bool {
+    pub(crate) fn is_head(&self) -> bool {
         matches!(self.role(), Some(Role::Head | Role::Solo))
     }
 

@@ -20,6 +20,7 @@ mod masters;
 mod monitor;
 mod process;
 pub mod restore;
+mod sample;
 mod sizes;
 mod status;
 mod wait;

@@ -162,6 +162,7 @@ impl FakeNode {
                 ..SettingsReport::default()
             },
             leaving: false,
+            load: Default::default(),
         }
     }
 

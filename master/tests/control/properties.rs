@@ -334,6 +334,7 @@ fn observe(world: &World, all: &[Observation], now: u64) -> Observed {
                 figures: Default::default(),
                 settings: Default::default(),
                 leaving: reported.leaving,
+                load: Default::default(),
             },
         );
         if !reported.connected {

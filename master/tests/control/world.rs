@@ -501,6 +501,7 @@ impl World {
             figures: Default::default(),
             settings: Default::default(),
             leaving: node.leaving,
+            load: Default::default(),
         };
         self.send(id, NodeFrame::Report(Box::new(report)));
     }

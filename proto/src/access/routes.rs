@@ -130,6 +130,7 @@ routes! {
     "/catena.v1.Admin/Backup" Admin stream;
     "/catena.v1.Admin/ChangeRollout" Admin;
     "/catena.v1.Maintenance/Compact" Admin stream;
+    "/catena.v1.Maintenance/SampleShard" Admin;
     "/catena.v1.Restore/RaiseVersions" Admin;
     "/catena.v1.Restore/LoadRows" Admin;
     "/catena.v1.Access/AccessVersions" Monitor;

@@ -256,6 +256,7 @@ impl From<Report> for wire::Report {
             figures: Some(report.figures.into()),
             settings: Some(report.settings.into()),
             leaving: report.leaving,
+            load: Some(report.load.into()),
         }
     }
 }
@@ -285,6 +286,7 @@ impl TryFrom<wire::Report> for Report {
             figures: from.figures.unwrap_or_default().try_into()?,
             settings: from.settings.unwrap_or_default().try_into()?,
             leaving: from.leaving,
+            load: from.load.unwrap_or_default().try_into()?,
         })
     }
 }

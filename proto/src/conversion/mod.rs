@@ -11,6 +11,7 @@ pub mod control;
 mod expect;
 pub mod frames;
 pub mod kv;
+mod load;
 pub mod pipe;
 pub mod repair;
 mod restore;

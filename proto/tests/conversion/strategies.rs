@@ -15,6 +15,7 @@ use catena_proto::ids::{
 };
 use catena_proto::level::Level;
 use catena_proto::limits;
+use catena_proto::load::{NodeLoad, ShardLoad};
 use catena_proto::op::{Command, Expect, Outcome, RequestId, Row, WriteOp};
 use catena_proto::report::{Report, SettingsReport};
 use catena_proto::stats::{LATENCY_BUCKETS, Latencies, RequestStats};
@@ -204,7 +205,8 @@ pub(crate) fn report() -> impl Strategy<Value = Report> {
     let stats = (any::<u64>(), latencies(), latencies());
     let refused = prop::option::of((1..=u64::MAX, ".{0,9}"));
     let settings = (any::<u64>(), any::<u32>(), refused);
-    (position(), stats, settings).prop_map(|(acked, stats, (version, crashes, refused))| {
+    (position(), stats, settings, node_load()).prop_map(|(acked, stats, settings, load)| {
+        let (version, crashes, refused) = settings;
         let (failed, reads, writes) = stats;
         Report {
             no: 1,
@@ -227,7 +229,29 @@ pub(crate) fn report() -> impl Strategy<Value = Report> {
                 refused: refused.map(|(version, why)| (SettingsVersion::new(version), why)),
             },
             leaving: version.is_multiple_of(2),
+            load,
         }
+    })
+}
+
+fn node_load() -> impl Strategy<Value = NodeLoad> {
+    let keys = || prop::collection::vec(key(), 0..4);
+    let shard = (any::<[u64; 4]>(), keys(), keys()).prop_map(|(numbers, mut by_size, requests)| {
+        by_size.sort();
+        ShardLoad {
+            shard: ShardId::new(numbers[0]),
+            bytes: numbers[1],
+            writes_per_s: numbers[2],
+            reads_per_s: numbers[3],
+            size_samples: by_size,
+            request_samples: requests,
+        }
+    });
+    let shards = prop::collection::vec(shard, 0..3);
+    (any::<(u64, u64)>(), shards).prop_map(|((free, total), shards)| NodeLoad {
+        disk_free_bytes: free,
+        disk_total_bytes: total,
+        shards,
     })
 }
 

@@ -31,11 +31,22 @@ use self::snapshot::LsmSnapshot;
 use self::sstable::Value;
 use self::state::Storage;
 use self::version::Version;
+use super::row_sample::RowSample;
 use super::store::{ChangeList, Reads, Space, Span, Store};
 use super::{CompactionProgress, DiskUsage, EngineError, EngineOptions, EngineStats};
 
 /// The engine's name in configs: its tables are those of fjall's core library, `lsm-tree`.
 const NAME: &str = "fjall";
+
+/// The first byte of a row's table key.
+pub(super) const ROWS_PREFIX: u8 = keys::prefix(Space::Rows);
+/// The bytes of rows for which the durable sample holds one key, on average.
+pub(super) const SAMPLE_UNIT_BYTES: u64 = sample::UNIT_BYTES;
+
+/// Returns the approximate size of an encoded row in a table, with its key and that key's prefix.
+pub(super) fn row_bytes(key: &[u8], row: &[u8]) -> u64 {
+    sstable::entry_bytes(key, Some(row)) + 1
+}
 
 /// Receives the entries of [`LsmStore::import`].
 pub(super) type Import<'a> = dyn FnMut(Space, &[u8], &[u8]) -> Result<(), EngineError> + 'a;
@@ -44,6 +55,7 @@ pub(super) type Import<'a> = dyn FnMut(Space, &[u8], &[u8]) -> Result<(), Engine
 pub(super) struct LsmStore {
     storage: Arc<Storage>,
     compaction: CompactionThread,
+    sample: RowSample,
 }
 
 impl LsmStore {
@@ -55,9 +67,12 @@ impl LsmStore {
         let storage = Arc::new(Storage::open(dir, options).map_err(|why| why.during("open"))?);
         let compaction = CompactionThread::start(Arc::clone(&storage));
         let compaction = compaction.map_err(|why| Error::Disk(why).during("open"))?;
+        let sample = RowSample::default();
+        sample.extend(storage.sampled_rows());
         Ok(Self {
             storage,
             compaction,
+            sample,
         })
     }
 
@@ -91,6 +106,7 @@ impl LsmStore {
             })?;
             write(chunk, true)
         });
+        self.sample.extend(self.storage.sampled_rows());
         imported.map_err(failed)?
     }
 }
@@ -131,6 +147,7 @@ impl Store for LsmStore {
     }
 
     fn commit(&self, changes: ChangeList) -> Result<(), EngineError> {
+        self.sample.observe(&changes);
         let is_buffer_full = self.storage.commit(changes);
         match is_buffer_full.then(|| self.flush()) {
             // The commit stays in memory. The caller learns of the full disk at its next flush.
@@ -160,6 +177,8 @@ impl Store for LsmStore {
         if !is_buffer_empty {
             self.flush()?;
         }
+        let rows = ranges.iter().filter(|(space, _)| *space == Space::Rows);
+        rows.for_each(|(_, span)| self.sample.remove(*span));
         let ranges = ranges.iter().map(|(space, span)| keys::span(*space, *span));
         let ranges: Vec<_> = ranges.filter(|keys| !keys.is_empty()).collect();
         self.storage.remove_ranges(&ranges);
@@ -173,6 +192,10 @@ impl Store for LsmStore {
         let flushed = compactor.check().and_then(|()| self.storage.flush());
         self.compaction.wake();
         flushed.map_err(|why| why.during("flush"))
+    }
+
+    fn sampled_rows(&self, span: Span<'_>) -> Vec<(Bytes, u64)> {
+        self.sample.rows(span)
     }
 
     fn disk_usage(&self) -> DiskUsage {

@@ -17,7 +17,7 @@ use super::version::Version;
 
 /// The sampling interval: on average one key is kept in memory for this many bytes of data. The
 /// estimate's standard error is 10 % at 25 MiB, and 1 % at 2.5 GiB.
-const UNIT_BYTES: u64 = 256 << 10;
+pub(super) const UNIT_BYTES: u64 = 256 << 10;
 
 /// The sampled keys and the estimates derived from them.
 #[derive(Debug, Default)]
@@ -58,6 +58,14 @@ impl ByteSample {
     /// since the store was opened.
     pub(super) const fn dead_bytes(&self) -> u64 {
         self.dead_bytes
+    }
+
+    /// Returns the sampled rows under their own keys, each with the bytes that it stands for.
+    pub(super) fn rows(&self) -> Vec<(Bytes, u64)> {
+        let prefix = super::ROWS_PREFIX;
+        let rows = self.weights.range(keys::of_prefixes(prefix, prefix));
+        rows.map(|(key, weight)| (key.slice(1..), *weight))
+            .collect()
     }
 
     /// Starts to collect the changes of a flush.

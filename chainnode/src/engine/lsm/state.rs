@@ -13,6 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use super::super::EngineOptions;
@@ -108,6 +109,11 @@ impl Storage {
 
     pub(super) fn version(&self) -> Arc<Version> {
         Arc::clone(&self.state.read().version)
+    }
+
+    /// See [`ByteSample::rows`]. Waits for a flush that is in progress.
+    pub(super) fn sampled_rows(&self) -> Vec<(Bytes, u64)> {
+        self.sample.lock().rows()
     }
 
     pub(super) fn disk_size(&self) -> DiskSize {

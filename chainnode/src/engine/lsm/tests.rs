@@ -346,6 +346,7 @@ fn only_a_wait_for_too_many_runs_counts_as_a_write_stall() {
     let LsmStore {
         storage,
         compaction,
+        ..
     } = store;
     let compactor = Arc::clone(&compaction.compactor);
     drop(compaction);

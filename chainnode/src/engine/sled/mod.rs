@@ -166,6 +166,10 @@ impl Store for SledStore {
         self.with_space(LsmStore::flush)
     }
 
+    fn sampled_rows(&self, span: Span<'_>) -> Vec<(Bytes, u64)> {
+        self.stores.durable.sampled_rows(span)
+    }
+
     fn disk_usage(&self) -> DiskUsage {
         let (durable, mirror) = (self.stores.durable.disk_usage(), self.stores.mirror_usage());
         DiskUsage {

@@ -2,6 +2,7 @@
 
 mod expiry_index;
 mod handover;
+mod size;
 mod split;
 
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use bytes::Bytes;
 use catena_proto::access::SessionOwner;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, SessionId, ShardId};
+use catena_proto::load::SizeProfile;
 use parking_lot::Mutex;
 
 use self::handover::Handover;
@@ -396,6 +398,14 @@ impl<S: Store> Engine for StoreEngine<S> {
     fn flush(&self) -> Result<(), EngineError> {
         let _writer = self.writer.lock();
         self.store.flush()
+    }
+
+    fn estimate_size(&self, range: &KeyRange) -> SizeProfile {
+        size::estimate(&self.store, range)
+    }
+
+    fn measure_size(&self, range: &KeyRange, limit: PageLimit) -> Result<SizeProfile, EngineError> {
+        size::measure(&self.store, range, limit)
     }
 
     fn disk_usage(&self) -> DiskUsage {

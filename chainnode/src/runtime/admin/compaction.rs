@@ -1,4 +1,4 @@
-//! The `Maintenance` service: compactions that an operator requests.
+//! The `Maintenance` service: compactions and size samples that an operator requests.
 //!
 //! The engine works on a blocking thread and publishes its latest progress. It never waits for the
 //! client, and stops after the current step when the client has gone or the node shuts down.
@@ -13,10 +13,12 @@ use futures::stream::BoxStream;
 use tokio::sync::{Semaphore, watch};
 use tonic::{Request, Response, Status};
 
+use super::shard_sample;
 use crate::engine::{CompactionProgress, EngineError};
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::state::lifecycle::{Fatal, Lifecycle};
 use crate::runtime::state::misrouted::check_cluster_id;
+use crate::runtime::state::topology::Topology;
 use crate::runtime::storage::Storage;
 
 type Responses = BoxStream<'static, Result<CompactResponse, Status>>;
@@ -26,6 +28,7 @@ type Report<'a> = &'a mut dyn FnMut(CompactionProgress) -> ControlFlow<()>;
 pub(crate) struct MaintenanceService {
     identity: NodeIdentity,
     lifecycle: Arc<Lifecycle>,
+    topology: Arc<Topology>,
     storage: Arc<Storage>,
     /// A semaphore with one permit, so that only one requested compaction runs at a time.
     slot: Arc<Semaphore>,
@@ -35,12 +38,14 @@ impl MaintenanceService {
     pub(crate) fn new(
         identity: NodeIdentity,
         lifecycle: Arc<Lifecycle>,
+        topology: Arc<Topology>,
         storage: Arc<Storage>,
     ) -> Self {
         let slot = Arc::new(Semaphore::new(1));
         Self {
             identity,
             lifecycle,
+            topology,
             storage,
             slot,
         }
@@ -81,6 +86,16 @@ impl wire::maintenance_server::Maintenance for MaintenanceService {
         let actor = actor.as_deref().unwrap_or("anonymous");
         tracing::info!(actor, action = "compact", "admin action");
         Ok(Response::new(responses))
+    }
+
+    async fn sample_shard(
+        &self,
+        request: Request<wire::SampleShardRequest>,
+    ) -> Result<Response<wire::SampleShardResponse>, Status> {
+        let request = request.into_inner();
+        check_cluster_id(self.identity.cluster, &request.cluster_id).map_err(|r| r.to_status())?;
+        let sampled = shard_sample::sample(&self.topology, &self.storage, request.shard_id);
+        sampled.await.map(Response::new)
     }
 }
 

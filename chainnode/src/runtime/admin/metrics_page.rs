@@ -18,6 +18,7 @@ use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::base::metrics::{Metrics, ShardLabel};
 use crate::runtime::control::alarms::{FENCED, node_alarms};
 use crate::runtime::server::watch::Watches;
+use crate::runtime::state::meter::Meter;
 use crate::runtime::state::replies::ReplyRouter;
 use crate::runtime::state::signals::ControlSignals;
 use crate::runtime::state::topology::Topology;
@@ -54,6 +55,22 @@ fn sample_alarms(ctx: &MetricsContext, fenced_replicas: usize, registry: &mut Re
     let names = alarms.iter().map(|alarm| alarm.name);
     let names = names.chain(std::iter::repeat_n(FENCED, fenced_replicas));
     register_alarms(registry, &[DISK_LOW, DISK_FULL, FENCED], names);
+}
+
+/// Copies a replica's size and request counts into its series.
+fn sample_meter(metrics: &Metrics, label: &ShardLabel, meter: &Meter) {
+    let bytes = meter.size.lock().as_ref().map_or(0, |size| size.bytes);
+    metrics.replica_bytes.get_or_create(label).set(gauge(bytes));
+    let (writes, reads) = meter.totals();
+    for (family, total) in [
+        (&metrics.replica_writes, writes),
+        (&metrics.replica_reads, reads),
+    ] {
+        family
+            .get_or_create(label)
+            .inner()
+            .fetch_max(total, Ordering::Relaxed);
+    }
 }
 
 /// Samples the gauges and returns all metrics as text.
@@ -105,6 +122,7 @@ fn render(ctx: &MetricsContext) -> String {
             .copied_state_bytes
             .get_or_create(&label)
             .set(gauge(copied.state_bytes));
+        sample_meter(metrics, &label, &shard.meter);
     }
     metrics
         .connections

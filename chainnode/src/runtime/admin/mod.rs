@@ -8,3 +8,4 @@ pub(crate) mod metrics_page;
 pub(crate) mod readiness;
 mod replica_metrics;
 pub(crate) mod service;
+mod shard_sample;

@@ -266,5 +266,6 @@ fn replica_status(shard: &Shard) -> Option<wire::ReplicaStatus> {
         }),
         copied_log_bytes: status.copied.log_bytes,
         copied_state_bytes: status.copied.state_bytes,
+        usage: shard.load(&replica).as_ref().map(Into::into),
     })
 }

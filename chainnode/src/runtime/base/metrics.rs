@@ -71,6 +71,9 @@ pub(crate) struct Metrics {
     pub(crate) pending_bytes: Family<ShardLabel, Gauge>,
     pub(crate) copied_log_bytes: Family<ShardLabel, Gauge>,
     pub(crate) copied_state_bytes: Family<ShardLabel, Gauge>,
+    pub(crate) replica_bytes: Family<ShardLabel, Gauge>,
+    pub(crate) replica_writes: Family<ShardLabel, Counter>,
+    pub(crate) replica_reads: Family<ShardLabel, Counter>,
     /// Bytes appended to the log.
     pub(crate) logged_bytes: AtomicU64,
     /// Request latencies and failures for the reports to the masters; not part of `/metrics`.
@@ -218,6 +221,19 @@ impl Default for Metrics {
             "replica_copied_state_bytes",
             "Bytes received by state transfer since the node started",
         );
+        let replica_bytes = shard_gauge(
+            "replica_size_bytes",
+            "Size of the replica's rows, estimated for a large shard; 0 unless it is a synced member",
+        );
+        let [replica_writes, replica_reads] = [
+            ("replica_writes", "Write requests that the replica received"),
+            ("replica_reads", "Clients' reads of the replica"),
+        ]
+        .map(|(name, help)| {
+            let family = Family::<ShardLabel, Counter>::default();
+            registry.register(name, help, family.clone());
+            family
+        });
         Self {
             registry: Mutex::new(registry),
             sync_seconds,
@@ -252,6 +268,9 @@ impl Default for Metrics {
             pending_bytes,
             copied_log_bytes,
             copied_state_bytes,
+            replica_bytes,
+            replica_writes,
+            replica_reads,
             logged_bytes: AtomicU64::new(0),
             stats: StatsRecorder::default(),
         }
@@ -274,9 +293,12 @@ impl Metrics {
             &self.pending_bytes,
             &self.copied_log_bytes,
             &self.copied_state_bytes,
+            &self.replica_bytes,
         ] {
             family.remove(label);
         }
+        self.replica_writes.remove(label);
+        self.replica_reads.remove(label);
     }
 
     /// Returns all series as text.

@@ -3,6 +3,7 @@
 
 pub(crate) mod alarms;
 mod leader_access;
+mod load_report;
 pub(crate) mod masters;
 pub(crate) mod report;
 pub(crate) mod subscription;

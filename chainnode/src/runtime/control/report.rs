@@ -7,12 +7,14 @@ use std::time::Duration;
 use catena_backup::ship::Shipper;
 use catena_proto::ids::Seq;
 use catena_proto::limits;
+use catena_proto::load::NodeLoad;
 use catena_proto::report::{LinkReport, PeerLatency, ReplicaReport, Report, is_disk_alarm};
 use catena_proto::stats::RequestStats;
 use catena_proto::time::Mono;
 use catena_security::Security;
 
 use super::alarms::{self, FENCED};
+use super::load_report::node_load;
 use crate::control::acceptor::truncate;
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::base::metrics::Metrics;
@@ -87,6 +89,8 @@ impl Reporter {
         self.no += 1;
         report.no = self.no;
         self.last_sent = Some(report.clone());
+        // The load changes constantly, so it is no part of the comparison.
+        report.load = node_load(&self.ctx.topology, &self.ctx.space, self.no);
         report
     }
 
@@ -130,6 +134,7 @@ impl Reporter {
             figures: ctx.metrics.stats.snapshot(),
             settings: ctx.settings.report(now),
             leaving: ctx.lifecycle.leaving.load(Ordering::SeqCst),
+            load: NodeLoad::default(),
         }
     }
 }

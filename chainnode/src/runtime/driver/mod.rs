@@ -297,6 +297,7 @@ impl Driver {
             }
             return;
         };
+        shard.meter.on_input(&input);
         let (moved, commit) = {
             let mut replica = shard.replica.write();
             if self.is_blocked_by_restore_fence(&replica, &input) {

@@ -123,6 +123,7 @@ pub(super) fn serve_grpc(
     let maintenance = MaintenanceService::new(
         parts.identity,
         Arc::clone(&parts.lifecycle),
+        Arc::clone(&parts.topology),
         Arc::clone(&parts.storage),
     );
     let maintenance = wire::maintenance_server::MaintenanceServer::new(maintenance);

@@ -30,7 +30,7 @@ use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyThread, PendingInpu
 use crate::runtime::storage::disk_space::{MonitorContext, SpaceMonitor};
 use crate::runtime::storage::epoch_file::{self, EpochFiles};
 use crate::runtime::storage::log_thread::{self, LogThread};
-use crate::runtime::storage::spare_segment;
+use crate::runtime::storage::{load_monitor, spare_segment};
 
 /// Recovers every shard from the log and the engine, then starts the storage threads and the
 /// driver.
@@ -190,6 +190,12 @@ pub(super) fn start_background(
         Arc::clone(&parts.lifecycle),
     );
     essential::spawn("probe", probing);
+    let measuring = load_monitor::run(
+        Arc::clone(&parts.topology),
+        Arc::clone(&parts.storage),
+        Arc::clone(&parts.lifecycle),
+    );
+    essential::spawn("load monitor", measuring);
     essential::spawn(
         "expiry index",
         expiry::collect_garbage(parts.expiry_context()),

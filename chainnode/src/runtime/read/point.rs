@@ -65,6 +65,7 @@ impl ReadPath {
         deadline: Mono,
     ) -> Result<Option<Row>, Refusal> {
         self.metrics.reads.inc();
+        shard.meter.on_read(key);
         shard.mark_read();
         let (row, source) = self.timed_get(shard, key, deadline).await?;
         self.record_served(source, 1);
@@ -257,6 +258,7 @@ impl ReadPath {
             self.check_still_synced(shard, &view)?;
         }
         self.metrics.reads.inc();
+        shard.meter.on_read(key);
         self.record_served(source, 1);
         // The engine may have advanced since the view was taken.
         let version = row.as_ref().map_or(Seq::ZERO, |row| row.version);

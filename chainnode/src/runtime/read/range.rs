@@ -99,6 +99,7 @@ impl ReadPath {
         mut emit: impl FnMut(ReadPage) -> bool,
     ) -> Result<(), Refusal> {
         shard.mark_read();
+        shard.meter.on_read(&range.start);
         let Snapshot {
             view,
             mut overlay,
@@ -149,6 +150,7 @@ impl ReadPath {
     ) -> Result<(ReadPage, Freshness), Refusal> {
         self.metrics.reads.inc();
         shard.mark_read();
+        shard.meter.on_read(&range.start);
         let mut admitted = None;
         match stale {
             Some(bound) => self.wait_for_seen(shard, bound, deadline).await?,

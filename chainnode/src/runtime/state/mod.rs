@@ -4,6 +4,7 @@
 //! Nothing here does I/O or runs a task.
 
 pub(crate) mod lifecycle;
+pub(crate) mod meter;
 pub(crate) mod misrouted;
 pub(crate) mod replies;
 pub(crate) mod settings;

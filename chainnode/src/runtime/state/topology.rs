@@ -9,9 +9,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition, KeyRange, NodeInfo};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::load::ShardLoad;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
+use super::meter::{Meter, Scope};
 use crate::replica::Replica;
 use crate::runtime::base::clock;
 
@@ -29,6 +31,7 @@ pub(crate) struct Shard {
     pub(crate) fenced_since_ms: AtomicU64,
     /// True if a client has read since the last lease round.
     has_been_read: AtomicBool,
+    pub(crate) meter: Meter,
 }
 
 impl Shard {
@@ -41,6 +44,7 @@ impl Shard {
             index_garbage: AtomicU64::new(0),
             fenced_since_ms: AtomicU64::new(clock::wall_ms()),
             has_been_read: AtomicBool::new(false),
+            meter: Meter::default(),
         }
     }
 
@@ -56,6 +60,23 @@ impl Shard {
     pub(crate) fn take_read_mark(&self) -> bool {
         self.has_been_read.swap(false, Ordering::Relaxed)
     }
+
+    /// Returns the size and rates of the shard's locked replica, without samples.
+    pub(crate) fn load(&self, replica: &Replica) -> Option<ShardLoad> {
+        let load = self.meter.load(scope_of(replica)?)?;
+        Some(ShardLoad {
+            shard: self.id,
+            ..load
+        })
+    }
+}
+
+/// Returns the scope in which a replica is measured; `None` unless it is a synced member.
+pub(crate) fn scope_of(replica: &Replica) -> Option<Scope<'_>> {
+    Some(Scope {
+        range: &replica.synced_chain()?.range,
+        is_head: replica.is_head(),
+    })
 }
 
 /// The replica table and the cluster config of a node.

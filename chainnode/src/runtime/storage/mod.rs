@@ -9,6 +9,7 @@ pub mod data_dir;
 pub(crate) mod disk_space;
 pub(crate) mod disk_watch;
 pub(crate) mod epoch_file;
+pub(crate) mod load_monitor;
 pub(crate) mod log_thread;
 pub(crate) mod measure;
 pub(crate) mod prev_values;

@@ -355,6 +355,7 @@ impl Agent {
             figures: self.load.figures,
             settings: self.crash_guard.report(now),
             leaving: false,
+            load: Default::default(),
         };
         let due = now.since(self.reported) >= Duration::from_secs(1);
         if !due && self.last_report.as_ref() == Some(&stable_fields(&report)) {

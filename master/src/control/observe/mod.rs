@@ -8,6 +8,7 @@ pub(super) mod failure_detector;
 mod held_configs;
 pub(super) mod history;
 mod observed;
+mod shard_load;
 pub(super) mod slow;
 
 pub use self::ages::DiscrepancyAges;

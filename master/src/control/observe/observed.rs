@@ -340,6 +340,7 @@ impl Observed {
         }
         // A node may hold every shard, so lookups use binary search.
         report.replicas.sort_by_key(|replica| replica.shard);
+        report.load.shards.sort_by_key(|load| load.shard);
         report.links.sort_by_key(|link| link.fellow);
         seen.last = Some(ReceivedReport { at: now, report });
     }

@@ -106,6 +106,7 @@ impl LeaderView {
                 order_node_ids: record.map_or_else(Vec::new, |r| {
                     r.order().iter().map(|node| node.get()).collect()
                 }),
+                usage: observed.shard_load(chain).as_ref().map(Into::into),
             }
         });
         Self {

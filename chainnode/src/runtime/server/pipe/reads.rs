@@ -236,6 +236,8 @@ impl Reader<'_> {
         }
         let responded = self.responses.queue.len() - first;
         self.path.metrics.reads.inc_by(responded as u64);
+        let keys = batch.iter().take(responded).map(|get| &get.key[..]);
+        shard.meter.on_reads(keys);
         let verified = self.path.verify(&shard, &view);
         let mut count = 0;
         for (_, response) in self.responses.queue.range_mut(first..) {

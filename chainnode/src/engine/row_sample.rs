@@ -1,0 +1,140 @@
+//! An in-memory sample of the live rows, which estimates the size and quantiles of any key range.
+//!
+//! It follows the rule of the LSM store's durable sample, from which it starts, but changes with
+//! every commit instead of every flush. It has several levels, each eight times sparser than the
+//! one before, so that an estimate visits a few thousand keys however large the range is.
+
+use std::collections::{BTreeMap, HashSet};
+use std::ops::Bound;
+
+use bytes::Bytes;
+use foldhash::fast::FixedState;
+use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::lsm::{ROWS_PREFIX, SAMPLE_UNIT_BYTES, row_bytes};
+use super::store::{ChangeList, Space, Span};
+
+/// The number of levels. The sparsest has one key per GiB.
+const LEVELS: usize = 5;
+/// An estimate uses the sparsest level with this many keys in the range, for a standard error of
+/// 3 %.
+const ESTIMATE_KEYS_MIN: usize = 1024;
+
+/// The sample of one store. Its lock is never held during I/O.
+#[derive(Debug, Default)]
+pub(super) struct RowSample(Mutex<Levels>);
+
+#[derive(Debug, Default)]
+struct Levels {
+    /// The keys of each level, and the bytes that each stands for. The first level has all keys.
+    levels: [BTreeMap<Bytes, u64>; LEVELS],
+    /// The hashes of the keys, which spare almost every write a search of the first level.
+    hashes: HashSet<u64, FixedState>,
+    /// A buffer for the table key, which is what the durable sample hashes.
+    table_key: Vec<u8>,
+}
+
+impl RowSample {
+    /// Adds keys of the durable sample, each with the bytes that it stands for.
+    pub(super) fn extend(&self, rows: Vec<(Bytes, u64)>) {
+        let mut sample = self.0.lock();
+        for (key, weight) in rows {
+            let hash = sample.hash(&key);
+            sample.insert(&key, hash, weight);
+        }
+    }
+
+    /// Follows the row changes of a commit.
+    pub(super) fn observe(&self, changes: &ChangeList) {
+        let mut sample = self.0.lock();
+        for change in changes.iter().filter(|change| change.space == Space::Rows) {
+            let hash = sample.hash(change.key);
+            sample.remove(change.key, hash);
+            let bytes = change.value.map_or(0, |row| row_bytes(change.key, row));
+            if hash % SAMPLE_UNIT_BYTES < bytes {
+                sample.insert(&Bytes::copy_from_slice(change.key), hash, bytes);
+            }
+        }
+    }
+
+    /// Removes the keys of a span.
+    pub(super) fn remove(&self, span: Span<'_>) {
+        let mut sample = self.0.lock();
+        for (key, _) in within(&sample.levels[0], span) {
+            let hash = sample.hash(&key);
+            sample.remove(&key, hash);
+        }
+    }
+
+    /// Returns ascending keys of `span`, each with the bytes that it stands for.
+    pub(super) fn rows(&self, span: Span<'_>) -> Vec<(Bytes, u64)> {
+        let sample = self.0.lock();
+        let mut sparse = sample.levels[1..].iter().rev().map(|it| within(it, span));
+        let enough = sparse.find(|rows| rows.len() >= ESTIMATE_KEYS_MIN);
+        enough.unwrap_or_else(|| within(&sample.levels[0], span))
+    }
+}
+
+impl Levels {
+    fn hash(&mut self, key: &[u8]) -> u64 {
+        self.table_key.clear();
+        self.table_key.push(ROWS_PREFIX);
+        self.table_key.extend_from_slice(key);
+        xxh3_64(&self.table_key)
+    }
+
+    fn insert(&mut self, key: &Bytes, hash: u64, bytes: u64) {
+        self.hashes.insert(hash);
+        let weight = bytes.max(SAMPLE_UNIT_BYTES);
+        for (no, level) in self.levels.iter_mut().enumerate() {
+            let unit_bytes = SAMPLE_UNIT_BYTES << (3 * no);
+            // The low bits of the hash chose the key, so the levels must use others.
+            if (hash >> 32) % unit_bytes < weight {
+                level.insert(key.clone(), weight.max(unit_bytes));
+            }
+        }
+    }
+
+    fn remove(&mut self, key: &[u8], hash: u64) {
+        if self.hashes.remove(&hash) {
+            for level in &mut self.levels {
+                level.remove(key);
+            }
+        }
+    }
+}
+
+fn within(level: &BTreeMap<Bytes, u64>, span: Span<'_>) -> Vec<(Bytes, u64)> {
+    if span.is_empty() {
+        return Vec::new();
+    }
+    let end = span.end.map_or(Bound::Unbounded, Bound::Excluded);
+    let rows = level.range::<[u8], _>((Bound::Included(span.start), end));
+    rows.map(|(key, weight)| (key.clone(), *weight)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_estimate_visits_a_bounded_number_of_keys_at_any_size() {
+        let (sample, key) = (RowSample::default(), |no: u64| no.to_be_bytes());
+        let weighted = |no| (Bytes::copy_from_slice(&key(no)), SAMPLE_UNIT_BYTES);
+        sample.extend((0..100_000).map(weighted).collect());
+        for keys in [10, 5_000, 20_000, 100_000] {
+            let rows = sample.rows(Span {
+                start: &[],
+                end: Some(&key(keys)),
+            });
+            assert!(rows.len() < 10 * ESTIMATE_KEYS_MIN, "{}", rows.len());
+            let estimate: u64 = rows.iter().map(|(_, weight)| weight).sum();
+            let bytes = keys * SAMPLE_UNIT_BYTES;
+            assert!(estimate.abs_diff(bytes) < bytes / 10, "{estimate}, {bytes}");
+        }
+        sample.remove(Span::ALL);
+        let left = sample.0.lock();
+        assert!(left.hashes.is_empty() && left.levels.iter().all(BTreeMap::is_empty));
+    }
+}

@@ -1,0 +1,260 @@
+//! The request counts, sampled keys and last measured size of one replica.
+//!
+//! A batch of requests costs one atomic addition, and at most 64 requests a second copy their key.
+//! Rates and sizes remember the key range for which they were measured, so neither half of a split
+//! shard ever shows those of its parent.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use catena_proto::config::KeyRange;
+use catena_proto::ids::Seq;
+use catena_proto::load::{REQUEST_SAMPLES_MAX, SAMPLE_KEY_BYTES_MAX, ShardLoad};
+use catena_proto::op::Command;
+use catena_proto::rng;
+use catena_proto::time::Mono;
+use parking_lot::Mutex;
+
+use crate::replica::Input;
+
+/// The number of ticks over which a rate is averaged.
+const WINDOW_TICKS: usize = 4;
+/// Under steady load, between half of this number of keys and all of it are sampled per tick, so
+/// that each report has new ones.
+const SAMPLES_PER_TICK: usize = 2 * REQUEST_SAMPLES_MAX;
+
+/// The circumstances of a replica that its request rates depend on.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Scope<'a> {
+    pub(crate) range: &'a KeyRange,
+    pub(crate) is_head: bool,
+}
+
+/// The last measured size of a replica.
+#[derive(Clone, Debug)]
+pub(crate) struct Size {
+    pub(crate) range: KeyRange,
+    pub(crate) bytes: u64,
+    /// See [`ShardLoad::size_samples`].
+    pub(crate) samples: Vec<Bytes>,
+    /// The time of the measurement, and the applied position before it.
+    pub(crate) measured: (Mono, Seq),
+    /// The same for the last measurement that could read rows.
+    pub(crate) read: Option<(Mono, Seq)>,
+    /// The error of the engine's estimate at that read, which corrects later estimates.
+    pub(crate) correction_bytes: i64,
+}
+
+/// The meter of one replica.
+#[derive(Debug, Default)]
+pub(crate) struct Meter {
+    writes: AtomicU64,
+    reads: AtomicU64,
+    /// A request is sampled if the hash of its number has none of these bits.
+    skip_mask: AtomicU64,
+    window: Mutex<Window>,
+    pub(crate) size: Mutex<Option<Size>>,
+}
+
+/// The recent requests in one scope.
+#[derive(Debug, Default)]
+struct Window {
+    /// The range, and true for a head; `None` unless the replica is a synced member.
+    scope: Option<(KeyRange, bool)>,
+    /// The time and the counts of writes and reads at the last ticks, oldest first.
+    ticks: VecDeque<(Mono, u64, u64)>,
+    keys: VecDeque<Vec<u8>>,
+    sampled_since_tick: usize,
+}
+
+impl Window {
+    fn is_of(&self, scope: Scope<'_>) -> bool {
+        let known = self.scope.as_ref();
+        known.is_some_and(|(range, is_head)| range == scope.range && *is_head == scope.is_head)
+    }
+}
+
+impl Meter {
+    /// Counts the write requests of a replica's input. A batch counts once, under its first key.
+    pub(crate) fn on_input(&self, input: &Input) {
+        let Input::Submissions(requests) = input else {
+            return;
+        };
+        let keys = requests.iter().map(|it| match &it.request.command {
+            Command::Write { key, .. } => &key[..],
+            Command::Batch(batch) => batch.changes.first().map_or(&[][..], |first| &first.key),
+            _ => &[],
+        });
+        self.count(&self.writes, keys);
+    }
+
+    /// Counts clients' reads. A page of a scan counts once, under its start key.
+    pub(crate) fn on_reads<'k>(&self, keys: impl ExactSizeIterator<Item = &'k [u8]>) {
+        self.count(&self.reads, keys);
+    }
+
+    /// Counts a client's read.
+    pub(crate) fn on_read(&self, key: &[u8]) {
+        self.on_reads(std::iter::once(key));
+    }
+
+    fn count<'k>(&self, counter: &AtomicU64, keys: impl ExactSizeIterator<Item = &'k [u8]>) {
+        let first = counter.fetch_add(keys.len() as u64, Ordering::Relaxed);
+        for (no, key) in (first..).zip(keys) {
+            // Every nth request would be the same key for a client that cycles through its keys.
+            if rng::mix(no) & self.skip_mask.load(Ordering::Relaxed) == 0 && !key.is_empty() {
+                self.sample(key);
+            }
+        }
+    }
+
+    #[cold]
+    fn sample(&self, key: &[u8]) {
+        let Some(mut window) = self.window.try_lock() else {
+            return;
+        };
+        let is_full = window.keys.len() >= REQUEST_SAMPLES_MAX;
+        let oldest = is_full.then(|| window.keys.pop_front()).flatten();
+        let mut buffer = oldest.unwrap_or_default();
+        key[..key.len().min(SAMPLE_KEY_BYTES_MAX)].clone_into(&mut buffer);
+        window.keys.push_back(buffer);
+        window.sampled_since_tick += 1;
+        if window
+            .sampled_since_tick
+            .is_multiple_of(2 * SAMPLES_PER_TICK)
+        {
+            // The load has risen since the last tick.
+            let mask = self.skip_mask.load(Ordering::Relaxed);
+            self.skip_mask.store(mask << 1 | 1, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the writes and reads since the node started.
+    pub(crate) fn totals(&self) -> (u64, u64) {
+        let total = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        (total(&self.writes), total(&self.reads))
+    }
+
+    /// Advances the window; call it about once a second. A new scope starts an empty window.
+    pub(crate) fn tick(&self, now: Mono, scope: Option<Scope<'_>>) {
+        let mut window = self.window.lock();
+        if !scope.is_some_and(|scope| window.is_of(scope)) {
+            *window = Window {
+                scope: scope.map(|scope| (scope.range.clone(), scope.is_head)),
+                ..Window::default()
+            };
+        }
+        if scope.is_none() {
+            return;
+        }
+        let (writes, reads) = self.totals();
+        let since = |&(_, w, r): &(Mono, u64, u64)| writes - w + reads - r;
+        let requests = window.ticks.back().map_or(0, since);
+        let one_in = (requests / SAMPLES_PER_TICK as u64).next_power_of_two();
+        self.skip_mask.store(one_in - 1, Ordering::Relaxed);
+        window.sampled_since_tick = 0;
+        if window.ticks.len() > WINDOW_TICKS {
+            window.ticks.pop_front();
+        }
+        window.ticks.push_back((now, writes, reads));
+        if window.ticks.front().map(since) == Some(0) {
+            window.keys = VecDeque::new();
+        }
+    }
+
+    /// Returns the size and the rates, without shard ID and samples, once both have been measured
+    /// in `scope`.
+    pub(crate) fn load(&self, scope: Scope<'_>) -> Option<ShardLoad> {
+        let size = self.size.lock();
+        let bytes = size.as_ref().filter(|it| it.range == *scope.range)?.bytes;
+        let window = self.window.lock();
+        let (first, last) = (window.ticks.front()?, window.ticks.back()?);
+        let span_ms = u64::try_from(last.0.since(first.0).as_millis()).ok()?;
+        let per_s = |count: u64| count.saturating_mul(1000).div_ceil(span_ms);
+        (span_ms > 0 && window.is_of(scope)).then(|| ShardLoad {
+            bytes,
+            // Other members only refuse writes.
+            writes_per_s: per_s(last.1 - first.1) * u64::from(scope.is_head),
+            reads_per_s: per_s(last.2 - first.2),
+            ..ShardLoad::default()
+        })
+    }
+
+    /// Adds the samples to a result of [`Self::load`].
+    pub(crate) fn add_samples(&self, load: &mut ShardLoad) {
+        let size = self.size.lock();
+        let Some(size) = &*size else { return };
+        load.size_samples.clone_from(&size.samples);
+        let window = self.window.lock();
+        // A client with old routes sends keys of the other half of a split.
+        let keys = window.keys.iter().filter(|key| size.range.contains(key));
+        load.request_samples = keys.map(|key| Bytes::copy_from_slice(key)).collect();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn meter_of(range: &KeyRange) -> Meter {
+        let meter = Meter::default();
+        *meter.size.lock() = Some(Size {
+            range: range.clone(),
+            bytes: 7,
+            samples: Vec::new(),
+            measured: (Mono::from_millis(0), Seq::ZERO),
+            read: None,
+            correction_bytes: 0,
+        });
+        meter
+    }
+
+    const fn head_of(range: &KeyRange) -> Scope<'_> {
+        Scope {
+            range,
+            is_head: true,
+        }
+    }
+
+    #[test]
+    fn a_rate_covers_four_seconds_of_the_current_range() {
+        let (all, half) = (KeyRange::all(), KeyRange::prefix("a".into()));
+        let (meter, mut now_ms) = (meter_of(&all), 0);
+        let mut second = |reads, range: &KeyRange| {
+            meter.on_reads(std::iter::repeat_n(&b"a"[..], reads));
+            now_ms += 1000;
+            meter.tick(Mono::from_millis(now_ms), Some(head_of(range)));
+            meter.load(head_of(range)).map(|load| load.reads_per_s)
+        };
+        assert_eq!(second(9000, &all), None);
+        let rates = [400, 0, 0, 0, 0, 400].map(|reads| second(reads, &all));
+        assert_eq!(rates, [400, 200, 134, 100, 0, 100].map(Some));
+        assert_eq!(meter.load(head_of(&half)), None);
+        *meter.size.lock() = meter_of(&half).size.into_inner();
+        assert_eq!(meter.load(head_of(&half)), None);
+        assert_eq!([400, 50].map(|it| second(it, &half)), [None, Some(50)]);
+    }
+
+    #[test]
+    fn few_keys_are_copied_and_they_represent_a_cyclic_load() {
+        let all = KeyRange::all();
+        let meter = meter_of(&all);
+        meter.tick(Mono::from_millis(0), Some(head_of(&all)));
+        let keys = [[b'a'; 1000], [b'b'; 1000]];
+        meter.on_reads((0..100_000_usize).map(|no| &keys[no % 2][..]));
+        assert!(meter.window.lock().sampled_since_tick < 2000);
+        let mut load = ShardLoad::default();
+        meter.add_samples(&mut load);
+        assert_eq!(load.request_samples.len(), REQUEST_SAMPLES_MAX);
+        for key in &keys {
+            let samples = load.request_samples.iter();
+            assert!(
+                samples
+                    .filter(|it| **it == key[..SAMPLE_KEY_BYTES_MAX])
+                    .count()
+                    >= 8
+            );
+        }
+    }
+}
