@@ -194,6 +194,8 @@ impl<D: Disk> NodeLog<D> {
             groups,
             generation: found.generation,
             damage: corruption,
+            is_covered: false,
+            fork: None,
         }
     }
 
@@ -470,6 +472,9 @@ mod tests {
             paid: Epoch::ZERO,
             fenced: None,
             descends: Epoch::ZERO,
+            data_end: None,
+            forks: Vec::new(),
+            inherited: catena_proto::ids::Seq::ZERO,
         };
         let replica = log.recovered(
             &found,

@@ -1,6 +1,7 @@
 //! Work that follows every input: getting in sync (S2), advancing the commit point, sending on
 //! links, replying and applying.
 
+use bytes::Bytes;
 use catena_proto::config::Role;
 use catena_proto::ids::Seq;
 use catena_proto::time::Mono;
@@ -15,6 +16,7 @@ impl Replica {
         self.advance_lease_waits(now, out);
         self.advance_in_sync(out);
         self.advance_commit();
+        self.advance_splits(out);
         self.open_links(now, out);
         self.flush_down(out);
         self.flush_up(out);
@@ -120,19 +122,31 @@ impl Replica {
             return;
         }
         self.sessions.commit(self.commit);
-        if self.state.scan.is_some() || self.transfer_needed {
+        if self.parent_applied.is_some() || !self.apply_forks(out) {
+            return;
+        }
+        if self.state.scan.is_none() && !self.transfer_needed {
+            let end = self.meta.as_ref().and_then(|meta| meta.data_end.clone());
+            self.apply_up_to(self.commit, end, out);
+        }
+    }
+
+    /// Sends the engine the records up to `last`, for the keys before `data_end`.
+    pub(super) fn apply_up_to(&mut self, last: Seq, data_end: Option<Bytes>, out: &mut Outputs) {
+        if last <= self.applying {
             return;
         }
         // Everything above `applying` is in memory, since only applied groups are released.
         let groups = self
             .log
-            .read(self.applying, self.commit, usize::MAX)
+            .read(self.applying, last, usize::MAX)
             .unwrap_or_default();
         if let Some(last) = groups.last().map(|g| g.last) {
             self.applying = last;
             out.apply.push(Apply::Groups {
                 groups,
                 merge_until: self.state.merge_until,
+                data_end,
             });
         }
     }

@@ -50,8 +50,11 @@ impl Replica {
         if !is_current || !is_outside || self.is_fenced() || self.deletion != Deletion::None {
             return;
         }
-        self.record_deletion(out);
-        out.events.push(Event::Deleting);
+        // The master repeats its permission.
+        if self.prepare_wipe(out) {
+            self.record_deletion(out);
+            out.events.push(Event::Deleting);
+        }
     }
 
     fn record_deletion(&mut self, out: &mut Outputs) {
@@ -61,6 +64,7 @@ impl Replica {
         self.change_meta(out, |meta| {
             meta.synced_for = None;
             meta.descends = DELETED;
+            meta.inherited = Seq::ZERO;
         });
     }
 
@@ -69,11 +73,14 @@ impl Replica {
         if !self.meta_in_flight.is_empty() {
             return;
         }
-        if self.deletion == Deletion::Recorded {
+        if self.deletion == Deletion::Recorded && self.prepare_wipe(out) {
             self.drop_data(out);
         }
-        match self.deletion {
-            Deletion::None if self.must_start_empty() => self.record_deletion(out),
+        let deletion = self.deletion;
+        match deletion {
+            Deletion::None if self.must_start_empty() && self.prepare_wipe(out) => {
+                self.record_deletion(out);
+            }
             Deletion::Done if self.must_start_empty() => {
                 self.deletion = Deletion::Flushing;
                 out.apply.push(Apply::Page {
@@ -107,6 +114,8 @@ impl Replica {
         if let Some(mut meta) = self.meta.clone().filter(|_| self.must_start_empty()) {
             self.deletion = Deletion::None;
             self.barrier = Some(Seq::ZERO);
+            // It has none of the rows that were split off since its deletion.
+            meta.data_end.clone_from(&meta.chain.range.end);
             self.apply_recovery(&mut meta, out);
             self.persist_meta(meta, out);
         }

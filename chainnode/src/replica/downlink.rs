@@ -492,6 +492,7 @@ impl Replica {
         {
             self.send_hello(now, peer, out);
         }
+        self.spread_config(out);
         self.retry_chunk_request(now, out);
         self.send_keepalive(now);
         self.follow(now, out);
@@ -508,6 +509,7 @@ impl Replica {
             || transferring
             || following
             || seeking
+            || self.is_spreading_config()
             || !self.lease_waits.is_empty()
             || !self.log_pins.is_empty()
             || self.down.iter().any(|d| !d.live)

@@ -10,6 +10,7 @@ use catena_proto::message::{Body, Round};
 use catena_proto::time::Mono;
 
 use super::deletion::Deletion;
+use super::inherit::AWAITS_FORK;
 use super::lease::{self, Lease};
 use super::lease_wait::Promise;
 use super::{Event, Meta, MetaNo, Mutant, Outputs, Persist, Replica};
@@ -47,14 +48,11 @@ impl Replica {
             Ok(Acceptance::Newer) => {
                 let mut meta = match self.meta.take() {
                     Some(meta) => Meta { chain, ..meta },
-                    None => Meta {
-                        // An empty replica has no data that an earlier recovery could invalidate.
-                        descends: chain.recovered,
-                        chain,
-                        synced_for: None,
-                        paid: Epoch::ZERO,
-                        fenced: None,
+                    None if self.is_covered => Meta {
+                        descends: AWAITS_FORK,
+                        ..Meta::new(chain)
                     },
+                    None => Meta::new(chain),
                 };
                 self.apply_recovery(&mut meta, out);
                 self.invalidate_superseded_data(&mut meta);
@@ -80,6 +78,7 @@ impl Replica {
     /// A chosen member without a complete state starts empty instead: see `advance_deletion`.
     pub(super) fn apply_recovery(&mut self, meta: &mut Meta, out: &mut Outputs) {
         if let Some(member) = self.chosen_in(&meta.chain)
+            && meta.descends != AWAITS_FORK
             && self.has_complete_state()
         {
             self.transfer_needed = false;
@@ -103,6 +102,7 @@ impl Replica {
         let lacks_origin = state.applied > Seq::ZERO && state.applied_origin.is_none();
         // A transferred state is complete once the log has reached its newest row.
         self.deletion == Deletion::None
+            && self.meta.as_ref().is_none_or(|m| m.descends != AWAITS_FORK)
             && state.scan.is_none()
             && state.merge_until <= self.log.last()
             && !(self.transfer_needed && lacks_origin)
@@ -166,6 +166,10 @@ impl Replica {
     fn enter_epoch(&mut self, now: Mono, chain: ChainConfig, out: &mut Outputs) {
         let was_head = self.is_head();
         let epoch = chain.epoch;
+        let is_split = self.chain.as_ref().is_some_and(|c| c.range != chain.range);
+        if is_split && self.has_mutant(Mutant::LeaseOutlivesSplit) {
+            self.promises.clear();
+        }
         self.start_lease_waits(now, &chain);
         let descends = self.meta.as_ref().map(|m| m.descends);
         // A transfer that began while the config was being persisted copied an abandoned history
@@ -268,6 +272,7 @@ impl Replica {
         self.unconfirmed_peers.retain(|n| *n != self.id.node);
         self.announce_until = now.plus(limits::LEASE_MAX);
         self.announce(out);
+        self.spread_config(out);
     }
 
     /// Marks an empty member of a newly created chain as synced. Only in a chain's creating epoch
@@ -408,7 +413,9 @@ impl Replica {
     /// (S1).
     pub(super) fn lose_sync(&mut self, out: &mut Outputs) {
         self.in_sync = false;
-        self.change_meta(out, |meta| meta.synced_for = None);
+        self.change_meta(out, |meta| {
+            (meta.synced_for, meta.inherited) = (None, Seq::ZERO);
+        });
         if let Some(durable) = &mut self.meta_durable {
             durable.synced_for = None;
         }

@@ -99,6 +99,10 @@ impl Replica {
     }
 
     fn search_expiry_index(&mut self, now: Mono, out: &mut Outputs) {
+        if self.parent_applied.is_some() {
+            // The index is still the parent's.
+            return;
+        }
         let (expiry, applied) = (&mut self.expiry, self.state.applied);
         while expiry
             .records
@@ -138,7 +142,7 @@ impl Replica {
             let written = self.overlay.newest(&key);
             let is_due = written
                 .is_none_or(|e| !e.value.is_gone() && (e.expires == Some(expires) || any_deadline));
-            is_due.then_some(Effect {
+            (is_due && self.accepts_key(&key)).then_some(Effect {
                 key,
                 value: NewValue::Gone,
                 expires: Some(expires),

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_proto::config::ChainConfig;
 use catena_proto::ids::{LogTime, Origin, Seq};
 use catena_proto::level::Level;
 use catena_proto::limits;
@@ -74,6 +75,9 @@ impl Replica {
         if !self.serving_phase() {
             return not_ready("the shard is being created");
         }
+        if self.awaits_fork() {
+            return not_ready("the shard is being split off");
+        }
         if !self.is_synced() {
             return not_ready("the head is not synced");
         }
@@ -143,8 +147,7 @@ impl Replica {
         let mut found = None;
         let record = match request.command {
             Command::Write { key, op } => {
-                let in_range = self.chain.as_ref().is_some_and(|c| c.range.contains(&key));
-                if !in_range {
+                if !self.accepts_key(&key) {
                     return Err(Refusal::OutOfRange {
                         shard: self.id.shard,
                     });
@@ -189,7 +192,7 @@ impl Replica {
                 }
             }
             Command::OpenSession => {
-                let session = catena_proto::ids::SessionId::new(seq.get());
+                let session = self.session_id(seq);
                 let outcome = Outcome::SessionOpened { session };
                 session_record(batch.at, outcome, self.opening_for(caller))
             }
@@ -321,6 +324,15 @@ impl Replica {
         }))
     }
 
+    /// P2: returns true if the config in force gives `key` to this shard.
+    #[inline]
+    pub(super) fn accepts_key(&self, key: &[u8]) -> bool {
+        self.chain.as_ref().is_some_and(|chain| {
+            chain.range.contains(key)
+                || (self.has_mutant(Mutant::WriteForWrongHalf) && key >= &chain.range.start[..])
+        })
+    }
+
     /// Checks that all keys of a batch are in this shard.
     pub(super) fn check_shard_of<'a>(
         &self,
@@ -329,7 +341,7 @@ impl Replica {
         let shard = self.id.shard;
         let (mut inside, mut outside) = (false, false);
         for key in keys {
-            match self.chain.as_ref().is_some_and(|c| c.range.contains(key)) {
+            match self.accepts_key(key) {
                 true => inside = true,
                 false => outside = true,
             }
@@ -480,6 +492,13 @@ impl Batch {
         self.groups.extend(self.builder.take());
         self.groups.push(self.builder.skip_to(last, self.at));
         self.next = last.next();
+    }
+
+    /// Adds the split record for `child`, and returns it (P3).
+    pub(super) fn split(&mut self, child: &ChainConfig) -> &Group {
+        self.groups.extend(self.builder.take());
+        self.next = self.next.next();
+        self.groups.push_mut(self.builder.split(child, self.at))
     }
 }
 

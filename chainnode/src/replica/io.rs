@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::config::{ChainConfig, ConfigError};
+use catena_proto::config::{ChainConfig, ConfigError, KeyRange};
 use catena_proto::ids::{
     DiskId, Epoch, Incarnation, LinkId, LogGeneration, LogTime, NodeId, Origin, Seq, ShardId,
 };
@@ -21,10 +21,12 @@ use catena_proto::record::Group;
 use catena_proto::time::Mono;
 
 use super::expiry::{ExpiryRequest, ExpiryResponse};
+use super::inherit::Fork;
 use super::meta::Meta;
 use super::ownership::Submission;
 use super::preread::PrereadRows;
 use super::refusal::Refusal;
+use super::split::Handover;
 
 /// The identity of a replica, constant for the life of its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,6 +128,10 @@ pub struct Recovered {
     /// A description of any corruption in the log or the engine. If set, the replica starts
     /// unsynced.
     pub damage: Option<String>,
+    /// True if another replica of the node [covers](super::Replica::covers) the shard's first key.
+    pub is_covered: bool,
+    /// The fork that the shard's parent has repeated, because the engine lost it (rule P4).
+    pub fork: Option<Box<Fork>>,
 }
 
 /// The position of a shard's state in the engine.
@@ -165,6 +171,19 @@ pub enum Input {
         /// the input.
         epoch: Epoch,
     },
+    /// The response to [`Handover::FindChild`].
+    Child(ChainConfig),
+    /// The parent's replica on this node has forked (rule P4).
+    Inherit(Box<Fork>),
+    /// Another replica of this node needs the keys from `start` on (rule P5).
+    Cede {
+        /// The first key of that replica's shard.
+        start: Bytes,
+        /// True if that replica has had data of its own, so that it must not be forked again.
+        is_forced: bool,
+    },
+    /// The response to a [`Handover::Claim`] that no replica covers.
+    Uncovered,
     /// A message from a peer.
     Message {
         /// The sender. The runtime has verified its cluster and node id.
@@ -319,6 +338,8 @@ pub struct Outputs {
     pub page_reads: Vec<ChunkRead>,
     /// Searches for expired keys.
     pub due_reads: Vec<ExpiryRequest>,
+    /// Requests that concern other replicas of this node.
+    pub handovers: Vec<Handover>,
     /// Events to log, including alarms.
     pub events: Vec<Event>,
 }
@@ -334,6 +355,7 @@ impl Outputs {
         self.log_reads.clear();
         self.page_reads.clear();
         self.due_reads.clear();
+        self.handovers.clear();
         self.events.clear();
     }
 }
@@ -387,6 +409,18 @@ pub enum Apply {
         /// The position up to which stored rows may be newer than the records, as after a state
         /// transfer. Such records are applied only after a version comparison.
         merge_until: Seq,
+        /// The end of the replica's data range. Effects on later keys are dropped (rule P5).
+        data_end: Option<Bytes>,
+    },
+    /// Applies a split record, and in the same batch gives the child the parent's progress and
+    /// sessions (rule P4). Completed by an [`Input::Applied`] for each of the two.
+    Split {
+        /// The split record, which follows the records that were applied before.
+        record: Group,
+        /// The new shard.
+        child: ShardId,
+        /// The keys that it takes.
+        range: Box<KeyRange>,
     },
     /// Deletes the state, because a state transfer begins (its first chunk brings the sessions) or
     /// the replica is deleted.
@@ -505,6 +539,15 @@ pub enum Event {
     },
     /// The replica begins to delete its log and state (rule M5).
     Deleting,
+    /// The replica has forked: a child serves the upper part of its keys (rule P4).
+    Split {
+        /// The new shard.
+        child: ShardId,
+        /// The position of the split record.
+        at: Seq,
+    },
+    /// The replica has given up keys that were split off, without forking (rule P5).
+    Ceded,
     /// An invalid message from a peer was refused.
     PeerRefused {
         /// The peer.

@@ -5,7 +5,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use catena_proto::config::{ChainConfig, ChainPhase, KeyRange, Member};
-use catena_proto::ids::{DiskId, Epoch, NodeId, ShardId};
+use catena_proto::ids::{DiskId, Epoch, NodeId, Seq, ShardId};
 use catena_proto::limits;
 
 /// A replica's durable metadata.
@@ -23,6 +23,23 @@ pub struct Meta {
     /// state are invalid if the chain names another recovery. A deletion (rule M5) sets this to an
     /// epoch that no chain has.
     pub descends: Epoch,
+    /// The end of the keys whose rows belong to this replica (rules P3, P5). It differs from the end
+    /// of the chain's range while a split is in progress.
+    pub data_end: Option<Bytes>,
+    /// The forks that the engine may not have flushed, oldest first (rule P4).
+    pub forks: Vec<UnflushedFork>,
+    /// The position at which this replica was forked, until its log durably starts there. Otherwise
+    /// zero.
+    pub inherited: Seq,
+}
+
+/// A committed split record, which a start must replay with the data range that it ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnflushedFork {
+    /// The position of the split record.
+    pub at: Seq,
+    /// The end of the data range before the split.
+    pub data_end: Option<Bytes>,
 }
 
 /// A failure to decode [`Meta`].
@@ -31,15 +48,40 @@ pub struct Meta {
 pub struct MetaError(&'static str);
 
 const FORMAT: u8 = 2;
+/// [`FORMAT`], followed by the state of a split. Written only during one, and so only at level 3.
+const FORMAT_SPLITTING: u8 = 3;
 const EVIDENCE_BYTES_MAX: usize = 4096;
 
 impl Meta {
+    /// Returns the metadata of an empty replica with its first config.
+    #[must_use]
+    pub fn new(chain: ChainConfig) -> Self {
+        Self {
+            // An empty replica has no data that an earlier recovery could invalidate.
+            descends: chain.recovered,
+            data_end: chain.range.end.clone(),
+            chain,
+            synced_for: None,
+            paid: Epoch::ZERO,
+            fenced: None,
+            forks: Vec::new(),
+            inherited: Seq::ZERO,
+        }
+    }
+
     /// Encodes the metadata for the log, whose frame carries the checksum.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
-        out.put_u8(FORMAT);
         let chain = &self.chain;
+        let is_splitting = self.data_end != chain.range.end
+            || !self.forks.is_empty()
+            || self.inherited > Seq::ZERO;
+        out.put_u8(if is_splitting {
+            FORMAT_SPLITTING
+        } else {
+            FORMAT
+        });
         out.put_u64_le(chain.shard.get());
         out.put_u64_le(chain.epoch.get());
         out.put_u8(match chain.phase {
@@ -48,10 +90,7 @@ impl Meta {
         });
         out.put_u64_le(chain.recovered.get());
         put_bytes(&mut out, &chain.range.start);
-        out.put_u8(u8::from(chain.range.end.is_some()));
-        if let Some(end) = &chain.range.end {
-            put_bytes(&mut out, end);
-        }
+        put_end(&mut out, chain.range.end.as_ref());
         out.put_u32_le(chain.members.len() as u32);
         for member in &chain.members {
             out.put_u64_le(member.node.get());
@@ -70,6 +109,15 @@ impl Meta {
             let end = evidence.floor_char_boundary(EVIDENCE_BYTES_MAX);
             put_bytes(&mut out, &evidence.as_bytes()[..end]);
         }
+        if is_splitting {
+            put_end(&mut out, self.data_end.as_ref());
+            out.put_u64_le(self.inherited.get());
+            out.put_u32_le(self.forks.len() as u32);
+            for fork in &self.forks {
+                out.put_u64_le(fork.at.get());
+                put_end(&mut out, fork.data_end.as_ref());
+            }
+        }
         out.freeze()
     }
 
@@ -79,7 +127,8 @@ impl Meta {
     /// [`MetaError`] if the bytes are truncated, have trailing bytes or are in an unknown format.
     pub fn decode(mut from: Bytes) -> Result<Self, MetaError> {
         let from = &mut from;
-        if from.try_get_u8().map_err(|_| TRUNCATED)? != FORMAT {
+        let format = from.try_get_u8().map_err(|_| TRUNCATED)?;
+        if format != FORMAT && format != FORMAT_SPLITTING {
             return Err(MetaError("unknown format"));
         }
         let shard = ShardId::new(get_u64(from)?);
@@ -91,11 +140,7 @@ impl Meta {
         };
         let recovered = Epoch::new(get_u64(from)?);
         let start = get_bytes(from, limits::KEY_BYTES_MAX)?;
-        let end = if get_bool(from)? {
-            Some(get_bytes(from, limits::KEY_BYTES_MAX)?)
-        } else {
-            None
-        };
+        let end = get_end(from)?;
         let count = from.try_get_u32_le().map_err(|_| TRUNCATED)? as usize;
         if count > limits::CHAIN_MEMBERS_MAX {
             return Err(MetaError("too many members"));
@@ -125,6 +170,14 @@ impl Meta {
         } else {
             None
         };
+        let (mut data_end, mut inherited, mut forks) = (end.clone(), Seq::ZERO, Vec::new());
+        if format == FORMAT_SPLITTING {
+            (data_end, inherited) = (get_end(from)?, Seq::new(get_u64(from)?));
+            for _ in 0..from.try_get_u32_le().map_err(|_| TRUNCATED)? {
+                let (at, data_end) = (Seq::new(get_u64(from)?), get_end(from)?);
+                forks.push(UnflushedFork { at, data_end });
+            }
+        }
         if from.has_remaining() {
             return Err(MetaError("trailing bytes"));
         }
@@ -143,6 +196,9 @@ impl Meta {
             paid,
             fenced,
             descends,
+            data_end,
+            forks,
+            inherited,
         })
     }
 }
@@ -152,6 +208,19 @@ const TRUNCATED: MetaError = MetaError("truncated");
 fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     out.put_u32_le(bytes.len() as u32);
     out.extend_from_slice(bytes);
+}
+
+fn put_end(out: &mut BytesMut, end: Option<&Bytes>) {
+    out.put_u8(u8::from(end.is_some()));
+    if let Some(end) = end {
+        put_bytes(out, end);
+    }
+}
+
+fn get_end(from: &mut Bytes) -> Result<Option<Bytes>, MetaError> {
+    let is_bounded = get_bool(from)?;
+    let end = is_bounded.then(|| get_bytes(from, limits::KEY_BYTES_MAX));
+    end.transpose()
 }
 
 fn get_u64(from: &mut Bytes) -> Result<u64, MetaError> {
@@ -201,11 +270,26 @@ mod tests {
             paid: Epoch::new(5),
             fenced: Some("why".into()),
             descends: Epoch::new(3),
+            data_end: Some("b".into()),
+            forks: Vec::new(),
+            inherited: Seq::ZERO,
         };
-        let bytes = meta.encode();
-        assert_eq!(Meta::decode(bytes.clone()), Ok(meta));
-        for len in 0..bytes.len() {
-            assert!(Meta::decode(bytes.slice(..len)).is_err(), "{len} bytes");
+        let splitting = Meta {
+            data_end: Some("c".into()),
+            forks: vec![UnflushedFork {
+                at: Seq::new(9),
+                data_end: None,
+            }],
+            inherited: Seq::new(4),
+            ..meta.clone()
+        };
+        for (meta, format) in [(meta, FORMAT), (splitting, FORMAT_SPLITTING)] {
+            let bytes = meta.encode();
+            assert_eq!(bytes[0], format);
+            assert_eq!(Meta::decode(bytes.clone()), Ok(meta));
+            for len in 0..bytes.len() {
+                assert!(Meta::decode(bytes.slice(..len)).is_err(), "{len} bytes");
+            }
         }
     }
 }

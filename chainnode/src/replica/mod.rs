@@ -22,6 +22,7 @@
 //! | `append_delta` | appends to long values, logged as deltas |
 //! | `read`, `scan_page`, `watch` | point reads, scans and watches |
 //! | `recover` | startup and log truncation (L5) |
+//! | `split`, `inherit` | the parent's and the child's part of a split (P) |
 //! | `deletion` | deleting a removed replica (M5) |
 //! | `status`, `invariants`, `mutant` | status reports, assertions and deliberate bugs |
 
@@ -37,6 +38,7 @@ mod epochs;
 mod eviction;
 mod expiry;
 mod head;
+mod inherit;
 mod invariants;
 mod io;
 mod key_index;
@@ -57,6 +59,7 @@ mod restore;
 mod scan_page;
 mod sessions;
 mod shortage;
+mod split;
 mod state_transfer;
 mod status;
 mod uplink;
@@ -86,6 +89,7 @@ use self::log_pins::LogPins;
 use self::overlay::Overlay;
 use self::sessions::Sessions;
 use self::shortage::Shortages;
+use self::split::Splits;
 use self::uplink::UpLink;
 
 pub use self::append_delta::{AppendDeltas, MissingBase, apply_delta};
@@ -96,18 +100,20 @@ pub(crate) use self::expiry::Schedule as ExpirySchedule;
 pub use self::expiry::{
     ExpiryPosition, ExpiryRequest, ExpiryResponse, ExpirySearch, ExpirySearchResult,
 };
+pub use self::inherit::Fork;
 pub use self::io::{
     Apply, ChunkRead, Event, Identity, Input, LogRead, MemoryBudget, MetaNo, Outputs, Persist,
     Recovered, ReplicaSettings, Reply, ReplyTo, Request, Send, StateProgress, Timer,
     TransferCursor,
 };
-pub use self::meta::{Meta, MetaError};
+pub use self::meta::{Meta, MetaError, UnflushedFork};
 pub use self::mutant::{MUTANTS, Mutant};
 pub use self::ownership::Submission;
 pub use self::preread::PrereadRows;
 pub use self::read::{KeyState, ReadRefusal, ReadView};
 pub use self::refusal::Refusal;
 pub use self::scan_page::{PageLimit, ReadPage, merge, merge_through, rows_to_read};
+pub use self::split::Handover;
 pub use self::status::Status;
 pub use self::watch::{WATCH_READ_BYTES, Watch, WatchEnd, WatchStep};
 #[doc(hidden)]
@@ -151,6 +157,13 @@ pub struct Replica {
     overlay: Overlay,
     sessions: Sessions,
     session_limits: SessionLimits,
+
+    splits: Splits,
+    /// True until no other replica of this node may write this shard's rows (P5).
+    is_covered: bool,
+    /// From a fork until the engine has applied it: the position that the engine had reached in the
+    /// parent's log.
+    parent_applied: Option<Seq>,
 
     /// The log position that must be durable before the replica is in sync, and committed before it
     /// serves reads (S2). It is valid only for this epoch and incarnation.
@@ -202,6 +215,10 @@ impl Replica {
             Input::Config(chain) => self.on_config(now, chain, out),
             Input::Learn(on) => self.on_learn(on),
             Input::Delete { epoch } => self.on_delete(epoch, out),
+            Input::Child(child) => self.on_child(now, &child, out),
+            Input::Inherit(fork) => self.on_inherit(now, *fork, out),
+            Input::Cede { start, is_forced } => self.on_cede(&start, is_forced, out),
+            Input::Uncovered => self.is_covered = false,
             Input::Message { from, message } => self.on_message(now, from, message, out),
             Input::LinkLost { to } => self.on_link_lost(to),
             Input::Requests(requests) => {
@@ -215,7 +232,7 @@ impl Replica {
             } => {
                 self.on_persisted(now, generation, durable, meta, out);
             }
-            Input::Applied { applied, flushed } => self.on_applied(applied, flushed),
+            Input::Applied { applied, flushed } => self.on_applied(applied, flushed, out),
             Input::PageApplied {
                 page_no: deletion::FLUSH_CHUNK_NO,
             } => self.on_wipe_flushed(out),
@@ -306,9 +323,13 @@ impl Replica {
         self.enter_persisted_epoch(now, out);
     }
 
-    fn on_applied(&mut self, applied: Seq, flushed: Seq) {
+    fn on_applied(&mut self, applied: Seq, flushed: Seq, out: &mut Outputs) {
         // Lags by one input, so that a row read before this input is still covered (see `overlay`).
-        self.overlay.drop_to(self.state.applied);
+        self.overlay.drop_to(self.applied());
+        if self.parent_applied.is_some() && applied >= self.state.applied {
+            self.parent_applied = None;
+            self.change_meta(out, |meta| meta.inherited = Seq::ZERO);
+        }
         self.state.applied = self.state.applied.max(applied.min(self.commit));
         self.state.applied_origin = self.log.origins.at(self.state.applied);
         self.flushed = self.flushed.max(flushed.min(self.state.applied));
@@ -443,7 +464,7 @@ impl Replica {
             solo: self.role() == Some(Role::Solo),
             barrier_passed: self.in_sync && barrier,
             commit: self.commit,
-            applied: self.state.applied,
+            applied: self.applied(),
             log_time: self.clock.newest(),
             whole: self.is_synced()
                 && !self.is_fenced()
@@ -503,10 +524,14 @@ impl Replica {
         applied >= self.overlay.floor()
     }
 
-    /// Returns the engine's applied position, as last reported to this replica.
+    /// Returns the engine's applied position, as last reported to this replica. Just after a split
+    /// it is a position in the parent's log.
     #[must_use]
     pub const fn applied(&self) -> Seq {
-        self.state.applied
+        match self.parent_applied {
+            Some(applied) => applied,
+            None => self.state.applied,
+        }
     }
 
     /// Returns the commit point known to this replica.

@@ -81,5 +81,17 @@ catena_proto::named! {
         RaiseTrustsUncommitted = "raise-trusts-uncommitted",
         /// V2: a restored row replaces an existing one.
         RestoreOverwrites = "restore-overwrites",
+        /// P2: the parent of a split accepts writes for the keys of the child.
+        WriteForWrongHalf = "write-for-wrong-half",
+        /// P2, R3: the epoch of a split does not wait for leases on the whole range.
+        LeaseOutlivesSplit = "lease-outlives-split",
+        /// P4: a replica forks at a split record that is not committed.
+        ForkBeforeCommit = "fork-before-commit",
+        /// P5: a replica replaces its rows while another may still write them.
+        WipeWithoutCede = "wipe-without-cede",
+        /// P6: the child of a split does not inherit the results of sessions.
+        SplitLosesSessions = "split-loses-sessions",
+        /// P6: both halves of a split use positions as session IDs.
+        SessionIdsCollide = "session-ids-collide",
     }
 }

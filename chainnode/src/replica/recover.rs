@@ -19,6 +19,7 @@ use super::log_clock::LogClock;
 use super::log_pins::LogPins;
 use super::overlay::Overlay;
 use super::sessions::Sessions;
+use super::split::Splits;
 use super::{
     Event, Identity, MemoryBudget, MetaNo, Mutant, Outputs, Persist, Recovered, Replica,
     ReplicaSettings,
@@ -42,13 +43,15 @@ impl Replica {
     pub fn recover_with_mutant(
         id: Identity,
         settings: ReplicaSettings,
-        recovered: Recovered,
+        mut recovered: Recovered,
         mutant: Option<Mutant>,
         now: Mono,
         out: &mut Outputs,
     ) -> Self {
         #[cfg(not(feature = "mutants"))]
         let _ = mutant;
+        let new_fork = recovered.take_new_fork();
+        let fork = recovered.fork.take();
         let Recovered {
             meta,
             state,
@@ -86,7 +89,10 @@ impl Replica {
             } else {
                 Seq::ZERO
             },
-            overlay: Overlay::new(state.applied),
+            splits: Splits::default(),
+            is_covered: recovered.is_covered,
+            parent_applied: fork.as_ref().map(|fork| fork.applied),
+            overlay: fork.map_or_else(|| Overlay::new(state.applied), |fork| fork.overlay),
             sessions: Sessions::new(sessions),
             session_limits: super::SessionLimits::default(),
             transfer_needed: false,
@@ -123,6 +129,7 @@ impl Replica {
         // After an interrupted deletion, log and state need not match.
         if replica.deletion != Deletion::Recorded {
             replica.replay_log(recovered, out);
+            replica.repeat_forks(out);
         }
         if let Some(mut meta) = replica.meta.take() {
             replica.invalidate_superseded_data(&mut meta);
@@ -130,6 +137,9 @@ impl Replica {
             replica.meta_durable = Some(meta);
         }
         replica.start_epoch(now, out);
+        if let Some(fork) = new_fork {
+            replica.on_inherit(now, *fork, out);
+        }
         replica.advance(now, out);
         replica
     }
@@ -199,6 +209,8 @@ impl Replica {
         if let Some(what) = damage.filter(|_| !self.has_mutant(Mutant::DamageCutOff)) {
             out.events.push(Event::Damaged { what });
             self.lose_sync(out);
+            // P5: the metadata that recorded a fork may be lost, and a fork must not happen twice.
+            self.cede_to_config(out);
         }
         if self.has_mutant(Mutant::CommitIsDurableOnStart) {
             self.commit = self.log.last();
@@ -211,6 +223,7 @@ impl Replica {
             self.sessions.add(record.seq, record.header);
             self.clock.observe(record.header.at);
         });
+        self.splits.push(&group);
         self.log.append(group);
     }
 
@@ -220,6 +233,7 @@ impl Replica {
         self.log.truncate(after);
         self.overlay.truncate(after);
         self.sessions.truncate(after);
+        self.splits.truncate(after);
         // S2: a head that lost its log suffix has invalidated the barrier from an earlier
         // handshake.
         self.barrier = self.barrier.map(|barrier| barrier.min(after));
@@ -233,8 +247,12 @@ impl Replica {
     /// Restarts the log after `base`, for a state transfer or a log that does not match the state.
     pub(super) fn reset_log(&mut self, base: Seq, origin: Origin, out: &mut Outputs) {
         self.log.reset(base, origin);
-        self.overlay = Overlay::new(base);
+        // The overlay of a fork covers what the engine lacks up to `base`.
+        if self.parent_applied.is_none() {
+            self.overlay = Overlay::new(base);
+        }
         self.sessions.truncate(base);
+        self.splits.truncate(Seq::ZERO);
         out.persist.push(Persist::Reset {
             base,
             origin,

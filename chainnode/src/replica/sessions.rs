@@ -142,6 +142,17 @@ impl Sessions {
         }
     }
 
+    /// Returns the sessions in the form that [`Self::new`] takes.
+    pub(super) fn into_states(self) -> Vec<SessionState> {
+        let state = |(session, held): (SessionId, Session)| SessionState {
+            session,
+            used: held.used,
+            slots: held.slots.0,
+            owner: held.owner,
+        };
+        self.open.into_iter().map(state).collect()
+    }
+
     pub(super) fn len(&self) -> usize {
         self.open.len()
     }
@@ -202,7 +213,7 @@ impl Sessions {
         match record.session {
             SessionChange::None => {}
             SessionChange::Open | SessionChange::OpenOwned(_) => {
-                let id = SessionId::new(seq.get());
+                let id = record.opened_session(seq);
                 self.open.insert(
                     id,
                     Session {

@@ -156,6 +156,9 @@ impl Replica {
         if !self.lease_waits.is_empty() {
             return "waiting for leases of an older epoch to expire (rule R3)".into();
         }
+        if self.awaits_fork() {
+            return "waiting for the split to commit in the parent shard (rule P4)".into();
+        }
         if self.transfer_needed || self.state.scan.is_some() {
             return "state transfer from the predecessor is in progress".into();
         }

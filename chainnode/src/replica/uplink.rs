@@ -80,6 +80,8 @@ impl Replica {
                 self.link_up(now, from, &hello, None);
                 self.welcome(from, &hello, at, false, out);
             }
+            // The sender repeats its `Hello`.
+            LogMatch::Transfer if !self.prepare_wipe(out) => {}
             LogMatch::Transfer => {
                 let run = self.new_transfer(now, &hello);
                 self.link_up(now, from, &hello, Some(run));

@@ -75,6 +75,7 @@ impl Disk {
                 Apply::Groups {
                     groups,
                     merge_until,
+                    ..
                 } => {
                     for group in groups {
                         for (seq, record) in group.decode().unwrap_or_default() {
@@ -85,6 +86,7 @@ impl Disk {
                     }
                     applied = Some(self.state.progress.applied);
                 }
+                Apply::Split { .. } => unreachable!("no script splits a shard"),
                 Apply::Wipe => {
                     self.state = State::default();
                     self.wiped = true;

@@ -25,6 +25,7 @@ pub struct State {
 
 impl State {
     pub(super) fn record(&mut self, seq: Seq, record: Record, merge_until: Seq) {
+        let opened = catena_proto::record::Header::from(&record).opened_session(seq);
         for Effect {
             key,
             value,
@@ -64,7 +65,7 @@ impl State {
         match record.session {
             SessionChange::None => {}
             SessionChange::Open | SessionChange::OpenOwned(_) => {
-                let session = SessionId::new(seq.get());
+                let session = opened;
                 let state = SessionState {
                     session,
                     used: record.at,

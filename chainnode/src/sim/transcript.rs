@@ -92,6 +92,8 @@ pub(super) fn event(event: &Event) -> String {
         Event::Scan { done: false } => "starts a state transfer".to_owned(),
         Event::Scan { done: true } => "finishes the state transfer".to_owned(),
         Event::Deleting => "deletes its replica".to_owned(),
+        Event::Split { child, at } => format!("forks shard {child} at {at}"),
+        Event::Ceded => "cedes the keys that were split off".to_owned(),
         Event::PeerRefused { from, why } => format!("refuses {from}: {why}"),
         Event::Fenced { evidence } => format!("is FENCED: {evidence}"),
         Event::Unfenced { evidence } => format!("is no longer fenced: {evidence}"),

@@ -8,6 +8,7 @@
 mod batcher;
 mod drain;
 pub(crate) mod expiry;
+mod splits;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -29,7 +30,7 @@ use self::expiry::ExpiryContext;
 use crate::control::restore_fence::RestoreFence;
 use crate::repair::TransferSlots;
 use crate::replica::{
-    Apply, Event, Input, MemoryBudget, Outputs, Recovered, Replica, Reply, Timer,
+    Apply, Event, Handover, Input, MemoryBudget, Outputs, Recovered, Replica, Reply, Timer,
 };
 use crate::runtime::base::clock::{self, ReusableTimer};
 use crate::runtime::base::identity::NodeIdentity;
@@ -128,9 +129,7 @@ impl Driver {
 
     /// Starts the recovered replicas, then runs until [`Work::Stop`].
     pub(crate) async fn run(mut self, recovered: BTreeMap<ShardId, Recovered>) {
-        for (shard, recovered) in recovered {
-            self.start(shard, recovered);
-        }
+        self.start_recovered(recovered);
         let config = self.ctx.topology.config();
         self.on_config(&config);
         self.dispatch();
@@ -230,7 +229,8 @@ impl Driver {
         }
     }
 
-    fn start(&mut self, shard: ShardId, recovered: Recovered) {
+    /// Starts a replica, and returns its first requests to other replicas.
+    fn start(&mut self, shard: ShardId, recovered: Recovered) -> Vec<Handover> {
         let id = self.ctx.identity.replica_identity(shard);
         let settings = self.ctx.settings.for_replica();
         let replica = Replica::recover(id, settings, recovered, clock::now(), &mut self.round.out);
@@ -242,6 +242,7 @@ impl Driver {
             .insert(shard, Arc::clone(&handle));
         self.shards.insert(shard, handle);
         self.collect(shard);
+        std::mem::take(&mut self.round.out.handovers)
     }
 
     /// Passes each chain config to its replica, which applies its own acceptance rule (C1).
@@ -257,7 +258,7 @@ impl Driver {
                 if !named && !learns {
                     continue;
                 }
-                self.start(chain.shard, Recovered::default());
+                self.start_empty(chain);
             }
             self.step(chain.shard, Input::Learn(learns));
             self.step(chain.shard, Input::Config(chain.clone()));
@@ -288,12 +289,20 @@ impl Driver {
         let Some(shard) = self.shards.get(&id) else {
             // A peer may know of a shard before this node does. Dropping its messages loses
             // nothing.
-            if let Input::Submissions(requests) = input {
-                let refusal = crate::replica::Refusal::NotInCharge { shard: id };
-                let refused = requests
-                    .iter()
-                    .map(|s| Reply::refused(s.request.reply_to, refusal.clone()));
-                self.round.replies.extend(refused);
+            match input {
+                Input::Submissions(requests) => {
+                    let refusal = crate::replica::Refusal::NotInCharge { shard: id };
+                    let refused = requests
+                        .iter()
+                        .map(|s| Reply::refused(s.request.reply_to, refusal.clone()));
+                    self.round.replies.extend(refused);
+                }
+                Input::Message { from, message } => {
+                    if let Body::Refuse(chain) = &message.body {
+                        self.start_announced(from, chain);
+                    }
+                }
+                _ => {}
             }
             return;
         };
@@ -315,6 +324,9 @@ impl Driver {
             shard.moved.send_replace(commit);
         }
         self.collect(id);
+        for handover in std::mem::take(&mut self.round.out.handovers) {
+            self.hand_over(id, handover);
+        }
     }
 
     /// Returns true if `input` is a peer's `Refuse` message with a config that the restore fence
@@ -527,6 +539,8 @@ fn log_event(shard: ShardId, event: &Event) {
             tracing::info!(shard, done, "state transfer from the predecessor")
         }
         Event::Deleting => tracing::info!(shard, "deleting the removed replica (rule M5)"),
+        Event::Split { child, at } => tracing::info!(shard, %child, %at, "shard split"),
+        Event::Ceded => tracing::info!(shard, "gave up keys that were split off (rule P5)"),
         Event::PeerRefused { from, why } => tracing::warn!(shard, %from, why, "message refused"),
         Event::Fenced { evidence } => {
             tracing::error!(

@@ -114,6 +114,9 @@ mod tests {
             paid: Epoch::ZERO,
             fenced: None,
             descends: Epoch::ZERO,
+            data_end: None,
+            forks: Vec::new(),
+            inherited: catena_proto::ids::Seq::ZERO,
         }
     }
 

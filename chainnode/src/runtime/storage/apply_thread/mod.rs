@@ -5,6 +5,7 @@
 
 mod newest_rows;
 mod session_rows;
+mod splits;
 mod steps;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -16,7 +17,7 @@ use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq, ShardId};
 use catena_proto::message::{SessionState, StateRow};
-use catena_proto::record::{AppendDelta, Group, NewValue};
+use catena_proto::record::{AppendDelta, Effect, Group, NewValue};
 use newest_rows::NewestRows;
 use session_rows::SessionRows;
 
@@ -131,7 +132,7 @@ impl BatchBuilder {
         const ROWS_MAX: u64 = 32 << 10;
         let records = work.iter().map(|item| match &item.apply {
             Apply::Groups { groups, .. } => groups.iter().map(Group::count).sum(),
-            Apply::Wipe | Apply::Page { .. } => 0,
+            Apply::Wipe | Apply::Page { .. } | Apply::Split { .. } => 0,
         });
         Self {
             rows: NewestRows::with_capacity(records.sum::<u64>().min(ROWS_MAX) as usize),
@@ -225,6 +226,7 @@ impl ApplyThread {
         shard: ShardId,
         group: &Group,
         merge_until: Seq,
+        data_end: Option<&Bytes>,
         into: &mut BatchBuilder,
     ) -> Result<(), EngineError> {
         let merge = group.first <= merge_until;
@@ -237,7 +239,8 @@ impl ApplyThread {
         let mut log_time = LogTime::ZERO;
         for view in group.views() {
             let (seq, record) = (view.seq, view.header);
-            for effect in view.effects() {
+            let is_own = |effect: &Effect| data_end.is_none_or(|end| effect.key < *end);
+            for effect in view.effects().filter(is_own) {
                 into.index_garbage += index_gc::garbage_weight(&effect);
                 let prev_values = &self.prev_values;
                 // After a state transfer the engine may be past this record, so its row is not the

@@ -36,7 +36,7 @@ impl SessionRows {
         match record.session {
             SessionChange::None => {}
             SessionChange::Open | SessionChange::OpenOwned(_) => {
-                let (id, owner) = (SessionId::new(seq.get()), record.session.owner());
+                let (id, owner) = (record.opened_session(seq), record.session.owner());
                 self.used.insert(id, record.at);
                 self.ordered
                     .extend(owner.map(|owner| SessionRowChange::Owner(id, owner)));

@@ -45,8 +45,14 @@ impl ApplyThread {
             self.notify_driver();
             match apply {
                 Apply::Groups { .. } => continue,
+                Apply::Split {
+                    record,
+                    child,
+                    range,
+                } => self.apply_split(shard, record, *child, range)?,
                 Apply::Wipe => {
                     let range = range.as_deref().cloned().unwrap_or_else(KeyRange::all);
+                    let range = self.range_to_wipe(range);
                     // Without an entry the next flush makes the wipe durable, even if no record
                     // follows.
                     self.flushed.remove(&shard);
@@ -93,10 +99,11 @@ impl ApplyThread {
         while let Some(Apply::Groups {
             groups,
             merge_until,
+            data_end,
         }) = items.get(count).map(|item| &item.apply)
         {
             for group in groups {
-                self.add_group(shard, group, *merge_until, &mut builder)?;
+                self.add_group(shard, group, *merge_until, data_end.as_ref(), &mut builder)?;
             }
             count += 1;
         }

@@ -1,0 +1,198 @@
+//! The child's part of a split: waiting for the parent's fork, and starting from it (rules P4, P6).
+//!
+//! The child serves from the moment of the fork. Its rows are then only in the parent's log and
+//! overlay, so it keeps a copy of that overlay and writes nothing to the engine until the engine
+//! reports the split.
+
+use bytes::Bytes;
+use catena_proto::config::ChainConfig;
+use catena_proto::ids::{Epoch, LogTime, Origin, Seq, SessionId};
+use catena_proto::level::Level;
+use catena_proto::message::{Body, SessionState};
+use catena_proto::time::Mono;
+
+use super::expiry::Expiry;
+use super::log_clock::LogClock;
+use super::overlay::Overlay;
+use super::sessions::Sessions;
+use super::{Meta, Mutant, Outputs, Recovered, Replica, StateProgress};
+
+/// The value of `Meta::descends` in a replica whose rows another local replica held when it got
+/// its first config. No chain was recovered in this epoch, so rule M3 lets it get data only by a
+/// fork or after a wipe.
+pub(super) const AWAITS_FORK: Epoch = Epoch::new(u64::MAX - 1);
+
+/// The lowest bit of a session ID that the shard's ID changes (P6). IDs stay below 2^53, which a
+/// JavaScript number holds exactly.
+const SESSION_SHARD_SHIFT: u32 = 36;
+
+/// What a child inherits from its parent: the parent's state at the split record.
+#[derive(Clone, Debug)]
+pub struct Fork {
+    /// The child's config in the split record.
+    pub child: ChainConfig,
+    /// The position of the split record.
+    pub at: Seq,
+    pub(super) data_end: Option<Bytes>,
+    pub(super) origin: Origin,
+    pub(super) log_time: LogTime,
+    pub(super) descends: Epoch,
+    pub(super) sessions: Vec<SessionState>,
+    pub(super) overlay: Overlay,
+    /// The position that the engine has reached in the parent's log.
+    pub(super) applied: Seq,
+}
+
+impl PartialEq for Fork {
+    /// A committed record determines everything else (L1).
+    fn eq(&self, other: &Self) -> bool {
+        (&self.child, self.at, self.origin) == (&other.child, other.at, other.origin)
+    }
+}
+
+impl Eq for Fork {}
+
+impl Fork {
+    fn progress(&self) -> StateProgress {
+        StateProgress {
+            applied: self.at,
+            applied_origin: Some(self.origin),
+            log_time: self.log_time,
+            merge_until: Seq::ZERO,
+            scan: None,
+        }
+    }
+}
+
+impl Recovered {
+    /// Adds the fork that the parent has repeated at startup.
+    pub fn inherit(&mut self, fork: Box<Fork>) {
+        self.fork = Some(fork);
+    }
+
+    /// Returns the first key of the shard, if the disk has a config of it.
+    #[must_use]
+    pub fn first_key(&self) -> Option<&Bytes> {
+        let held = self.meta.as_ref().map(|meta| &meta.chain);
+        let chain = held.or(self.fork.as_ref().map(|fork| &fork.child));
+        chain.map(|chain| &chain.range.start)
+    }
+
+    /// Returns true if the replica has had data. An ancestor that covers it and has not repeated
+    /// its fork must then cede, before this replica starts (P5).
+    #[must_use]
+    pub fn has_history(&self) -> bool {
+        let is_new = self.meta.as_ref().is_none_or(|m| m.descends == AWAITS_FORK);
+        let is_empty = self.log_end == Seq::ZERO && self.state == StateProgress::default();
+        !(is_new && is_empty && self.damage.is_none())
+    }
+
+    /// Returns the fork if the replica has yet to start from it. Otherwise the fork only replaces
+    /// the state that the engine has lost.
+    pub(super) fn take_new_fork(&mut self) -> Option<Box<Fork>> {
+        // A crash can fall between the child's metadata and the reset of its log.
+        let is_half_started = self.log_end == Seq::ZERO
+            && self.meta.as_ref().is_some_and(|m| m.inherited > Seq::ZERO);
+        let is_new = !self.has_history() || (is_half_started && self.damage.is_none());
+        if let Some(fork) = self.fork.take_if(|_| is_new) {
+            return Some(fork);
+        }
+        match &mut self.fork {
+            Some(fork) => {
+                self.state = fork.progress();
+                self.sessions = std::mem::take(&mut fork.sessions);
+            }
+            None if is_half_started && self.state.applied == Seq::ZERO => {
+                let lost = "the log of the shard that it was split from is incomplete";
+                self.damage.get_or_insert_with(|| lost.to_owned());
+            }
+            None => {}
+        }
+        None
+    }
+}
+
+impl Replica {
+    /// Returns true if the replica has no data, and another local replica may still fork it.
+    pub(super) fn awaits_fork(&self) -> bool {
+        self.is_covered
+            && self
+                .meta
+                .as_ref()
+                .is_some_and(|m| m.descends == AWAITS_FORK)
+    }
+
+    /// P4: starts from the parent's state at the split record.
+    pub(super) fn on_inherit(&mut self, now: Mono, fork: Fork, out: &mut Outputs) {
+        self.is_covered = true;
+        if self
+            .newest_config()
+            .is_none_or(|held| held.epoch < fork.child.epoch)
+        {
+            self.on_config(now, fork.child.clone(), out);
+        }
+        let Some(meta) = self.meta.clone() else {
+            return;
+        };
+        // Nothing commits without a member, and this one has had no log, so it lacks nothing.
+        let member = fork.child.member(self.id.node, self.id.disk);
+        let mut meta = Meta {
+            synced_for: member.map(|member| (member.disk, member.joined_epoch)),
+            descends: fork.descends,
+            data_end: fork.data_end.clone(),
+            inherited: fork.at,
+            ..meta
+        };
+        self.state = fork.progress();
+        (self.commit, self.applying) = (fork.at, fork.at);
+        // The parent's log has these records until the engine has flushed them.
+        self.flushed = fork.at;
+        self.transfer_needed = false;
+        self.sessions = Sessions::new(fork.sessions);
+        self.clock = LogClock::new(fork.log_time, now);
+        self.expiry = Expiry::default();
+        (self.overlay, self.parent_applied) = (fork.overlay, Some(fork.applied));
+        self.barrier = self.is_head().then_some(fork.at);
+        self.up = None;
+        // The log must be at the split record when a recovery checks it, and the metadata must be
+        // durable first.
+        let mut reset = Outputs::default();
+        self.reset_log(fork.at, fork.origin, &mut reset);
+        (self.meta, self.deletion) = (Some(meta.clone()), super::Deletion::None);
+        self.apply_recovery(&mut meta, out);
+        self.invalidate_superseded_data(&mut meta);
+        self.persist_meta(meta, out);
+        out.persist.append(&mut reset.persist);
+    }
+
+    /// Sends the config to the other members while the fork is awaited. A member that has not heard
+    /// from the masters learns of the child in no other way, and its parent may be the head.
+    pub(super) fn spread_config(&self, out: &mut Outputs) {
+        let Some(chain) = self.chain.as_ref().filter(|_| self.is_spreading_config()) else {
+            return;
+        };
+        for member in chain.members.iter().filter(|m| m.node != self.id.node) {
+            self.send(member.node, Body::Refuse(Box::new(chain.clone())), out);
+        }
+    }
+
+    pub(super) fn is_spreading_config(&self) -> bool {
+        self.awaits_fork() && self.role().is_some()
+    }
+
+    /// P6: returns the ID of the session that the record at `seq` opens.
+    ///
+    /// Both halves of a split count on from the same position, and a client that learns of the
+    /// split in the middle of a write takes its session along. Only the first shard cannot have
+    /// been split off, so only its IDs are plain positions.
+    pub(super) fn session_id(&self, seq: Seq) -> SessionId {
+        let is_first = self.chain().is_none_or(|c| c.range.start.is_empty());
+        let is_plain = is_first
+            || self.level() < Level::RELEASE_0_3
+            || self.has_mutant(Mutant::SessionIdsCollide);
+        match is_plain {
+            true => SessionId::new(seq.get()),
+            false => SessionId::new(seq.get() ^ (self.id.shard.get() << SESSION_SHARD_SHIFT)),
+        }
+    }
+}

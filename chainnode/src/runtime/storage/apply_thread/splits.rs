@@ -1,0 +1,69 @@
+//! The apply thread's part of a split: the engine batch that creates the child (rule P4), and the
+//! removal of rows that a replica has ceded (P5).
+
+use catena_proto::config::KeyRange;
+use catena_proto::ids::{Seq, ShardId};
+use catena_proto::record::Group;
+
+use super::ApplyThread;
+use crate::engine::{Batch, EngineError};
+use crate::replica::Apply;
+
+impl ApplyThread {
+    /// Applies the split record of `parent`, from which `child` continues with `range`.
+    pub(super) fn apply_split(
+        &mut self,
+        parent: ShardId,
+        record: &Group,
+        child: ShardId,
+        range: &KeyRange,
+    ) -> Result<(), EngineError> {
+        let mut progress = self.progress.get(&parent).cloned().unwrap_or_default();
+        (progress.applied, progress.applied_origin) = (record.last, Some(record.origin));
+        for view in record.views() {
+            progress.log_time = progress.log_time.max(view.header.at);
+        }
+        let batch = Batch {
+            progress: progress.clone(),
+            ..Batch::default()
+        };
+        self.storage.engine.split(parent, batch, child, range)?;
+        self.unflushed_bytes += record.weight();
+        self.flushed.insert(child, Seq::ZERO);
+        for shard in [parent, child] {
+            self.progress.insert(shard, progress.clone());
+            self.queue_applied(shard, record.last);
+        }
+        Ok(())
+    }
+
+    /// Returns the keys that the wipe of a replica with the range `own` removes, and drops them from
+    /// the chunks that wait for disk space.
+    ///
+    /// After a split they reach up to the next local replica. Any rows in between were ceded, and
+    /// no other replica would ever remove them.
+    pub(super) fn range_to_wipe(&mut self, own: KeyRange) -> KeyRange {
+        if self.topology.config().parents.is_empty() {
+            return own;
+        }
+        let shards = self.topology.shards.read();
+        let starts = shards.values().map(|shard| {
+            let replica = shard.replica.read();
+            replica.newest_config().map(|c| c.range.start.clone())
+        });
+        // A replica without a config may have rows anywhere.
+        let Some(starts) = starts.collect::<Option<Vec<_>>>() else {
+            return own;
+        };
+        let range = KeyRange {
+            end: starts.into_iter().filter(|start| *start > own.start).min(),
+            ..own
+        };
+        for item in self.waiting.values_mut().flatten() {
+            if let Apply::Page { rows, .. } = &mut item.apply {
+                rows.retain(|row| !range.contains(&row.key));
+            }
+        }
+        range
+    }
+}
