@@ -95,6 +95,8 @@ pub const LEVELS: &[(Level, &[&str])] = &[
              their version",
             "shard splits: `parents` in the cluster config, the split record, a replica's data range \
              in its metadata, and session IDs that differ from their record's position",
+            "`SplitShard`, `AdoptSplits`, `AddKeepTogether` and `RemoveKeepTogether` in the masters' \
+             log, and pending splits, patterns and skipped shard IDs in their state",
         ],
     ),
 ];

@@ -38,6 +38,10 @@ pub const BOOTSTRAP_INCOMPLETE: &str = "BOOTSTRAP_INCOMPLETE";
 /// because its state transfer or its deletion is unfinished. Recovering a chain on such a replica
 /// starts the shard empty (M3). Masters compare this text, so it must not change.
 pub const STATE_INCOMPLETE: &str = "its copy of the state is incomplete";
+/// The [`ReplicaReport::why`] of a member that gave up the keys of a split without forking them
+/// (P5). It stays unsynced until the masters remove it. They compare this text, so it must not
+/// change.
+pub const RANGE_CEDED: &str = "it lost its data during a split, and must rejoin the chain";
 
 /// Returns the detail of a [`MASTER_UNREACHABLE`] alarm. The SDK identifies the master by comparing
 /// this text, so it must not change.

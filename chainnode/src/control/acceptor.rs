@@ -204,12 +204,23 @@ pub fn respond(
     Response::Outcome(PushOutcome { to, refused })
 }
 
-/// Replaces a chain of `config` with a replica's own config, if that is newer.
+/// Replaces a chain of `config` with a replica's own config, if that is newer. A chain that
+/// `config` lacks is the child of a split, and may overlap its parent afterwards.
 pub fn take_newer_chain(config: &mut ClusterConfig, chain: &ChainConfig) {
-    let held = config.chains.get(&chain.shard);
-    if held.is_some_and(|held| held.epoch < chain.epoch) {
-        config.chains.insert(chain.shard, chain.clone());
+    match config.chains.get(&chain.shard) {
+        Some(held) if held.epoch >= chain.epoch => return,
+        Some(_) => {}
+        None => {
+            // Every shard that starts between a parent and its child is younger than the child.
+            let older = config.chains.values().filter(|it| it.shard < chain.shard);
+            let below = older.filter(|it| it.range.start < chain.range.start);
+            let Some(parent) = below.max_by_key(|it| &it.range.start).map(|it| it.shard) else {
+                return;
+            };
+            config.parents.insert(chain.shard, parent);
+        }
     }
+    config.chains.insert(chain.shard, chain.clone());
 }
 
 pub(crate) fn refusal(index: usize, why: &impl std::fmt::Display) -> ItemRefused {

@@ -5,6 +5,7 @@
 //! | Check the health of masters, nodes and chains | [`ClusterMonitor::status`] |
 //! | Change chains, nodes, masters or settings | [`ClusterView::masters_client`], then [`Masters`] |
 //! | Wait until a change has taken effect | [`ClusterMonitor::wait_for_chain`] and its siblings |
+//! | Split a shard | [`Masters::split_shard`], [`ClusterMonitor::wait_for_split`] |
 //! | Manage users and roles | [`Masters::change_access`], [`generate_token`] |
 //! | Load rows from a backup with their versions | [`restore`] |
 //! | Query or compact a single process | [`status_at`], [`compact_at`] |
@@ -21,6 +22,7 @@ mod monitor;
 mod process;
 pub mod restore;
 mod sample;
+mod shards;
 mod sizes;
 mod status;
 mod wait;

@@ -103,6 +103,12 @@ pub const DELETED_AFTER: Duration = Duration::from_secs(5);
 /// The maximum number of replicas that a node may delete per heartbeat, which is sent every second.
 /// Its other replicas share the thread that deletes them.
 pub const DELETIONS_PER_FRAME_MAX: usize = 16;
+/// The time after which a pending split raises an alarm. A split takes milliseconds, or as long as
+/// the exclusion of a member, which may have to wait for an earlier one.
+pub const SPLIT_ALARM_AFTER: Duration = Duration::from_secs(20);
+/// The time for which the head of a new shard must lack data after it has committed the split,
+/// before it is removed. It spans two reports, since one may fall between the commit and the fork.
+pub const UNFORKED_EXCLUDED_AFTER: Duration = Duration::from_secs(3);
 /// The minimum interval between two reports from which a commit rate is computed.
 pub const RATE_SPAN_MIN: Duration = Duration::from_millis(250);
 /// A commit rate that no chain reaches. A higher one comes from a skip (V1), and would make any

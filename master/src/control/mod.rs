@@ -17,7 +17,9 @@ mod observe;
 mod placement;
 mod reconcile;
 mod restore;
+mod restore_layout;
 mod round;
+mod split;
 mod upgrade;
 mod why;
 
@@ -35,6 +37,7 @@ pub use self::placement::PLACEMENT;
 pub use self::reconcile::{act, compare};
 pub use self::restore::nodes_to_query;
 pub use self::round::Action;
+pub use self::split::check_split;
 pub use self::upgrade::{raise_level, raise_level_without_nodes};
 pub use self::why::{Explanation, ParseTargetError, Target, explain};
 

@@ -25,6 +25,7 @@ use catena_proto::time::Mono;
 use super::discrepancy::Discrepancy;
 use super::limits::{ALARM_AFTER, NEW_LEADER_GRACE};
 use super::observe::Observed;
+use super::restore_layout::Layout;
 use super::round::Round;
 use crate::state::{Change, Frozen, Mutant};
 
@@ -64,13 +65,7 @@ pub fn nodes_to_query(observed: &Observed, now: Mono) -> Vec<NodeId> {
 /// not returned their config from the listed disk.
 pub(super) fn compare(config: &ClusterConfig, observed: &Observed, now: Mono) -> Vec<Discrepancy> {
     let held_configs = observed.held_configs();
-    let mut chains = config.chains.clone();
-    for (shard, chain) in &held_configs.chains {
-        let held = chains.get(shard);
-        if held.is_none_or(|held| held.epoch < chain.epoch) {
-            chains.insert(*shard, chain.clone());
-        }
-    }
+    let chains = Layout::of(config, held_configs).chains;
     let members = chains
         .values()
         .flat_map(|chain| chain.members.iter().map(|member| (chain.shard, member)));
@@ -88,36 +83,24 @@ pub(super) fn compare(config: &ClusterConfig, observed: &Observed, now: Mono) ->
 /// missing nodes.
 pub(super) fn act(round: &mut Round<'_>, frozen: Frozen) {
     let held_configs = round.observed.held_configs();
-    let held = &round.config.chains;
-    let newer = |chain: &&ChainConfig| {
-        let held = held.get(&chain.shard);
-        held.is_none_or(|held| held.epoch < chain.epoch)
-    };
-    let chains = held_configs
-        .chains
-        .values()
-        .filter(newer)
-        .take(ADOPTED_PER_COMMAND_MAX);
-    let chains: Vec<ChainConfig> = chains.cloned().collect();
-    let unknown = |info: &&NodeInfo| !round.config.nodes.contains_key(&info.node);
-    let nodes = held_configs
-        .nodes
-        .values()
-        .filter(unknown)
-        .take(ADOPTED_PER_COMMAND_MAX);
-    let nodes: Vec<NodeInfo> = nodes.cloned().collect();
-    if !(chains.is_empty() && nodes.is_empty()) {
-        let cause = "nodes hold configs that are newer than the backup".to_owned();
-        round.propose(cause, Change::Adopt { chains, nodes });
-        return;
-    }
     let missing: BTreeSet<NodeId> = round.found.iter().filter_map(Discrepancy::node).collect();
     let skips_wait = round.desired.has_mutant(Mutant::RestoredAtOnce);
     let is_young = round.now.since(round.observed.leader_since()) < NEW_LEADER_GRACE;
     let mut known = round.config.nodes.keys();
     let awaits_others = is_young && known.any(|node| !held_configs.by.contains_key(node));
-    let all_responded = missing.is_empty() && !awaits_others && !round.config.chains.is_empty();
-    if all_responded || frozen == Frozen::UntilNow || skips_wait {
+    let layout = Layout::of(round.config, held_configs);
+    let all_responded = missing.is_empty() && !awaits_others && !layout.chains.is_empty();
+    let is_final = all_responded || frozen == Frozen::UntilNow || skips_wait;
+    // A split cannot be undone, so it is adopted only once no response can contradict it. Its
+    // missing half is inferred only once every running node has had time to return that.
+    let is_settled = match layout.is_inferred {
+        true => is_final && !is_young,
+        false => is_final || layout.parents.is_empty(),
+    };
+    if adopt(round, is_settled.then_some(&layout)) {
+        return;
+    }
+    if is_final && is_settled {
         let cause = match missing.is_empty() {
             true => "every member of every chain has returned its config".to_owned(),
             false => format!(
@@ -151,6 +134,34 @@ pub(super) fn act(round: &mut Round<'_>, frozen: Frozen) {
         );
         round.alarms.hold(SUBJECT.to_owned(), cause);
     }
+}
+
+/// Proposes to adopt the unknown nodes, and the chains of `layout` that are newer than the state's.
+/// Returns false if there are none.
+fn adopt(round: &mut Round<'_>, layout: Option<&Layout>) -> bool {
+    let (config, before) = (round.config, round.action_count());
+    let unknown = |info: &&NodeInfo| !config.nodes.contains_key(&info.node);
+    let nodes = round.observed.held_configs().nodes.values().filter(unknown);
+    let nodes: Vec<NodeInfo> = nodes.take(ADOPTED_PER_COMMAND_MAX).cloned().collect();
+    let parent_of = |chain: &ChainConfig| Some((chain.shard, *layout?.parents.get(&chain.shard)?));
+    let newer = |chain: &&ChainConfig| {
+        let held = config.chains.get(&chain.shard);
+        held.is_none_or(|held| held.epoch < chain.epoch) || parent_of(chain).is_some()
+    };
+    // In the order of their IDs, a parent is narrowed before its children appear.
+    let chains = layout.into_iter().flat_map(|it| it.chains.values());
+    let chains = chains.filter(newer).take(ADOPTED_PER_COMMAND_MAX);
+    let mut chains: Vec<ChainConfig> = chains.cloned().collect();
+    let parents: Vec<_> = chains.iter().filter_map(parent_of).collect();
+    let cause = || "nodes hold configs that are newer than the backup".to_owned();
+    if !parents.is_empty() {
+        let chains = std::mem::take(&mut chains);
+        round.propose(cause(), Change::AdoptSplits { chains, parents });
+    }
+    if !(chains.is_empty() && nodes.is_empty()) {
+        round.propose(cause(), Change::Adopt { chains, nodes });
+    }
+    round.action_count() > before
 }
 
 fn named(nodes: &BTreeSet<NodeId>) -> String {

@@ -16,7 +16,7 @@ use tonic::Status;
 use super::audit::Operator;
 use super::context::MasterContext;
 use super::inbox::LeaderEvent;
-use super::plan::{ChangeRequest, HasPosition, PendingRequest, Plan, chains, nodes};
+use super::plan::{ChangeRequest, HasPosition, PendingRequest, Plan, chains, nodes, split};
 use super::subscriptions::streams::{self, Streams};
 use super::view::{self, LeaderView};
 use super::{Bootstrap, clock, snapshots};
@@ -36,6 +36,8 @@ const PROPOSALS_IN_FLIGHT_MAX: usize = 64;
 /// The time for which a new leader postpones a change that it cannot plan, instead of refusing it.
 /// Nodes find a new leader within this time.
 const EVIDENCE_WAIT: Duration = control::limits::NEW_LEADER_GRACE;
+/// The time for which a split waits for the members to report the current config.
+const REPORT_WAIT: Duration = control::limits::SILENT_AFTER;
 /// The interval between log lines about a thaw that waits for an access table.
 const THAW_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -292,6 +294,23 @@ impl TermState {
                 let dry_run = body.dry_run;
                 self.respond(request, plan, dry_run)
                     .map(ChangeRequest::Node)
+            }
+            ChangeRequest::Split(request) => {
+                let (body, observed) = (&request.request, self.leader.observed());
+                let plan = split::plan(&state, body, at);
+                let members = split::check_members(&state, observed, body, now);
+                // Reports lag behind every config change, such as the previous split.
+                if plan.is_ok() && members.is_err() && now.since(request.received) < REPORT_WAIT {
+                    Some(ChangeRequest::Split(request))
+                } else {
+                    let dry_run = body.dry_run;
+                    self.respond(
+                        request,
+                        plan.and_then(|plan| members.map(|()| plan)),
+                        dry_run,
+                    )
+                    .map(ChangeRequest::Split)
+                }
             }
         };
         self.postponed.extend(later);

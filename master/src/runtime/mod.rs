@@ -427,11 +427,13 @@ async fn serve(
         .max_encoding_message_size(catena_proto::limits::CONFIG_BYTES_MAX)
         // A node's report may list every shard.
         .max_decoding_message_size(catena_proto::limits::CONFIG_BYTES_MAX);
-    let admin = wire::admin_server::AdminServer::new(AdminService {
+    let admin = AdminService {
         context: Arc::clone(&context),
         inbox,
         started: clock::now(),
-    });
+    };
+    let shards = wire::shards_server::ShardsServer::new(admin.clone());
+    let admin = wire::admin_server::AdminServer::new(admin);
     let raft = context.raft.service();
     let admission = Admission::new(format!("master {}", context.me), || {});
     let nodes = Callers::Subscribers {
@@ -448,6 +450,7 @@ async fn serve(
     let routes = Routes::new(health.grpc_service())
         .add_service(admission.guard(control, nodes))
         .add_service(admission.guard(admin, Callers::Clients))
+        .add_service(admission.guard(shards, Callers::Clients))
         .add_service(exchanges.guard(sync, nodes))
         .add_service(admission.guard(access, Callers::Clients))
         .add_service(admission.guard(discovery, Callers::Clients))

@@ -59,9 +59,19 @@ impl MasterState {
                 ),
             ));
         }
+        if self.is_confirmation_deferred(shard, node) {
+            return Err(reconfigure::rule(
+                "P1",
+                format!(
+                    "node {node} lost its replica of shard {shard} during a split: it counts as in \
+                     sync again once the new shard has an in-sync member"
+                ),
+            ));
+        }
         if self.record_mut(shard)?.in_sync.insert(node) {
             self.log_member(command, "confirm-in-sync", shard, node);
             self.clear_completed_placement(shard);
+            self.settle_split(command, shard);
         }
         Ok(Applied::Kept)
     }
@@ -76,6 +86,8 @@ impl MasterState {
         let member = self.chain(shard)?.member(node, disk);
         let is_current_period = member.is_some_and(|m| m.joined_epoch == joined_epoch);
         if is_current_period && self.record_mut(shard)?.in_sync.remove(&node) {
+            let record = self.record_mut(shard)?;
+            record.ceded.extend(record.split.map(|_| node));
             self.log_member(command, "lose-sync", shard, node);
         }
         Ok(Applied::Kept)
@@ -90,8 +102,12 @@ impl MasterState {
     ) -> Result<Applied, Refused> {
         let chain = self.chain_at(shard, expected)?;
         if let ChainStep::Append { node, .. } = step {
+            self.check_not_splitting(shard)?;
             self.check_unwanted(command, shard, *node)?;
             self.check_not_draining(*node)?;
+        }
+        if let ChainStep::Recover { .. } = step {
+            self.check_parent_recovered(shard)?;
         }
         if let ChainStep::Remove(_) = step {
             self.check_placement_removal(command, chain)?;
@@ -153,6 +169,7 @@ impl MasterState {
                 self.log_member(command, "recover", shard, *node);
             }
         }
+        self.settle_split(command, shard);
         Ok(applied)
     }
 
@@ -170,6 +187,7 @@ impl MasterState {
         if chain.members.len() >= catena_proto::limits::CHAIN_MEMBERS_MAX {
             return Err(reconfigure::full(chain));
         }
+        self.check_not_splitting(shard)?;
         self.check_unwanted(command, shard, node)?;
         self.check_not_draining(node)?;
         let disk = info.disk;
@@ -284,7 +302,11 @@ impl MasterState {
         Ok(Applied::Changed(delta))
     }
 
-    fn chain_at(&self, shard: ShardId, expected: Epoch) -> Result<&ChainConfig, Refused> {
+    pub(super) fn chain_at(
+        &self,
+        shard: ShardId,
+        expected: Epoch,
+    ) -> Result<&ChainConfig, Refused> {
         let chain = self.chain(shard)?;
         if chain.epoch != expected {
             return Err(Refused::EpochMoved {

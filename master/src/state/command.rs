@@ -213,6 +213,26 @@ pub enum Change {
         /// Every member once, head first. An empty list cancels the reordering.
         order: Vec<NodeId>,
     },
+    /// Splits a shard in two (P1). The upper part gets the ID
+    /// [`super::MasterState::next_shard_id`]. Refused below level 3.
+    SplitShard {
+        /// The shard, which keeps the keys below `key`.
+        shard: ShardId,
+        /// The chain's expected epoch. The command is refused if the chain is in another.
+        epoch: Epoch,
+        /// The first key of the new shard.
+        key: bytes::Bytes,
+    },
+    /// Declares groups of keys that no automatic split divides. Refused below level 3.
+    AddKeepTogether {
+        /// A key prefix, in which `*` stands for one path segment.
+        pattern: bytes::Bytes,
+    },
+    /// Removes a pattern that `AddKeepTogether` added, or the default one. Refused below level 3.
+    RemoveKeepTogether {
+        /// The pattern.
+        pattern: bytes::Bytes,
+    },
     /// Unregisters a node that is in no chain. If it comes back, it registers again.
     ForgetNode {
         /// The node.
@@ -255,6 +275,14 @@ pub enum Change {
         chains: Vec<ChainConfig>,
         /// The nodes. Those that are already registered are ignored.
         nodes: Vec<NodeInfo>,
+    },
+    /// Like `Adopt`, for chains among which are the children of splits. It is proposed only if a
+    /// node knows of a split, so only in a cluster that has reached level 3.
+    AdoptSplits {
+        /// The chain configs. Those that are not newer than the state's are ignored.
+        chains: Vec<ChainConfig>,
+        /// The splits, each as the child and its parent. Those that the state has are ignored.
+        parents: Vec<(ShardId, ShardId)>,
     },
     /// Records an operator's decision that a restored state stops waiting for missing nodes.
     StopWaiting,

@@ -36,6 +36,7 @@ pub struct Event {
     /// - chains: `serve`, `confirm-in-sync`, `lose-sync`, `remove-member`, `append-member`,
     ///   `reissue`, `recover`, `add-learner`, `drop-learner`, `want-member`, `unwant-member`,
     ///   `move-member`, `keep-member`, `order`, `order-over`;
+    /// - splits: `split`, `split-done`, `add-keep-together`, `remove-keep-together`;
     /// - settings: `set`, `rollout`, `rollout-wave`, `rollout-pause`, `rollout-resume`,
     ///   `rollout-done`, `rollout-back`, `rollout-abort`;
     /// - restore: `restore`, `adopt`, `adopt-access`, `stop-waiting`, `thaw`;

@@ -7,6 +7,7 @@
 use catena_proto::config::{ChainConfig, ClusterConfig, Learner};
 use catena_proto::ids::{NodeId, ShardId};
 
+use super::restore::first_gap;
 use super::{Change, MasterState, ShardRecord};
 
 /// The largest number of chains for which every command is followed by a complete check.
@@ -50,7 +51,19 @@ impl MasterState {
         );
         for (shard, record) in &self.shards {
             check_record(config, &config.chains[shard], record);
+            self.check_pending_split(*shard);
         }
+        for (child, parent) in &config.parents {
+            let start = |shard| config.chains.get(shard).map(|chain| &chain.range.start);
+            assert!(
+                parent < child && start(parent).is_some() && start(parent) < start(child),
+                "P1: shard {child} has a higher ID and start key than its parent {parent}"
+            );
+        }
+        assert!(
+            self.frozen.is_some() || first_gap(config).is_none(),
+            "P1: every key belongs to a shard"
+        );
         assert!(
             self.desired_states
                 .keys()
@@ -99,10 +112,33 @@ impl MasterState {
                 "the chain must be one that nodes accept"
             );
             check_record(config, chain, record);
+            self.check_pending_split(shard);
         }
         for learner in config.learners_of(shard) {
             check_learner(config, learner);
         }
+    }
+
+    fn check_pending_split(&self, shard: ShardId) {
+        let Some((config, split)) = self.config.as_ref().zip(self.pending_split(shard)) else {
+            return;
+        };
+        assert_eq!(config.parents.get(&split.child), Some(&split.parent));
+        for half in [split.parent, split.child] {
+            let record = &self.shards[&half];
+            assert_eq!(record.split, Some(split), "both halves record a split");
+            assert!(
+                config.learners_of(half).is_empty()
+                    && record.moves.is_empty()
+                    && record.order.is_empty(),
+                "P1: no node joins either half of a pending split: {record:?}"
+            );
+        }
+        assert!(
+            self.shards[&split.child].in_sync.is_empty()
+                || self.awaited_forks(split).next().is_some(),
+            "P1: a complete split is not pending: {split:?}"
+        );
     }
 }
 
@@ -160,6 +196,7 @@ fn touched(change: &Change) -> Touched<'_> {
         | Change::WantMember { shard, .. }
         | Change::UnwantMember { shard, .. }
         | Change::MoveMember { shard, .. }
+        | Change::SplitShard { shard, .. }
         | Change::OrderChain { shard, .. } => Touched::Shard(shard),
         Change::Note { .. }
         | Change::SnapshotStored(_)
@@ -170,6 +207,8 @@ fn touched(change: &Change) -> Touched<'_> {
         | Change::Rollout(_)
         | Change::ChangeAccess(_)
         | Change::AdoptAccess(_)
+        | Change::AddKeepTogether { .. }
+        | Change::RemoveKeepTogether { .. }
         | Change::StopWaiting => Touched::Nothing,
         Change::Audited { change, .. } => touched(change),
         Change::CreateCluster { .. }
@@ -177,6 +216,7 @@ fn touched(change: &Change) -> Touched<'_> {
         | Change::WishNode { .. }
         | Change::ForgetNode { .. }
         | Change::Adopt { .. }
+        | Change::AdoptSplits { .. }
         | Change::Freeze { .. }
         | Change::Thaw { .. } => Touched::All,
     }

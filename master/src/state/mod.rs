@@ -10,6 +10,7 @@
 //! - [`chains`], [`shard`]: the commands and the record of one shard;
 //! - [`reconfigure`]: the rules for a chain's next config;
 //! - [`placement`]: drains, moves and chain orders;
+//! - `split`, [`keep_together`]: shard splits, and the key prefixes that they do not divide;
 //! - `settings`, [`rollout`]: settings versions and their rollout;
 //! - `restore`: freezing and thawing a restored state;
 //! - `access`: users, roles and revoked certificates;
@@ -35,6 +36,7 @@ pub mod command;
 pub mod event;
 pub mod history;
 mod invariants;
+pub mod keep_together;
 mod mutant;
 pub mod placement;
 pub mod reconfigure;
@@ -42,17 +44,20 @@ mod restore;
 pub mod rollout;
 mod settings;
 pub mod shard;
+mod split;
 
 pub use command::{
     Applied, ChainStep, Change, Command, Controller, Evidence, Refused, Removal, WallMs,
 };
 pub use event::Event;
+pub use keep_together::KeepTogether;
 pub use mutant::Mutant;
 pub use placement::{DesiredNodeState, next_to_rejoin};
 pub use reconfigure::{StepContext, next_chain_config};
-pub use restore::{Frozen, NothingToRestore};
+pub use restore::{Frozen, NothingToRestore, SHARD_IDS_SKIPPED};
 pub use settings::{SETTINGS_VERSIONS_MAX, SettingsEntry};
 pub use shard::ShardRecord;
+pub use split::PendingSplit;
 
 #[doc(hidden)]
 pub use crate::compat::state::*;
@@ -91,6 +96,11 @@ pub struct MasterState {
     frozen: Option<Frozen>,
     #[serde(default, skip_serializing_if = "access::SharedTable::is_unused")]
     access: access::SharedTable,
+    #[serde(default, skip_serializing_if = "KeepTogether::is_default")]
+    keep_together: KeepTogether,
+    /// The highest shard ID that masters may have issued before the last restore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    shard_ids_skipped_to: Option<ShardId>,
     /// The enabled mutant. Production builds do not have this field.
     #[cfg(feature = "mutants")]
     #[serde(skip)]
@@ -241,6 +251,11 @@ impl MasterState {
             Change::WishNode { node, wish } => self.set_desired_state(command, *node, *wish),
             Change::MoveMember { shard, from, to } => self.move_member(command, *shard, *from, *to),
             Change::OrderChain { shard, order } => self.order_chain(command, *shard, order),
+            Change::SplitShard { shard, epoch, key } => {
+                self.split_shard(command, *shard, *epoch, key)
+            }
+            Change::AddKeepTogether { pattern } => self.add_keep_together(command, pattern),
+            Change::RemoveKeepTogether { pattern } => self.remove_keep_together(command, pattern),
             Change::ForgetNode { node } => self.forget_node(command, *node),
             Change::SetSettings { values } => self.set_settings(command, values),
             Change::SetMasters { masters } => self.set_masters(command, masters),
@@ -251,13 +266,14 @@ impl MasterState {
             }
             Change::Note { subject, what } => Ok(self.note(command, subject, what)),
             Change::SnapshotStored(position) => self.snapshot_stored(*position),
-            Change::Adopt { chains, nodes } => self.adopt(command, chains, nodes),
+            Change::Adopt { chains, nodes } => self.adopt(command, chains, nodes, &[]),
+            Change::AdoptSplits { chains, parents } => self.adopt(command, chains, &[], parents),
             Change::Freeze { expected } => Ok(self.freeze(command, *expected)),
             Change::StopWaiting => Ok(self.stop_waiting(command)),
             Change::Thaw {
                 seen,
                 settings_seen,
-            } => Ok(self.thaw(command, *seen, *settings_seen)),
+            } => self.thaw(command, *seen, *settings_seen),
             Change::ChangeAccess(change) => self.change_access(command, change),
             Change::AdoptAccess(table) => Ok(self.adopt_access(command, table)),
             Change::Audited { actor, change } => self.audited(command, actor, change),

@@ -208,6 +208,7 @@ impl MasterState {
             return Ok(Applied::Kept);
         }
         check_serves(&chain)?;
+        self.check_not_splitting(shard)?;
         let info = self.registered(to)?;
         if chain.position(to).is_some() {
             return Err(reconfigure::entry_exists(&chain, info));
@@ -256,6 +257,7 @@ impl MasterState {
             return Ok(Applied::Kept);
         }
         check_serves(chain)?;
+        self.check_not_splitting(shard)?;
         let each_once = |nodes: &[NodeId]| nodes.iter().copied().collect::<BTreeSet<_>>();
         if order.len() != members.len() || each_once(order) != each_once(&members) {
             return Err(Refused::Invalid(format!(

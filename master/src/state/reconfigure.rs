@@ -344,12 +344,12 @@ pub(super) fn no_member(chain: &ChainConfig, node: NodeId) -> Refused {
 }
 
 /// Returns the members that are not in sync.
-fn outside(chain: &ChainConfig, in_sync: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+pub(super) fn outside(chain: &ChainConfig, in_sync: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let nodes = chain.members.iter().map(|m| m.node);
     nodes.filter(|n| !in_sync.contains(n)).collect()
 }
 
-fn named(nodes: &BTreeSet<NodeId>) -> String {
+pub(super) fn named(nodes: &BTreeSet<NodeId>) -> String {
     let list: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     let word = if list.len() == 1 { "node" } else { "nodes" };
     format!("{word} {}", list.join(", "))

@@ -4,24 +4,30 @@
 //! adopted, and the thaw then moves past it. Epochs are skipped, so that an epoch known only to an
 //! absent node is never issued twice (C2). The generation rises above any that a node has seen, so
 //! that every node accepts the restored state as newer. The backup's settings become a new settings
-//! version.
+//! version. Shard IDs are skipped like epochs, because an absent node may know of a split.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use catena_proto::config::{
     ChainConfig, ClusterConfig, ConfigPosition, DeltaItem, NodeInfo, Settings,
 };
-use catena_proto::ids::{Epoch, Generation, SettingsVersion};
+use catena_proto::ids::{Epoch, Generation, SettingsVersion, ShardId};
 use catena_proto::level::Level;
+use catena_proto::range::printable;
 use serde::{Deserialize, Serialize};
 
 use super::command::{Applied, Command, Controller, Refused, WallMs};
 use super::history::History;
-use super::{Change, CreationPlan, MasterState, Mutant, ShardRecord};
+use super::{Change, CreationPlan, MasterState, Mutant, PendingSplit, ShardRecord};
 
 /// The number of epochs that each chain skips at a thaw. It exceeds what the old masters could have
 /// issued after the last config that the chain's members received.
 const EPOCHS_SKIPPED: u64 = 1_000;
+/// The number of shard IDs that a thaw skips. It exceeds the splits that the old masters could have
+/// committed without any responding node learning of them.
+pub const SHARD_IDS_SKIPPED: u64 = 1_000;
 
 /// The condition on which a restored state thaws.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,6 +90,8 @@ impl MasterState {
         let afresh = |record: &ShardRecord| ShardRecord {
             unwanted: record.unwanted.clone(),
             wanted: record.wanted.clone(),
+            split: record.split,
+            ceded: record.ceded.clone(),
             // Moves and orders name members that may have changed.
             ..ShardRecord::default()
         };
@@ -125,7 +133,11 @@ impl MasterState {
         let mut config = config;
         config.candidate = None;
         config.settings = state.settings.write(&command, &config.settings);
+        let parents = config.parents.clone();
         state.config = Some(Arc::new(config));
+        for (&child, &parent) in &parents {
+            state.presume_pending(PendingSplit { parent, child });
+        }
         state
     }
 
@@ -144,13 +156,21 @@ impl MasterState {
                 | Change::SwitchController { .. }
                 | Change::Note { .. }
                 | Change::Adopt { .. }
+                | Change::AdoptSplits { .. }
                 | Change::Thaw { .. }
                 | Change::StopWaiting
                 | Change::AdoptAccess(_)
                 // The change inside is checked when it is applied.
                 | Change::Audited { .. }
         );
-        if self.frozen.is_none() || takes_in {
+        match takes_in {
+            true => Ok(()),
+            false => self.check_not_frozen(),
+        }
+    }
+
+    pub(super) fn check_not_frozen(&self) -> Result<(), Refused> {
+        if self.frozen.is_none() {
             return Ok(());
         }
         Err(Refused::Invalid(
@@ -166,6 +186,7 @@ impl MasterState {
         command: &Command,
         chains: &[ChainConfig],
         nodes: &[NodeInfo],
+        parents: &[(ShardId, ShardId)],
     ) -> Result<Applied, Refused> {
         if self.frozen.is_none() {
             return Err(Refused::Invalid(
@@ -181,7 +202,10 @@ impl MasterState {
         // A node's own registration takes precedence.
         let unknown = |info: &&NodeInfo| !held.nodes.contains_key(&info.node);
         let nodes: Vec<NodeInfo> = nodes.iter().filter(unknown).cloned().collect();
-        if chains.is_empty() && nodes.is_empty() {
+        let splits = parents.iter();
+        let splits = splits.filter(|(child, _)| !held.parents.contains_key(child));
+        let splits: BTreeMap<ShardId, ShardId> = splits.copied().collect();
+        if chains.is_empty() && nodes.is_empty() && splits.is_empty() {
             return Ok(Applied::Kept);
         }
         let annotated = command.with_cause(&format!(
@@ -195,6 +219,11 @@ impl MasterState {
             .into_iter()
             .map(DeltaItem::Node)
             .chain(chains.into_iter().map(DeltaItem::Chain))
+            .chain(
+                splits
+                    .iter()
+                    .map(|(&child, &parent)| DeltaItem::Parent { child, parent }),
+            )
             .collect();
         let mut trial = (**held).clone();
         for item in &items {
@@ -203,11 +232,23 @@ impl MasterState {
         }
         let whole = trial.check();
         whole.map_err(|error| Refused::Invalid(error.to_string()))?;
+        let start = |shard| trial.chains.get(shard).map(|chain| &chain.range.start);
+        let fits = |(child, parent)| {
+            parent < child && start(parent).is_some() && start(parent) < start(child)
+        };
+        if !splits.iter().all(fits) {
+            return Err(Refused::Invalid(
+                "a child must have a higher ID and start key than its parent".to_owned(),
+            ));
+        }
         let delta = self.publish(items);
         for shard in new_shards {
             if !self.shards.contains_key(&shard) {
                 self.shards.insert(shard, ShardRecord::default());
             }
+        }
+        for (child, parent) in splits {
+            self.presume_pending(PendingSplit { parent, child });
         }
         self.log(&annotated, "adopt", "cluster");
         Ok(Applied::Changed(delta))
@@ -228,11 +269,23 @@ impl MasterState {
         command: &Command,
         seen: ConfigPosition,
         settings_seen: SettingsVersion,
-    ) -> Applied {
-        if self.frozen.take().is_none() {
-            return Applied::Kept;
+    ) -> Result<Applied, Refused> {
+        if self.frozen.is_none() {
+            return Ok(Applied::Kept);
         }
         let held = Arc::clone(self.created_config());
+        if let Some(key) = first_gap(&held) {
+            return Err(Refused::Invalid(format!(
+                "no shard has the keys from `{}`: the other half of a split must be adopted first",
+                printable(key)
+            )));
+        }
+        self.frozen = None;
+        if held.level >= Level::RELEASE_0_3 || !held.parents.is_empty() {
+            let highest = self.next_shard_id().get() - 1;
+            let skipped = highest.saturating_add(SHARD_IDS_SKIPPED);
+            self.shard_ids_skipped_to = Some(ShardId::new(skipped));
+        }
         // Masters of the first release do not use the time, and all masters must reach the same
         // state.
         let moment = match held.level >= Level::RELEASE_0_2 {
@@ -256,8 +309,16 @@ impl MasterState {
             generation_after_restore(held.position.generation, seen.generation, moment);
         let delta = self.publish_in(generation, items);
         self.log(command, "thaw", "cluster");
-        Applied::Changed(delta)
+        Ok(Applied::Changed(delta))
     }
+}
+
+/// Returns the end of a shard's range at which no other shard starts.
+pub(super) fn first_gap(config: &ClusterConfig) -> Option<&Bytes> {
+    let ranges = || config.chains.values().map(|chain| &chain.range);
+    let starts: BTreeSet<&Bytes> = ranges().map(|range| &range.start).collect();
+    let mut ends = ranges().filter_map(|range| range.end.as_ref());
+    ends.find(|end| !starts.contains(end))
 }
 
 /// Returns an epoch that no node has seen, including an absent node that accepted an earlier

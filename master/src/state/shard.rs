@@ -6,6 +6,8 @@ use catena_proto::config::ChainConfig;
 use catena_proto::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
+use super::PendingSplit;
+
 /// The masters' record of a shard. Its chain and learners are in the cluster config.
 ///
 /// # Why "in sync" outlives an epoch
@@ -33,6 +35,13 @@ pub struct ShardRecord {
     /// The desired order of the members, head first; empty if no reordering is pending.
     #[serde(default)]
     pub(super) order: Vec<NodeId>,
+    /// The pending split of which the shard is one half. The other half's record has it too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) split: Option<PendingSplit>,
+    /// The members that lost their sync status during the pending split. In the parent, such a
+    /// member may have ceded the child's keys (P5).
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) ceded: BTreeSet<NodeId>,
 }
 
 impl ShardRecord {
@@ -74,5 +83,7 @@ impl ShardRecord {
                 |chain: &ChainConfig| chain.members.iter().find(|m| m.node == *node).copied();
             period(next).is_some() && period(next) == period(held)
         });
+        self.ceded
+            .retain(|node| next.position(*node).is_some() && next.recovered == held.recovered);
     }
 }

@@ -12,6 +12,7 @@ mod node;
 mod outbox;
 mod properties;
 mod restore;
+mod restore_splits;
 mod rules;
 mod script;
 mod upgrade;

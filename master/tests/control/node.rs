@@ -43,6 +43,8 @@ pub(super) struct Node {
     pub(super) learners: Vec<Learner>,
     /// The membership periods for which it is synced.
     pub(super) synced: BTreeSet<(ShardId, Epoch)>,
+    /// The children of splits for which it has no data yet.
+    pub(super) placeholders: BTreeSet<ShardId>,
     pub(super) period_began: BTreeMap<(ShardId, Epoch), u64>,
     pub(super) last_contact: BTreeMap<NodeId, u64>,
     pub(super) reports: u64,
@@ -62,7 +64,10 @@ impl Node {
             };
             let joined_epoch = member.map_or(Epoch::ZERO, |m| m.joined_epoch);
             let synced = self.synced.contains(&(chain.shard, joined_epoch));
-            let end = Seq::new(commit.get().saturating_sub(self.lag));
+            let end = match self.placeholders.contains(&chain.shard) && !synced {
+                true => Seq::ZERO,
+                false => Seq::new(commit.get().saturating_sub(self.lag)),
+            };
             Some(ReplicaReport {
                 shard: chain.shard,
                 epoch: chain.epoch,

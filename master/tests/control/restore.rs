@@ -20,13 +20,13 @@ const SHARD: ShardId = ShardId::new(1);
 const BEYOND: u64 = 1_000;
 
 /// The leader of restored masters, with the nodes that subscribe to it.
-struct Restored {
-    state: MasterState,
+pub(crate) struct Restored {
+    pub(crate) state: MasterState,
     observed: Observed,
     ages: DiscrepancyAges,
-    now: Mono,
+    pub(crate) now: Mono,
     /// The config that the nodes held when the masters were lost.
-    held: ClusterConfig,
+    pub(crate) held: ClusterConfig,
 }
 
 impl Restored {
@@ -35,7 +35,7 @@ impl Restored {
     }
 
     /// Restores the masters of `world` from a current backup.
-    fn of(world: &World) -> Self {
+    pub(crate) fn of(world: &World) -> Self {
         let state = world.state.restored(WallMs(5)).expect("it has a chain");
         Self {
             held: (**world.state.config().expect("created")).clone(),
@@ -64,7 +64,7 @@ impl Restored {
         self.held.position.version = self.held.position.version.next();
     }
 
-    fn returns_config(&mut self, node: u64, disk: u128) {
+    pub(crate) fn returns_config(&mut self, node: u64, disk: u128) {
         let node = NodeId::new(node);
         let open = NodeOpen {
             cluster: self.held.cluster,
@@ -87,7 +87,7 @@ impl Restored {
     }
 
     /// Runs the loop until it is idle. Returns the nodes that it still waits for.
-    fn settle(&mut self) -> Vec<u64> {
+    pub(crate) fn settle(&mut self) -> Vec<u64> {
         loop {
             let found = compare(&self.state, &self.observed, self.now);
             self.ages.record(&found, self.now);

@@ -17,6 +17,7 @@
 //! | `pause [CONTROLLER]`, `resume [CONTROLLER]` | operator commands, as are the next two rows |
 //! | `want S N`, `unwant S N`, `move S FROM TO`, `order S N…` | change a chain |
 //! | `drain N`, `decommission N`, `undrain N`, `forget N` | change a node |
+//! | `split S KEY`, `recover S N` | split a shard, at level 3; recover it on a node |
 //! | `why TARGET`, `status` | print |
 
 use catena_master::control::ParseTargetError;
@@ -171,6 +172,8 @@ fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
             shard: ShardId::new(number(s)?),
             node: node(n)?,
         }),
+        ["split", s, key] => world.split(ShardId::new(number(s)?), key),
+        ["recover", s, n] => world.recover(ShardId::new(number(s)?), node(n)?),
         ["touch"] => world.touch(),
         _ => return Err(format!("no such command: {}", words.join(" "))),
     }

@@ -2,6 +2,7 @@
 //! break, and leader changes. Deterministic, in steps of 100 ms.
 
 mod describe;
+mod splits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -60,6 +61,7 @@ pub(crate) struct World {
     /// The round-trip time to each slow node, in milliseconds.
     slow_links: BTreeMap<NodeId, u64>,
     rules: Rules,
+    forks: splits::Forks,
     rate: u64,
     printed: u64,
     /// Pushes that the nodes have not handled yet.
@@ -102,6 +104,7 @@ impl World {
             slow_logs: BTreeMap::new(),
             slow_links: BTreeMap::new(),
             rules: Rules::default(),
+            forks: splits::Forks::default(),
             rate: 0,
             printed: 0,
             pushed: BTreeMap::new(),
@@ -147,6 +150,7 @@ impl World {
             chains: SharedMap::new(),
             learners: Vec::new(),
             synced: BTreeSet::new(),
+            placeholders: BTreeSet::new(),
             period_began: BTreeMap::new(),
             last_contact: BTreeMap::new(),
             reports: 0,
@@ -363,6 +367,7 @@ impl World {
         for id in &ids {
             self.push(*id);
         }
+        self.fork();
         for id in &ids {
             self.report(*id);
         }

@@ -57,6 +57,7 @@ impl CheckedState {
             Applied::Refused(_) => assert_eq!(before, self.state, "a refusal leaves no trace"),
         }
         assert_events_are_logged(&before, &self.state, &command);
+        crate::split::assert_split_rules(&before, &self.state);
         for (shard, record) in self.state.shards() {
             let after = chain(&self.state, *shard).expect("a record has a chain");
             if let Some(held) = chain(&before, *shard) {
@@ -106,6 +107,11 @@ impl CheckedState {
             let mut node = held.clone();
             let delta = self.state.delta_since(held.position).expect("not trimmed");
             assert_eq!(delta.base == delta.to, delta.items.is_empty());
+            let mut stepwise = held.clone();
+            for item in &delta.items {
+                stepwise.apply_item(item).expect("it is valid");
+                assert_eq!(stepwise.check(), Ok(()), "no ranges overlap after {item:?}");
+            }
             node.apply(&delta).expect("a delta fits its base");
             assert_eq!(node, **newest, "from version {}", held.position.version);
         }
@@ -159,11 +165,19 @@ fn assert_chain_rules(
     if held == after {
         return;
     }
-    if let Change::Adopt { .. } | Change::Thaw { .. } = &command.change {
+    if let Change::Adopt { .. } | Change::AdoptSplits { .. } | Change::Thaw { .. } = &command.change
+    {
         assert!(after.epoch > held.epoch, "C1: epochs never go back");
         return;
     }
     assert_eq!(after.epoch, held.epoch.next(), "C1");
+    if let Change::SplitShard { key, .. } = &command.change {
+        assert_eq!(after.range.end.as_ref(), Some(key), "P1");
+        assert_eq!(after.members, held.members, "P1");
+        assert_eq!(was.len(), held.members.len(), "P1: every member is in sync");
+        assert_eq!(is, was, "P1: the parent's members stay in sync");
+        return;
+    }
     assert_eq!(after.range, held.range);
     assert!(
         held.phase == ChainPhase::Creating || after.phase == ChainPhase::Serving,

@@ -8,11 +8,13 @@
 
 mod access;
 mod checker;
+mod keep_together;
 mod properties;
 mod replays;
 mod scenarios;
 mod script;
 mod size;
+mod split;
 mod stored_format;
 mod table;
 #[path = "../../../tests/harness/transcripts.rs"]

@@ -21,6 +21,7 @@ use catena_proto::level::Level;
 
 use crate::access;
 use crate::checker::{CheckedState, chain};
+use crate::split;
 
 /// A script interpreter over a checked state.
 pub(crate) struct Script {
@@ -71,6 +72,7 @@ impl Script {
                 return Ok(Vec::new());
             }
             "show" => return Ok(self.show()),
+            "ranges" => return Ok(split::ranges(&self.checker.state)),
             "events" => return Ok(self.events()),
             "since" => {
                 let position = position(rest.first().ok_or("since VERSION")?)?;
@@ -186,6 +188,7 @@ impl Script {
                     .map(|word| number(word).map(NodeId::new))
                     .collect::<Result<_, String>>()?,
             },
+            "split" | "keep" | "unkeep" => split::change(&self.checker.state, verb, words)?,
             "forget" => Change::ForgetNode {
                 node: NodeId::new(number(first)?),
             },

@@ -12,6 +12,7 @@ use catena_master::raft::MasterNode;
 use catena_master::state::rollout::{RolloutEnd, RolloutStep, WaveSize};
 use catena_master::state::{
     ChainStep, Change, Command, Controller, DesiredNodeState, Evidence, Frozen, MasterState,
+    ShardRecord,
 };
 use catena_proto::access::AccessChange;
 use catena_proto::config::{ChainPhase, DeltaItem};
@@ -85,6 +86,7 @@ fn raft_log_entries_keep_their_json_names() {
 fn snapshots_and_backups_keep_their_json_names() {
     assert_round_trips::<Backup>("Backup");
     assert_round_trips::<MasterState>("MasterState");
+    assert_round_trips::<ShardRecord>("ShardRecord");
     assert_every_variant_round_trips::<ChainPhase>("ChainPhase");
     assert_every_variant_round_trips::<DeltaItem>("DeltaItem");
     assert_every_variant_round_trips::<Frozen>("Frozen");

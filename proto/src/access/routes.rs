@@ -131,6 +131,9 @@ routes! {
     "/catena.v1.Admin/ChangeRollout" Admin;
     "/catena.v1.Maintenance/Compact" Admin stream;
     "/catena.v1.Maintenance/SampleShard" Admin;
+    "/catena.v1.Shards/SplitShard" Admin;
+    "/catena.v1.Shards/ListKeepTogether" Monitor;
+    "/catena.v1.Shards/ChangeKeepTogether" Admin;
     "/catena.v1.Restore/RaiseVersions" Admin;
     "/catena.v1.Restore/LoadRows" Admin;
     "/catena.v1.Access/AccessVersions" Monitor;

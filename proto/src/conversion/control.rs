@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::config::{ParsedDelta, protocol_range};
 use super::{ParseError, bounded, counted, each, id_bytes};
-use crate::config::{ConfigPosition, Delta, Role};
+use crate::config::{ChainConfig, ClusterConfig, ConfigPosition, Delta, Role};
 use crate::ids::{
     ClusterId, DiskId, Epoch, Generation, Incarnation, NodeId, Seq, SettingsVersion, ShardId,
 };
@@ -347,9 +347,20 @@ impl TryFrom<wire::NodeFrame> for NodeFrame {
             Frame::Open(open) => Self::Open(open.try_into()?),
             Frame::Report(report) => Self::Report(Box::new(report.try_into()?)),
             Frame::Outcome(outcome) => Self::Outcome(outcome.try_into()?),
-            Frame::Held(config) => Self::Held(Box::new(config.try_into()?)),
+            Frame::Held(config) => Self::Held(Box::new(held_config(config)?)),
         })
     }
+}
+
+/// Parses the configs that a node holds. Their ranges may overlap, because a node can learn of a
+/// new shard before it learns that the parent was narrowed.
+fn held_config(mut from: wire::ClusterConfig) -> Result<ClusterConfig, ParseError> {
+    let chains = std::mem::take(&mut from.chains);
+    let chains: Vec<ChainConfig> = each(counted("chains", chains, limits::SHARDS_MAX)?)?;
+    Ok(ClusterConfig {
+        chains: chains.into_iter().map(|it| (it.shard, it)).collect(),
+        ..from.try_into()?
+    })
 }
 
 impl From<Deletion> for wire::Deletion {

@@ -28,7 +28,7 @@ use crate::cli::runtime::run_single_threaded as block_on;
 pub(crate) enum Command {
     /// Show the health of the cluster; works while parts of it are down
     Status(status::Args),
-    /// Inspect chains and change their members
+    /// Inspect and split chains, and change their members
     #[command(
         subcommand,
         after_help = "Examples:\n  catena chain list\n  catena chain add-member 1 4"

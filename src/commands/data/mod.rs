@@ -161,7 +161,7 @@ pub(crate) struct ExpectArgs {
 impl Encoding {
     /// Converts a command-line argument to bytes, decoding it under `--hex`. `what` names the
     /// argument in the error.
-    fn bytes(self, what: &str, word: &str) -> Result<Bytes, Failure> {
+    pub(crate) fn bytes(self, what: &str, word: &str) -> Result<Bytes, Failure> {
         if self.hex {
             arguments::hex(word).map_err(|why| {
                 Failure::usage(format!("{what} {word:?}"), why, "omit --hex for plain text")
@@ -181,7 +181,7 @@ impl Encoding {
     }
 
     /// Formats a key or value for text output.
-    fn show(self, bytes: &[u8]) -> String {
+    pub(crate) fn show(self, bytes: &[u8]) -> String {
         if self.hex {
             arguments::to_hex(bytes)
         } else {

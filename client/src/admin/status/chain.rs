@@ -45,6 +45,11 @@ fn summarize(chain: &wire::ChainConfig, view: &ClusterView) -> ChainSummary {
         Some(leader_view) if state == ChainState::Healthy => {
             check_replication(leader_view, members.len(), &learners)
         }
+        Some(leader_view) if awaits_split(leader_view, chain, view) => {
+            let parent = leader_view.splitting_from_shard_id;
+            let reason = format!("the shard is being split off from shard {parent}");
+            (ChainState::Reconfiguring, reason)
+        }
         _ => (state, reason),
     };
     ChainSummary {
@@ -57,6 +62,20 @@ fn summarize(chain: &wire::ChainConfig, view: &ClusterView) -> ChainSummary {
         learners,
         reason,
     }
+}
+
+/// Returns true if the chain is the child of a pending split, and every member has an intact replica
+/// of the parent to take its data from.
+fn awaits_split(
+    leader_view: &wire::ChainView,
+    chain: &wire::ChainConfig,
+    view: &ClusterView,
+) -> bool {
+    let parent = leader_view.splitting_from_shard_id;
+    let can_fork = |member: &wire::Member| {
+        replica(view, member.node_id, parent).is_some_and(|it| it.synced && !it.fenced)
+    };
+    parent != 0 && chain.members.iter().all(can_fork)
 }
 
 /// Describes the members whose disks are full. Nodes report this themselves, so it needs no master.

@@ -10,6 +10,7 @@ mod chain;
 mod masters;
 mod node;
 mod rollout;
+mod split;
 
 use std::ops::ControlFlow;
 use std::time::Duration;

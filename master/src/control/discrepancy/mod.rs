@@ -143,6 +143,21 @@ pub enum Discrepancy {
         /// The head.
         node: NodeId,
     },
+    /// A member of a shard that was split has given up the child's keys without forking them (P5).
+    /// It cannot become synced again in this membership period.
+    Ceded {
+        /// The shard.
+        shard: ShardId,
+        /// The member.
+        node: NodeId,
+    },
+    /// A split is pending: the child is not in sync on all its members yet (P1).
+    Splitting {
+        /// The shard that was split.
+        parent: ShardId,
+        /// The new shard.
+        child: ShardId,
+    },
     /// A member is much slower than its peers, and every peer that measures it agrees.
     Slow {
         /// The node.
@@ -315,6 +330,8 @@ impl Discrepancy {
             Self::Refusing { .. } => "refusing",
             Self::WrongDisk { .. } => "wrong-disk",
             Self::HeadUnsynced { .. } => "head-unsynced",
+            Self::Ceded { .. } => "ceded",
+            Self::Splitting { .. } => "splitting",
             Self::DiskFull { .. } => "disk-full",
             Self::Short { .. } => "short",
             Self::Slow { .. } => "slow",
@@ -351,6 +368,8 @@ impl Discrepancy {
             | Self::ReplicaStale { shard, .. }
             | Self::WrongDisk { shard, .. }
             | Self::HeadUnsynced { shard, .. }
+            | Self::Ceded { shard, .. }
+            | Self::Splitting { child: shard, .. }
             | Self::Short { shard, .. }
             | Self::SharedZone { shard, .. }
             | Self::MoveStuck { shard, .. }
@@ -371,6 +390,7 @@ impl Discrepancy {
             | Self::Short { .. }
             | Self::SharedZone { .. }
             | Self::Uneven { .. }
+            | Self::Splitting { .. }
             | Self::Blocked { .. } => None,
             Self::MoveStuck { to, .. } => Some(*to),
             Self::LinkBroken { low, .. } => Some(*low),
@@ -386,6 +406,7 @@ impl Discrepancy {
             | Self::Refusing { node, .. }
             | Self::WrongDisk { node, .. }
             | Self::HeadUnsynced { node, .. }
+            | Self::Ceded { node, .. }
             | Self::CaughtUp { node, .. }
             | Self::UselessLearner { node, .. }
             | Self::RedundantReplica { node, .. }
@@ -452,6 +473,13 @@ impl fmt::Display for Discrepancy {
                 "node {node} is the head of shard {shard} and is not synced: it has no \
                  predecessor to repair from (S2)"
             ),
+            Self::Ceded { shard, node } => write!(
+                f,
+                "node {node} lost its replica of shard {shard} during a split, and must rejoin (P5)"
+            ),
+            Self::Splitting { parent, child } => {
+                write!(f, "shard {child} is being split off from shard {parent}")
+            }
             Self::Short {
                 shard,
                 members,

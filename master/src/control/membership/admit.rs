@@ -109,6 +109,7 @@ fn follow(
         return;
     };
     if !budget.has_learner(shard)
+        && round.desired.pending_split(shard).is_none()
         && is_free(round, chain, node)
         && budget.allows_learner(node)
         && round.is_healthy(node)
@@ -139,7 +140,8 @@ fn fill(round: &mut Round<'_>, need: Need, budget: &mut TransferBudget) {
         } else {
             Need::Repair
         };
-        if this != need || round.is_changed(shard) || budget.has_learner(shard) {
+        let is_busy = budget.has_learner(shard) || round.desired.pending_split(shard).is_some();
+        if this != need || round.is_changed(shard) || is_busy {
             continue;
         }
         if need == Need::Move && !budget.allows_move() {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, Member};
 use catena_proto::ids::{Epoch, NodeId};
 use catena_proto::limits::LEASE_MAX;
-use catena_proto::report::{ReplicaReport, ReplicaRole};
+use catena_proto::report::{RANGE_CEDED, ReplicaReport, ReplicaRole};
 use catena_proto::time::Mono;
 
 use super::deletion;
@@ -14,7 +14,8 @@ use crate::control::discrepancy::{AbsenceReason, Discrepancy, DropReason};
 use crate::control::limits::{LEARNER_GONE_AFTER, LEARNER_LAG_RECORDS_MAX, LEARNER_LAG_TIME_MAX};
 use crate::control::observe::failure_detector::{broken_links, in_service, is_broken};
 use crate::control::observe::{Observed, ObservedNode, Subscription};
-use crate::state::{MasterState, Mutant, ShardRecord};
+use crate::control::split;
+use crate::state::{MasterState, Mutant, PendingSplit, ShardRecord};
 
 /// Returns the discrepancies of nodes, then of links, then of each chain.
 pub(crate) fn compare(
@@ -146,6 +147,9 @@ impl Comparison<'_> {
 
     fn members(&self, chain: &ChainConfig, record: &ShardRecord, found: &mut Vec<Discrepancy>) {
         let shard = chain.shard;
+        if let Some(PendingSplit { parent, child }) = split::creating(self.desired, shard) {
+            found.push(Discrepancy::Splitting { parent, child });
+        }
         for member in &chain.members {
             let node = member.node;
             if let Some(info) = self.config.nodes.get(&node)
@@ -166,7 +170,7 @@ impl Comparison<'_> {
             found.extend(self.replica(chain, member, seen, replica));
             if let Some(replica) = replica {
                 found.extend(self.sync(chain, record, member, (seen, replica)));
-                found.extend(self.head_unsynced(chain, record, member, (seen, replica)));
+                found.extend(self.beyond_repair(chain, record, member, (seen, replica)));
             }
         }
         let all_in_sync = chain
@@ -181,9 +185,9 @@ impl Comparison<'_> {
         }
     }
 
-    /// Detects a head that has lost its data (S2). It has no predecessor to repair from, and blocks
-    /// the in-sync members after it.
-    fn head_unsynced(
+    /// Detects a member that has lost its data and blocks the in-sync members: a head, which has no
+    /// predecessor to repair from (S2), or a member that has ceded keys in a split (P5).
+    fn beyond_repair(
         &self,
         chain: &ChainConfig,
         record: &ShardRecord,
@@ -197,10 +201,14 @@ impl Comparison<'_> {
         let is_news = seen.is_reporting(self.now);
         let lost = is_news && replica.epoch == chain.epoch && !replica.synced;
         let counted = record.in_sync().contains(&node);
-        (is_head && others && lost && !counted).then_some(Discrepancy::HeadUnsynced {
-            shard: chain.shard,
-            node,
-        })
+        let shard = chain.shard;
+        if !others || !lost || counted {
+            return None;
+        }
+        if is_head && !split::is_before_fork(self.desired, self.observed, shard, node) {
+            return Some(Discrepancy::HeadUnsynced { shard, node });
+        }
+        (replica.why == RANGE_CEDED).then_some(Discrepancy::Ceded { shard, node })
     }
 
     /// Compares the reported sync status with the recorded one. A report counts only for its epoch,
@@ -224,7 +232,7 @@ impl Comparison<'_> {
         // and every later commit needed it. It may be waiting for a predecessor now, and still be
         // the member that the chain has to continue with.
         let synced = replica.in_sync || (replica.synced && !replica.fenced);
-        if synced && !counted {
+        if synced && !counted && !self.desired.is_confirmation_deferred(shard, node) {
             return Some(Discrepancy::InSyncUnconfirmed {
                 shard,
                 node,
@@ -264,6 +272,9 @@ impl Comparison<'_> {
                 leaving: chain.members.len() - members,
                 wanted,
             });
+        }
+        if split::expects_fork(self.desired, self.observed, shard, self.now) {
+            return;
         }
         let mut living = record.in_sync().iter().filter(|node| {
             let seen = self.observed.node(**node);

@@ -31,6 +31,8 @@ pub(crate) enum KeepReason {
     Behind,
     #[error("the replica is fenced, and its data is evidence")]
     Fenced,
+    #[error("a split of the chain is pending")]
+    Splitting,
     #[error("the chain has fewer members than desired")]
     Short,
     #[error("node {0} is not in sync in the newest epoch")]
@@ -71,6 +73,10 @@ pub(crate) fn check(
     }
     if desired.has_mutant(Mutant::DeletedBeforeInSync) {
         return Ok(());
+    }
+    // The parent's replica may be the only one left with the child's data.
+    if desired.pending_split(shard).is_some() {
+        return Err(KeepReason::Splitting);
     }
     // A short chain takes a former member back, which then catches up from its own log.
     if chain.phase != ChainPhase::Serving

@@ -6,7 +6,8 @@ use catena_proto::time::Mono;
 
 use crate::control::observe::failure_detector::confirming_peer;
 use crate::control::observe::{Observed, ObservedNode};
-use crate::state::{Evidence, MasterState, Mutant};
+use crate::control::split;
+use crate::state::{Evidence, MasterState, Mutant, PendingSplit};
 
 /// The reason why a removal has no evidence. Its message includes the remedy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,6 +26,11 @@ pub(crate) enum NoEvidence {
          see `catena why chain/{shard}`"
     )]
     NoneInSync { shard: ShardId },
+    #[error(
+        "P1 forbids it for now: shard {shard} has no data until the split of shard {parent} \
+         commits; remove the node from shard {parent} first"
+    )]
+    NotForked { shard: ShardId, parent: ShardId },
     #[error(
         "M2 forbids it for now: no other in-sync member of shard {shard} has reported epoch \
          {epoch} to this leader since its last contact with node {node}; retry in a second"
@@ -84,7 +90,10 @@ pub(crate) fn evidence(
         return Ok(Evidence::Unsynced);
     }
     if in_sync.is_empty() {
-        return Err(NoEvidence::NoneInSync { shard });
+        return Err(match split::creating(desired, shard) {
+            Some(PendingSplit { parent, .. }) => NoEvidence::NotForked { shard, parent },
+            None => NoEvidence::NoneInSync { shard },
+        });
     }
     if !in_sync.contains(&node) {
         return Ok(Evidence::Unsynced);

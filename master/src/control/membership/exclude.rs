@@ -13,11 +13,12 @@ use super::stale::describe_lag;
 use crate::control::discrepancy::{AbsenceReason, Discrepancy};
 use crate::control::limits::{
     ALARM_AFTER, EXCLUSION_INTERVAL, LINK_BROKEN_AFTER, NEW_LEADER_GRACE, STALE_EXCLUDED_AFTER,
-    out_of_service_max,
+    UNFORKED_EXCLUDED_AFTER, out_of_service_max,
 };
 use crate::control::observe::failure_detector::{Unconfirmed, choose_link_end, confirming_peer};
 use crate::control::observe::history::wall_distance;
 use crate::control::round::Round;
+use crate::control::split;
 use crate::state::{ChainStep, Evidence, Mutant, Removal};
 
 /// The prefix of a hold's cause in the event log, which operators search for.
@@ -53,16 +54,24 @@ pub(crate) fn run(round: &mut Round<'_>) {
     }
 }
 
-/// Returns members that can never recover: entries with a replaced disk (C4), and heads that lost
-/// their data (S2). The node itself reported this, so no peer needs to confirm it.
+/// Returns members that can never recover: entries with a replaced disk (C4), heads that lost
+/// their data (S2), and members that ceded keys (P5). The node itself reported this, so no peer
+/// needs to confirm it.
 fn unrecoverable(round: &Round<'_>) -> Vec<Suspect> {
     let mut suspects: Vec<Suspect> = Vec::new();
     for discrepancy in round.found {
         let (Discrepancy::WrongDisk { shard, node, .. }
+        | Discrepancy::Ceded { shard, node }
         | Discrepancy::HeadUnsynced { shard, node }) = discrepancy
         else {
             continue;
         };
+        let may_fork = matches!(discrepancy, Discrepancy::HeadUnsynced { .. })
+            && split::creating(round.desired, *shard)
+                .is_some_and(|it| round.desired.awaited_forks(it).any(|other| other == *node));
+        if may_fork && round.age(discrepancy) < UNFORKED_EXCLUDED_AFTER {
+            continue;
+        }
         if let Some(held) = suspects.iter_mut().find(|s| s.node == *node) {
             held.shards.get_or_insert_default().insert(*shard);
             continue;
@@ -288,6 +297,8 @@ fn exclude(round: &mut Round<'_>, suspect: &Suspect, another: bool) -> bool {
         }
         match evidence(round.desired, round.observed, shard, node, round.now) {
             Ok(evidence) => removals.push((shard, evidence)),
+            // Another member of a new shard is about to be in sync.
+            Err(_) if split::expects_fork(round.desired, round.observed, shard, round.now) => {}
             Err(NoEvidence::LastInSync { .. } | NoEvidence::OnlyMember { .. }) if noted => {
                 let cause = format!(
                     "{}; it is the last in-sync member of shard {shard} and is not excluded: bring it back",

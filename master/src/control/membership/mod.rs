@@ -32,5 +32,6 @@ pub(super) fn run(round: &mut Round<'_>) {
     stale::reissue(round);
     slow::raise_alarms(round);
     full_disk::raise_alarms(round);
+    super::split::raise_alarms(round);
     admit::run(round);
 }

@@ -13,6 +13,7 @@ use catena_proto::time::Mono;
 
 use super::deletion::lacks_replica;
 use crate::control::observe::{Observed, ObservedNode};
+use crate::control::split;
 use crate::state::MasterState;
 
 /// The data with which a recovered shard continues.
@@ -47,6 +48,11 @@ pub(crate) enum Ineligible {
          process: start an empty node under a new id, and choose that one"
     )]
     Listed(NodeId),
+    #[error(
+        "shard {shard} gets its data from shard {parent}, whose split is pending: recover shard \
+         {parent} first, and wait until it serves"
+    )]
+    ParentFirst { shard: ShardId, parent: ShardId },
 }
 
 /// The inputs for choosing the node on which to recover one chain.
@@ -62,6 +68,9 @@ impl Recovery<'_> {
     /// Returns the data that a recovery on `node` would keep.
     pub(crate) fn check(&self, node: NodeId) -> Result<RemainingData, Ineligible> {
         let shard = self.chain.shard;
+        if let Some(parent) = self.awaited_parent() {
+            return Err(Ineligible::ParentFirst { shard, parent });
+        }
         if let Some(last) = self.data(node) {
             return Ok(RemainingData::Data(last));
         }
@@ -96,6 +105,22 @@ impl Recovery<'_> {
             (seen.is_full(), is_leaving, *node)
         });
         best.map(|(node, _)| (node, RemainingData::Empty))
+    }
+
+    /// Returns the parent from which this chain may still get its data: one that has not been
+    /// recovered since the split, or whose recovered member does not serve yet (P1).
+    pub(crate) fn awaited_parent(&self) -> Option<ShardId> {
+        let shard = self.chain.shard;
+        let parent = split::creating(self.desired, shard)?.parent;
+        let chain = self.desired.config()?.chains.get(&parent)?;
+        let head = self.reporting(chain.head()?.node);
+        let serves = head
+            .and_then(|seen| seen.replica(parent))
+            .is_some_and(|it| it.epoch == chain.epoch && it.serving_reads);
+        let may_fork = !serves && self.best_data().is_none();
+        let is_empty = self.desired.shard(shard)?.in_sync().is_empty();
+        (self.desired.parent_to_recover(shard).is_some() || (is_empty && may_fork))
+            .then_some(parent)
     }
 
     fn check_empty(&self, node: NodeId, seen: &ObservedNode) -> Result<(), Ineligible> {

@@ -14,6 +14,8 @@ pub struct HeldConfigs {
     pub(crate) requested: BTreeMap<NodeId, Mono>,
     /// The newest config of each chain.
     pub(crate) chains: BTreeMap<ShardId, ChainConfig>,
+    /// The parent of each shard that a split created.
+    pub(crate) parents: BTreeMap<ShardId, ShardId>,
     /// Every node that any of the configs lists, with its entry from the newest one.
     pub(crate) nodes: BTreeMap<NodeId, NodeInfo>,
     pub(crate) newest: ConfigPosition,
@@ -33,6 +35,9 @@ impl HeldConfigs {
                 self.chains.insert(chain.shard, chain.clone());
             }
         }
+        let parents = config.parents.iter();
+        self.parents
+            .extend(parents.map(|(child, parent)| (*child, *parent)));
         let newer = config.position >= self.newest;
         for info in config.nodes.values() {
             if newer || !self.nodes.contains_key(&info.node) {

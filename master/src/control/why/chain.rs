@@ -14,6 +14,7 @@ use crate::control::membership::candidates::{choose, describe_no_candidate};
 use crate::control::membership::full_disk::has_lost_full_member;
 use crate::control::membership::recovery::{Recovery, RemainingData};
 use crate::control::round::Round;
+use crate::control::split;
 use crate::state::ShardRecord;
 
 pub(super) fn explain(
@@ -36,6 +37,14 @@ pub(super) fn explain(
         let line = "the chain is being created: every member must be in sync first (C4)";
         explanation.waits_for.push(line.to_owned());
     }
+    if let Some(pending) = round.desired.pending_split(shard) {
+        let (parent, child) = (pending.parent, pending.child);
+        explanation.waits_for.push(format!(
+            "{}: {}",
+            with_age(round, &Discrepancy::Splitting { parent, child }),
+            split::describe_wait(round.desired, pending)
+        ));
+    }
     full_disk::chain(round, budget, chain, record, &mut explanation);
     let is_blocked = round.found.contains(&Discrepancy::Blocked { shard });
     for discrepancy in round.found.iter().filter(|d| d.shard() == Some(shard)) {
@@ -49,7 +58,7 @@ pub(super) fn explain(
                 explanation.blocked_by.push(with_age(round, discrepancy));
                 recovery(round, chain, record, &mut explanation);
             }
-            Discrepancy::RedundantReplica { .. } => {}
+            Discrepancy::RedundantReplica { .. } | Discrepancy::Splitting { .. } => {}
             other => explanation.waits_for.push(with_age(round, other)),
         }
     }
@@ -99,6 +108,12 @@ fn recovery(
         chain,
         now: round.now,
     };
+    if let Some(parent) = recovery.awaited_parent() {
+        let line = format!(
+            "restore shard {parent} first, which has this shard's data: see `catena why chain/{parent}`"
+        );
+        return explanation.to_do.push(line);
+    }
     let Some((node, remains)) = recovery.best() else {
         let line = "if the data is lost permanently: start an empty node under a new id, and run \
              this command again";
@@ -135,6 +150,10 @@ pub(super) fn explain_join(
         return;
     }
     explanation.waits_for.push(with_age(round, short));
+    if round.desired.pending_split(shard).is_some() {
+        let line = format!("shard {shard}: no node joins until its split is complete");
+        return explanation.waits_for.push(line);
+    }
     let is_full_length = chain.members.len() >= round.desired.replicas_wanted();
     let unbounded = budget.clone().without_budget();
     if round.desired.is_paused(MEMBERSHIP) {

@@ -4,6 +4,7 @@ pub(super) mod masters;
 mod propose;
 mod rollouts;
 mod settings;
+mod shards;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -29,6 +30,7 @@ use crate::state::{CONTROLLERS, Change, Command, Controller, Event};
 /// The number of events buffered for one client that follows the event log.
 const EVENTS_MAX: usize = 256;
 
+#[derive(Clone)]
 pub(crate) struct AdminService {
     pub(crate) context: Arc<MasterContext>,
     pub(crate) inbox: mpsc::Sender<LeaderEvent>,
@@ -335,6 +337,7 @@ impl AdminService {
         let event = LeaderEvent::ChangeRequest(wrap(PendingRequest {
             request,
             operator,
+            received: clock::now(),
             reply,
         }));
         let gone = || Status::unavailable("the master is shutting down");

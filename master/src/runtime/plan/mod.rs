@@ -6,8 +6,10 @@
 pub(super) mod chains;
 mod moves;
 pub(super) mod nodes;
+pub(super) mod split;
 
 use catena_proto::config::ConfigPosition;
+use catena_proto::time::Mono;
 use catena_proto::wire;
 use tokio::sync::oneshot;
 use tonic::Status;
@@ -20,6 +22,8 @@ use crate::state::{Change, Command};
 pub(crate) struct PendingRequest<Q, R> {
     pub(crate) request: Q,
     pub(crate) operator: Operator,
+    /// The time at which the master received the request.
+    pub(crate) received: Mono,
     pub(crate) reply: oneshot::Sender<Result<R, Status>>,
 }
 
@@ -28,6 +32,7 @@ pub(crate) struct PendingRequest<Q, R> {
 pub(crate) enum ChangeRequest {
     Chain(PendingRequest<wire::ChangeChainRequest, wire::ChangeChainResponse>),
     Node(PendingRequest<wire::ChangeNodeRequest, wire::ChangeNodeResponse>),
+    Split(PendingRequest<wire::SplitShardRequest, wire::SplitShardResponse>),
 }
 
 /// The commands to propose, and the response that describes their effect.

@@ -94,6 +94,9 @@ impl LeaderView {
                 why: most_severe
                     .get(shard)
                     .map_or_else(String::new, ToString::to_string),
+                splitting_from_shard_id: (state.pending_split(*shard))
+                    .filter(|split| split.child == *shard)
+                    .map_or(0, |split| split.parent.get()),
                 replicas_wanted: u32::try_from(state.replicas_wanted()).unwrap_or(u32::MAX),
                 moves: record.map_or_else(Vec::new, |r| {
                     let moves = r.moves().iter();

@@ -14,12 +14,12 @@ use crate::commands::admin::progress::{Spinner, format_copy_size};
 
 /// Flags of every command that changes a chain.
 #[derive(Clone, Debug, clap::Args)]
-struct ChainFlags {
+pub(super) struct ChainFlags {
     #[command(flatten)]
-    common: ChangeFlags,
+    pub(super) common: ChangeFlags,
     /// Fail unless the chain is in this epoch [default: any epoch]
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
-    expect_epoch: u64,
+    pub(super) expect_epoch: u64,
 }
 
 /// Arguments of `add-member`, `remove-member` and `recover`.

@@ -1,6 +1,8 @@
-//! `catena chain`: shows chains and changes their membership manually.
+//! `catena chain`: shows chains, changes their membership manually, and splits them.
 
 mod change;
+mod keep_together;
+mod split;
 
 use catena_client::admin::{LearnerSummary, MemberSummary};
 use clap::Subcommand;
@@ -57,6 +59,22 @@ One at a time, members leave the chain and rejoin as the tail, catching up from 
 Examples:
   catena chain reorder 1 2 3 1              # shard 1: node 2 is head, node 1 is tail")]
     Reorder(change::ReorderArgs),
+    /// Split a shard in two, without copying data
+    #[command(after_help = "\
+The shard keeps the keys below the split key. A new shard on the same nodes takes the rest, and the
+placement controller may move it later. Reads and writes continue. A batch is atomic within one
+shard, so a batch with keys on both sides of the split key fails afterwards. A split cannot be
+undone.
+
+Examples:
+  catena chain split 1 --dry-run            # show both ranges and their sizes
+  catena chain split 1                      # split at the median by size
+  catena chain split 1 --at user/m
+  catena chain split 1 --hex --at 80")]
+    Split(split::Args),
+    /// Declare key prefixes that no automatic split divides
+    #[command(subcommand, after_help = keep_together::HELP)]
+    KeepTogether(keep_together::Command),
     /// Force a chain to restart from a single node (can lose data)
     #[command(after_help = "\
 Use this when every in-sync member is permanently lost, or when a replica is fenced. The chain
@@ -84,6 +102,8 @@ pub(crate) async fn run(
         Command::Recover(args) => args.run(change::Kind::Recover, global, output).await,
         Command::Move(args) => args.run(global, output).await,
         Command::Reorder(args) => args.run(global, output).await,
+        Command::Split(args) => args.run(global, output).await,
+        Command::KeepTogether(command) => keep_together::run(command, global, output).await,
     }
 }
 

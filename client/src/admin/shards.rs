@@ -1,0 +1,94 @@
+//! Splitting shards, and the key prefixes that automatic splits keep together.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::wire;
+use catena_proto::wire::shards_client::ShardsClient;
+
+use super::Masters;
+use super::leader::Api;
+#[cfg(doc)]
+use crate::Cause;
+use crate::{Channel, Error};
+
+const SHARDS: Api<ShardsClient<Channel>> = Api {
+    client: ShardsClient::new,
+    unsupported: Some("the masters do not support splits, which need catena 0.3 or later"),
+};
+
+impl Masters {
+    /// Splits a shard in two, and returns once the masters have committed the split. With
+    /// `dry_run`, only returns the two chains. A split cannot be undone.
+    ///
+    /// ```no_run
+    /// use std::time::Duration;
+    /// use catena_client::admin::ClusterMonitor;
+    /// use catena_proto::wire::SplitShardRequest;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let timeout = Duration::from_secs(5);
+    /// let monitor = ClusterMonitor::new(["127.0.0.1:7401"], timeout);
+    /// let request = SplitShardRequest {
+    ///     shard_id: 1,
+    ///     key: "user/m".into(),
+    ///     ..Default::default()
+    /// };
+    /// let split = monitor.poll().await?.masters_client().split_shard(request, timeout).await?;
+    /// let child = split.child.unwrap_or_default().shard_id;
+    /// monitor.wait_for_split(1, child, |it| println!("{}", it.message)).await;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Masters::change_chain`].
+    pub async fn split_shard(
+        &self,
+        request: wire::SplitShardRequest,
+        timeout: Duration,
+    ) -> Result<wire::SplitShardResponse, Error> {
+        let request = wire::SplitShardRequest {
+            cluster_id: self.cluster.clone(),
+            ..request
+        };
+        let pending = self.call_leader_on(SHARDS, timeout, !request.dry_run, async |mut shards| {
+            shards.split_shard(request.clone()).await
+        });
+        Ok(pending.await?.0.into_inner())
+    }
+
+    /// Returns the patterns of the key prefixes that no automatic split divides, in ascending order.
+    ///
+    /// # Errors
+    /// [`Cause::NoLeader`] if no leader responds within `timeout`, and [`Cause::Refused`] if the
+    /// masters refuse the caller or are too old.
+    pub async fn keep_together(&self, timeout: Duration) -> Result<Vec<Bytes>, Error> {
+        let request = wire::ListKeepTogetherRequest {
+            cluster_id: self.cluster.clone(),
+        };
+        let pending = self.call_leader_on(SHARDS, timeout, false, async |mut shards| {
+            shards.list_keep_together(request.clone()).await
+        });
+        Ok(pending.await?.0.into_inner().patterns)
+    }
+
+    /// Adds or removes a keep-together pattern, such as `account/` or `tenant/*/`. With `dry_run`,
+    /// only returns the warnings.
+    ///
+    /// # Errors
+    /// As [`Masters::change_chain`]; [`Cause::NoSuch`] if the pattern to remove does not exist.
+    pub async fn change_keep_together(
+        &self,
+        request: wire::ChangeKeepTogetherRequest,
+        timeout: Duration,
+    ) -> Result<wire::ChangeKeepTogetherResponse, Error> {
+        let request = wire::ChangeKeepTogetherRequest {
+            cluster_id: self.cluster.clone(),
+            ..request
+        };
+        let pending = self.call_leader_on(SHARDS, timeout, !request.dry_run, async |mut shards| {
+            shards.change_keep_together(request.clone()).await
+        });
+        Ok(pending.await?.0.into_inner())
+    }
+}

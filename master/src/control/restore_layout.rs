@@ -1,0 +1,88 @@
+//! The shard layout after a restore: the newest known config of each chain, without gaps or
+//! overlaps.
+//!
+//! A node may know only one half of a split. The other half usually arrives with another member's
+//! config. If it does not, the missing half follows from the known one.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use catena_proto::config::{ChainConfig, ClusterConfig, KeyRange};
+use catena_proto::ids::ShardId;
+
+use super::observe::HeldConfigs;
+use crate::state::SHARD_IDS_SKIPPED;
+
+/// The chains with which restored masters would thaw.
+pub(super) struct Layout {
+    pub(super) chains: BTreeMap<ShardId, ChainConfig>,
+    /// The parent of each chain that a split created, if the state does not have it yet.
+    pub(super) parents: BTreeMap<ShardId, ShardId>,
+    /// True if a chain was narrowed or added because no node has returned that half of a split.
+    pub(super) is_inferred: bool,
+}
+
+impl Layout {
+    pub(super) fn of(config: &ClusterConfig, held: &HeldConfigs) -> Self {
+        let mut newest: BTreeMap<ShardId, &ChainConfig> = BTreeMap::new();
+        for chain in config.chains.values().chain(held.chains.values()) {
+            let known = newest.entry(chain.shard).or_insert(chain);
+            if known.epoch < chain.epoch {
+                *known = chain;
+            }
+        }
+        let highest = newest.keys().next_back().map_or(0, |shard| shard.get());
+        let is_new = |chain: &ChainConfig| !config.chains.contains_key(&chain.shard);
+        let mut by_key: Vec<&ChainConfig> = newest.into_values().collect();
+        by_key.sort_by_key(|it| (it.range.start.clone(), is_new(it), Reverse(it.epoch)));
+
+        let mut is_inferred = false;
+        let mut disjoint: Vec<ChainConfig> = Vec::new();
+        for chain in by_key {
+            let start = &chain.range.start;
+            if let Some(left) = disjoint.last_mut().filter(|it| it.range.contains(start)) {
+                // A child is newer than every config that still has its keys. Otherwise its split
+                // was lost in an earlier restore, and never took effect.
+                if left.range.start == *start || (is_new(chain) && chain.epoch <= left.epoch) {
+                    continue;
+                }
+                left.range.end = Some(start.clone());
+                left.epoch = left.epoch.next();
+                is_inferred = true;
+            }
+            disjoint.push(chain.clone());
+        }
+
+        let mut parents = held.parents.clone();
+        let mut chains = BTreeMap::new();
+        let mut unused = highest.saturating_add(SHARD_IDS_SKIPPED);
+        let mut disjoint = disjoint.into_iter().peekable();
+        while let Some(chain) = disjoint.next() {
+            let next: Option<Bytes> = disjoint.peek().map(|it| it.range.start.clone());
+            if let Some(start) = chain.range.end.clone().filter(|_| chain.range.end != next) {
+                // An absent node may know this child under the next ID, with another config.
+                unused = unused.saturating_add(1);
+                let child = ChainConfig {
+                    shard: ShardId::new(unused),
+                    range: KeyRange { start, end: next },
+                    ..chain.clone()
+                };
+                parents.insert(child.shard, chain.shard);
+                chains.insert(child.shard, child);
+                is_inferred = true;
+            }
+            chains.insert(chain.shard, chain);
+        }
+        parents.retain(|child, parent| {
+            let start = |shard: &ShardId| chains.get(shard).map(|chain| &chain.range.start);
+            let fits = start(parent).is_some() && start(parent) < start(child) && *parent < *child;
+            fits && !config.parents.contains_key(child)
+        });
+        Self {
+            chains,
+            parents,
+            is_inferred,
+        }
+    }
+}

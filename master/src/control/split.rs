@@ -1,0 +1,138 @@
+//! Splits in the control loop: when one may start, and what a pending one waits for (rule P1).
+//!
+//! The child of a pending split has no data on a member until that member commits the parent's
+//! split record. This is not a failure for as long as the parent can commit.
+
+use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::time::Mono;
+
+use super::discrepancy::Discrepancy;
+use super::limits::SPLIT_ALARM_AFTER;
+use super::observe::Observed;
+use super::round::Round;
+use crate::state::{MasterState, PendingSplit};
+
+/// Checks that `shard` may be split now: the state allows it, and every member reports that it is
+/// in sync with the current config in effect.
+///
+/// # Errors
+/// A message for operators with the precondition and the remedy.
+pub fn check_split(
+    desired: &MasterState,
+    observed: &Observed,
+    shard: ShardId,
+    now: Mono,
+) -> Result<(), String> {
+    desired.check_split(shard).map_err(|why| why.to_string())?;
+    let Some((config, chain)) = desired
+        .config()
+        .and_then(|c| Some((c, c.chains.get(&shard)?)))
+    else {
+        return Ok(());
+    };
+    for member in &chain.members {
+        let seen = observed.node(member.node);
+        let seen = seen.filter(|seen| seen.is_reporting(now) && seen.disk == member.disk);
+        let replica = seen.and_then(|seen| seen.replica(shard));
+        let obstacle = match seen {
+            None => "does not report",
+            Some(seen) if seen.is_leaving() => "is shutting down",
+            Some(seen) if seen.is_full() => "has a full disk",
+            Some(seen) if seen.effective < config.position => {
+                "does not have the current config in effect"
+            }
+            _ if replica.is_none_or(|it| it.epoch != chain.epoch || !it.in_sync) => {
+                "is not in sync"
+            }
+            _ => continue,
+        };
+        return Err(format!(
+            "P1 forbids it for now: node {} of shard {shard} {obstacle}; see `catena why \
+             chain/{shard}`, and retry",
+            member.node
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the pending split whose child is `shard`.
+pub(super) fn creating(desired: &MasterState, shard: ShardId) -> Option<PendingSplit> {
+    desired.pending_split(shard).filter(|it| it.child == shard)
+}
+
+/// Returns true if `shard` is the child of a pending split, and a running node that is in sync in
+/// the parent has yet to be confirmed in it.
+pub(super) fn expects_fork(
+    desired: &MasterState,
+    observed: &Observed,
+    shard: ShardId,
+    now: Mono,
+) -> bool {
+    creating(desired, shard).is_some_and(|split| {
+        let parent = desired.shard(split.parent);
+        desired.awaited_forks(split).any(|node| {
+            let seen = observed.node(node);
+            parent.is_some_and(|record| record.in_sync().contains(&node))
+                && seen.is_some_and(|seen| seen.is_connected() && !seen.is_silent(now))
+        })
+    })
+}
+
+/// Returns true if the replica of `shard` on `node` may be empty only because the node has not
+/// committed the parent's split record yet. The head is the last member to commit it.
+pub(super) fn is_before_fork(
+    desired: &MasterState,
+    observed: &Observed,
+    shard: ShardId,
+    node: NodeId,
+) -> bool {
+    let Some(split) = creating(desired, shard) else {
+        return false;
+    };
+    if !desired.awaited_forks(split).any(|it| it == node) {
+        return false;
+    }
+    // A node that has forked has committed the record in both logs, which bounds its position.
+    let bounds = observed.nodes().filter_map(|(_, seen)| {
+        let child = seen.replica(shard).filter(|replica| replica.synced)?;
+        Some(child.commit.min(seen.replica(split.parent)?.commit))
+    });
+    let parent = observed.node(node).and_then(|it| it.replica(split.parent));
+    let positions = parent.zip(bounds.min());
+    positions.is_none_or(|(parent, bound)| parent.commit < bound)
+}
+
+/// Describes the members that a pending split waits for.
+pub(super) fn describe_wait(desired: &MasterState, split: PendingSplit) -> String {
+    let nodes: Vec<String> = desired
+        .awaited_forks(split)
+        .map(|node| node.to_string())
+        .collect();
+    let PendingSplit { parent, child } = split;
+    match nodes.is_empty() {
+        true => format!("no member of shard {child} is in shard {parent}, which has its data"),
+        false => format!(
+            "shard {child} is not in sync on node {} yet",
+            nodes.join(", ")
+        ),
+    }
+}
+
+/// Raises an alarm for each split that takes too long. A blocked child has its own alarm.
+pub(super) fn raise_alarms(round: &mut Round<'_>) {
+    for discrepancy in round.found {
+        let Discrepancy::Splitting { parent, child } = *discrepancy else {
+            continue;
+        };
+        if round.age(discrepancy) < SPLIT_ALARM_AFTER
+            || round.found.contains(&Discrepancy::Blocked { shard: child })
+        {
+            continue;
+        }
+        let cause = format!(
+            "the split of shard {parent} has not completed: {}; see `catena why chain/{parent}`",
+            describe_wait(round.desired, PendingSplit { parent, child })
+        );
+        round.alarms.alarm(format!("shard {child}"), cause);
+    }
+}

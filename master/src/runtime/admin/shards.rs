@@ -1,0 +1,100 @@
+//! The gRPC service `Shards` of a master: splits, and the prefixes that splits keep together.
+
+use bytes::Bytes;
+use catena_proto::range::printable;
+use catena_proto::redirect::no_such;
+use catena_proto::wire;
+use tonic::{Request, Response, Status};
+
+use super::AdminService;
+use super::propose::{operator_command, propose_or_simulate};
+use crate::runtime::audit::Operator;
+use crate::runtime::plan::{ChangeRequest, split};
+use crate::state::{Change, KeepTogether, MasterState};
+
+/// The number of divided groups that a response lists. A pattern may match at every boundary.
+const WARNINGS_MAX: usize = 10;
+
+#[tonic::async_trait]
+impl wire::shards_server::Shards for AdminService {
+    async fn split_shard(
+        &self,
+        request: Request<wire::SplitShardRequest>,
+    ) -> Result<Response<wire::SplitShardResponse>, Status> {
+        let context = &self.context;
+        context.check_cluster_bytes(&request.get_ref().cluster_id)?;
+        let dry_run = request.get_ref().dry_run;
+        let mut response = self.submit(request, ChangeRequest::Split).await?;
+        if !dry_run {
+            split::correct_child(response.get_mut(), &context.state());
+        }
+        Ok(response)
+    }
+
+    async fn list_keep_together(
+        &self,
+        request: Request<wire::ListKeepTogetherRequest>,
+    ) -> Result<Response<wire::ListKeepTogetherResponse>, Status> {
+        let context = &self.context;
+        context.check_cluster_bytes(&request.get_ref().cluster_id)?;
+        context.check_leading()?;
+        let state = context.state();
+        let patterns = state.keep_together().patterns().cloned().collect();
+        Ok(Response::new(wire::ListKeepTogetherResponse { patterns }))
+    }
+
+    async fn change_keep_together(
+        &self,
+        request: Request<wire::ChangeKeepTogetherRequest>,
+    ) -> Result<Response<wire::ChangeKeepTogetherResponse>, Status> {
+        let (context, operator) = (&self.context, Operator::of(&request));
+        let request = request.into_inner();
+        context.check_cluster_bytes(&request.cluster_id)?;
+        context.check_leading()?;
+        let (state, pattern) = (context.state(), request.pattern.clone());
+        let change = match request.remove {
+            false => Change::AddKeepTogether { pattern },
+            true if state.keep_together().patterns().any(|it| *it == pattern) => {
+                Change::RemoveKeepTogether { pattern }
+            }
+            true => {
+                return Err(no_such(
+                    "there is no such pattern: see `catena chain keep-together list`",
+                ));
+            }
+        };
+        let command = operator_command("", change)?;
+        // Masters of 0.2 cannot read the command, so one that its level refuses must not be logged.
+        let mut state = propose_or_simulate(context, &operator, command.clone(), true).await?;
+        if !request.dry_run {
+            state = propose_or_simulate(context, &operator, command, false).await?;
+        }
+        let warnings = match request.remove {
+            true => Vec::new(),
+            false => divided_groups(&state, request.pattern),
+        };
+        Ok(Response::new(wire::ChangeKeepTogetherResponse { warnings }))
+    }
+}
+
+/// Describes the groups of `pattern` that an existing shard boundary divides.
+fn divided_groups(state: &MasterState, pattern: Bytes) -> Vec<String> {
+    let groups = KeepTogether::only(pattern);
+    let chains = state.config().into_iter().flat_map(|it| it.chains.values());
+    let mut divided = chains.filter_map(|it| Some((it, groups.group_of(&it.range.start)?)));
+    let listed = divided.by_ref().take(WARNINGS_MAX).map(|(chain, group)| {
+        format!(
+            "the keys with the prefix `{}` are already divided at `{}`, the start of shard {}: a \
+             batch with keys on both sides fails",
+            printable(&group.start),
+            printable(&chain.range.start),
+            chain.shard
+        )
+    });
+    let mut warnings: Vec<String> = listed.collect();
+    match divided.count() {
+        0 => {}
+        more => warnings.push(format!("{more} more shard boundaries divide a group")),
+    }
+    warnings
+}

@@ -1,0 +1,122 @@
+//! Splits on the scripted nodes. A member forks once the parent can commit (P4), unless it has a
+//! `lag`, or is `copying`, which stands for a fork that fails. A member that cannot fork any more is
+//! repaired by its predecessor (P5).
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+
+use catena_master::control::check_split;
+use catena_master::state::{ChainStep, Change, PendingSplit};
+use catena_proto::config::ChainConfig;
+use catena_proto::ids::{Epoch, NodeId, ShardId};
+use catena_proto::level::Level;
+
+use super::World;
+use crate::node::Node;
+
+#[derive(Debug, Default)]
+pub(super) struct Forks {
+    /// The splits, each with the first epoch of its child.
+    splits: Vec<(PendingSplit, Epoch)>,
+    /// The children that a node can no longer fork.
+    ceded: BTreeSet<(ShardId, NodeId)>,
+}
+
+fn is_synced(node: &Node, shard: ShardId) -> bool {
+    let chain = node.chains.get(&shard);
+    let member = chain.and_then(|chain| chain.member(node.id, node.disk));
+    member.is_some_and(|it| node.synced.contains(&(shard, it.joined_epoch)))
+}
+
+impl World {
+    /// Splits a shard as `catena chain split` does, after raising the level if necessary.
+    pub(crate) fn split(&mut self, shard: ShardId, key: &str) {
+        if self.state.config().expect("created").level < Level::RELEASE_0_3 {
+            let level = Level::RELEASE_0_3;
+            self.propose(Change::RaiseLevel { level });
+            self.run(200);
+        }
+        if let Err(why) = check_split(&self.state, self.leader.observed(), shard, self.mono()) {
+            let _ = writeln!(self.transcript, "  refused: {why}");
+            return;
+        }
+        let (epoch, key) = (self.epoch(shard), key.to_owned().into());
+        self.propose(Change::SplitShard { shard, epoch, key });
+        let split = self.state.pending_split(shard);
+        self.forks.splits.extend(split.map(|it| (it, epoch.next())));
+    }
+
+    pub(crate) fn recover(&mut self, shard: ShardId, node: NodeId) {
+        self.propose(Change::ReconfigureChain {
+            shard,
+            expected_epoch: self.epoch(shard),
+            step: ChainStep::Recover { node },
+        });
+    }
+
+    fn epoch(&self, shard: ShardId) -> Epoch {
+        self.state.config().expect("created").chains[&shard].epoch
+    }
+
+    /// Returns true if every member runs in the chain's epoch, is synced, and reaches its neighbors.
+    fn can_commit(&self, chain: &ChainConfig) -> bool {
+        let is_ready = |id: NodeId| {
+            let node = &self.nodes[&id];
+            let is_current = node.chains.get(&chain.shard) == Some(chain);
+            node.up && !node.stopped && is_current && is_synced(node, chain.shard)
+        };
+        let is_cut = |a, b| self.cuts.contains(&(a, b)) || self.cuts.contains(&(b, a));
+        let mut links = chain.members.windows(2);
+        chain.members.iter().all(|it| is_ready(it.node))
+            && !links.any(|pair| is_cut(pair[0].node, pair[1].node))
+    }
+
+    pub(super) fn fork(&mut self) {
+        for (split, epoch) in self.forks.splits.clone() {
+            for id in self.ids() {
+                self.fork_on(id, split, epoch);
+            }
+        }
+    }
+
+    fn fork_on(&mut self, id: NodeId, PendingSplit { parent, child }: PendingSplit, first: Epoch) {
+        let now = self.now;
+        if !self.nodes[&id].chains.contains_key(&child) {
+            return;
+        }
+        for half in [parent, child] {
+            let node = self.node(id);
+            let recovered = node.chains[&half].recovered_member();
+            let period = recovered
+                .filter(|it| it.node == id)
+                .map(|it| it.joined_epoch);
+            node.synced.extend(period.map(|epoch| (half, epoch)));
+        }
+        let node = &self.nodes[&id];
+        let chain = &node.chains[&child];
+        let member = chain.member(id, node.disk);
+        let Some(member) = member.filter(|it| it.joined_epoch < first && !is_synced(node, child))
+        else {
+            return;
+        };
+        let period = (child, member.joined_epoch);
+        let source = &node.chains[&parent];
+        if !is_synced(node, parent) {
+            self.forks.ceded.insert((child, id));
+        }
+        let has_ceded = self.forks.ceded.contains(&(child, id));
+        let forks = !has_ceded && node.lag == 0 && !node.copying && self.can_commit(source);
+        let before = chain.predecessor(id);
+        let is_repaired =
+            has_ceded && before.is_some_and(|it| is_synced(&self.nodes[&it.node], child));
+        let node = self.node(id);
+        node.placeholders.insert(child);
+        if forks {
+            node.synced.insert(period);
+        } else if is_repaired {
+            node.period_began.entry(period).or_insert(now);
+        } else {
+            node.period_began.remove(&period);
+        }
+    }
+}

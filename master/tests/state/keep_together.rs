@@ -1,0 +1,100 @@
+//! Matching keep-together patterns, and choosing cuts that divide no group.
+
+use bytes::Bytes;
+use catena_master::state::KeepTogether;
+use catena_master::state::keep_together::PATTERNS_MAX;
+use catena_proto::range::KeyRange;
+use proptest::prelude::*;
+
+use crate::script::Script;
+
+fn script_with(patterns: impl IntoIterator<Item = String>) -> Script {
+    let mut script = Script::new();
+    let keep = patterns.into_iter().map(|it| format!("keep {it}"));
+    for line in ["create 1".into(), "level 3".into()]
+        .into_iter()
+        .chain(keep)
+    {
+        script.line(&line).expect("a command");
+    }
+    script
+}
+
+fn groups(patterns: &[&str]) -> KeepTogether {
+    let script = script_with(patterns.iter().map(ToString::to_string));
+    script.checker.state.keep_together().clone()
+}
+
+fn range(start: &'static str, end: &'static str) -> KeyRange {
+    let (start, end) = (start.into(), Some(end.into()));
+    KeyRange { start, end }
+}
+
+#[test]
+fn a_cut_divides_the_widest_group_whose_prefix_it_extends() {
+    let groups = groups(&["account", "tenant/*/", "tenant/*/log/", "*/x/*/"]);
+    for (key, prefix) in [
+        ("account/7", Some("account")),
+        ("account", None),
+        ("tenant/acme/log/1", Some("tenant/acme/")),
+        ("tenant/acme/log/", Some("tenant/acme/")),
+        ("tenant/acme/", None),
+        ("tenant/acme", None),
+        ("tenant//a", Some("tenant//")),
+        ("a/x/b/c", Some("a/x/b/")),
+        ("a/b/x/b/c", None),
+        ("resp/0/key", Some("resp/0/")),
+        ("resp/1", None),
+    ] {
+        let expected = prefix.map(|it| KeyRange::prefix(it.into()));
+        assert_eq!(groups.group_of(key.as_bytes()), expected, "{key}");
+    }
+}
+
+#[test]
+fn a_safe_cut_is_an_edge_of_the_group_inside_the_range() {
+    let cut = |range| groups(&["b/"]).safe_cut(b"b/5", &range);
+    assert_eq!(cut(range("a", "z")), Some("b/".into()));
+    assert_eq!(cut(range("b/", "z")), Some("b0".into()));
+    assert_eq!(cut(range("b/", "b0")), None);
+}
+
+#[test]
+fn the_median_cut_is_the_most_even_safe_one() {
+    let cut = |samples: &[&'static str]| {
+        let samples: Vec<Bytes> = samples.iter().map(|it| Bytes::from(*it)).collect();
+        groups(&["t/*/"]).median_cut(&samples, &KeyRange::all())
+    };
+    assert_eq!(cut(&["a", "b", "c"]), Some("b".into()));
+    assert_eq!(cut(&["a"]), Some("a".into()));
+    let late_edge = ["a", "t/1/a", "t/1/b", "t/1/c", "t/2/a", "t/2/b"];
+    assert_eq!(cut(&late_edge), Some("t/10".into()));
+    assert_eq!(cut(&["t/1/a", "t/1/b", "t/1/c"]), None);
+    assert_eq!(cut(&[]), None);
+}
+
+#[test]
+fn the_number_of_patterns_is_bounded() {
+    let mut script = script_with((1..PATTERNS_MAX).map(|no| format!("{no}/")));
+    let output = script.line("keep one-more/").expect("a command");
+    assert!(output[0].contains("maximum of 256 patterns"), "{output:?}");
+}
+
+proptest! {
+    #[test]
+    fn no_safe_cut_separates_two_keys_of_a_group(
+        patterns in proptest::collection::vec("((a|b|\\*)/){0,2}(a|b|a/|\\*/)", 1..3),
+        keys in proptest::collection::btree_set("[ab0/]{1,6}", 1..12),
+    ) {
+        let groups = groups(&patterns.iter().map(String::as_str).collect::<Vec<_>>());
+        let keys: Vec<Bytes> = keys.into_iter().map(Bytes::from).collect();
+        let all = KeyRange::all();
+        let cuts = keys.iter().filter_map(|key| groups.safe_cut(key, &all));
+        for cut in cuts.chain(groups.median_cut(&keys, &all)) {
+            prop_assert_eq!(groups.group_of(&cut), None);
+            for group in keys.iter().filter_map(|key| groups.group_of(key)) {
+                prop_assert!(cut == group.start || !group.contains(&cut));
+            }
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! `catena chain split`: chooses the key, splits the shard, and waits until both halves serve.
+
+use catena_client::Error;
+use catena_client::admin::{ChainSummary, ClusterView, Progress};
+use catena_proto::ids::ShardId;
+use catena_proto::load::SizeProfile;
+use catena_proto::wire;
+use serde::Serialize;
+
+use super::change::ChainFlags;
+use super::no_such_chain;
+use crate::cli::Global;
+use crate::cli::change_flags::wait_with_timeout;
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::output::{JsonBytes, Output, format_bytes, note};
+use crate::commands::admin::cluster;
+use crate::commands::admin::progress::Spinner;
+use crate::commands::data::Encoding;
+
+/// Arguments of `catena chain split`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct Args {
+    /// ID of the shard
+    shard: u64,
+    /// First key of the new shard [default: the median by size, moved out of keep-together groups]
+    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
+    at: Option<String>,
+    #[command(flatten)]
+    encoding: Encoding,
+    #[command(flatten)]
+    flags: ChainFlags,
+}
+
+/// The JSON output.
+#[derive(Debug, Serialize)]
+struct SplitLine {
+    shard: u64,
+    change: &'static str,
+    dry_run: bool,
+    key: JsonBytes,
+    parent: Half,
+    child: Half,
+    /// True if the sizes are exact; they are estimates otherwise.
+    exact: bool,
+    warnings: Vec<String>,
+    config_version: Option<u64>,
+    /// True if the command waited until both halves served.
+    in_force: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct Half {
+    shard: u64,
+    start: JsonBytes,
+    end: Option<JsonBytes>,
+    epoch: u64,
+    members: Vec<u64>,
+    /// Null if no member could be measured.
+    bytes: Option<u64>,
+}
+
+impl Half {
+    fn of(chain: &wire::ChainConfig, bytes: Option<u64>) -> Self {
+        Self {
+            shard: chain.shard_id,
+            start: JsonBytes::from(&chain.start_key[..]),
+            end: chain.end_key.as_deref().map(JsonBytes::from),
+            epoch: chain.epoch,
+            members: chain.members.iter().map(|it| it.node_id).collect(),
+            bytes,
+        }
+    }
+
+    /// Takes the membership of the serving chain, which lacks a member that failed meanwhile.
+    fn update(&mut self, chain: &ChainSummary) {
+        self.epoch = chain.epoch;
+        self.members = chain.members.iter().map(|it| it.node).collect();
+    }
+}
+
+impl Args {
+    /// Runs `catena chain split`.
+    pub(crate) async fn run(self, global: &Global, output: &mut Output) -> Result<(), Failure> {
+        let (shard, flags) = (self.shard, &self.flags.common);
+        let what = format!("chain split {shard}");
+        let at = self.at.as_deref().map(|it| self.encoding.bytes("key", it));
+        let at = at.transpose()?;
+        let view = cluster::poll(global).await?;
+        let mut chains = view.status().chains.into_iter();
+        let chain = chains.find(|chain| chain.shard == shard);
+        let chain = chain.ok_or_else(|| no_such_chain(&what))?;
+        let profile = measure(&view, &chain, global).await;
+        let mut request = wire::SplitShardRequest {
+            shard_id: shard,
+            expected_epoch: self.flags.expect_epoch,
+            dry_run: flags.dry_run,
+            ..Default::default()
+        };
+        match (at, &profile) {
+            (Some(key), _) => request.key = key,
+            (None, Ok(profile)) => {
+                request.key = profile.median().ok_or_else(|| too_few_keys(&what))?.clone();
+                request.size_samples = profile.samples.iter().map(|it| it.key.clone()).collect();
+            }
+            (None, Err(error)) => return Err(unmeasured(&what, error)),
+        }
+        let masters = view.masters_client();
+        let response = masters.split_shard(request, global.timeout).await;
+        let response = response.map_err(|error| Failure::write(what.clone(), &error))?;
+        let parent = response.parent.unwrap_or_default();
+        let child = response.child.unwrap_or_default();
+        let (profile, key) = (profile.ok(), &child.start_key);
+        let below = profile.as_ref().map(|it| it.bytes_before(key));
+        let above = profile.as_ref().zip(below);
+        let mut line = SplitLine {
+            shard,
+            change: "split",
+            dry_run: flags.dry_run,
+            key: JsonBytes::from(&key[..]),
+            parent: Half::of(&parent, below),
+            child: Half::of(&child, above.map(|(it, low)| it.bytes.saturating_sub(low))),
+            exact: profile.is_some_and(|it| {
+                it.exact && (it.bytes == 0 || it.samples.iter().any(|sample| sample.key == key))
+            }),
+            warnings: response.warnings,
+            config_version: response.position.map(|it| it.version),
+            in_force: false,
+        };
+        if !output.is_json() {
+            for warning in &line.warnings {
+                note(&format!("warning: {warning}\n"));
+            }
+        }
+        if flags.waits() {
+            let (monitor, spinner) = (cluster::monitor(global)?, Spinner::new());
+            let on_progress = |progress: &Progress| spinner.update(progress.message.clone());
+            let done = monitor.wait_for_split(shard, child.shard_id, on_progress);
+            let status_command = format!("catena why chain/{}", child.shard_id);
+            let (lower, upper) =
+                wait_with_timeout(&what, flags.wait_timeout, &status_command, done).await?;
+            line.parent.update(&lower);
+            line.child.update(&upper);
+            line.in_force = true;
+        }
+        match output.is_json() {
+            true => output.json(&line),
+            false => show(&line, [&parent, &child], self.encoding, output),
+        }
+    }
+}
+
+/// Measures the shard on the first in-sync member that can, tail first, to spare the head.
+async fn measure(
+    view: &ClusterView,
+    chain: &ChainSummary,
+    global: &Global,
+) -> Result<SizeProfile, Option<Error>> {
+    let members = chain.members.iter().rev().filter(|it| it.is_in_sync());
+    let (connector, shard) = (view.connector(), ShardId::new(chain.shard));
+    let mut last_error = None;
+    for node in members.filter_map(|member| view.nodes.get(&member.node)) {
+        let pending =
+            connector.sample_shard_at(&node.info.addr, view.cluster, shard, global.timeout);
+        match pending.await {
+            Ok((measured, profile)) if measured.range.end == chain.end => return Ok(profile),
+            Ok(_) => {}
+            Err(error) => last_error = Some(error),
+        }
+    }
+    Err(last_error)
+}
+
+fn too_few_keys(what: &str) -> Failure {
+    let why = "the shard has fewer than two keys, so it has no median";
+    let help = "choose the split key with --at";
+    Failure::new(Exit::Failed, "refused", what, why, help)
+}
+
+fn unmeasured(what: &str, error: &Option<Error>) -> Failure {
+    match error {
+        Some(error) => Failure::read(format!("{what}: measuring the shard"), error),
+        None => Failure::new(
+            Exit::Unavailable,
+            "unavailable",
+            what,
+            "no member of the shard is in sync, so it cannot be measured",
+            "`catena status` shows the state of the chain",
+        ),
+    }
+}
+
+fn show(
+    line: &SplitLine,
+    chains: [&wire::ChainConfig; 2],
+    encoding: Encoding,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let verb = match (line.dry_run, line.in_force) {
+        (true, _) => "would be split",
+        (false, true) => "was split",
+        (false, false) => "is being split",
+    };
+    let key = encoding.show(&chains[1].start_key);
+    output.line(format!("shard {} {verb} at {key}", line.shard).as_bytes())?;
+    let about = if line.exact { "" } else { "about " };
+    let row = |(half, chain): (&Half, &wire::ChainConfig)| {
+        let end = chain.end_key.as_deref().map(|end| encoding.show(end));
+        let members: Vec<String> = half.members.iter().map(u64::to_string).collect();
+        let size = half.bytes.map(|it| format!("{about}{}", format_bytes(it)));
+        vec![
+            half.shard.to_string(),
+            format!(
+                "[{}, {})",
+                encoding.show(&chain.start_key),
+                end.as_deref().unwrap_or("end")
+            ),
+            size.unwrap_or_else(|| "-".into()),
+            members.join(" > "),
+        ]
+    };
+    let halves = [&line.parent, &line.child].into_iter().zip(chains);
+    let headers = ["shard", "keys", "size", "members, head first"];
+    output.table(&headers, halves.map(row).collect())?;
+    if line.dry_run {
+        output.line(b"nothing was changed")?;
+    }
+    Ok(())
+}
