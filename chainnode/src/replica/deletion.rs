@@ -65,6 +65,7 @@ impl Replica {
             meta.synced_for = None;
             meta.descends = DELETED;
             meta.inherited = Seq::ZERO;
+            meta.forks.clear();
         });
     }
 

@@ -48,7 +48,7 @@ impl Replica {
             Ok(Acceptance::Newer) => {
                 let mut meta = match self.meta.take() {
                     Some(meta) => Meta { chain, ..meta },
-                    None if self.is_covered => Meta {
+                    None if self.may_find_foreign_rows(&chain) => Meta {
                         descends: AWAITS_FORK,
                         ..Meta::new(chain)
                     },

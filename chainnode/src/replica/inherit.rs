@@ -108,6 +108,14 @@ impl Recovered {
             }
             None => {}
         }
+        // Corruption can bring back the placeholder's metadata. The state is usable nevertheless.
+        let has_state = self.state.applied > Seq::ZERO && self.state.scan.is_none();
+        if let Some(meta) = self.meta.as_mut().filter(|m| m.descends == AWAITS_FORK)
+            && has_state
+            && self.damage.is_some()
+        {
+            meta.descends = meta.chain.recovered;
+        }
         None
     }
 }
@@ -120,6 +128,13 @@ impl Replica {
                 .meta
                 .as_ref()
                 .is_some_and(|m| m.descends == AWAITS_FORK)
+    }
+
+    /// Returns true if a new replica of `chain` may find rows in its range that are not its own: a
+    /// parent's, or ceded ones in a shard that a recovery may have started empty.
+    pub(super) fn may_find_foreign_rows(&self, chain: &ChainConfig) -> bool {
+        let is_recovered_child = chain.recovered > Epoch::ZERO && !chain.range.start.is_empty();
+        self.is_covered || (is_recovered_child && self.level() >= Level::RELEASE_0_3)
     }
 
     /// P4: starts from the parent's state at the split record.

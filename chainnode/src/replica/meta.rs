@@ -26,8 +26,8 @@ pub struct Meta {
     /// The end of the keys whose rows belong to this replica (rules P3, P5). It differs from the end
     /// of the chain's range while a split is in progress.
     pub data_end: Option<Bytes>,
-    /// The forks that the engine may not have flushed, oldest first (rule P4).
-    pub forks: Vec<UnflushedFork>,
+    /// The forks that a start repeats if the engine lacks them, oldest first (rule P4).
+    pub forks: Vec<PastFork>,
     /// The position at which this replica was forked, until its log durably starts there. Otherwise
     /// zero.
     pub inherited: Seq,
@@ -35,7 +35,7 @@ pub struct Meta {
 
 /// A committed split record, which a start must replay with the data range that it ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UnflushedFork {
+pub struct PastFork {
     /// The position of the split record.
     pub at: Seq,
     /// The end of the data range before the split.
@@ -175,7 +175,7 @@ impl Meta {
             (data_end, inherited) = (get_end(from)?, Seq::new(get_u64(from)?));
             for _ in 0..from.try_get_u32_le().map_err(|_| TRUNCATED)? {
                 let (at, data_end) = (Seq::new(get_u64(from)?), get_end(from)?);
-                forks.push(UnflushedFork { at, data_end });
+                forks.push(PastFork { at, data_end });
             }
         }
         if from.has_remaining() {
@@ -276,7 +276,7 @@ mod tests {
         };
         let splitting = Meta {
             data_end: Some("c".into()),
-            forks: vec![UnflushedFork {
+            forks: vec![PastFork {
                 at: Seq::new(9),
                 data_end: None,
             }],

@@ -106,7 +106,7 @@ pub use self::io::{
     Recovered, ReplicaSettings, Reply, ReplyTo, Request, Send, StateProgress, Timer,
     TransferCursor,
 };
-pub use self::meta::{Meta, MetaError, UnflushedFork};
+pub use self::meta::{Meta, MetaError, PastFork};
 pub use self::mutant::{MUTANTS, Mutant};
 pub use self::ownership::Submission;
 pub use self::preread::PrereadRows;

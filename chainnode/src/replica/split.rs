@@ -15,8 +15,11 @@ use catena_proto::record::Group;
 use catena_proto::time::Mono;
 
 use super::inherit::Fork;
-use super::meta::UnflushedFork;
+use super::meta::PastFork;
 use super::{Apply, Event, MetaNo, Mutant, Outputs, Replica};
+
+/// Flushed forks that the metadata keeps, so that a lost state can be rebuilt from the log.
+const FORKS_KEPT_MAX: usize = 16;
 
 /// A request that concerns other replicas of the same node. The driver must handle it before it
 /// gives any replica another input.
@@ -33,6 +36,8 @@ pub enum Handover {
     /// [`Input::Cede`](super::Input::Cede) to each replica that [covers](Replica::covers) the key,
     /// or [`Input::Uncovered`](super::Input::Uncovered) to this one if there is none.
     Claim(Bytes),
+    /// Like [`Handover::Claim`], but no replica is asked to cede.
+    Probe(Bytes),
 }
 
 /// The splits of a replica's shard that it has not finished.
@@ -185,12 +190,16 @@ impl Replica {
         if self.transfer_needed || self.state.scan.is_some() {
             return self.cede(&key, out);
         }
-        let fork = UnflushedFork {
+        let fork = PastFork {
             at: logged.group.last,
             data_end: meta.data_end.clone(),
         };
+        let (log_start, flushed) = (self.log.start(), self.flushed);
         self.change_meta(out, |meta| {
             meta.data_end = Some(key);
+            let is_full = meta.forks.len() >= FORKS_KEPT_MAX;
+            let dropped_to = if is_full { flushed } else { log_start };
+            meta.forks.retain(|fork| fork.at > dropped_to);
             meta.forks.push(fork.clone());
         });
         self.fork(fork.data_end, logged, out);
@@ -232,22 +241,26 @@ impl Replica {
     /// records are committed.
     pub(super) fn repeat_forks(&mut self, out: &mut Outputs) {
         let forks = self.meta.as_ref().map(|meta| meta.forks.clone());
-        let mut repeated = Vec::new();
+        let mut kept = Vec::new();
         for fork in forks.unwrap_or_default() {
+            if self.log.start() < fork.at && fork.at <= self.state.applied {
+                kept.push(fork);
+                continue;
+            }
             let logged = &mut self.splits.logged;
             let Some(no) = logged.iter().position(|l| l.group.last == fork.at) else {
                 continue;
             };
             let logged = logged.remove(no).expect("the position was just found");
             self.commit = self.commit.max(fork.at);
-            repeated.push(fork.clone());
+            kept.push(fork.clone());
             // The write precedes the child's, as in the first fork.
             self.repeat_meta(out);
             self.fork(fork.data_end, logged, out);
         }
         let has_log = self.log.last() > Seq::ZERO;
         self.change_meta(out, |meta| {
-            meta.forks = repeated;
+            meta.forks = kept;
             if has_log {
                 meta.inherited = Seq::ZERO;
             }
@@ -269,10 +282,7 @@ impl Replica {
             let (at, is_durable) = (released.at, self.is_durable(released.meta));
             match released.stage {
                 Stage::Ceded if is_durable && self.applied() >= at => continue,
-                Stage::Applying if self.flushed >= at => {
-                    self.change_meta(out, |meta| meta.forks.retain(|fork| fork.at > at));
-                    continue;
-                }
+                Stage::Applying if self.flushed >= at => continue,
                 Stage::Forked(logged) if is_durable => {
                     self.repeat_meta(out);
                     (released.meta, released.stage) = (self.meta_no, Stage::Confirming(logged));
@@ -304,7 +314,9 @@ impl Replica {
                 range: Box::new(KeyRange { start, end }),
             });
         }
-        true
+        // A start that finds the wider data range would fork a child that lacks dropped effects.
+        let mut released = self.splits.released.iter();
+        released.all(|it| !matches!(it.stage, Stage::Ceded) || self.is_durable(it.meta))
     }
 
     /// P5: handles another replica's claim. A member or learner keeps its keys, because it will
@@ -314,7 +326,9 @@ impl Replica {
             return;
         };
         let will_fork = self.learn || chain.member(self.id.node, self.id.disk).is_some();
-        if is_forced || !(will_fork || chain.range.contains(start)) {
+        // Intact metadata with the wider range proves that there was no fork.
+        let may_have_forked = is_forced && !self.is_synced_for_any_period();
+        if may_have_forked || !(will_fork || chain.range.contains(start)) {
             return self.cede(start, out);
         }
         // The config may be outdated. A peer with a newer one sends it in response (C3).
@@ -322,6 +336,10 @@ impl Replica {
             let reply_wanted = false;
             self.send(member.node, Body::Announce { reply_wanted }, out);
         }
+    }
+
+    fn is_synced_for_any_period(&self) -> bool {
+        self.meta.as_ref().is_some_and(|m| m.synced_for.is_some())
     }
 
     /// P5: gives up the keys from `start` on. Later records no longer change their rows.
@@ -356,8 +374,13 @@ impl Replica {
     pub(super) fn prepare_wipe(&mut self, out: &mut Outputs) -> bool {
         self.cede_to_config(out);
         if let Some(chain) = self.newest_config().filter(|_| self.is_covered) {
-            out.handovers
-                .push(Handover::Claim(chain.range.start.clone()));
+            let start = chain.range.start.clone();
+            // M3: the parent may have the last copy of the rows, and forks if it is recovered too.
+            let is_recovery = self.awaits_fork() && self.chosen_in(chain).is_some();
+            out.handovers.push(match is_recovery {
+                true => Handover::Probe(start),
+                false => Handover::Claim(start),
+            });
         }
         (!self.is_covered && self.splits.released.is_empty())
             || self.has_mutant(Mutant::WipeWithoutCede)

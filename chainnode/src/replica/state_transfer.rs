@@ -203,7 +203,7 @@ impl Replica {
         self.log_pins.renew(now, from, self.state.applied);
         // M4: rows newer than the position that the chunk names would mislead the follower. It
         // retries the request.
-        if self.state.merge_until > self.state.applied {
+        if self.state.merge_until > self.state.applied || self.parent_applied.is_some() {
             return;
         }
         let PullPage {

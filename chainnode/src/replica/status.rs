@@ -92,8 +92,9 @@ impl Replica {
     #[must_use]
     pub fn synced_chain(&self) -> Option<&ChainConfig> {
         let is_copy = self.role().is_some() && self.is_synced() && !self.is_fenced();
+        let has_state = !self.transfer_needed && self.parent_applied.is_none();
         self.chain()
-            .filter(|_| is_copy && self.serving_phase() && !self.transfer_needed)
+            .filter(|_| is_copy && self.serving_phase() && has_state)
     }
 
     /// Returns the report for the masters; `None` before the first config and after a deletion.
@@ -155,6 +156,11 @@ impl Replica {
         }
         if !self.lease_waits.is_empty() {
             return "waiting for leases of an older epoch to expire (rule R3)".into();
+        }
+        if self.awaits_fork() && self.chosen_in(chain).is_some() {
+            return "this node has the shard's rows from before its split: recover the shard that \
+                    it was split from on this node too"
+                .into();
         }
         if self.awaits_fork() {
             return "waiting for the split to commit in the parent shard (rule P4)".into();

@@ -90,6 +90,9 @@ impl Driver {
             }
             Handover::Claim(start) => {
                 self.ask_to_cede(&start, false);
+                self.hand_over(shard, Handover::Probe(start));
+            }
+            Handover::Probe(start) => {
                 if self.covering(&start).is_empty() {
                     self.step(shard, Input::Uncovered);
                 }

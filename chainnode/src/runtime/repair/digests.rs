@@ -54,6 +54,8 @@ pub(crate) fn with_view<T>(
     read: impl FnOnce(&dyn View) -> Result<T, EngineError>,
 ) -> Result<(Seq, T), DigestError> {
     let is_synced = || synced_chain(ctx, of.shard).is_some_and(|chain| chain.epoch == of.epoch);
+    // A view from before the engine applied a fork would have no position for this shard.
+    let was_synced = is_synced();
     let view = ctx.storage.engine.view()?;
     let progress = view.progress(of.shard)?;
     if progress.scan.is_some() || progress.merge_until > progress.applied {
@@ -68,9 +70,9 @@ pub(crate) fn with_view<T>(
     }
     let found = read(&*view)?;
     drop(view);
-    // Check afterwards: a replica that is synced in this epoch now also was when the view was
+    // Check again: a replica that is synced in this epoch now also was when the view was
     // taken.
-    if !is_synced() {
+    if !was_synced || !is_synced() {
         return Err(DigestError::Unavailable(
             "the replica is not synced in the requested epoch",
         ));

@@ -279,6 +279,11 @@ impl Scrub {
             // The replica is not synced. Syncing it replaces the row.
             return self.ctx.corruption.set_fault(shard, key, None);
         };
+        if !chain.range.contains(key) {
+            // The key was split off, and this chain's other members may not hold it any more. A
+            // read or the scrub of its own shard reports it again.
+            return self.ctx.corruption.set_fault(shard, key, None);
+        }
         match self.resolve_key(&chain, key).await {
             Ok(fault) => self.ctx.corruption.set_fault(shard, key, fault),
             Err(why) => self.on_read_error(&chain, &single_key(key), &why).await,
