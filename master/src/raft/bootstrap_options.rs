@@ -1,7 +1,7 @@
 //! The bootstrap options that the masters of a new cluster compare before they create it.
 //!
 //! Only the options of one master take effect, so a difference would otherwise go unnoticed, and
-//! the shards of a cluster cannot be changed afterward.
+//! neither the replica count nor a shard boundary can be changed afterward.
 
 use std::collections::BTreeMap;
 
