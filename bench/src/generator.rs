@@ -87,6 +87,8 @@ pub struct Measurement {
     pub elapsed: Duration,
     /// The CPU time used during the measurement.
     pub cpu: CpuUsage,
+    /// The successful operations in each second of the measurement.
+    pub timeline: Vec<u64>,
 }
 
 /// Runs `load`, with its workers spread round-robin over `connections`.
@@ -122,7 +124,10 @@ pub async fn measure<C: Connection>(
     let cpu_before = CpuSample::now(server_pids);
     let started = Instant::now();
     meter.begin(started);
-    show_progress(started, load.duration, || meter.succeeded()).await;
+    let ((), timeline) = tokio::join!(
+        show_progress(started, load.duration, || meter.succeeded()),
+        count_each_second(started, load.duration, &meter),
+    );
     let ended = Instant::now();
     meter.end(ended);
     let cpu = CpuSample::now(server_pids).since(&cpu_before);
@@ -142,7 +147,19 @@ pub async fn measure<C: Connection>(
         totals: meter.totals(),
         elapsed: ended - started,
         cpu,
+        timeline,
     })
+}
+
+async fn count_each_second(started: Instant, duration: Duration, meter: &Meter) -> Vec<u64> {
+    let (mut counts, mut before) = (Vec::new(), 0);
+    for second in 1..=duration.as_secs() {
+        tokio::time::sleep_until((started + Duration::from_secs(second)).into()).await;
+        let total = meter.succeeded();
+        counts.push(total - before);
+        before = total;
+    }
+    counts
 }
 
 struct Worker<C> {

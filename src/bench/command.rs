@@ -84,6 +84,9 @@ pub(crate) struct Args {
     /// Generate no load, and report the servers' idle CPU and memory use
     #[arg(long, conflicts_with_all = ["gap", "rate", "pipeline", "workload", "clients", "own_connections"])]
     idle: bool,
+    /// Also report the successful operations of each second
+    #[arg(long, conflicts_with = "idle")]
+    pub(super) timeline: bool,
     /// Chain members to send reads to
     #[arg(long, value_enum, default_value_t = ReadTarget::Any, value_name = "MEMBER")]
     read_from: ReadTarget,

@@ -35,6 +35,8 @@ pub(crate) struct Report {
     rate: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     first_error: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    timeline: Option<Vec<u64>>,
 }
 
 impl Report {
@@ -48,6 +50,7 @@ impl Report {
             totals,
             elapsed,
             cpu,
+            timeline,
         } = measurement;
         let us = |quantile: f64| tenths(totals.latency_us(quantile));
         let per_op = |used: Option<Duration>| {
@@ -79,6 +82,7 @@ impl Report {
             ops: totals.succeeded,
             rate: args.rate,
             first_error: totals.first_error.clone(),
+            timeline: args.timeline.then(|| timeline.clone()),
         }
     }
 
@@ -115,6 +119,9 @@ impl Report {
         ];
         if let Some(first) = &self.first_error {
             rows.push(row("first error", first.clone()));
+        }
+        for (second, ops) in (1..).zip(self.timeline.iter().flatten()) {
+            rows.push(row(&format!("second {second}"), format!("{ops} ops")));
         }
         output.table(&["metric", "value"], rows)
     }

@@ -101,6 +101,7 @@ fn bench_measures_an_idle_cluster_and_separate_connections() {
     let own = cluster.json(&[
         "bench",
         "--own-connections",
+        "--timeline",
         "--clients",
         "5",
         "--seconds",
@@ -108,4 +109,8 @@ fn bench_measures_an_idle_cluster_and_separate_connections() {
     ]);
     assert_eq!(own["connections_per_node"], 5, "{own}");
     assert!(own["ops"].as_u64() > Some(0), "{own}");
+    let timeline: Vec<u64> = serde_json::from_value(own["timeline"].clone()).expect("counts");
+    assert_eq!(timeline.len(), 2, "{own}");
+    let counted = timeline.iter().sum();
+    assert!(counted > 0 && Some(counted) <= own["ops"].as_u64(), "{own}");
 }
