@@ -1,7 +1,7 @@
 // The data plane: an overview of all shards, and one page of chains from head to tail.
 
 import { h, show } from "./dom.js";
-import { UNKNOWN, bytes, count, duration } from "./format.js";
+import { UNKNOWN, bytes, count, duration, rate } from "./format.js";
 import { SYMBOLS, badge, paged, problemsFirst, symbol, table, toneOf } from "./widgets.js";
 
 /** @import { Chain, Learner, Member, State, Transfer } from "./types.js" */
@@ -77,6 +77,8 @@ function row(chain) {
   const key = (/** @type {string} */ text) => h("bdi", { title: text }, text);
   const [start, end] = [chain.start ? key(chain.start) : "−∞", chain.end ? key(chain.end) : "+∞"];
   const replicas = [...chain.members.map(member), ...chain.learners.map(learner)];
+  const { usage } = chain;
+  const [writes, reads] = [rate(usage?.writes ?? null), rate(usage?.reads ?? null)];
   return h(
     "tr",
     { "data-shard": chain.shard },
@@ -84,7 +86,9 @@ function row(chain) {
       "th",
       { scope: "row" },
       h("span", "shard", String(chain.shard)),
+      h("span", "size", usage ? bytes(usage.bytes) : UNKNOWN),
       h("span", "range note", "[", start, ", ", end, ")"),
+      h("span", "load note", `${writes} writes/s · ${reads} reads/s`),
     ),
     h("td", "number epoch", String(chain.epoch)),
     h("td", "wide", h("ol", "chain", replicas), chain.why && h("p", "reason", chain.why)),

@@ -73,6 +73,8 @@ export interface Chain {
   shard: number;
   start: string;
   end: string | null;
+  /** The size, and requests per second. Null until the head has measured them. */
+  usage: { bytes: number; writes: number; reads: number } | null;
   epoch: number;
   state: string;
   /** The records that the first responding member has and that are not committed. */

@@ -119,10 +119,14 @@ fn chain(chain: &ChainSummary) -> Value {
             "transfer": learner.catching_up.map(transfer),
         })
     });
+    let usage = chain
+        .usage()
+        .map(|it| json!({ "bytes": it.bytes, "writes": it.writes_per_s, "reads": it.reads_per_s }));
     json!({
         "shard": chain.shard,
         "start": key(&chain.start),
         "end": chain.end.as_deref().map(key),
+        "usage": usage,
         "epoch": chain.epoch,
         "state": chain.state.as_str(),
         "lag": first.map(|it| it.last_seq.saturating_sub(it.commit_seq)),

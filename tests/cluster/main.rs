@@ -53,6 +53,7 @@ mod scale;
 mod secure_dev;
 mod service_manager;
 mod sessions;
+mod shard_load;
 mod snapshot_store;
 mod startup;
 mod stock_grpc;

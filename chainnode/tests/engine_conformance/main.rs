@@ -2,6 +2,7 @@
 //!
 //! - `views`: snapshot isolation during concurrent writes;
 //! - `pages`: limits, directions and edge cases of range reads;
+//! - `sizes`: measurements and estimates of key ranges;
 //! - `expiry_index`: searches for expired rows;
 //! - `split`: the child's state, and the handover of expiry entries;
 //! - `crash`: recovery after a kill, and detection of corruption.
@@ -21,6 +22,7 @@ mod crash;
 mod expiry_index;
 mod fixtures;
 mod pages;
+mod sizes;
 mod split;
 mod views;
 
@@ -47,6 +49,7 @@ conforms! {
     expiry_index: stale_entries_are_removed_and_expired_rows_stay;
     pages: a_page_ends_at_its_limit_and_reports_more, empty_and_reversed_ranges_give_empty_pages, a_long_range_is_wiped_and_its_neighbours_stay,
         steps_over_deleted_keys_add_up_to_the_range;
+    sizes: a_small_range_is_measured_exactly, an_estimate_follows_writes_deletes_wipes_and_restarts;
     split: the_child_starts_with_the_progress_and_sessions_of_its_parent,
         each_half_finds_exactly_its_own_expired_keys,
         a_key_that_is_rewritten_with_the_same_deadline_still_expires,

@@ -55,6 +55,8 @@ fn the_console_shows_a_failover_and_goes_on_without_masters() {
     assert_eq!((before[0], before[2]), (head, tail));
     browser.wait_for_text("#chains .range", MARKUP);
     browser.wait_for_text("#nodes", "<b>z</b>");
+    cluster.run(&["put", "key", &"v".repeat(2048)]).ended(0);
+    browser.wait_for_text("[data-shard='2'] .size", "2.0 KiB");
     browser.screenshot("healthy");
 
     cluster.kill(tail);

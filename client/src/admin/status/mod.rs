@@ -117,6 +117,32 @@ pub struct ChainSummary {
     pub reason: String,
 }
 
+impl ChainSummary {
+    /// Returns the size on the largest member, the head's writes and the reads of all members.
+    ///
+    /// Returns `None` if the head is down or runs catena 0.2, and for up to two seconds after a
+    /// split or a change of head.
+    #[must_use]
+    pub fn usage(&self) -> Option<wire::ShardUsage> {
+        let mut members = self.members.iter().map(|member| {
+            let replica = member.replica.as_ref()?;
+            // A member that has not entered the epoch of a split still measures both halves.
+            replica.usage.filter(|_| {
+                replica
+                    .chain
+                    .as_ref()
+                    .is_some_and(|it| it.end_key == self.end)
+            })
+        });
+        let mut total = members.next()??;
+        for usage in members.flatten() {
+            total.bytes = total.bytes.max(usage.bytes);
+            total.reads_per_s = total.reads_per_s.saturating_add(usage.reads_per_s);
+        }
+        Some(total)
+    }
+}
+
 /// One member of a chain.
 #[derive(Clone, Debug)]
 #[non_exhaustive]

@@ -66,6 +66,10 @@ pub(crate) struct ChainLine<'a> {
     shard: u64,
     start: JsonBytes,
     end: Option<JsonBytes>,
+    /// The size and the request rates; null while they are unknown.
+    bytes: Option<u64>,
+    writes_per_s: Option<u64>,
+    reads_per_s: Option<u64>,
     epoch: u64,
     state: &'static str,
     members: Vec<MemberLine>,
@@ -172,10 +176,14 @@ impl<'a> From<&'a ChainSummary> for ChainLine<'a> {
             progress: learner.progress,
             catching_up: learner.catching_up.map(Into::into),
         });
+        let usage = chain.usage();
         Self {
             shard: chain.shard,
             start: JsonBytes::from(&chain.start[..]),
             end: chain.end.as_deref().map(JsonBytes::from),
+            bytes: usage.map(|it| it.bytes),
+            writes_per_s: usage.map(|it| it.writes_per_s),
+            reads_per_s: usage.map(|it| it.reads_per_s),
             epoch: chain.epoch,
             state: chain.state.as_str(),
             members: chain.members.iter().map(Into::into).collect(),

@@ -101,6 +101,9 @@ pub(crate) fn print_chains(chains: &[ChainSummary], output: &mut Output) -> Resu
     let headers = [
         "shard",
         "keys",
+        "size",
+        "writes/s",
+        "reads/s",
         "epoch",
         "state",
         "members, head first",
@@ -122,9 +125,13 @@ pub(super) fn chain_row(chain: &ChainSummary) -> Vec<String> {
     });
     let learners = chain.learners.iter().map(format_learner);
     let end = chain.end.as_deref().map_or_else(|| "end".into(), printable);
+    let usage = chain.usage();
     vec![
         chain.shard.to_string(),
         format!("[{}, {end})", printable(&chain.start)),
+        usage.map_or_else(|| "-".into(), |it| format_bytes(it.bytes)),
+        number_or_dash(usage.map(|it| it.writes_per_s)),
+        number_or_dash(usage.map(|it| it.reads_per_s)),
         chain.epoch.to_string(),
         chain.state.to_string(),
         members.collect::<Vec<_>>().join(" > "),

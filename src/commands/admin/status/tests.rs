@@ -52,6 +52,11 @@ fn status(edit: impl Fn(wire::NodeStatusResponse) -> Response) -> ClusterStatus 
             serving_reads: true,
             last_seq: 5,
             commit_seq: 5,
+            usage: Some(wire::ShardUsage {
+                bytes: node_id << 20,
+                writes_per_s: 40 / node_id,
+                reads_per_s: 100 * node_id,
+            }),
             ..Default::default()
         }],
         ..Default::default()
@@ -88,6 +93,7 @@ fn json_fields_are_stable() {
         json["chains"][0],
         json!({
             "shard": 1, "start": "", "end": null, "epoch": 2, "state": "healthy",
+            "bytes": 3 << 20, "writes_per_s": 40, "reads_per_s": 600,
             "members": [
                 {"node": 1, "role": "head", "in_sync": true, "last_seq": 5, "commit_seq": 5},
                 {"node": 2, "role": "middle", "in_sync": true, "last_seq": 5, "commit_seq": 5},
@@ -130,4 +136,19 @@ fn member_that_is_catching_up_shows_rate_and_remaining_time() {
         to_json(&status)["chains"][0]["members"][1]["catching_up"],
         json!({"bytes": 3 << 20, "all_bytes": 6 << 20, "bytes_per_s": 1 << 20, "left_ms": 2500})
     );
+}
+
+#[test]
+fn size_and_load_come_only_from_members_with_the_newest_range() {
+    let row = chain_row(&status(Ok).chains[0]).join("|");
+    assert!(row.contains("|3.0 MiB|40|600|"), "{row}");
+    let split_on_node_2 = status(|mut node| {
+        let chain = node.replicas[0].chain.as_mut().expect("a chain");
+        (chain.epoch, chain.end_key) = (3, Some("m".into()));
+        Ok(node)
+    });
+    let row = chain_row(&split_on_node_2.chains[0]).join("|");
+    assert!(row.contains("[, m)|-|-|-|"), "{row}");
+    let json = to_json(&split_on_node_2);
+    assert_eq!(json["chains"][0].get("bytes"), Some(&Value::Null));
 }
