@@ -4,10 +4,13 @@
 //! Only committed records are sent, so every member sends the same changes (L1, L2), and a watch
 //! can resume on another member strictly after its position. Call [`Watch::poll`] under the
 //! replica's lock, where it does little work, and [`Watch::consume`] outside it.
+//!
+//! The log of a shard that was split also has the changes of the keys that it gave up, until the
+//! split record. A watch of such keys ends at that record, with their position in the new shard.
 
 use std::time::Duration;
 
-use catena_proto::config::KeyRange;
+use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{Epoch, Seq, ShardId};
 use catena_proto::limits;
@@ -42,6 +45,8 @@ pub struct Watch {
     /// The commit point at the last poll. A watch that has reached it may pause.
     commit: Seq,
     coalesce_until: Mono,
+    /// The end that [`Watch::consume`] has reached, for the next poll to return.
+    end: Option<WatchEnd>,
 }
 
 /// The caller's next action after [`Watch::poll`].
@@ -111,6 +116,27 @@ pub enum WatchEnd {
     /// The log's files cannot be read. Another member may continue the watch.
     #[error("cannot read the log: {0}")]
     Unreadable(String),
+    /// A split has moved watched keys. All earlier changes have been returned, and the watch
+    /// continues after `at` in both shards.
+    #[error(
+        "a split at seq {at} has moved watched keys to shard {}; watch them there after that seq",
+        child.shard
+    )]
+    Split {
+        /// The position of the split record.
+        at: Seq,
+        /// The first config of the new shard.
+        child: Box<ChainConfig>,
+    },
+    /// Watched keys had already left the shard at the position.
+    #[error(
+        "the position is after a split that moved watched keys, and has no position in their \
+         shard; start a new watch and read the keys again"
+    )]
+    Uncovered,
+    /// A watch that starts from now has keys that have left the shard. It must be routed again.
+    #[error("a split has moved watched keys to another shard; refresh the routes")]
+    Misrouted,
 }
 
 impl Watch {
@@ -126,11 +152,15 @@ impl Watch {
             sent_at: None,
             commit: Seq::ZERO,
             coalesce_until: Mono::ZERO,
+            end: None,
         }
     }
 
     /// Returns the next action, based on the replica's current state.
     pub fn poll(&mut self, replica: &Replica, now: Mono) -> WatchStep {
+        if let Some(end) = &self.end {
+            return WatchStep::End(end.clone());
+        }
         let view = replica.read_view();
         if !view.whole {
             return WatchStep::End(WatchEnd::NotWhole);
@@ -140,6 +170,12 @@ impl Watch {
             self.fresh_at = Some(now);
         } else if self.is_stale_too_long(now) {
             return WatchStep::End(WatchEnd::Behind);
+        }
+        let has_moved_keys = replica
+            .data_range()
+            .is_some_and(|it| self.extends_past(&it));
+        if has_moved_keys && self.at.is_none() {
+            return WatchStep::End(WatchEnd::Misrouted);
         }
         let recovered = replica.chain().map_or(Epoch::ZERO, |c| c.recovered);
         let at = self.at.get_or_insert(WatchPosition {
@@ -177,6 +213,14 @@ impl Watch {
         if at.seq < oldest {
             return WatchStep::End(WatchEnd::Compacted { oldest });
         }
+        if has_moved_keys {
+            // Without a lease, the commit point may still be before the split record.
+            if fresh && at.seq == commit {
+                return WatchStep::End(WatchEnd::Uncovered);
+            }
+            // The first mark would confirm a position that may turn out to be invalid.
+            self.sent_at.get_or_insert(now);
+        }
         let mark_at = self
             .sent_at
             .map_or(now, |t| t.plus(limits::WATCH_PROGRESS_INTERVAL));
@@ -206,6 +250,16 @@ impl Watch {
         })
     }
 
+    /// Returns true if the watch has keys at or after the end of `range`.
+    fn extends_past(&self, range: &KeyRange) -> bool {
+        range.end.as_ref().is_some_and(|end| self.reaches(end))
+    }
+
+    /// Returns true if the watch has keys at or after `key`.
+    fn reaches(&self, key: &[u8]) -> bool {
+        self.range.end.as_ref().is_none_or(|end| key < &end[..])
+    }
+
     /// Returns true if the replica has been out of date for too long, or since the watch began.
     /// Another member is then the better choice.
     fn is_stale_too_long(&self, now: Mono) -> bool {
@@ -230,6 +284,16 @@ impl Watch {
             if group.first != at.seq.next() {
                 let why = format!("record {} does not follow {}", group.first, at.seq);
                 return Err(unreadable(why));
+            }
+            if let Some(child) = group.split().filter(|it| self.reaches(&it.range.start)) {
+                self.end = Some(match self.extends_past(&child.range) {
+                    true => WatchEnd::Uncovered,
+                    false => WatchEnd::Split {
+                        at: group.first,
+                        child: Box::new(child),
+                    },
+                });
+                break;
             }
             for (seq, record) in records {
                 let (more, weight) = self.changes(seq, record);
@@ -318,13 +382,26 @@ impl WatchEnd {
         let reason = match self {
             Self::NotWhole | Self::Behind | Self::Unreadable(_) => Reason::NotReady,
             Self::Compacted { .. } | Self::Damaged { .. } => Reason::Compacted,
-            Self::Beyond { .. } | Self::TakenBack { .. } => Reason::OutOfRange,
+            Self::Beyond { .. } | Self::TakenBack { .. } | Self::Split { .. } | Self::Uncovered => {
+                Reason::OutOfRange
+            }
+            Self::Misrouted => Reason::WrongChain,
         };
         let error = Refusal::new(reason, format!("shard {shard}: {self}"));
         let oldest = match self {
             Self::Compacted { oldest } => *oldest,
             // The position of the next intact record is unknown.
             Self::Damaged { .. } => commit,
+            Self::Split { at, child } => {
+                let position = WatchPosition {
+                    shard: child.shard,
+                    seq: *at,
+                    recovered: Some(child.recovered),
+                };
+                return error
+                    .position(position)
+                    .route((**child).clone(), Vec::new());
+            }
             _ => return error,
         };
         error.position(WatchPosition {
@@ -338,7 +415,8 @@ impl WatchEnd {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use catena_proto::ids::{Incarnation, LogTime, Origin};
+    use catena_proto::config::{ChainPhase, Member};
+    use catena_proto::ids::{DiskId, Incarnation, LogTime, NodeId, Origin};
     use catena_proto::op::Outcome;
     use catena_proto::record::{Effect, GroupBuilder, SessionChange};
 
@@ -436,6 +514,46 @@ mod tests {
             .map(|batch| (batch.position.seq.get(), batch.changes.len()))
             .collect();
         assert_eq!(events, [(1, 1), (2, 3), (4, 2)]);
+    }
+
+    #[test]
+    fn a_watch_ends_at_the_split_record_that_moves_its_keys() {
+        let consume = |start: &'static str, end: Option<&'static str>| {
+            let child = ChainConfig {
+                shard: ShardId::new(2),
+                epoch: Epoch::new(2),
+                range: KeyRange {
+                    start: start.into(),
+                    end: end.map(Bytes::from),
+                },
+                phase: ChainPhase::Serving,
+                recovered: Epoch::ZERO,
+                members: vec![Member {
+                    node: NodeId::new(1),
+                    disk: DiskId::new(1),
+                    joined_epoch: Epoch::new(1),
+                }],
+            };
+            let (before, after) = (group(5, &[(&["b9"], 1)]), group(7, &[(&["b1"], 1)]));
+            let split =
+                GroupBuilder::new(before.origin, Seq::new(6)).split(&child, LogTime::new(1));
+            let mut watch = watch(4);
+            let batches = watch.consume(&[before, split, after], NOW);
+            let batches = batches.expect("the records are the next ones");
+            (batches[0].position, watch.end, Box::new(child))
+        };
+        for start in ["a", "b5"] {
+            let (reached, end, child) = consume(start, None);
+            let at = Seq::new(6);
+            assert_eq!(
+                (reached, end),
+                (position(5), Some(WatchEnd::Split { at, child }))
+            );
+        }
+        let (reached, end, _) = consume("c", None);
+        assert_eq!((reached, end), (position(7), None));
+        let (_, end, _) = consume("b5", Some("b7"));
+        assert_eq!(end, Some(WatchEnd::Uncovered));
     }
 
     #[test]

@@ -51,6 +51,13 @@ pub(crate) fn state_after(replica: &Replica, key: &[u8], waited_for: Option<Seq>
     }
 }
 
+/// Returns true if the replica's config in force includes `key` (rule P2). Call it under the lock
+/// that yields the read's view: the engine also has the keys of other shards.
+pub(crate) fn holds(replica: &Replica, key: &[u8]) -> bool {
+    // A replica without a config admits no read.
+    replica.chain().is_none_or(|it| it.range.contains(key))
+}
+
 impl ReadPath {
     /// Hints to the engine that these keys are about to be read.
     pub(crate) fn prefetch(&self, keys: &[&[u8]]) {
@@ -139,8 +146,10 @@ impl ReadPath {
     ) -> Result<(Lookup, ReadView), Refusal> {
         let (view, state) = {
             let replica = shard.replica.read();
-            (replica.read_view(), state_after(&replica, key, waited_for))
+            let state = holds(&replica, key).then(|| state_after(&replica, key, waited_for));
+            (replica.read_view(), state)
         };
+        let state = state.ok_or_else(|| self.refusals.wrong_shard(shard.id, key))?;
         self.admit(shard, &view)?;
         let lookup = self.lookup(key, state, &view, source)?;
         if matches!(lookup, Lookup::Found(_)) {
@@ -244,8 +253,10 @@ impl ReadPath {
     ) -> Result<Option<(Option<Row>, Freshness)>, Refusal> {
         let (view, state) = {
             let replica = shard.replica.read();
-            (replica.read_view(), replica.committed_state(key))
+            let state = holds(&replica, key).then(|| replica.committed_state(key));
+            (replica.read_view(), state)
         };
+        let state = state.ok_or_else(|| self.refusals.wrong_shard(shard.id, key))?;
         let mut freshness = self.admit_stale(shard, &view, bound)?;
         let row = match self.lookup(key, state, &view, source)? {
             Lookup::Found(row) => row,
@@ -253,15 +264,16 @@ impl ReadPath {
             Lookup::Wait(_) => None,
             Lookup::Miss => return Ok(None),
         };
-        if source == Source::Disk {
-            // The state may have been wiped while the read waited for the disk.
+        // The engine may have advanced since the view was taken.
+        let version = row.as_ref().map_or(Seq::ZERO, |row| row.version);
+        if source == Source::Disk || version > view.commit {
+            // The state may have been wiped while the read waited for the disk, and a newer version
+            // may be a position in a shard that has been split off.
             self.check_still_synced(shard, &view)?;
         }
         self.metrics.reads.inc();
         shard.meter.on_read(key);
         self.record_served(source, 1);
-        // The engine may have advanced since the view was taken.
-        let version = row.as_ref().map_or(Seq::ZERO, |row| row.version);
         freshness.applied = freshness.applied.max(version);
         Ok(Some((row, freshness)))
     }
@@ -303,7 +315,11 @@ impl ReadPath {
                 "the replica is at seq {}, but the client has seen {}; try another member",
                 view.commit, bound.seen
             );
-            return Err(Refusal::new(Reason::TooStale, why));
+            // A client that has missed a split sends its position in the parent.
+            let parent = self.topology.parent(shard.id);
+            let route = parent.and_then(|_| self.topology.chain(shard.id));
+            let refusal = Refusal::new(Reason::TooStale, why);
+            return Err(self.topology.with_chain(route, refusal));
         }
         Ok(Freshness {
             applied: view.commit,

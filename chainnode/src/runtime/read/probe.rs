@@ -60,7 +60,9 @@ async fn probe(reads: Arc<ReadPath>, id: ShardId) {
         return;
     };
     let start = shard.replica.read().chain().map(|c| c.range.start.clone());
-    let key = key_after(&start.unwrap_or_default());
+    // The start is the only key that every range contains, but no key is empty.
+    let start = start.filter(|start| !start.is_empty());
+    let key = start.unwrap_or_else(|| key_after(b""));
     // `timed_get` records both success and failure.
     let _ = reads
         .timed_get(&shard, &key, began.plus(PROBE_TIMEOUT))

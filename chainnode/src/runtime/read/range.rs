@@ -9,9 +9,11 @@ use catena_proto::errors::{Reason, Refusal};
 use catena_proto::time::Mono;
 
 use super::ReadPath;
-use super::point::missing_base;
+use super::point::{holds, missing_base};
 use crate::engine::View;
-use crate::replica::{KeyState, PageLimit, ReadPage, ReadView, merge_through, rows_to_read};
+use crate::replica::{
+    KeyState, PageLimit, ReadPage, ReadView, Replica, merge_through, rows_to_read,
+};
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::TIMEOUT_DEFAULT;
 use crate::runtime::state::topology::Shard;
@@ -32,7 +34,20 @@ struct Snapshot<'a> {
     engine: Box<dyn View + 'a>,
 }
 
+/// Returns the first key of `range` that the replica's config in force excludes (rule P2).
+fn first_outside(replica: &Replica, range: &KeyRange) -> Option<Bytes> {
+    if !range.is_empty() && !holds(replica, &range.start) {
+        return Some(range.start.clone());
+    }
+    let end = replica.chain()?.range.end.as_ref();
+    end.filter(|end| range.contains(end)).cloned()
+}
+
 impl ReadPath {
+    fn check_inside(&self, shard: &Shard, outside: Option<Bytes>) -> Result<(), Refusal> {
+        outside.map_or(Ok(()), |key| Err(self.refusals.wrong_shard(shard.id, &key)))
+    }
+
     /// Waits until the records that are pending in a range now are committed, and for nothing
     /// newer. Returns the view that admitted the read.
     pub(crate) async fn wait_for_pending(
@@ -42,10 +57,12 @@ impl ReadPath {
         deadline: Mono,
     ) -> Result<ReadView, Refusal> {
         loop {
-            let (view, wait) = {
+            let (view, outside, wait) = {
                 let replica = shard.replica.read();
-                (replica.read_view(), replica.range_wait(range))
+                let outside = first_outside(&replica, range);
+                (replica.read_view(), outside, replica.range_wait(range))
             };
+            self.check_inside(shard, outside)?;
             self.admit(shard, &view)?;
             let Some(seq) = wait else { return Ok(view) };
             if self.wait_for_commit(shard, view, seq, deadline).await? {
@@ -61,7 +78,12 @@ impl ReadPath {
     /// still reach back to it afterwards.
     fn snapshot(&self, shard: &Shard, range: &KeyRange) -> Result<Snapshot<'_>, Refusal> {
         for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
-            let before = shard.replica.read().read_view();
+            let (before, outside) = {
+                let replica = shard.replica.read();
+                (replica.read_view(), first_outside(&replica, range))
+            };
+            // The range changes only with the epoch, which is checked again below.
+            self.check_inside(shard, outside)?;
             let engine = self
                 .storage
                 .engine

@@ -3,10 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+use bytes::Bytes;
 use catena_proto::call::{
-    BatchCall, CloseSessionCall, GetCall, GetResponse, OpenSessionCall, ScanCall, WriteCall,
+    BatchCall, CloseSessionCall, GetCall, GetResponse, Header, OpenSessionCall, RoutesCall,
+    RoutesPage, ScanCall, WriteCall,
 };
+use catena_proto::config::ChainConfig;
 use catena_proto::conversion::write::UnaryWrite;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::NodeId;
@@ -22,6 +26,9 @@ use super::requester::Requester;
 use super::scans::send_page;
 use crate::runtime::base::grpc;
 use crate::runtime::state::topology::Topology;
+
+/// Timeout of a request for a peer's routes, after which the next peer is asked.
+const ROUTES_TIMEOUT: Duration = Duration::from_millis(500);
 
 type Client = wire::kv_client::KvClient<Channel>;
 
@@ -195,15 +202,16 @@ impl Forwarder {
             })
     }
 
-    /// Relays the pages of a scan on another node. Returns the number of rows, or `None` if the
-    /// client has disconnected.
+    /// Relays the pages of a scan on another node, and shows each to `on_page`. Returns false if
+    /// the client has disconnected.
     pub(crate) async fn scan(
         &self,
         to: NodeId,
         mut call: ScanCall,
         by: &Requester,
         pages: &mpsc::Sender<wire::ScanResponse>,
-    ) -> Result<Option<u64>, Status> {
+        mut on_page: impl FnMut(&wire::ScanResponse),
+    ) -> Result<bool, Status> {
         let mut client = self.client(to)?;
         call.header.forwarded = true;
         let mut stream = client
@@ -211,30 +219,58 @@ impl Forwarder {
             .await
             .map_err(|status| self.relay_access_error(to, status))?
             .into_inner();
-        let mut sent = 0;
         let relayed = |status| self.relay_access_error(to, status);
         while let Some(page) = stream.message().await.map_err(relayed)? {
-            sent += page.rows.len() as u64;
+            on_page(&page);
             if !send_page(pages, page)
                 .await
                 .map_err(|why| why.to_status())?
             {
-                return Ok(None);
+                return Ok(false);
             }
         }
-        Ok(Some(sent))
+        Ok(true)
     }
 
+    /// Returns the first chains from `start` that another node knows; none if the request fails.
+    pub(crate) async fn routes(
+        &self,
+        to: NodeId,
+        start: &Bytes,
+        by: &Requester,
+    ) -> Vec<ChainConfig> {
+        let call = RoutesCall {
+            header: Header::default(),
+            start: start.clone(),
+            chains_max: None,
+        };
+        let mut request = by.forwarded(call.into());
+        request.set_timeout(ROUTES_TIMEOUT);
+        let fetch = async {
+            let response = self.client(to).ok()?.routes(request).await.ok()?;
+            let page = RoutesPage::try_from(response.into_inner()).ok()?;
+            (page.cluster == self.topology.config().cluster).then_some(page.chains)
+        };
+        let chains = tokio::time::timeout(ROUTES_TIMEOUT, fetch).await;
+        chains.ok().flatten().unwrap_or_default()
+    }
+
+    /// Opens a session at the head. With `key`, the head selects the shard.
     pub(crate) async fn open_session(
         &self,
         to: NodeId,
         mut call: OpenSessionCall,
+        key: Option<&Bytes>,
         by: &Requester,
     ) -> Result<wire::OpenSessionResponse, Status> {
         let mut client = self.client(to)?;
         call.header.forwarded = true;
+        let mut request = wire::OpenSessionRequest::from(call);
+        if let Some(key) = key {
+            (request.key, request.shard_id) = (key.clone(), 0);
+        }
         Ok(client
-            .open_session(by.forwarded(call.into()))
+            .open_session(by.forwarded(request))
             .await
             .map_err(|status| self.relay_access_error(to, status))?
             .into_inner())

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use catena_proto::access::Action;
 use catena_proto::call::{
-    BatchCall, DeleteRangeCall, Freshness, GetCall, GetResponse, Header, RoutesCall, RoutesPage,
-    ScanCall, WriteCall, WriteResponse,
+    BatchCall, DeleteRangeCall, Freshness, GetCall, GetResponse, RoutesCall, RoutesPage, ScanCall,
+    WriteCall, WriteResponse,
 };
-use catena_proto::config::ChainConfig;
+use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::conversion::ParseError;
 use catena_proto::conversion::kv::get_calls;
 use catena_proto::conversion::write::WriteOrBatch;
@@ -20,12 +20,13 @@ use catena_proto::level::Level;
 use catena_proto::op::{Command, Found, Outcome, RequestId};
 use catena_proto::watch::WatchCall;
 use catena_proto::{limits, wire};
-use catena_security::{AuthMode, Caller};
+use catena_security::AuthMode;
 use futures::StreamExt;
 use tonic::{Request, Response, Status};
 
 use super::ServerContext;
 use super::forward::Forwarder;
+use super::measured::is_forwarded;
 use super::requester::Requester;
 use super::response_size::{element_bytes, split_watch};
 use super::watch::WatchStream;
@@ -72,11 +73,10 @@ impl KvService {
     }
 
     pub(super) fn chain_of_shard(&self, shard: ShardId) -> Result<ChainConfig, Status> {
-        let Some(chain) = self.ctx.topology.config().chains.get(&shard).cloned() else {
+        self.ctx.topology.chain(shard).ok_or_else(|| {
             let why = format!("there is no shard {shard}: send a `shard_id` that `Routes` lists");
-            return Err(Refusal::new(Reason::WrongChain, why).to_status());
-        };
-        Ok(self.ctx.topology.newest_chain(chain))
+            Refusal::new(Reason::WrongChain, why).to_status()
+        })
     }
 
     /// Submits a write to the driver and waits for its outcome.
@@ -146,12 +146,6 @@ impl KvService {
             .for_client(shard, &ReplicaRefusal::Overloaded { shard }))
     }
 
-    /// Routes a write of `key`: `Ok(shard)` if this node is the head, `Err(head)` to forward it.
-    fn route_write(&self, header: Header, key: &[u8]) -> Result<Result<ShardId, NodeId>, Status> {
-        self.check(header.cluster)?;
-        self.route_to_head(&self.chain_of(key)?, header.forwarded)
-    }
-
     /// Returns `Ok(shard)` if this node is the chain's head, or `Err(head)` if the request may
     /// still be forwarded.
     pub(super) fn route_to_head(
@@ -167,7 +161,18 @@ impl KvService {
     }
 
     async fn write(&self, call: WriteCall, by: &Requester) -> Result<wire::WriteResponse, Status> {
-        match self.route_write(call.header, &call.key)? {
+        self.check(call.header.cluster)?;
+        let attempt = |chain| self.write_in(chain, call.clone(), by);
+        self.routed(&call.key, by, attempt).await
+    }
+
+    async fn write_in(
+        &self,
+        chain: ChainConfig,
+        call: WriteCall,
+        by: &Requester,
+    ) -> Result<wire::WriteResponse, Status> {
+        match self.route_to_head(&chain, call.header.forwarded)? {
             Ok(shard) => {
                 let WriteCall { key, op, .. } = call;
                 let command = Command::Write { key, op };
@@ -182,8 +187,19 @@ impl KvService {
         call: BatchCall,
         by: &Requester,
     ) -> Result<wire::WriteResponse, Status> {
+        self.check(call.header.cluster)?;
         let first = call.batch.first_key().cloned().unwrap_or_default();
-        match self.route_write(call.header, &first)? {
+        let attempt = |chain| self.write_batch_in(chain, call.clone(), by);
+        self.routed(&first, by, attempt).await
+    }
+
+    async fn write_batch_in(
+        &self,
+        chain: ChainConfig,
+        call: BatchCall,
+        by: &Requester,
+    ) -> Result<wire::WriteResponse, Status> {
+        match self.route_to_head(&chain, call.header.forwarded)? {
             Ok(shard) => {
                 let command = Command::Batch(call.batch);
                 self.decide(shard, call.request, command, by).await
@@ -232,7 +248,7 @@ impl KvService {
         let by = &Requester::of(&request);
         let call = WriteOrBatch::try_from(request.into_inner()).map_err(invalid)?;
         by.authorize_write(&call)?;
-        self.check_session_shard(session, &call)?;
+        self.check_session_shard(session, &call, by).await?;
         let response = match call {
             WriteOrBatch::Write(call) => self.write(call, by).await,
             WriteOrBatch::Batch(call) => self.write_batch(call, by).await,
@@ -260,7 +276,16 @@ impl KvService {
 
     async fn get_one(&self, call: GetCall, by: &Requester) -> Result<GetResponse, Status> {
         self.check(call.header.cluster)?;
-        let chain = self.chain_of(&call.key)?;
+        let attempt = |chain| self.get_in(chain, call.clone(), by);
+        self.routed(&call.key, by, attempt).await
+    }
+
+    async fn get_in(
+        &self,
+        chain: ChainConfig,
+        call: GetCall,
+        by: &Requester,
+    ) -> Result<GetResponse, Status> {
         let refused = match self.local(&chain) {
             None => self.ctx.refusals.wrong_chain(chain.shard),
             Some(shard) => {
@@ -451,12 +476,13 @@ impl wire::kv_server::Kv for KvService {
         &self,
         request: Request<wire::WatchRequest>,
     ) -> Result<Response<WatchStream>, Status> {
-        let caller = Caller::of(&request);
+        let by = Requester::of(&request);
+        let is_relayed = is_forwarded(request.metadata());
         let allow_partial = request.get_ref().allow_partial;
         let call = WatchCall::try_from(request.into_inner()).map_err(invalid)?;
-        caller.authorize(Action::Watch(&call.range))?;
+        by.caller.authorize(Action::Watch(&call.range))?;
         self.check(call.header.cluster)?;
-        let messages = self.begin_watch(call, caller)?;
+        let messages = self.begin_watch(call, by, is_relayed).await?;
         Ok(Response::new(split_watch(messages, allow_partial)))
     }
 
@@ -484,20 +510,14 @@ impl wire::kv_server::Kv for KvService {
     ) -> Result<Response<wire::RoutesResponse>, Status> {
         let call = RoutesCall::try_from(request.into_inner()).map_err(invalid)?;
         self.check(call.header.cluster)?;
-        let config = self.ctx.topology.config();
-        let mut chains: Vec<&ChainConfig> = config
-            .chains
-            .values()
-            .filter(|c| c.range.end.as_ref().is_none_or(|end| *end > call.start))
-            .collect();
-        chains.sort_by(|a, b| a.range.start.cmp(&b.range.start));
         let most = call.chains_max.unwrap_or(ROUTES_MAX).clamp(1, ROUTES_MAX);
+        let (start, end) = (call.start, None);
+        let range = KeyRange { start, end };
+        // The first chain may end before the range, and one more starts the next page.
+        let mut chains = self.ctx.topology.chains_in(&range, most + 2);
+        chains.retain(|chain| chain.range.overlap(&range).is_some());
         let next: Option<Bytes> = chains.get(most).map(|c| c.range.start.clone());
         chains.truncate(most);
-        let chains: Vec<ChainConfig> = chains
-            .into_iter()
-            .map(|c| self.ctx.topology.newest_chain(c.clone()))
-            .collect();
         let mut nodes: Vec<_> = chains
             .iter()
             .flat_map(|c| self.ctx.topology.nodes_of(c))

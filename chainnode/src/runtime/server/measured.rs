@@ -30,6 +30,11 @@ pub(super) fn mark_forwarded(metadata: &mut MetadataMap) {
     metadata.insert(FORWARDED, MetadataValue::from_static("1"));
 }
 
+/// Returns true if another node has forwarded the call.
+pub(super) fn is_forwarded(metadata: &MetadataMap) -> bool {
+    metadata.contains_key(FORWARDED)
+}
+
 fn op_of(path: &str) -> Option<Op> {
     Some(match path.rsplit_once('/')?.1 {
         "Get" => Op::Get,

@@ -12,6 +12,7 @@ pub(crate) mod listener;
 pub(crate) mod measured;
 pub(crate) mod pipe;
 mod requester;
+mod reroute;
 mod response_size;
 mod restore;
 pub(crate) mod scans;

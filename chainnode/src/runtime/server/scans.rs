@@ -23,6 +23,7 @@ use tonic::Status;
 
 use super::kv::KvService;
 use super::requester::Requester;
+use super::reroute::SplitWait;
 use crate::engine::PageLimit;
 use crate::replica::ReadPage;
 use crate::runtime::base::limits::SCAN_PAGES_MAX;
@@ -117,19 +118,42 @@ impl ShardScan {
             page.into()
         });
         self.fresh &= message.is_none();
-        let more = match page.resume.filter(|_| self.rows > 0) {
-            Some(last) if call.reverse => {
-                self.range.end = Some(last);
-                true
-            }
-            Some(last) => {
-                self.range.start = key_after(&last);
-                true
-            }
-            None => false,
-        };
-        (message, more)
+        let resume = page.resume.filter(|_| self.rows > 0);
+        if let Some(last) = &resume {
+            self.resume_after(last, call.reverse);
+        }
+        (message, resume.is_some())
     }
+
+    /// Advances past a page that another node has read.
+    fn take_relayed(&mut self, page: &wire::ScanResponse, reverse: bool) {
+        self.rows = self.rows.saturating_sub(page.rows.len() as u64);
+        if let Some(last) = page.rows.last() {
+            self.fresh = false;
+            // A copy, so that the key does not keep its page in memory.
+            self.resume_after(&Bytes::copy_from_slice(&last.key), reverse);
+        }
+    }
+
+    fn resume_after(&mut self, last: &Bytes, reverse: bool) {
+        match reverse {
+            true => self.range.end = Some(last.clone()),
+            false => self.range.start = key_after(last),
+        }
+    }
+
+    /// Returns true if another replica can continue, which it cannot in the middle of a snapshot.
+    const fn can_resume(&self, call: &ScanCall) -> bool {
+        self.fresh || !call.one_moment
+    }
+}
+
+/// The end of the scan of one chain.
+enum ChainEnd {
+    Complete,
+    /// A split has interrupted the scan, and its remainder must be routed again.
+    Split,
+    Disconnected,
 }
 
 /// Returns true if a node of release 0.1 supports all options of `call`. It would silently ignore
@@ -278,15 +302,18 @@ impl KvService {
         by: Requester,
         pages: PageSender,
     ) -> Result<(), Status> {
-        let chains = self.ctx.topology.chains_covering(&call.range);
-        let mut chains = chains.map_err(|refusal| refusal.to_status())?;
-        if call.reverse {
-            chains.reverse();
-        }
-        let level = self.ctx.topology.config().level;
         let mut left = call.limit.unwrap_or(u64::MAX);
-        for chain in chains {
-            let Some(range) = chain.range.overlap(&call.range).filter(|_| left > 0) else {
+        // The remaining ranges, the next one last, each with its chain once it is routed.
+        let mut ranges = vec![(None, call.range.clone())];
+        let mut wait = SplitWait::default();
+        while let Some((chain, range)) = ranges.pop().filter(|_| left > 0) {
+            let Some(chain) = chain else {
+                let parts = self.subranges(&range, &by).await?.into_iter();
+                let parts = parts.map(|part| (Some(part.chain), part.range));
+                match call.reverse {
+                    true => ranges.extend(parts),
+                    false => ranges.extend(parts.rev()),
+                }
                 continue;
             };
             let mut rest = ShardScan {
@@ -294,38 +321,68 @@ impl KvService {
                 rows: left,
                 fresh: true,
             };
-            let here = self.scan_chain(&call, &chain, &mut rest, by.deadline, &pages);
-            let here = here.await;
-            left = rest.rows;
-            // Another member can resume where this one stopped, but not in the middle of a
-            // snapshot.
-            let may_forward = !call.header.forwarded
-                && (rest.fresh || !call.one_moment)
-                && (level >= Level::RELEASE_0_2 || is_supported_by_0_1(&call));
-            let forward_to = match &here {
-                Err(why) if why.reason != Reason::TooSlow && may_forward => {
-                    self.read_fallback(&chain)
-                }
-                _ => None,
-            };
-            let has_client = match forward_to {
-                None => here.map_err(|refusal| refusal.to_status())?,
-                Some(node) => {
-                    let remainder = ScanCall {
-                        range: rest.range,
-                        limit: Some(left),
-                        ..call.clone()
-                    };
-                    let sent = self.forwarder.scan(node, remainder, &by, &pages).await?;
-                    left = left.saturating_sub(sent.unwrap_or(0));
-                    sent.is_some()
-                }
-            };
-            if !has_client {
-                return Ok(());
+            let end = self.scan_anywhere(&call, &chain, &mut rest, &mut wait, &by, &pages);
+            match end.await? {
+                ChainEnd::Complete => wait = SplitWait::default(),
+                ChainEnd::Split => ranges.push((None, rest.range)),
+                ChainEnd::Disconnected => return Ok(()),
             }
+            left = rest.rows;
         }
         Ok(())
+    }
+
+    /// Scans one chain, locally or else at another member.
+    async fn scan_anywhere(
+        &self,
+        call: &ScanCall,
+        chain: &ChainConfig,
+        rest: &mut ShardScan,
+        wait: &mut SplitWait,
+        by: &Requester,
+        pages: &PageSender,
+    ) -> Result<ChainEnd, Status> {
+        let mut peer = None;
+        loop {
+            let before = rest.rows;
+            let scanned = match peer {
+                None => {
+                    let here = self.scan_chain(call, chain, rest, by.deadline, pages);
+                    here.await.map_err(|refusal| refusal.to_status())
+                }
+                Some(node) => {
+                    let remainder = ScanCall {
+                        range: rest.range.clone(),
+                        limit: Some(rest.rows),
+                        ..call.clone()
+                    };
+                    let on_page = |page: &wire::ScanResponse| rest.take_relayed(page, call.reverse);
+                    let there = self.forwarder.scan(node, remainder, by, pages, on_page);
+                    there.await
+                }
+            };
+            let status = match scanned {
+                Ok(true) => return Ok(ChainEnd::Complete),
+                Ok(false) => return Ok(ChainEnd::Disconnected),
+                Err(status) if rest.can_resume(call) => status,
+                Err(status) => return Err(status),
+            };
+            if rest.rows < before {
+                *wait = SplitWait::default();
+            }
+            let (tried, refusal) = (Some(chain.shard), Refusal::from_status(&status));
+            let is_member = peer.is_some() || chain.position(self.ctx.identity.node).is_some();
+            if is_member && (self.wait_for_split(wait, tried, &rest.range, &refusal, by)).await {
+                return Ok(ChainEnd::Split);
+            }
+            let level = self.ctx.topology.config().level;
+            let may_forward = peer.is_none()
+                && !call.header.forwarded
+                && refusal.reason != Reason::TooSlow
+                && (level >= Level::RELEASE_0_2 || is_supported_by_0_1(call));
+            let fallback = self.read_fallback(chain).filter(|_| may_forward);
+            peer = Some(fallback.ok_or(status)?);
+        }
     }
 
     /// Deletes the first keys of a range by scanning it and writing one batch for each page.
@@ -355,8 +412,9 @@ impl KvService {
         let mut last = None;
         while let Some(page) = found.next().await {
             let page = page.map_err(|why| after_deleting(deleted, why))?;
-            // A page never spans shards.
-            for rows in page.rows.chunks(limits::BATCH_OPS_MAX) {
+            // A page lies in one shard, unless that has been split since it was read.
+            let mut batches: Vec<_> = page.rows.chunks(limits::BATCH_OPS_MAX).rev().collect();
+            while let Some(rows) = batches.pop() {
                 let changes = rows.iter().map(|row| Change {
                     key: row.key.clone(),
                     op: ChangeOp::Delete,
@@ -372,6 +430,13 @@ impl KvService {
                     batch,
                 };
                 let written = self.write_batch(removal, by).await;
+                let is_split =
+                    |why: &Status| Refusal::from_status(why).reason == Reason::CrossShard;
+                if rows.len() > 1 && written.as_ref().is_err_and(is_split) {
+                    let (first, second) = rows.split_at(rows.len() / 2);
+                    batches.extend([second, first]);
+                    continue;
+                }
                 written.map_err(|why| after_deleting(deleted, why))?;
                 deleted += rows.len() as u64;
                 last = rows.last().map(|row| row.key.clone());

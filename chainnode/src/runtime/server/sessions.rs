@@ -1,11 +1,14 @@
 //! Sessions of the unary service: opening and closing them, and keeping a write in its session's
 //! shard. The replica owns the session table and recognizes retries.
 
+use bytes::Bytes;
 use catena_proto::access::Action;
-use catena_proto::call::{CloseSessionCall, OpenSessionCall};
+use catena_proto::call::{CloseSessionCall, Header, OpenSessionCall};
+use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::conversion::kv::session_key;
 use catena_proto::conversion::write::WriteOrBatch;
 use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::level::Level;
 use catena_proto::op::{Command, Outcome};
 use catena_proto::wire;
 use tonic::Status;
@@ -13,6 +16,7 @@ use tonic::Status;
 use super::kv::{KvService, invalid};
 use super::requester::Requester;
 use crate::runtime::base::clock;
+use crate::runtime::state::routes::only;
 
 /// The highest first request number of a session. Two clients that hold one session ID after a
 /// recovery are unlikely to use the same numbers, and a JavaScript number holds them exactly.
@@ -26,28 +30,22 @@ impl KvService {
         by: &Requester,
     ) -> Result<wire::OpenSessionResponse, Status> {
         let key = session_key(&request).map_err(invalid)?;
-        let mut call = OpenSessionCall::try_from(request).map_err(invalid)?;
+        let call = OpenSessionCall::try_from(request).map_err(invalid)?;
         self.check(call.header.cluster)?;
-        let command = Command::OpenSession;
-        by.caller.authorize(Action::Command(&command))?;
-        if let Some(key) = key {
-            call.shard = self.chain_of(&key)?.shard;
-        }
-        let done = self.execute_if_head(call.shard, call.header.forwarded, command, by);
-        let session_id = match done.await? {
-            Ok(Outcome::SessionOpened { session }) => session.get(),
-            Ok(_) => {
-                let why = "opening a session returned an unexpected outcome";
-                return Err(Status::internal(why));
+        by.caller
+            .authorize(Action::Command(&Command::OpenSession))?;
+        let header = call.header;
+        let (shard_id, session_id) = match &key {
+            Some(key) => {
+                let attempt = |chain| self.open_in(chain, header, Some(key), by);
+                self.routed(key, by, attempt).await?
             }
-            Err(head) => {
-                self.forwarder
-                    .open_session(head, call, by)
-                    .await?
-                    .session_id
+            None => {
+                let start = self.named_chain(call.shard, by).await?.range.start;
+                let attempt = |chain| self.open_in(chain, header, None, by);
+                self.routed(&start, by, attempt).await?
             }
         };
-        let shard_id = call.shard.get();
         let first = wire::SessionRef {
             session_id,
             slot: 0,
@@ -75,31 +73,72 @@ impl KvService {
             let why = "`shard_id` is invalid: it is 0; send the one that `OpenSession` returned";
             return Err(invalid(why));
         }
-        let done = self.execute_if_head(call.shard, call.header.forwarded, command, by);
+        let chain = self.named_chain(call.shard, by).await?;
+        let done = self.execute_if_head(&chain, call.header.forwarded, command, by);
         match done.await? {
             Ok(_) => Ok(wire::CloseSessionResponse {}),
             Err(head) => self.forwarder.close_session(head, call, by).await,
         }
     }
 
+    async fn named_chain(&self, shard: ShardId, by: &Requester) -> Result<ChainConfig, Status> {
+        let found = self.find_chain(shard, &KeyRange::all(), by).await;
+        found.map_or_else(|| self.chain_of_shard(shard), Ok)
+    }
+
+    /// Opens a session in a chain, or in the one that its head knows to hold `key`. Returns the
+    /// IDs of the shard and the session.
+    async fn open_in(
+        &self,
+        chain: ChainConfig,
+        header: Header,
+        key: Option<&Bytes>,
+        by: &Requester,
+    ) -> Result<(u64, u64), Status> {
+        let shard = chain.shard;
+        let done = self.execute_if_head(&chain, header.forwarded, Command::OpenSession, by);
+        match done.await? {
+            Ok(Outcome::SessionOpened { session }) => Ok((shard.get(), session.get())),
+            Ok(_) => {
+                let why = "opening a session returned an unexpected outcome";
+                Err(Status::internal(why))
+            }
+            Err(head) => {
+                // A head of release 0.2 ignores the key.
+                let key = key.filter(|_| self.ctx.topology.config().level >= Level::RELEASE_0_3);
+                let call = OpenSessionCall { header, shard };
+                let opened = self.forwarder.open_session(head, call, key, by).await?;
+                let shard_id = key.map_or(shard.get(), |_| opened.shard_id);
+                Ok((shard_id, opened.session_id))
+            }
+        }
+    }
+
     /// Refuses a write whose session names another shard than the key's. Session IDs are log
-    /// positions, so the write could otherwise run in another client's session.
-    pub(super) fn check_session_shard(
+    /// positions, so the write could otherwise run in another client's session. A shard inherits
+    /// the sessions of its ancestors (rule P6), so that a retry across a split runs once.
+    pub(super) async fn check_session_shard(
         &self,
         session: Option<wire::SessionRef>,
         call: &WriteOrBatch,
+        by: &Requester,
     ) -> Result<(), Status> {
         let (header, key) = match call {
             WriteOrBatch::Write(call) => (call.header, Some(&call.key)),
             WriteOrBatch::Batch(call) => (call.header, call.batch.first_key()),
         };
         let named = session.map(|it| it.shard_id).filter(|shard| *shard != 0);
-        let (Some(named), Some(key)) = (named, key) else {
+        let (Some(named), Some(key)) = (named.map(ShardId::new), key) else {
             return Ok(());
         };
         self.check(header.cluster)?;
-        let shard = self.chain_of(key)?.shard;
-        if shard.get() == named {
+        let chain = self.find_chain(named, &only(key), by).await;
+        if chain.is_some_and(|chain| chain.range.contains(key)) {
+            return Ok(());
+        }
+        let shard_of = |chain: ChainConfig| std::future::ready(Ok(chain.shard));
+        let shard = self.routed(key, by, shard_of).await?;
+        if self.ctx.topology.lineage(shard).any(|it| it == named) {
             return Ok(());
         }
         Err(invalid(format_args!(
@@ -112,15 +151,15 @@ impl KvService {
     /// the caller forwards it.
     async fn execute_if_head(
         &self,
-        shard: ShardId,
+        chain: &ChainConfig,
         forwarded: bool,
         command: Command,
         by: &Requester,
     ) -> Result<Result<Outcome, NodeId>, Status> {
-        if let Err(head) = self.route_to_head(&self.chain_of_shard(shard)?, forwarded)? {
+        if let Err(head) = self.route_to_head(chain, forwarded)? {
             return Ok(Err(head));
         }
-        let (outcome, _) = self.execute(shard, None, command, by).await?;
+        let (outcome, _) = self.execute(chain.shard, None, command, by).await?;
         Ok(Ok(outcome))
     }
 }

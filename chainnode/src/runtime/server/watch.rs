@@ -5,6 +5,8 @@
 //! read them, and holds at most one such read at a time. [`Watch`] decides what may be sent and
 //! when; this module does the I/O.
 
+mod parts;
+
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,19 +24,22 @@ use catena_security::Caller;
 use futures::stream::{FuturesUnordered, StreamExt};
 use futures::{Stream, future};
 use tokio::sync::mpsc::error::SendTimeoutError;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status};
 
 use super::kv::KvService;
 use super::measured::mark_forwarded;
+use super::requester::Requester;
+use super::reroute::SplitWait;
 use super::response_size::add_previous;
 use crate::replica::{WATCH_READ_BYTES, Watch, WatchEnd, WatchStep};
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::WATCH_MESSAGES_MAX;
+use crate::runtime::state::routes::SPLIT_WAIT_MAX;
 use crate::runtime::state::topology::Shard;
 use crate::runtime::storage::log_thread::{LogQueue, LogWork, WatchRead};
-use crate::runtime::storage::prev_values::PrevValues;
+use crate::runtime::storage::prev_values::{PrevValues, Registration};
 
 /// Interval between checks while waiting for committed records to be applied.
 const APPLY_POLL: Duration = Duration::from_millis(5);
@@ -87,17 +92,38 @@ impl Watches {
         Ok(read.await.map_err(|_| stopping())??)
     }
 
+    /// Keeps collecting previous values while a watch moves to the halves of a split.
+    fn linger(&self, registration: Registration) {
+        if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
+            tokio::spawn(async move {
+                tokio::time::sleep(SPLIT_WAIT_MAX).await;
+                drop((registration, permit));
+            });
+        }
+    }
+
     /// Returns the number of active watches, counted once per shard.
     pub(crate) fn count(&self) -> usize {
         limits::WATCHES_PER_NODE_MAX.saturating_sub(self.permits.available_permits())
     }
 }
 
-/// The part of a watch that lies in one shard.
+/// A watch call and its sender.
+struct WatchRequest {
+    call: WatchCall,
+    by: Requester,
+    is_relayed: bool,
+}
+
+/// The part of a watch that one shard's log serves. Before a split record, that includes keys which
+/// the shard no longer holds.
 struct ShardWatch {
     shard: ShardId,
     range: KeyRange,
     subscriber: Subscriber,
+    wait: SplitWait,
+    /// The refusal of the keys' own shard, while its ancestors are searched for `after_seq`.
+    compacted: Option<Refusal>,
 }
 
 /// The channel to a watch's client, and the position of the last message sent.
@@ -136,34 +162,26 @@ impl Subscriber {
 
 impl KvService {
     /// Starts a watch on a task that follows every shard of the range until one of them fails.
-    pub(crate) fn begin_watch(
+    /// `is_relayed` is true if the caller is a node that follows a shard for its own client.
+    pub(crate) async fn begin_watch(
         &self,
         call: WatchCall,
-        caller: Caller,
+        by: Requester,
+        is_relayed: bool,
     ) -> Result<WatchStream, Refusal> {
         let (to, messages) = mpsc::channel(WATCH_MESSAGES_MAX);
-        let parts = self.parts(&call, &to)?;
-        let permits = u32::try_from(parts.len()).unwrap_or(u32::MAX);
-        let free = Arc::clone(&self.ctx.watches.permits).try_acquire_many_owned(permits);
-        let Ok(permits) = free else {
-            let why = format!(
-                "node {} already serves its limit of {} shard watches; try another node or retry later",
-                self.ctx.identity.node,
-                self.ctx.watches.count()
-            );
-            self.ctx.metrics.record_refusal(Reason::Overloaded.as_str());
-            return Err(Refusal::new(Reason::Overloaded, why).retry_after(RETRY_AFTER));
+        let watch = WatchRequest {
+            call,
+            by,
+            is_relayed,
         };
+        let parts = self.parts(&watch, &to).await?;
+        let permits = self.watch_permits(parts.len())?;
         let (final_status, end) = oneshot::channel();
         let service = self.clone();
         tokio::spawn(async move {
-            let _permits = permits;
-            let parts = parts
-                .into_iter()
-                .map(|part| service.follow(&call, &caller, part));
-            let mut parts: FuturesUnordered<_> = parts.collect();
             let refusal = tokio::select! {
-                Some(refusal) = parts.next() => refusal,
+                refusal = service.follow_all(&watch, parts, permits) => refusal,
                 () = service.ctx.lifecycle.closed() => Refusal::new(Reason::NotReady, "the node is stopping"),
                 () = to.closed() => return,
             };
@@ -179,66 +197,81 @@ impl KvService {
         Ok(Box::pin(ReceiverStream::new(messages).map(Ok).chain(end)))
     }
 
-    /// Splits a watch by shard, each part with its start position.
-    fn parts(
-        &self,
-        call: &WatchCall,
-        to: &mpsc::Sender<wire::WatchResponse>,
-    ) -> Result<Vec<ShardWatch>, Refusal> {
-        if call.range.is_empty() {
-            let why = "the range is empty: `end_key` must be greater than `start_key`, or absent";
-            return Err(Refusal::new(Reason::Invalid, why));
-        }
-        let chains = self.ctx.topology.chains_covering(&call.range)?;
-        if matches!(call.from, WatchFrom::Seq(_)) && chains.len() > 1 {
+    fn watch_permits(&self, count: usize) -> Result<OwnedSemaphorePermit, Refusal> {
+        let count = u32::try_from(count).unwrap_or(u32::MAX);
+        let free = Arc::clone(&self.ctx.watches.permits).try_acquire_many_owned(count);
+        free.map_err(|_| {
             let why = format!(
-                "the range spans {} shards, but `after_seq` is a position in one: use `after` instead",
-                chains.len()
+                "node {} already serves its limit of {} shard watches; try another node or retry later",
+                self.ctx.identity.node,
+                self.ctx.watches.count()
             );
-            return Err(Refusal::new(Reason::Invalid, why));
-        }
-        let part = |chain: &ChainConfig| {
-            let shard = chain.shard;
-            let at = match &call.from {
-                WatchFrom::Positions(after) => after.iter().find(|at| at.shard == shard).copied(),
-                WatchFrom::Seq(seq) => Some(WatchPosition {
-                    shard,
-                    seq: *seq,
-                    recovered: None,
-                }),
+            self.ctx.metrics.record_refusal(Reason::Overloaded.as_str());
+            Refusal::new(Reason::Overloaded, why).retry_after(RETRY_AFTER)
+        })
+    }
+
+    /// Follows all parts, and the parts that splits turn them into, until one fails.
+    async fn follow_all(
+        &self,
+        watch: &WatchRequest,
+        parts: Vec<ShardWatch>,
+        mut permits: OwnedSemaphorePermit,
+    ) -> Refusal {
+        let mut running = FuturesUnordered::new();
+        let mut next = parts;
+        loop {
+            for part in next {
+                running.push(self.follow_part(watch, part));
+            }
+            next = match running.next().await {
+                Some(Ok(parts)) => parts,
+                Some(Err(refusal)) => return refusal,
+                None => return Refusal::new(Reason::Internal, "the watch has no shard"),
             };
-            let to = to.clone();
-            Some(ShardWatch {
-                shard,
-                range: chain.range.overlap(&call.range)?,
-                subscriber: Subscriber { to, at },
-            })
-        };
-        Ok(chains.iter().filter_map(part).collect())
+            match self.watch_permits(next.len().saturating_sub(1)) {
+                Ok(more) => permits.merge(more),
+                Err(refusal) => return refusal,
+            }
+        }
+    }
+
+    /// Follows one part until it ends. Returns the parts that continue it.
+    async fn follow_part(
+        &self,
+        watch: &WatchRequest,
+        mut part: ShardWatch,
+    ) -> Result<Vec<ShardWatch>, Refusal> {
+        let before = part.subscriber.at;
+        let refusal = self.follow(watch, &mut part).await;
+        if part.subscriber.at != before {
+            part.wait = SplitWait::default();
+        }
+        self.continuation(watch, part, refusal).await
     }
 
     /// Follows one shard, locally if this node is a member and otherwise through one. Fails over
     /// between members, and ends when all have refused. A call that is marked as forwarded is
     /// served only locally.
-    async fn follow(&self, call: &WatchCall, caller: &Caller, part: ShardWatch) -> Refusal {
-        let ShardWatch {
-            shard,
-            range,
-            mut subscriber,
-        } = part;
+    async fn follow(&self, watch: &WatchRequest, part: &mut ShardWatch) -> Refusal {
+        let WatchRequest { call, by, .. } = watch;
+        let (range, subscriber) = (&part.range, &mut part.subscriber);
         let me = self.ctx.identity.node;
         // The members that have refused since the watch last made progress.
         let mut refused: BTreeMap<NodeId, Refusal> = BTreeMap::new();
         loop {
-            let known = self.ctx.topology.config().chains.get(&shard).cloned();
-            let chain = known.map(|chain| self.ctx.topology.newest_chain(chain));
+            // A member may know better which shard holds the keys of a watch from now.
+            let shard = subscriber.at.map_or(part.shard, |at| at.shard);
+            let chain = self.find_chain(shard, range, by).await;
             let local = chain.as_ref().and_then(|chain| self.local(chain));
-            if call.header.forwarded {
+            // The SDK of 0.2 sends a position from before a split to the members of the new shard.
+            // It would retry forever, so relay the watch up to the error at the split record.
+            let has_moved = chain
+                .as_ref()
+                .is_some_and(|it| it.range.overlap(range).is_none());
+            if call.header.forwarded && (local.is_some() || watch.is_relayed || !has_moved) {
                 return match local {
-                    Some(shard) => {
-                        self.watch_local(call, &shard, &range, &mut subscriber)
-                            .await
-                    }
+                    Some(shard) => self.watch_local(call, &shard, range, subscriber).await,
                     None => self.ctx.refusals.wrong_chain(shard),
                 };
             }
@@ -251,16 +284,19 @@ impl KvService {
             };
             let before = subscriber.at;
             let refusal = match local.filter(|_| node == me) {
-                Some(shard) => {
-                    self.watch_local(call, &shard, &range, &mut subscriber)
-                        .await
-                }
+                Some(shard) => self.watch_local(call, &shard, range, subscriber).await,
                 None => {
-                    self.watch_remote(node, call, caller, &range, &mut subscriber)
+                    self.watch_remote(node, call, &by.caller, range, subscriber)
                         .await
                 }
             };
-            if !can_fail_over(refusal.reason) {
+            // The local replica is worth waiting for: it has the previous values.
+            let is_splitting =
+                |it: &ChainConfig| self.ctx.topology.is_splitting(&it.range.start, me);
+            let will_serve = node == me
+                && matches!(refusal.reason, Reason::NotReady | Reason::WrongChain)
+                && chain.as_ref().is_some_and(is_splitting);
+            if will_serve || !can_fail_over(refusal.reason) {
                 return refusal;
             }
             if subscriber.at != before {
@@ -281,7 +317,7 @@ impl KvService {
         let prev_values = &self.ctx.watches.prev_values;
         let registration = call
             .previous_wanted
-            .then(|| prev_values.register(shard.id, range.clone()));
+            .then(|| prev_values.register(range.clone()));
         let mut watch = Watch::new(shard.id, range.clone(), subscriber.at);
         let mut moved = shard.moved.subscribe();
         loop {
@@ -331,14 +367,30 @@ impl KvService {
                     if matches!(end, WatchEnd::Damaged { .. }) {
                         tracing::error!(shard = shard.id.get(), why = %end, "a watch hit a corrupt log record; another member may have it intact");
                     }
-                    let result = end.to_client_error(shard.id, shard.replica.read().commit());
-                    return match result.reason {
-                        Reason::NotReady => self.ctx.topology.with_route(shard.id, result),
-                        _ => result,
-                    };
+                    if let (WatchEnd::Split { .. }, Some(registration)) = (&end, registration) {
+                        self.ctx.watches.linger(registration);
+                    }
+                    return self.end_refusal(shard, subscriber.at, &end);
                 }
             }
         }
+    }
+
+    /// Converts the end of a local watch at `at` to a refusal with the route that helps the client.
+    fn end_refusal(&self, shard: &Shard, at: Option<WatchPosition>, end: &WatchEnd) -> Refusal {
+        let topology = &self.ctx.topology;
+        let refusal = end.to_client_error(shard.id, shard.replica.read().commit());
+        let route = match end {
+            WatchEnd::Split { child, .. } => Some((**child).clone()),
+            WatchEnd::Misrouted => topology.last_child(shard.id),
+            // A bare seq may be from before the shard was split off, and so in its parent's log.
+            WatchEnd::Compacted { .. } if at.is_some_and(|at| at.recovered.is_none()) => {
+                topology.parent(shard.id).and_then(|it| topology.chain(it))
+            }
+            _ if refusal.reason == Reason::NotReady => topology.chain(shard.id),
+            _ => None,
+        };
+        topology.with_chain(route, refusal)
     }
 
     /// Adds the previous value to each change, if that value is cached and fits into a message.
@@ -357,7 +409,7 @@ impl KvService {
         let log_time = shard.replica.read().log_time();
         let prev_values = &self.ctx.watches.prev_values;
         add_previous(batch, |change| {
-            let row = prev_values.row(shard.id, change.seq, &change.key);
+            let row = prev_values.row(change.seq, &change.key);
             row.map(|row| row.map(|row| row.into_row(log_time)))
         })
     }

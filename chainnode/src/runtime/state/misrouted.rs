@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use catena_proto::config::ChainConfig;
 use catena_proto::conversion::config::protocol_range;
 use catena_proto::conversion::kv::cluster_id;
 use catena_proto::errors::{Reason, Refusal};
@@ -52,23 +53,41 @@ pub(crate) struct Refusals {
 }
 
 impl Refusals {
-    /// Returns the refusal for a shard or key that this node does not hold.
+    /// Returns the refusal for a shard that this node does not hold.
     pub(crate) fn wrong_chain(&self, shard: ShardId) -> Refusal {
+        self.redirect(shard, self.topology.chain(shard))
+    }
+
+    /// Returns the refusal for a key outside a shard's range, with the route to the key.
+    pub(crate) fn wrong_shard(&self, shard: ShardId, key: &[u8]) -> Refusal {
+        let route = self.topology.chain_of(key);
+        self.redirect(shard, route.or_else(|| self.topology.chain(shard)))
+    }
+
+    fn redirect(&self, shard: ShardId, route: Option<ChainConfig>) -> Refusal {
         let why = format!(
             "shard {shard}, or the key in it, is not on node {}",
             self.node
         );
         self.metrics.record_refusal(Reason::WrongChain.as_str());
         self.topology
-            .with_route(shard, Refusal::new(Reason::WrongChain, why))
+            .with_chain(route, Refusal::new(Reason::WrongChain, why))
     }
 
     /// Converts a replica's refusal to the client's form, with the current route if the client
     /// needs one.
     pub(crate) fn for_client(&self, shard: ShardId, refusal: &replica::Refusal) -> Refusal {
+        let child = match refusal {
+            // The client has most likely missed the latest split.
+            replica::Refusal::OutOfRange { .. } | replica::Refusal::CrossShard { .. } => {
+                self.topology.last_child(shard)
+            }
+            _ => None,
+        };
         let refusal = refusal.to_client_error();
         self.metrics.record_refusal(refusal.reason.as_str());
         match refusal.reason {
+            _ if child.is_some() => self.topology.with_chain(child, refusal),
             Reason::WrongChain | Reason::NotReady => self.topology.with_route(shard, refusal),
             _ => refusal,
         }

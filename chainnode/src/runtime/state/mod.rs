@@ -7,6 +7,7 @@ pub(crate) mod lifecycle;
 pub(crate) mod meter;
 pub(crate) mod misrouted;
 pub(crate) mod replies;
+pub(crate) mod routes;
 pub(crate) mod settings;
 pub(crate) mod signals;
 pub(crate) mod topology;

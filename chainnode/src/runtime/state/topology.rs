@@ -1,4 +1,4 @@
-//! The node's replicas and its newest cluster config, with the routing lookups over both.
+//! The node's replicas and its newest cluster config. The lookups over both are in `routes`.
 //!
 //! Only the driver adds replicas and only the config store replaces the config.
 
@@ -6,14 +6,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition, KeyRange, NodeInfo};
-use catena_proto::errors::{Reason, Refusal};
+use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition, NodeInfo};
 use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::load::ShardLoad;
+use catena_proto::time::Mono;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::meter::{Meter, Scope};
+use super::routes::PeerRoutes;
 use crate::replica::Replica;
 use crate::runtime::base::clock;
 
@@ -32,6 +33,8 @@ pub(crate) struct Shard {
     /// True if a client has read since the last lease round.
     has_been_read: AtomicBool,
     pub(crate) meter: Meter,
+    /// The time at which the replica was created; `None` if it was recovered from disk.
+    pub(super) created: Option<Mono>,
 }
 
 impl Shard {
@@ -39,6 +42,7 @@ impl Shard {
         let moved = watch::Sender::new(replica.commit());
         Self {
             id,
+            created: replica.newest_config().is_none().then(clock::now),
             replica: RwLock::new(replica),
             moved,
             index_garbage: AtomicU64::new(0),
@@ -88,6 +92,7 @@ pub(crate) struct Topology {
     pub(crate) config: RwLock<Arc<ClusterConfig>>,
     /// The origin of the newest config: `none`, `disk`, `snapshot`, `push` or `peer`.
     pub(crate) config_source: Mutex<&'static str>,
+    pub(super) peer_routes: RwLock<PeerRoutes>,
     /// The latest result of [`Self::effective_position`].
     effective: Mutex<ConfigPosition>,
 }
@@ -98,6 +103,7 @@ impl Topology {
             shards: RwLock::default(),
             config: RwLock::new(Arc::new(config)),
             config_source: Mutex::new(source),
+            peer_routes: RwLock::default(),
             effective: Mutex::default(),
         }
     }
@@ -110,41 +116,6 @@ impl Topology {
         self.shards.read().get(&shard).cloned()
     }
 
-    /// Returns the newest known config of the chain that holds `key`.
-    pub(crate) fn chain_of(&self, key: &[u8]) -> Option<ChainConfig> {
-        let chain = self.config().chain_of(key).cloned()?;
-        Some(self.newest_chain(chain))
-    }
-
-    /// Returns `chain`, or the local replica's config of it if that is newer.
-    pub(crate) fn newest_chain(&self, chain: ChainConfig) -> ChainConfig {
-        let local = self
-            .shard(chain.shard)
-            .and_then(|s| s.replica.read().chain().cloned());
-        local
-            .filter(|local| local.epoch > chain.epoch)
-            .unwrap_or(chain)
-    }
-
-    /// Returns the newest known configs of the chains that cover a range, in key order.
-    ///
-    /// Fails if the known chains leave a gap, as on a new or emptied node: keys that the node knows
-    /// nothing about must not be reported as absent.
-    pub(crate) fn chains_covering(&self, range: &KeyRange) -> Result<Vec<ChainConfig>, Refusal> {
-        let config = self.config();
-        let chains = config.chains.values();
-        let mut chains: Vec<ChainConfig> = chains
-            .filter(|chain| chain.range.overlap(range).is_some())
-            .map(|chain| self.newest_chain(chain.clone()))
-            .collect();
-        chains.sort_by(|a, b| a.range.start.cmp(&b.range.start));
-        if covers(&chains, range) {
-            return Ok(chains);
-        }
-        let why = "this node does not know the chains for the whole range yet; try another node";
-        Err(Refusal::new(Reason::NotReady, why))
-    }
-
     pub(crate) fn nodes_of(&self, chain: &ChainConfig) -> Vec<NodeInfo> {
         let config = self.config();
         chain
@@ -152,19 +123,6 @@ impl Topology {
             .iter()
             .filter_map(|m| config.nodes.get(&m.node).cloned())
             .collect()
-    }
-
-    /// Attaches the newest config of a shard's chain to a refusal.
-    pub(crate) fn with_route(&self, shard: ShardId, refusal: Refusal) -> Refusal {
-        let known = self.config().chains.get(&shard).cloned();
-        match known {
-            Some(chain) => {
-                let chain = self.newest_chain(chain);
-                let nodes = self.nodes_of(&chain);
-                refusal.route(chain, nodes)
-            }
-            None => refusal,
-        }
     }
 
     /// Returns the newest config position whose chains are all in force on this node's replicas.
@@ -188,22 +146,5 @@ impl Topology {
             *effective = config.position;
         }
         *effective
-    }
-}
-
-/// Returns true if `chains`, sorted by range, cover every key of `range`.
-fn covers(chains: &[ChainConfig], range: &KeyRange) -> bool {
-    let mut next = Some(&range.start);
-    for chain in chains {
-        match next {
-            Some(key) if chain.range.start > *key => return false,
-            Some(_) => next = chain.range.end.as_ref(),
-            None => return true,
-        }
-    }
-    match (next, &range.end) {
-        (None, _) => true,
-        (Some(next), Some(end)) => next >= end,
-        (Some(_), None) => false,
     }
 }

@@ -6,18 +6,19 @@
 //! as unknown, as etcd does for a compacted revision.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
-use catena_proto::ids::{Seq, ShardId};
+use catena_proto::ids::Seq;
 use catena_proto::limits;
 use parking_lot::Mutex;
 
 use crate::engine::StoredRow;
 
-/// The id of one change to one key.
-type Change = (ShardId, Seq, Bytes);
+/// The id of one change to one key. It names no shard, so that it stays valid across a split.
+type Change = (Seq, Bytes);
 
 /// A bounded cache of replaced rows.
 #[derive(Debug, Default)]
@@ -29,7 +30,7 @@ pub(crate) struct PrevValues {
 
 #[derive(Debug, Default)]
 struct Cache {
-    ranges: BTreeMap<u64, (ShardId, KeyRange)>,
+    ranges: BTreeMap<u64, KeyRange>,
     last_id: u64,
     rows: BTreeMap<Change, Option<StoredRow>>,
     /// The keys of `rows`, oldest first.
@@ -46,19 +47,19 @@ impl Cache {
         if let Some(oldest) = self.order.pop_front()
             && let Some(row) = self.rows.remove(&oldest)
         {
-            self.bytes -= Self::weight(&oldest.2, row.as_ref());
+            self.bytes -= Self::weight(&oldest.1, row.as_ref());
         }
     }
 }
 
 /// A watch's interest in previous values, which ends when this is dropped.
 #[derive(Debug)]
-pub(crate) struct Registration<'a> {
-    prev_values: &'a PrevValues,
+pub(crate) struct Registration {
+    prev_values: Arc<PrevValues>,
     number: u64,
 }
 
-impl Drop for Registration<'_> {
+impl Drop for Registration {
     fn drop(&mut self) {
         let mut cache = self.prev_values.cache.lock();
         cache.ranges.remove(&self.number);
@@ -74,13 +75,13 @@ impl Drop for Registration<'_> {
 
 impl PrevValues {
     /// Starts caching the replaced rows of a range.
-    pub(crate) fn register(&self, shard: ShardId, range: KeyRange) -> Registration<'_> {
+    pub(crate) fn register(self: &Arc<Self>, range: KeyRange) -> Registration {
         let mut cache = self.cache.lock();
         cache.last_id += 1;
         let number = cache.last_id;
-        cache.ranges.insert(number, (shard, range));
+        cache.ranges.insert(number, range);
         self.watchers.fetch_add(1, Ordering::SeqCst);
-        let prev_values = self;
+        let prev_values = Arc::clone(self);
         Registration {
             prev_values,
             number,
@@ -88,21 +89,21 @@ impl PrevValues {
     }
 
     /// Returns true if a watch needs the previous values of `key`.
-    pub(crate) fn is_wanted(&self, shard: ShardId, key: &[u8]) -> bool {
+    pub(crate) fn is_wanted(&self, key: &[u8]) -> bool {
         self.watchers.load(Ordering::SeqCst) > 0
             && self
                 .cache
                 .lock()
                 .ranges
                 .values()
-                .any(|(of, range)| *of == shard && range.contains(key))
+                .any(|range| range.contains(key))
     }
 
     /// Caches the row that the record at `seq` replaces.
-    pub(crate) fn keep(&self, shard: ShardId, seq: Seq, key: Bytes, row: Option<StoredRow>) {
+    pub(crate) fn keep(&self, seq: Seq, key: Bytes, row: Option<StoredRow>) {
         let mut cache = self.cache.lock();
         cache.bytes += Cache::weight(&key, row.as_ref());
-        let change = (shard, seq, key);
+        let change = (seq, key);
         cache.order.push_back(change.clone());
         cache.rows.insert(change, row);
         while cache.bytes > limits::PREV_VALUES_BYTES_MAX && cache.order.len() > 1 {
@@ -111,9 +112,9 @@ impl PrevValues {
     }
 
     /// Returns the row that the record at `seq` replaced, or `None` if it is not cached.
-    pub(crate) fn row(&self, shard: ShardId, seq: Seq, key: &Bytes) -> Option<Option<StoredRow>> {
+    pub(crate) fn row(&self, seq: Seq, key: &Bytes) -> Option<Option<StoredRow>> {
         let cache = self.cache.lock();
-        cache.rows.get(&(shard, seq, key.clone())).cloned()
+        cache.rows.get(&(seq, key.clone())).cloned()
     }
 }
 

@@ -127,7 +127,12 @@ impl Watcher {
                 let gone = self.cursor.mark_compacted(NodeId::new(n), oldest, members);
                 self.must_restart = gone.is_some();
             }
-            Err(WatchEnd::TakenBack { .. }) => self.must_restart = true,
+            Err(
+                WatchEnd::TakenBack { .. }
+                | WatchEnd::Split { .. }
+                | WatchEnd::Uncovered
+                | WatchEnd::Misrouted,
+            ) => self.must_restart = true,
             Err(
                 why
                 @ (WatchEnd::Beyond { .. } | WatchEnd::Unreadable(_) | WatchEnd::Damaged { .. }),

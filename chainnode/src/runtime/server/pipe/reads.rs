@@ -21,7 +21,7 @@ use crate::replica::ReadView;
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::PIPE_IN_FLIGHT_MAX;
 use crate::runtime::read::ReadPath;
-use crate::runtime::read::point::{Lookup, Source, state_after};
+use crate::runtime::read::point::{Lookup, Source, holds, state_after};
 use crate::runtime::state::topology::Shard;
 
 /// The most reads that share one view of their replica.
@@ -201,7 +201,7 @@ impl Reader<'_> {
         shard.mark_read();
         let (view, states) = {
             let replica = shard.replica.read();
-            let here = |get: &Get| replica.chain().is_some_and(|c| c.range.contains(&get.key));
+            let here = |get: &Get| holds(&replica, &get.key);
             let states: Vec<_> = batch
                 .iter()
                 .map(|get| here(get).then(|| state_after(&replica, &get.key, get.waited_for)))
@@ -209,8 +209,9 @@ impl Reader<'_> {
             (replica.read_view(), states)
         };
         if let Err(refusal) = self.path.admit(&shard, &view) {
-            for get in batch {
-                self.refuse(get, refusal.clone());
+            for (get, state) in batch.iter().zip(states) {
+                let moved = || self.path.refusals.wrong_shard(id, &get.key);
+                self.refuse(get, state.map_or_else(moved, |_| refusal.clone()));
             }
             return batch.len();
         }
@@ -222,7 +223,7 @@ impl Reader<'_> {
             }
             done += 1;
             let Some(state) = state else {
-                self.refuse(get, self.path.refusals.wrong_chain(id));
+                self.refuse(get, self.path.refusals.wrong_shard(id, &get.key));
                 continue;
             };
             match self.path.lookup(&get.key, state, &view, self.source) {

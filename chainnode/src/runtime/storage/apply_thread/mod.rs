@@ -246,7 +246,7 @@ impl ApplyThread {
                 // After a state transfer the engine may be past this record, so its row is not the
                 // previous value.
                 if !merge
-                    && prev_values.is_wanted(shard, &effect.key)
+                    && prev_values.is_wanted(&effect.key)
                     && !into.unknown.contains_key(&effect.key)
                 {
                     let row = match into.rows.get_mut(&effect.key) {
@@ -256,7 +256,7 @@ impl ApplyThread {
                     // An unreadable row stays unknown. The next read of the key reports the
                     // corruption.
                     if let Ok(row) = row {
-                        prev_values.keep(shard, seq, effect.key.clone(), row);
+                        prev_values.keep(seq, effect.key.clone(), row);
                     }
                 }
                 let version = effect.value.version(seq);
