@@ -258,10 +258,20 @@ impl Client {
         let mut deleted = 0;
         let mut scan = self.scan(range.keys_only());
         while let Some(rows) = scan.next_page().await? {
-            // All rows of a page are in one shard.
-            for rows in rows.chunks(BATCH_OPS_MAX) {
+            // A page lies in one shard, unless that has been split since it was read.
+            let mut batches: Vec<_> = rows.chunks(BATCH_OPS_MAX).rev().collect();
+            while let Some(rows) = batches.pop() {
                 let keys = rows.iter().map(|row| row.key.clone());
-                self.batch(keys.fold(Batch::new(), Batch::delete)).await?;
+                match self.batch(keys.fold(Batch::new(), Batch::delete)).await {
+                    Err(error)
+                        if rows.len() > 1 && matches!(error.cause(), Cause::CrossShard(_)) =>
+                    {
+                        let (first, second) = rows.split_at(rows.len() / 2);
+                        batches.extend([second, first]);
+                        continue;
+                    }
+                    result => result?,
+                };
                 deleted += rows.len() as u64;
                 progress(deleted);
             }

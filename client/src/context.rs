@@ -10,7 +10,7 @@ use backon::{BackoffBuilder, ExponentialBuilder};
 use bytes::Bytes;
 use catena_proto::call::Header;
 use catena_proto::errors::Reason;
-use catena_proto::ids::NodeId;
+use catena_proto::ids::{NodeId, Seq, ShardId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -19,6 +19,7 @@ use crate::node::Node;
 use crate::plan::budget::Budget;
 use crate::plan::refusals::{Reaction, Refusals};
 use crate::plan::retry::{AttemptError, Attempts, Kind, Next, RetryContext};
+use crate::plan::split;
 use crate::routing::refresh::Refresher;
 use crate::routing::topology::{ChainHandle, Topology};
 use crate::{Error, ReadFrom};
@@ -179,6 +180,17 @@ impl ClientContext {
         })
     }
 
+    /// Records that `shard` has responded at `seq` to a request for `chain`. The halves of a split
+    /// count on independently, so a position is valid only in the shard that responded.
+    #[inline]
+    pub(crate) fn observe(&self, chain: &ChainHandle, shard: ShardId, seq: Seq) {
+        if shard == chain.shard {
+            return chain.sessions.observe(seq);
+        }
+        self.topology.observe(shard, seq);
+        self.refresher.want(&chain.range.start);
+    }
+
     /// Handles a failed attempt: updates routes, decides the next step and waits for the backoff.
     ///
     /// # Errors
@@ -195,7 +207,14 @@ impl ClientContext {
             .is_none()
             .then(|| self.refresher.refusal_since(op.began));
         let failure = unrouted.flatten().map_or(failure, AttemptError::NotSent);
-        let learned = self.learn(&failure, target);
+        // Of the operations that one change refuses, only the first brings the new route.
+        let learned = self.learn(&failure, target)
+            || (target.chain).is_some_and(|chain| self.topology.is_outdated(chain));
+        let split_pause = split::pause(&failure, self.topology.since_split());
+        if let (Some(_), Some(chain)) = (split_pause, target.chain) {
+            // A refusal carries the route of only one half.
+            self.refresher.want(&chain.range.start);
+        }
         let seeds = &self.topology.env().seeds;
         let retries = op.retries.get_or_insert_with(|| {
             Box::new(Retries {
@@ -226,7 +245,8 @@ impl ClientContext {
             }
             Reaction::Usual | Reaction::GiveUp(_) => {}
         }
-        let pause = retries.backoff.next().unwrap_or(PAUSE_MAX);
+        let pause = split_pause.or_else(|| retries.backoff.next());
+        let pause = pause.unwrap_or(PAUSE_MAX);
         let context = RetryContext {
             elapsed,
             timeout: op.timeout,
@@ -257,7 +277,7 @@ impl ClientContext {
                 Step::Again
             }
         };
-        if next.takes_token(&failure) {
+        if next.takes_token(&failure) && split_pause.is_none() {
             while let Err(wait) = self.take_token() {
                 if Instant::now() + wait >= op.deadline() {
                     return give_up(op);
@@ -269,7 +289,7 @@ impl ClientContext {
     }
 
     /// Updates routes and member avoidance from an error. Returns true if it carried a newer route.
-    fn learn(&self, failure: &AttemptError, target: Target<'_>) -> bool {
+    pub(crate) fn learn(&self, failure: &AttemptError, target: Target<'_>) -> bool {
         let should_avoid = match failure {
             AttemptError::Silent => true,
             // A member that rejects requests immediately has no backlog, and would attract all

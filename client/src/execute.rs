@@ -12,7 +12,7 @@ use catena_proto::batch::{Batch, BatchError};
 use catena_proto::call::{CallResponse, WriteResponse};
 use catena_proto::conversion::frames::{CallBodyRef, Route};
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::ids::{NodeId, Seq};
+use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use catena_proto::op::{Command, Expect, Outcome, WriteOp};
 use futures::FutureExt;
@@ -56,9 +56,14 @@ impl ClientContext {
                 continue;
             };
             let until = op.attempt_deadline(now);
-            let stale = chain.stale(consistency);
+            let stale = self.topology.stale(chain, consistency);
+            let mut shard = chain.shard;
             let result = if unary {
-                Box::pin(self.get_unary(node, &key, stale, until)).await
+                let read = Box::pin(self.get_unary(node, &key, stale, until)).await;
+                read.map(|(response, served_by)| {
+                    shard = served_by;
+                    response
+                })
             } else {
                 let body = CallBodyRef::Get(&key, stale.as_ref());
                 let weight = key.len() + REQUEST_OVERHEAD_BYTES_MAX;
@@ -72,18 +77,18 @@ impl ClientContext {
                 }
                 Ok(CallResponse::Row { row, freshness }) => {
                     Topology::mark_available(chain, node.id());
-                    chain.sessions.observe(row.version.max(freshness.applied));
+                    self.observe(chain, shard, row.version.max(freshness.applied));
                     return Ok(Some(Value {
                         value: detach(row.value),
                         version: row.version,
                         ttl: row.ttl,
-                        shard: chain.shard,
-                        freshness: stale.map(|_| freshness),
+                        shard,
+                        freshness: (consistency != Consistency::Linearizable).then_some(freshness),
                     }));
                 }
                 Ok(CallResponse::Absent { freshness }) => {
                     Topology::mark_available(chain, node.id());
-                    chain.sessions.observe(freshness.applied);
+                    self.observe(chain, shard, freshness.applied);
                     return Ok(None);
                 }
                 Ok(CallResponse::Refused(refusal)) => AttemptError::Refused(Box::new(refusal)),
@@ -139,11 +144,14 @@ impl ClientContext {
                 request_id = Some(match chain.sessions.try_acquire() {
                     Ok(request_id) => request_id,
                     Err(_) => {
-                        let request_id = Box::pin(self.request_id(&op, key, chain)).await?;
+                        let request_id = Box::pin(self.request_id(&op, chain)).await?;
                         now = Instant::now();
                         request_id
                     }
                 });
+            } else if (request_id.as_ref()).is_some_and(|it| !it.is_from(&chain.sessions)) {
+                Box::pin(self.wait_for_new_shard(&op, chain)).await;
+                now = Instant::now();
             }
             let request = request_id.as_ref().map(|request_id| request_id.request);
             let until = op.attempt_deadline(now);
@@ -152,22 +160,13 @@ impl ClientContext {
             } else {
                 let body = CallBodyRef::Command(command, request.as_ref());
                 let response = self.pipe_call(chain, node, body, weight, until).await;
-                response.map(|response| (response, None))
+                response.and_then(|response| written(chain.shard, response))
             };
             let failure = match result {
-                Ok((CallResponse::Outcome(outcome), found)) => {
-                    chain
-                        .sessions
-                        .observe(outcome.version().unwrap_or(Seq::ZERO));
-                    return Ok(WriteResponse {
-                        shard: chain.shard,
-                        outcome,
-                        found,
-                    });
-                }
-                Ok((CallResponse::Refused(refusal), _)) => AttemptError::Refused(Box::new(refusal)),
-                Ok((CallResponse::Row { .. } | CallResponse::Absent { .. }, _)) => {
-                    invalid_response("the node returned a row for a write")
+                Ok(response) => {
+                    let version = response.outcome.version().unwrap_or(Seq::ZERO);
+                    self.observe(chain, response.shard, version);
+                    return Ok(response);
                 }
                 Err(failure) => failure,
             };
@@ -187,7 +186,6 @@ impl ClientContext {
     pub(crate) async fn request_id(
         &self,
         op: &Operation,
-        key: &Bytes,
         chain: &Arc<ChainHandle>,
     ) -> Result<RequestIdGuard, Error> {
         let named = async {
@@ -195,7 +193,7 @@ impl ClientContext {
                 if let Some(request_id) = chain.sessions.acquire().await {
                     return Ok(request_id);
                 }
-                Box::pin(self.open_session(op, key, chain)).await?;
+                Box::pin(self.open_session(op, chain)).await?;
             }
         };
         match tokio::time::timeout_at(op.deadline(), named).await {
@@ -207,14 +205,24 @@ impl ClientContext {
         }
     }
 
+    /// Waits until a shard that was split off accepts writes, by opening its session. One request
+    /// then polls the shard on behalf of all. A write that has followed its key there still keeps
+    /// its request ID, because the shard has inherited that session (rule P6).
+    async fn wait_for_new_shard(&self, op: &Operation, chain: &Arc<ChainHandle>) {
+        let now = Instant::now();
+        let left = op.attempt_deadline(now).saturating_duration_since(now);
+        // Only the write's own attempts decide its outcome.
+        drop(tokio::time::timeout(left / 2, self.open_session(op, chain)).await);
+    }
+
     /// Opens the session of a shard. Concurrent callers wait for the first one.
     async fn open_session(
         &self,
         part_of: &Operation,
-        key: &Bytes,
         chain: &Arc<ChainHandle>,
     ) -> Result<(), Error> {
-        let sessions = &chain.sessions;
+        // The start key stays in this shard, even if a split moves the key of the write.
+        let (sessions, key) = (&chain.sessions, &chain.range.start);
         let _one_at_a_time = sessions.opening.lock().await;
         if sessions.session().is_some() {
             return Ok(());
@@ -325,6 +333,21 @@ impl ClientContext {
             node: Some(node),
         };
         Box::pin(self.recover(op, failure, target))
+    }
+}
+
+/// Converts a response on the pipe to the result of a write in `shard`.
+fn written(shard: ShardId, response: CallResponse) -> Result<WriteResponse, AttemptError> {
+    match response {
+        CallResponse::Outcome(outcome) => Ok(WriteResponse {
+            shard,
+            outcome,
+            found: None,
+        }),
+        CallResponse::Refused(refusal) => Err(AttemptError::Refused(Box::new(refusal))),
+        CallResponse::Row { .. } | CallResponse::Absent { .. } => {
+            Err(invalid_response("the node returned a row for a write"))
+        }
     }
 }
 

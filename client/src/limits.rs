@@ -38,6 +38,11 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 pub const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// Maximum retry backoff. It bounds the delay that a client adds to a failover.
 pub const PAUSE_MAX: Duration = Duration::from_millis(200);
+/// Time after the client has learned of a split during which it expects refusals from it. A split
+/// normally takes a few commits.
+pub(crate) const SPLIT_GRACE: Duration = Duration::from_millis(250);
+/// The constant backoff during that time. A doubling one would outlast the split by as much again.
+pub(crate) const SPLIT_PAUSE: Duration = Duration::from_millis(4);
 /// Initial backoff before reconnecting.
 pub(crate) const RECONNECT_MIN: Duration = Duration::from_millis(20);
 /// Maximum backoff before reconnecting.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use catena_proto::call::{ScanCall, ScanPage};
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::ids::{NodeId, Seq};
+use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::wire;
 use futures::Stream;
 use tokio::time::Instant;
@@ -37,6 +37,8 @@ pub struct Scan {
     remaining: Option<KeyRange>,
     current: Option<ShardScan>,
     rows: VecDeque<ScanRow>,
+    /// True until the first page has arrived.
+    is_fresh: bool,
 }
 
 /// The open scan stream of one shard.
@@ -46,8 +48,9 @@ struct ShardScan {
     node: Arc<Node>,
     range: KeyRange,
     pages: Streaming<wire::ScanResponse>,
-    /// True once rows of this stream have been returned.
-    started: bool,
+    /// The shard of the last page, and the key from which the stream began to return its rows. A
+    /// stream has several shards if the client has missed a split.
+    started: Option<(ShardId, Bytes)>,
     /// True if the request uses options that nodes of catena 0.1 ignore.
     needs_0_2: bool,
 }
@@ -70,6 +73,7 @@ impl Scan {
             request,
             current: None,
             rows: VecDeque::new(),
+            is_fresh: true,
         }
     }
 
@@ -116,21 +120,22 @@ impl Scan {
             {
                 Ok(PageResult::Page(page)) if page.rows.is_empty() => {}
                 Ok(PageResult::Page(page)) => {
-                    if let Some(current) = &mut self.current {
-                        current.started = true;
+                    if let Some(ShardScan { started, .. }) = &mut self.current
+                        && started.as_ref().is_none_or(|it| it.0 != page.shard)
+                    {
+                        *started = Some((page.shard, remaining.start.clone()));
                     }
+                    self.is_fresh = false;
                     self.take(page);
                     return Ok(true);
                 }
                 Ok(PageResult::ShardDone) => self.finish_shard(&remaining),
                 Err(failure) => {
                     let current = self.current.take();
-                    if let Some(current) = current
-                        .as_ref()
-                        .filter(|p| p.started && self.request.one_moment)
-                    {
+                    let started = current.as_ref().and_then(|it| it.started.clone());
+                    if let Some((shard, start)) = started.filter(|_| self.request.one_moment) {
                         self.remaining = Some(KeyRange {
-                            start: current.range.start.clone(),
+                            start,
                             end: remaining.end.clone(),
                         });
                         // An invalid request would fail again, so it is reported as invalid.
@@ -139,7 +144,6 @@ impl Scan {
                             if let Some((_, why)) = failure.security() {
                                 return Err(Error::Failed(Cause::Refused(why.to_string())));
                             }
-                            let shard = current.chain.shard;
                             return Err(Error::Failed(Cause::Interrupted(format!(
                                 "the snapshot of shard {shard} was lost with its node: the \
                                  scan restarts that shard"
@@ -179,7 +183,13 @@ impl Scan {
         let wait = async {
             let current = match &mut self.current {
                 Some(current) => current,
-                none => none.insert(open(shared, &self.request, remaining, op, opened_at).await?),
+                none => {
+                    // A split does not end a scan that has begun: its version is in both halves.
+                    if self.is_fresh {
+                        check_one_shard(shared, &self.request, remaining)?;
+                    }
+                    none.insert(open(shared, &self.request, remaining, op, opened_at).await?)
+                }
             };
             let page = current.pages.message().await;
             let Some(page) = page.map_err(|status| from_status(&current.node, &status))? else {
@@ -195,7 +205,7 @@ impl Scan {
             check_order(&page, remaining, self.request.reverse)?;
             let versions = page.rows.iter().map(|row| row.row.version);
             let newest = versions.fold(page.freshness.applied, Seq::max);
-            current.chain.sessions.observe(newest);
+            shared.observe(&current.chain, page.shard, newest);
             Ok(PageResult::Page(page))
         };
         match tokio::time::timeout_at(until, wait).await {
@@ -277,6 +287,23 @@ fn next_chain(
     }
 }
 
+/// Refuses a scan with [`Consistency::AtLeast`] that is known to span shards.
+fn check_one_shard(
+    shared: &ClientContext,
+    request: &ScanRange,
+    range: &KeyRange,
+) -> Result<(), AttemptError> {
+    if matches!(request.consistency, Consistency::AtLeast(_))
+        && let Some(chain) = next_chain(shared, range, request.reverse)
+        && intersect(range, &chain.range) != *range
+    {
+        let why = at_least_spans_shards(&format!("the range extends beyond shard {}", chain.shard));
+        let refusal = Refusal::new(Reason::Invalid, why);
+        return Err(AttemptError::Refused(Box::new(refusal)));
+    }
+    Ok(())
+}
+
 /// Opens a scan stream on a member of the next shard, and records the member in `opened_at`.
 async fn open(
     shared: &ClientContext,
@@ -296,19 +323,12 @@ async fn open(
         .clone();
     *opened_at = Some(node.id());
     let range = intersect(remaining, &chain.range);
-    if matches!(request.consistency, Consistency::AtLeast(_)) && range != *remaining {
-        let why = at_least_spans_shards(&format!("the range extends beyond shard {}", chain.shard));
-        return Err(AttemptError::Refused(Box::new(Refusal::new(
-            Reason::Invalid,
-            why,
-        ))));
-    }
     let call = ScanCall {
         header: shared.header(),
         range: range.clone(),
         limit: request.limit,
         reverse: request.reverse,
-        stale: chain.stale(request.consistency),
+        stale: shared.topology.stale(&chain, request.consistency),
         keys_only: request.keys_only,
         one_moment: request.one_moment,
     };
@@ -324,7 +344,7 @@ async fn open(
             chain,
             range,
             pages: response.into_inner(),
-            started: false,
+            started: None,
             needs_0_2,
         }),
         Err(failure) => {

@@ -107,6 +107,13 @@ impl Sessions {
     }
 }
 
+impl RequestIdGuard {
+    /// Returns true if the ID belongs to the shard of `sessions`.
+    pub(crate) fn is_from(&self, sessions: &Arc<Sessions>) -> bool {
+        Arc::ptr_eq(&self.sessions, sessions)
+    }
+}
+
 impl Drop for RequestIdGuard {
     fn drop(&mut self) {
         self.sessions.plan.lock().release(self.request);

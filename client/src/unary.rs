@@ -8,8 +8,8 @@ use catena_proto::call::{
 };
 use catena_proto::conversion::write::UnaryWrite;
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::ids::SessionId;
-use catena_proto::op::{Command, Found, Outcome, RequestId};
+use catena_proto::ids::{SessionId, ShardId};
+use catena_proto::op::{Command, Outcome, RequestId};
 use catena_proto::wire;
 use tokio::time::Instant;
 
@@ -21,14 +21,15 @@ use crate::plan::retry::AttemptError;
 use crate::routing::topology::ChainHandle;
 
 impl ClientContext {
-    /// Sends one attempt of a read whose response is too large for the pipe.
+    /// Sends one attempt of a read whose response is too large for the pipe. Also returns the shard
+    /// that served it.
     pub(crate) async fn get_unary(
         &self,
         node: &Node,
         key: &Bytes,
         stale: Option<StaleBound>,
         until: Instant,
-    ) -> Result<CallResponse, AttemptError> {
+    ) -> Result<(CallResponse, ShardId), AttemptError> {
         let request = wire::GetRequest::from(GetCall {
             header: self.header(),
             key: key.clone(),
@@ -38,10 +39,11 @@ impl ClientContext {
         let response = unary_call(node, until, kv.get(timed(request, until))).await?;
         let response = GetResponse::try_from(response).map_err(parse_failure)?;
         let freshness = response.freshness;
-        Ok(match response.row {
+        let read = match response.row {
             Some(row) => CallResponse::Row { row, freshness },
             None => CallResponse::Absent { freshness },
-        })
+        };
+        Ok((read, response.shard))
     }
 
     /// Opens a session through a node that forwards the call to the head.
@@ -70,7 +72,7 @@ impl ClientContext {
         command: Command,
         request: Option<RequestId>,
         until: Instant,
-    ) -> Result<(CallResponse, Found), AttemptError> {
+    ) -> Result<WriteResponse, AttemptError> {
         let header = self.header();
         let mut kv = node.kv();
         let call = match command {
@@ -113,9 +115,8 @@ impl ClientContext {
     }
 }
 
-fn outcome(response: wire::WriteResponse) -> Result<(CallResponse, Found), AttemptError> {
-    let response = WriteResponse::try_from(response).map_err(parse_failure)?;
-    Ok((CallResponse::Outcome(response.outcome), response.found))
+fn outcome(response: wire::WriteResponse) -> Result<WriteResponse, AttemptError> {
+    WriteResponse::try_from(response).map_err(parse_failure)
 }
 
 /// Waits for a permit for a unary call, and then for its response.

@@ -1,7 +1,7 @@
 //! Watches: change streams that resume across failovers and broken connections.
 //!
-//! One task per shard streams from a member, and after a failure resumes on another strictly after
-//! its cursor. The tasks apply backpressure, so a slow reader falls behind without unbounded
+//! Each shard is streamed from a member, and after a failure resumed on another strictly after its
+//! cursor. The streams apply backpressure, so a slow reader falls behind without unbounded
 //! buffering.
 
 #![allow(
@@ -9,32 +9,35 @@
     reason = "runtime: timeout for each message"
 )]
 
+mod shard;
+
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::call::Header;
 use catena_proto::config::{KeyRange, key_after};
-use catena_proto::errors::Reason;
-use catena_proto::ids::{NodeId, Seq, ShardId};
-use catena_proto::limits::{WATCH_PROGRESS_INTERVAL, WATCH_SILENCE_MAX};
+use catena_proto::ids::{Seq, ShardId};
 use catena_proto::op::Row;
-use catena_proto::watch::{KeyChange, WatchBatch, WatchCall, WatchFrom, WatchPosition};
-use catena_proto::wire;
+use catena_proto::watch::{KeyChange, WatchBatch, WatchFrom, WatchPosition};
 use futures::Stream;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::Instant;
 
-use crate::context::{ClientContext, Operation, Target};
+use self::shard::Output;
+use crate::context::ClientContext;
+use crate::limits::REFRESH_INTERVAL;
 use crate::node::Task;
-use crate::plan::retry::{AttemptError, Kind};
-use crate::plan::watch::{ClusterTag, Cursor, parse_token, token};
-use crate::routing::topology::{ChainHandle, Topology};
-use crate::unary::from_status;
+use crate::plan::retry::Kind;
+use crate::plan::routes::RouteTable;
+use crate::plan::split::{self, Unassigned, WatchPart};
+use crate::plan::watch::{ClusterTag, parse_token, token};
 use crate::{Cause, Client, Error, Previous, ScanRange, Value};
 
 /// The number of messages buffered for the caller, across all shards.
 const MESSAGES_MAX: usize = 4;
+/// The error for a seq or token that cannot stand for all watched keys.
+const NO_POSITION: &str = "the start position does not cover all shards of the range: resume from \
+    a token, and watch the range that it was issued for";
 
 /// The keys and the start position of a watch. By default a watch starts from now.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,15 +86,15 @@ impl WatchRange {
     }
 
     /// Starts strictly after `seq`, such as the `seq` of the last event or the version of a value
-    /// that was read. The keys must be in one shard.
+    /// that was read. The keys must have been in one shard at that position.
     #[must_use]
     pub fn after(mut self, seq: Seq) -> Self {
         self.from = WatchFrom::Seq(seq);
         self
     }
 
-    /// Starts after the position of an earlier [`Watch::token`]. The token must cover all shards of
-    /// the range, or [`Client::watch`] fails.
+    /// Starts after the position of an earlier [`Watch::token`]. The token must cover all keys of
+    /// the range, or [`Client::watch`] fails. It stays valid when shards are split.
     ///
     /// # Errors
     /// [`Cause::Invalid`] if the token is malformed or truncated.
@@ -106,7 +109,7 @@ impl WatchRange {
 /// A committed change to one watched key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchEvent {
-    /// The shard that holds the key.
+    /// The shard that held the key at the time of the change.
     pub shard: ShardId,
     /// The log position of the change. Unless the key was removed or restored from a backup, this
     /// is its new version.
@@ -133,13 +136,15 @@ pub struct Watch {
     cluster: ClusterTag,
     /// True if previous values were requested.
     previous: bool,
-    _watchers: Vec<Task>,
+    _task: Task,
 }
 
 /// A message from a shard task to the [`Watch`].
 #[derive(Debug)]
 enum Message {
     Batch(WatchBatch),
+    /// A split has replaced the position in this shard with those in its watched halves.
+    Split(ShardId, Vec<WatchPosition>),
     /// No member is available. The task pauses until the caller polls again.
     Unavailable(Error, oneshot::Sender<()>),
     /// A permanent error.
@@ -187,6 +192,12 @@ impl Watch {
                 };
                 Ok(batch.changes.into_iter().map(event).collect())
             }
+            Some(Message::Split(parent, halves)) => {
+                self.positions.remove(&parent);
+                let halves = halves.into_iter().map(|at| (at.shard, at));
+                self.positions.extend(halves);
+                Ok(Vec::new())
+            }
             Some(Message::Unavailable(error, resume)) => {
                 self.paused.push(resume);
                 Err(error)
@@ -233,7 +244,7 @@ impl Watch {
         })
     }
 
-    /// Starts a task for each shard and waits until all have a position.
+    /// Starts the task that follows the shards, and waits until all have a position.
     pub(crate) async fn begin(client: Client, wanted: WatchRange) -> Result<Self, Error> {
         let cluster = ClusterTag::from(client.cluster());
         if wanted.cluster.is_some_and(|wanted| wanted != cluster) {
@@ -242,25 +253,23 @@ impl Watch {
         }
         let parts = parts(client.shared(), &wanted).await?;
         let (to, messages) = mpsc::channel(MESSAGES_MAX);
-        let (mut watchers, mut begun) = (Vec::new(), Vec::new());
-        for (cursor, range) in parts {
-            let (started_tx, begin) = oneshot::channel();
-            let watcher = ShardWatcher {
-                client: client.clone(),
-                cursor,
-                range,
-                previous: wanted.previous,
-                to: to.clone(),
-                started_tx: Some(started_tx),
-            };
-            let runtime = &client.shared().topology.env().runtime;
-            watchers.push(Task::spawn(runtime, watcher.run()));
-            begun.push(begin);
-        }
+        let (started, mut starts) = mpsc::channel(1);
+        let output = Output {
+            client: client.clone(),
+            previous: wanted.previous,
+            to,
+            started: Some(started),
+        };
+        let runtime = &client.shared().topology.env().runtime;
+        let task = Task::spawn(runtime, shard::follow_all(output, parts));
         let mut positions = BTreeMap::new();
-        for begun in begun {
-            let position = begun.await.map_err(|_| runtime_gone())??;
+        // The channel closes once every shard has reported.
+        while let Some(started) = starts.recv().await {
+            let position = started?;
             positions.insert(position.shard, position);
+        }
+        if messages.is_closed() && messages.is_empty() {
+            return Err(runtime_gone());
         }
         Ok(Self {
             messages,
@@ -269,252 +278,39 @@ impl Watch {
             fatal: None,
             cluster,
             previous: wanted.previous,
-            _watchers: watchers,
+            _task: task,
         })
     }
 }
 
-/// Splits the watch by shard, with a cursor for each.
-async fn parts(
-    shared: &ClientContext,
-    wanted: &WatchRange,
-) -> Result<Vec<(Cursor, KeyRange)>, Error> {
+/// Divides the watch among shards, and loads the routes that this needs.
+async fn parts(shared: &ClientContext, wanted: &WatchRange) -> Result<Vec<WatchPart>, Error> {
     if wanted.range.is_empty() {
         return Err(invalid("the key range is empty".into()));
     }
-    let mut shards = shards(&shared.topology, &wanted.range);
-    if shards.is_none() {
-        let deadline = shared.begin(Kind::Repeatable).deadline();
-        shared.learn_routes(&wanted.range, deadline).await?;
-        shards = self::shards(&shared.topology, &wanted.range);
-    }
-    let unknown = "some chains of the range are not known yet; try again";
-    let shards = shards.ok_or_else(|| Error::Failed(Cause::NotReady(unknown.into())))?;
-    let at = |shard: ShardId| match &wanted.from {
-        WatchFrom::Positions(after) => after.iter().find(|at| at.shard == shard).copied(),
-        WatchFrom::Seq(seq) => Some(WatchPosition {
-            shard,
-            seq: *seq,
-            recovered: None,
-        }),
-    };
-    if matches!(wanted.from, WatchFrom::Seq(_)) && shards.len() > 1 {
-        let why = format!(
-            "the keys are in {} shards, but a seq is a position in only one: resume from a token",
-            shards.len()
-        );
-        return Err(invalid(why));
-    }
-    if let WatchFrom::Positions(after) = &wanted.from
-        && !after.is_empty()
-        && let Some((shard, _)) = shards.iter().find(|(shard, _)| at(*shard).is_none())
-    {
-        let why = format!(
-            "the token has no position for shard {shard}, which holds part of the range: \
-             watch the range that the token was issued for"
-        );
-        return Err(invalid(why));
-    }
-    let part = |(shard, range)| (Cursor::new(shard, at(shard)), range);
-    Ok(shards.into_iter().map(part).collect())
-}
-
-/// Returns the shards of a range, each with its subrange, or `None` if a route is missing.
-fn shards(topology: &Topology, range: &KeyRange) -> Option<Vec<(ShardId, KeyRange)>> {
-    let mut found = Vec::new();
-    let mut next = Some(range.start.clone());
-    while let Some(key) = next.filter(|key| range.contains(key)) {
-        let chain = topology.chain_for(&key)?;
-        found.push((chain.shard, chain.range.overlap(range)?));
-        next = chain.range.end.clone();
-    }
-    Some(found)
-}
-
-/// The task that streams one shard for a watch.
-struct ShardWatcher {
-    client: Client,
-    cursor: Cursor,
-    range: KeyRange,
-    previous: bool,
-    to: mpsc::Sender<Message>,
-    /// The channel on which the task reports its start position or error; `None` once it is used.
-    started_tx: Option<oneshot::Sender<Result<WatchPosition, Error>>>,
-}
-
-/// The result of one attempt to stream.
-struct AttemptEnd {
-    at: Option<(Arc<ChainHandle>, NodeId)>,
-    /// True if the attempt made progress.
-    progressed: bool,
-    failure: AttemptError,
-}
-
-impl ShardWatcher {
-    async fn run(mut self) {
-        let client = self.client.clone();
-        let shared = client.shared();
-        // Watches are long-lived, so spread them by starting at a random member.
-        let first = usize::from(shared.topology.env().seeds.next() as u16);
-        let mut op = shared.begin(Kind::Repeatable);
-        loop {
-            let AttemptEnd {
-                at,
-                progressed,
-                failure,
-            } = self.stream_from_member(shared, &op, first).await;
-            if progressed {
-                op = shared.begin(Kind::Repeatable);
+    let deadline = shared.begin(Kind::Repeatable).deadline();
+    let mut pause = Duration::ZERO;
+    loop {
+        let assign = |table: &RouteTable| split::assign(table, &wanted.range, &wanted.from);
+        let (range, why) = match shared.topology.with_table(assign) {
+            Ok(parts) => return Ok(parts),
+            Err(Unassigned::NoPosition) => return Err(invalid(NO_POSITION.into())),
+            Err(Unassigned::MissingRoute) => {
+                let why = "some chains of the range are not known yet; try again";
+                (wanted.range.clone(), why.to_owned())
             }
-            if let (AttemptError::Refused(refusal), Some((chain, node))) = (&failure, &at)
-                && refusal.reason == Reason::Compacted
-            {
-                let oldest = refusal.position.map_or(Seq::ZERO, |at| at.seq);
-                if let Some(oldest) = self
-                    .cursor
-                    .mark_compacted(*node, oldest, chain.member_ids())
-                {
-                    let compacted = self.compacted(oldest);
-                    return self.end(compacted).await;
-                }
-                // Another member may retain more. Try it immediately.
-                continue;
+            Err(Unassigned::UnknownShard(shard)) => {
+                let why = format!("no node knows shard {shard}, which the token names; try again");
+                (KeyRange::all(), why)
             }
-            let target = Target {
-                key: &self.range.start,
-                chain: at.as_ref().map(|(chain, _)| &**chain),
-                node: at.as_ref().map(|(_, node)| *node),
-            };
-            let Err(error) = shared.recover(&mut op, failure, target).await else {
-                continue;
-            };
-            let error = match self.cursor.oldest() {
-                // The members that might still retain the changes are unavailable.
-                Some(oldest) if error.is_unavailable() => self.compacted(oldest),
-                _ => error,
-            };
-            if self.started_tx.is_some() || !error.is_unavailable() {
-                return self.end(error).await;
-            }
-            let (resume, paused) = oneshot::channel();
-            if self
-                .to
-                .send(Message::Unavailable(error, resume))
-                .await
-                .is_err()
-            {
-                return;
-            }
-            // Completes when the sender is dropped.
-            drop(paused.await);
-            op = shared.begin(Kind::Repeatable);
+        };
+        if Instant::now() + 2 * pause >= deadline {
+            return Err(Error::Failed(Cause::NotReady(why)));
         }
-    }
-
-    fn compacted(&self, oldest: Seq) -> Error {
-        let shard = self.cursor.shard();
-        Error::Failed(Cause::Compacted { shard, oldest })
-    }
-
-    /// Reports the final error, if the receiver still exists.
-    async fn end(mut self, error: Error) {
-        match self.started_tx.take() {
-            Some(started_tx) => drop(started_tx.send(Err(error))),
-            None => drop(self.to.send(Message::Fatal(error)).await),
-        }
-    }
-
-    /// Streams from one member and forwards its messages until an error occurs.
-    async fn stream_from_member(
-        &mut self,
-        shared: &ClientContext,
-        op: &Operation,
-        first: usize,
-    ) -> AttemptEnd {
-        let now = Instant::now();
-        let ended = |at, progressed, failure| AttemptEnd {
-            at,
-            progressed,
-            failure,
-        };
-        let unknown =
-            || AttemptError::NotSent("the chain that holds the keys is not known yet".into());
-        let Some(chain) = shared.topology.chain_for(&self.range.start) else {
-            return ended(None, false, unknown());
-        };
-        let from = shared.topology.env().options.read_from;
-        let is_candidate = |member| self.cursor.is_candidate(member) && op.may_use(member);
-        let node = chain.reader_of(
-            from,
-            first + op.attempts(),
-            shared.millis(now),
-            is_candidate,
-        );
-        let Some(node) = node.cloned() else {
-            return ended(None, false, unknown());
-        };
-        let at = Some((Arc::clone(&chain), node.id()));
-        let call = WatchCall {
-            header: Header {
-                // Disable forwarding, because this client routes by itself.
-                forwarded: true,
-                ..shared.header()
-            },
-            range: self.range.clone(),
-            from: self.cursor.begin(),
-            previous_wanted: self.previous,
-            appends_known: true,
-        };
-        let mut kv = node.watches();
-        let pending = kv.watch(wire::WatchRequest::from(call));
-        let mut messages = match timeout_at(op.attempt_deadline(now), pending).await {
-            Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return ended(at, false, from_status(&node, &status)),
-            Err(_) => return ended(at, false, AttemptError::Silent),
-        };
-        let mut progressed = false;
-        loop {
-            let message = match timeout(WATCH_SILENCE_MAX, messages.message()).await {
-                Ok(Ok(Some(message))) => message,
-                Ok(Ok(None)) => {
-                    return ended(
-                        at,
-                        progressed,
-                        AttemptError::Lost("the node closed the watch".into()),
-                    );
-                }
-                Ok(Err(status)) => return ended(at, progressed, from_status(&node, &status)),
-                Err(_) => return ended(at, progressed, AttemptError::Silent),
-            };
-            let before = self.cursor.position();
-            let taken = WatchBatch::try_from(message).map_err(|why| why.to_string());
-            let taken = taken.and_then(|batch| {
-                let position = batch.position;
-                let changes = self.cursor.take(batch).map_err(|why| why.to_string())?;
-                Ok(WatchBatch { position, changes })
-            });
-            let batch = match taken {
-                Ok(batch) => batch,
-                Err(why) => return ended(at, progressed, AttemptError::Lost(why.into())),
-            };
-            // A member that only repeats the position and then fails has made no progress.
-            let seq = |at: Option<WatchPosition>| at.map(|at| at.seq);
-            progressed |= seq(before) < seq(self.cursor.position())
-                || now.elapsed() > WATCH_PROGRESS_INTERVAL;
-            Topology::mark_available(&chain, node.id());
-            if let Some(started_tx) = self.started_tx.take() {
-                // The changes in this message have not been returned yet.
-                drop(started_tx.send(Ok(before.unwrap_or(batch.position))));
-            }
-            if self.to.send(Message::Batch(batch)).await.is_err() {
-                // The watch was dropped, so this task is about to be aborted.
-                return ended(
-                    at,
-                    progressed,
-                    AttemptError::Lost("the watch was dropped".into()),
-                );
-            }
-        }
+        tokio::time::sleep(pause).await;
+        // A node may not know of a split yet. Each round asks another one.
+        shared.learn_routes(&range, deadline).await?;
+        pause = REFRESH_INTERVAL;
     }
 }
 

@@ -100,7 +100,7 @@ async fn send(
         };
         // Outside a session, a retry would bring back a key that a client has deleted meanwhile.
         if matches!(request, Request::Load(_)) && guard.is_none() {
-            guard = Some(ctx.request_id(&op, key, chain).await?);
+            guard = Some(ctx.request_id(&op, chain).await?);
         }
         let id = guard.as_ref().map(|guard| guard.request);
         let request = match request {

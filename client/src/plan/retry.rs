@@ -225,7 +225,7 @@ impl Attempts {
         };
         let after = at.pause.max(refusal.retry_after.unwrap_or_default());
         match refusal.reason {
-            Reason::WrongChain if at.learned => Next::Reroute {
+            Reason::WrongChain | Reason::TooStale if at.learned => Next::Reroute {
                 after: Duration::ZERO,
             },
             Reason::WrongChain | Reason::Interrupted => reroute,

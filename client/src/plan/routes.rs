@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use catena_proto::config::{ChainConfig, NodeInfo};
+use catena_proto::config::{ChainConfig, KeyRange, NodeInfo};
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::limits::{NODES_MAX, SHARDS_MAX};
 
@@ -108,22 +108,41 @@ impl RouteTable {
 
     /// Returns the route of the chain that holds `key`.
     ///
-    /// While a split propagates, an old config of the lower half still covers the upper half. Of
-    /// two chains that cover the key, the one that starts later is newer.
+    /// While a split propagates, an old config of the lower half still covers the upper half. A
+    /// shard's start never changes, so only the chain with the nearest start can hold the key.
     pub fn route_for(&self, key: &[u8]) -> Option<&Route> {
         self.starting_before(|start| start <= key)
-            .find(|route| route.chain.range.contains(key))
+            .next()
+            .filter(|route| route.chain.range.contains(key))
     }
 
     /// Returns the route of the chain that holds the last key before `end`. `None` means the end of
     /// the key space.
     pub fn before(&self, end: Option<&[u8]>) -> Option<&Route> {
         self.starting_before(|start| end.is_none_or(|end| start < end))
-            .find(|route| match (route.chain.range.end.as_deref(), end) {
+            .next()
+            .filter(|route| match (route.chain.range.end.as_deref(), end) {
                 (None, _) => true,
                 (Some(_), None) => false,
                 (Some(last), Some(end)) => last >= end,
             })
+    }
+
+    /// Returns the route of a shard.
+    pub fn of_shard(&self, shard: ShardId) -> Option<&Route> {
+        self.routes.get(*self.by_shard.get(&shard)?)
+    }
+
+    /// Returns the keys that a route is used for: its range, up to the start of the next chain.
+    pub fn range_of(&self, route: &Route) -> KeyRange {
+        let range = &route.chain.range;
+        let start_of = |place: &usize| &self.routes[*place].chain.range.start;
+        let next = (self.by_start).partition_point(|place| *start_of(place) <= range.start);
+        let next = self.by_start.get(next).map(start_of);
+        KeyRange {
+            start: range.start.clone(),
+            end: next.into_iter().chain(&range.end).min().cloned(),
+        }
     }
 
     /// Returns the routes whose start key satisfies the predicate `passes`, in descending key
@@ -157,7 +176,7 @@ impl RouteTable {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use catena_proto::config::{ChainPhase, KeyRange, Member};
+    use catena_proto::config::{ChainPhase, Member};
     use catena_proto::ids::{DiskId, Epoch};
     use proptest::prelude::*;
 
@@ -228,6 +247,11 @@ mod tests {
         assert_eq!(shard_of(&table, "c"), Some(1));
         let before = |end: &[u8]| table.before(Some(end)).map(|r| r.chain.shard.get());
         assert_eq!(before(b"m"), Some(1));
+        assert_eq!(table.range_of(&table.routes()[0]).end, Some("m".into()));
+        // The old whole does not get back what the upper half has passed on.
+        table.learn([&chain(2, 2, "m", Some("t"))]);
+        assert_eq!(shard_of(&table, "z"), None);
+        assert!(table.before(None).is_none());
     }
 
     #[test]

@@ -1,13 +1,17 @@
 //! The client's view of the cluster: the routing table, with the connections and the session of
 //! each chain.
 
+#![allow(clippy::disallowed_methods, reason = "runtime: the time of a split")]
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use catena_proto::call::StaleBound;
 use catena_proto::config::{ChainConfig, KeyRange, NodeInfo};
 use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
+use catena_proto::limits::SHARDS_MAX;
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
@@ -24,6 +28,7 @@ use crate::{Consistency, ReadFrom};
 pub(crate) struct ChainHandle {
     pub(crate) shard: ShardId,
     pub(crate) epoch: Epoch,
+    /// The chain's keys, without those of chains that are known to have been split off.
     pub(crate) range: KeyRange,
     head: NodeId,
     /// The chain's members, head first. Those with an unknown address are omitted.
@@ -92,18 +97,6 @@ impl ChainHandle {
                 self.least_backlog
                     .after(last, &self.members, now_ms, |member| member.backlog(now_ms))
             })
-    }
-
-    /// Returns the staleness bound for a consistency level; `None` for a linearizable read.
-    pub(crate) fn stale(&self, consistency: Consistency) -> Option<StaleBound> {
-        let (lag_ms_max, seen) = match consistency {
-            Consistency::Linearizable => return None,
-            // On the wire, 0 means unbounded.
-            Consistency::Stale { lag_ms_max } => (lag_ms_max.map(|ms| ms.max(1)), Seq::ZERO),
-            Consistency::Seen => (None, self.sessions.seen()),
-            Consistency::AtLeast(seq) => (None, seq),
-        };
-        Some(StaleBound { lag_ms_max, seen })
     }
 
     /// Returns the members whose address is known.
@@ -180,6 +173,11 @@ struct State {
     /// The handle of each chain, at the same index as its route in `table`.
     chains: Vec<Arc<ChainHandle>>,
     nodes: BTreeMap<NodeId, Arc<Node>>,
+    /// The newest position seen in each shard that has no route yet. A node may serve a unary call
+    /// or a scan from a shard that was split off from the one that the client chose.
+    unrouted: BTreeMap<ShardId, Seq>,
+    /// The time at which the client last learned of a split.
+    split_at: Option<Instant>,
 }
 
 impl Topology {
@@ -206,6 +204,55 @@ impl Topology {
         let map = self.map.read();
         let place = map.table.before(end)?.place;
         map.chains.get(place).cloned()
+    }
+
+    /// Returns the chain of a shard.
+    pub(crate) fn chain_of(&self, shard: ShardId) -> Option<Arc<ChainHandle>> {
+        self.map.read().handle(shard).cloned()
+    }
+
+    /// Returns true if the client has learned a newer route since it got `chain`.
+    pub(crate) fn is_outdated(&self, chain: &ChainHandle) -> bool {
+        self.map.read().is_outdated(chain)
+    }
+
+    /// Returns the time since the client last learned of a split.
+    pub(crate) fn since_split(&self) -> Option<Duration> {
+        self.map.read().split_at.map(|at| at.elapsed())
+    }
+
+    /// Returns the staleness bound for a read from `chain`; `None` for a linearizable read.
+    pub(crate) fn stale(
+        &self,
+        chain: &ChainHandle,
+        consistency: Consistency,
+    ) -> Option<StaleBound> {
+        let (lag_ms_max, seen) = match consistency {
+            Consistency::Linearizable => return None,
+            // On the wire, 0 means unbounded.
+            Consistency::Stale { lag_ms_max } => (lag_ms_max.map(|ms| ms.max(1)), Seq::ZERO),
+            Consistency::Seen => {
+                let map = self.map.read();
+                // The key may be in another shard, whose position cannot be sent to this one.
+                if !map.unrouted.is_empty() || map.is_outdated(chain) {
+                    return None;
+                }
+                (None, chain.sessions.seen())
+            }
+            Consistency::AtLeast(seq) => (None, seq),
+        };
+        Some(StaleBound { lag_ms_max, seen })
+    }
+
+    /// Records that a response has shown `shard` at `seq`.
+    pub(crate) fn observe(&self, shard: ShardId, seq: Seq) {
+        let mut map = self.map.write();
+        if let Some(chain) = map.handle(shard) {
+            chain.sessions.observe(seq);
+        } else if map.unrouted.len() < SHARDS_MAX {
+            let seen = map.unrouted.entry(shard).or_default();
+            *seen = seq.max(*seen);
+        }
     }
 
     /// Merges chains and node addresses into the table. Returns true if any chain was newer.
@@ -277,6 +324,15 @@ impl Topology {
 }
 
 impl State {
+    fn handle(&self, shard: ShardId) -> Option<&Arc<ChainHandle>> {
+        self.chains.get(self.table.of_shard(shard)?.place)
+    }
+
+    fn is_outdated(&self, chain: &ChainHandle) -> bool {
+        let current = self.handle(chain.shard);
+        current.is_some_and(|it| it.epoch != chain.epoch || it.range != chain.range)
+    }
+
     /// Merges node addresses, and returns the nodes whose address is new.
     fn learn_nodes(&mut self, nodes: &[NodeInfo], env: &Environment) -> Vec<NodeId> {
         let mut moved = Vec::new();
@@ -300,12 +356,18 @@ impl State {
         moved
     }
 
-    /// Rebuilds the handles of chains whose epoch or member addresses changed.
+    /// Rebuilds the handles of chains whose epoch, range or member addresses changed.
     fn rebuild(&mut self, moved: &[NodeId]) {
         for route in self.table.routes() {
             let config = &route.chain;
             let held = self.chains.get(route.place);
+            let range = self.table.range_of(route);
+            let is_split = held.is_some_and(|chain| chain.range != range);
+            if is_split {
+                self.split_at = Some(Instant::now());
+            }
             let unchanged = held.is_some_and(|chain| chain.epoch == config.epoch)
+                && !is_split
                 && !config.members.iter().any(|m| moved.contains(&m.node));
             if unchanged {
                 continue;
@@ -319,7 +381,7 @@ impl State {
             let chain = Arc::new(ChainHandle {
                 shard: config.shard,
                 epoch: config.epoch,
-                range: config.range.clone(),
+                range,
                 head: config.members.first().map_or(NodeId::ZERO, |m| m.node),
                 members: config
                     .members
@@ -330,6 +392,9 @@ impl State {
                 rotation: Rotation::default(),
                 least_backlog: LeastBacklog::default(),
             });
+            if let Some(seen) = self.unrouted.remove(&config.shard) {
+                chain.sessions.observe(seen);
+            }
             match self.chains.get_mut(route.place) {
                 Some(place) => *place = chain,
                 // Indexes are assigned in order, so a missing one is always the next.

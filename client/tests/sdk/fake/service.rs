@@ -326,8 +326,9 @@ impl Kv for Node {
         let chains = world.chains_of(self.id).iter();
         let shard = (chains.clone())
             .find(|c| c.range.contains(&call.range.start))
+            .filter(|c| c.range.overlap(&call.range).as_ref() == Some(&call.range))
             .map(|c| c.shard)
-            .ok_or_else(|| Status::internal("no chain"))?;
+            .ok_or_else(|| Refusal::new(Reason::Invalid, "the range spans shards"))?;
         let state = world.nodes.entry(self.id).or_default();
         state.watches += 1;
         if let Some(Fault::Refuse(refusal)) = state.script.front().cloned() {
