@@ -125,7 +125,9 @@ fn watches_and_tokens_continue_across_splits() {
         let client = client.clone();
         workers.spawn(&runtime, move |_| {
             let client = client.clone();
-            async move { drop(client.increment(key, 1).await.unwrap()) }
+            async move {
+                client.increment(key, 1).await.unwrap();
+            }
         });
     }
     for (shard, key) in [(1, "w/m"), (2, "w/t"), (1, "w/f")] {

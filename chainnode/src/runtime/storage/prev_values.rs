@@ -122,8 +122,6 @@ impl PrevValues {
 mod tests {
     use super::*;
 
-    const SHARD: ShardId = ShardId::new(1);
-
     fn row(bytes: usize) -> Option<StoredRow> {
         Some(StoredRow {
             value: vec![0; bytes].into(),
@@ -134,18 +132,18 @@ mod tests {
 
     #[test]
     fn rows_are_kept_only_while_registered_and_within_the_limit() {
-        let prev_values = PrevValues::default();
-        assert!(!prev_values.is_wanted(SHARD, b"a"));
-        let registration = prev_values.register(SHARD, KeyRange::all());
-        assert!(prev_values.is_wanted(SHARD, b"a"));
-        assert!(!prev_values.is_wanted(ShardId::new(2), b"a"));
+        let prev_values = Arc::new(PrevValues::default());
+        assert!(!prev_values.is_wanted(b"a"));
+        let registration = prev_values.register(KeyRange::prefix("a".into()));
+        assert!(prev_values.is_wanted(b"a"));
+        assert!(!prev_values.is_wanted(b"b"));
         let half = limits::PREV_VALUES_BYTES_MAX / 2;
         for seq in 1..=3 {
-            prev_values.keep(SHARD, Seq::new(seq), "a".into(), row(half));
+            prev_values.keep(Seq::new(seq), "a".into(), row(half));
         }
-        let known = |seq| prev_values.row(SHARD, Seq::new(seq), &"a".into()).is_some();
+        let known = |seq| prev_values.row(Seq::new(seq), &"a".into()).is_some();
         assert_eq!([1, 2, 3].map(known), [false, false, true]);
         drop(registration);
-        assert!(!known(3) && !prev_values.is_wanted(SHARD, b"a"));
+        assert!(!known(3) && !prev_values.is_wanted(b"a"));
     }
 }
