@@ -55,6 +55,7 @@ mod service_manager;
 mod sessions;
 mod shard_load;
 mod snapshot_store;
+mod split_cli;
 mod splits;
 mod startup;
 mod stock_grpc;

@@ -263,3 +263,35 @@ fn apply(
     next.position = delta.to;
     Ok((next, verdicts))
 }
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::config::{ChainPhase, KeyRange};
+    use catena_proto::ids::{ClusterId, Epoch, ShardId};
+
+    use super::*;
+
+    #[test]
+    fn a_chain_that_only_a_replica_knows_is_added_with_its_parent() {
+        let chain = |shard, start: &'static str| ChainConfig {
+            shard: ShardId::new(shard),
+            epoch: Epoch::new(3),
+            range: KeyRange {
+                start: start.into(),
+                end: None,
+            },
+            phase: ChainPhase::Serving,
+            recovered: Epoch::ZERO,
+            members: Vec::new(),
+        };
+        let mut config = ClusterConfig::empty(ClusterId::new(7));
+        let held = [chain(1, ""), chain(2, "f"), chain(3, "t")];
+        config.chains = held.into_iter().map(|it| (it.shard, it)).collect();
+        // Shard 5 is split off later than shard 4, so it is not its parent.
+        for child in [chain(5, "h"), chain(4, "m")] {
+            take_newer_chain(&mut config, &child);
+            assert_eq!(config.chains.get(&child.shard), Some(&child));
+            assert_eq!(config.parents.get(&child.shard), Some(&ShardId::new(2)));
+        }
+    }
+}

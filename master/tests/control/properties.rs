@@ -216,6 +216,42 @@ proptest! {
     }
 }
 
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 16, ..ProptestConfig::default() })]
+
+    /// Each round starts a split, if the cluster allows one, and its faults hit before any fork.
+    #[test]
+    fn splits_complete_and_both_halves_heal(
+        rounds in prop::collection::vec((any::<u8>(), prop::collection::vec(fault(4), 1..6)), 1..4),
+    ) {
+        let mut world = World::new(&[1, 2, 3, 4], 3, 1);
+        for (key, faults) in &rounds {
+            let key = char::from(b'a' + key % 26).to_string();
+            let config = world.state.config().expect("created");
+            let shard = config.chain_of(key.as_bytes()).expect("no gap").shard;
+            world.split(shard, &key);
+            faults.iter().for_each(|fault| inject(&mut world, fault));
+            world.run(5_000);
+            heal(&mut world);
+            world.run(15_000);
+        }
+        world.run(30_000);
+        let config = world.state.config().expect("created");
+        let in_sync = |shard| world.state.shard(shard).expect("a record").in_sync().len();
+        for shard in config.chains.keys().copied() {
+            // M3: a chain, or the child that it waits for, has lost every in-sync member.
+            let child = world.state.pending_split(shard).map_or(shard, |it| it.child);
+            let lost_disks = rounds.iter().flat_map(|(_, faults)| faults);
+            let lost_disks = lost_disks.filter(|it| matches!(it, Fault::Start(_, true)));
+            if lost_disks.count() > 0 && in_sync(shard).min(in_sync(child)) == 0 {
+                continue;
+            }
+            let is_healed = world.state.pending_split(shard).is_none() && in_sync(shard) >= 2;
+            assert!(is_healed, "shard {shard}:\n{}{}", world.transcript, world.status());
+        }
+    }
+}
+
 /// An arbitrary, possibly inconsistent observation of one node.
 #[derive(Clone, Debug)]
 struct Observation {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use catena_master::state::{Change, MasterState};
 use catena_proto::ids::{Epoch, NodeId, ShardId};
+use catena_proto::limits::SHARDS_MAX;
 use catena_proto::range::printable;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
@@ -81,6 +82,21 @@ pub(crate) fn assert_split_rules(before: &MasterState, after: &MasterState) {
             assert!(stay, "no member joins during a split");
         }
     }
+}
+
+#[test]
+fn the_number_of_shards_is_bounded() {
+    let (script, _) = run_draws(&[]);
+    let (mut config, shard) = (
+        (**script.checker.state.config().expect("created")).clone(),
+        ShardId::new(1),
+    );
+    let first = config.chains[&shard].clone();
+    let ids = (1..=SHARDS_MAX as u64).map(ShardId::new);
+    config.chains = ids.map(|id| (id, first.clone())).collect();
+    let refusal = MasterState::from_config(config).check_split(shard);
+    let refusal = refusal.expect_err("there is no room").to_string();
+    assert!(refusal.contains("maximum of 100000 shards"), "{refusal}");
 }
 
 /// The random input for one command: its kind and three parameters.

@@ -52,8 +52,7 @@ pub(crate) struct Args {
     /// Replicas per shard, 1 to 7 [default: 3, or the number of hosts if that is less]
     #[arg(long, value_name = "N", value_parser = count::<7>)]
     replicas: Option<u32>,
-    /// Number of shards, 1 to 4096, split at evenly spaced hex prefixes; it cannot be changed later
-    /// [default: 1]
+    /// Initial number of shards, 1 to 4096, split at evenly spaced hex prefixes [default: 1]
     #[arg(long, value_name = "N", conflicts_with = "split_keys", value_parser = count::<4096>)]
     shards: Option<u32>,
     /// Comma-separated shard boundaries in ascending order, instead of --shards
@@ -108,8 +107,8 @@ struct HostLine<'a> {
     listen: IpAddr,
 }
 
-/// Refuses `--split-keys g p`, in which `p` would silently become a host. Shards and hosts are hard
-/// to change later. The parsed arguments no longer show the order of the words.
+/// Refuses `--split-keys g p`, in which `p` would silently become a host. Boundaries and hosts are
+/// hard to remove later. The parsed arguments no longer show the order of the words.
 fn refuse_spaced_keys() -> Result<(), Failure> {
     let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
     let mut words = words.skip_while(|word| word != "--split-keys").skip(1);

@@ -135,8 +135,8 @@ impl Plan {
         // One spare is good practice.
         warn_if(
             self.shards * self.replicas as usize + 1 < nodes,
-            "some nodes will hold no data, and shards cannot be added later: consider --split-keys \
-             or --shards",
+            "some nodes will hold no data until shards are split: use `catena chain split` later, or \
+             --split-keys now",
         );
         warn_if(
             self.backup_store.is_none(),

@@ -279,3 +279,34 @@ fn certificate_alarms_of_every_master_are_listed_once() {
         assert_eq!(details.collect::<Vec<_>>(), ["master 1", "master 2"]);
     }
 }
+
+#[test]
+fn child_of_a_pending_split_is_reconfiguring_while_its_parent_is_intact() {
+    let mut view = healthy();
+    let child = wire::ChainConfig {
+        shard_id: 2,
+        ..chain(2, &[1, 2, 3])
+    };
+    for node in 1..=3 {
+        response(&mut view, node)
+            .replicas
+            .push(wire::ReplicaStatus {
+                chain: Some(child.clone()),
+                ..Default::default()
+            });
+    }
+    let status = Ok(wire::MasterStatusResponse {
+        role: "leader".into(),
+        chains: vec![wire::ChainView {
+            shard_id: 2,
+            splitting_from_shard_id: 1,
+            ..Default::default()
+        }],
+        ..Default::default()
+    });
+    let addr = "m:1".to_owned();
+    view.masters.insert(1, MasterResponse { addr, status });
+    assert_eq!(view.status().chains[1].state, Reconfiguring);
+    view.nodes.get_mut(&2).expect("node 2").status = Err("connection refused".into());
+    assert_eq!(view.status().chains[1].state, Blocked);
+}
