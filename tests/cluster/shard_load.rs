@@ -86,3 +86,24 @@ fn sizes_and_rates_reach_the_leader_and_the_command_line_and_follow_deletes() {
     let head = cluster.with_role(1, "head");
     assert!(cluster.gauge(head, "catena_replica_writes_total{shard=\"1\"}") > 100.0);
 }
+
+#[test]
+fn neither_half_of_a_split_ever_shows_the_size_of_its_parent() {
+    let cluster = Cluster::start(&["--masters", "1"]);
+    fill(&cluster, 300);
+    let sizes =
+        |all: Vec<ShardUsage>| -> Vec<_> { all.iter().map(|it| it.bytes / ROW_BYTES).collect() };
+    wait_until("the shard is measured", || {
+        sizes(reported(&cluster)) == [300]
+    });
+    let split = ["chain", "split", "1", "--at", "k/0100", "--yes"];
+    cluster.run(&split).ended(0);
+    wait_until("both halves are measured", || {
+        let seen = [listed, reported].map(|usage| sizes(usage(&cluster)));
+        assert!(
+            seen.iter().flatten().all(|rows| [100, 200].contains(rows)),
+            "{seen:?}"
+        );
+        seen == [[100, 200]; 2]
+    });
+}

@@ -230,9 +230,9 @@ mod tests {
         assert_eq!(second(9000, &all), None);
         let rates = [400, 0, 0, 0, 0, 400].map(|reads| second(reads, &all));
         assert_eq!(rates, [400, 200, 134, 100, 0, 100].map(Some));
-        assert_eq!(meter.load(head_of(&half)), None);
         *meter.size.lock() = meter_of(&half).size.into_inner();
-        assert_eq!(meter.load(head_of(&half)), None);
+        assert_eq!(meter.load(head_of(&half)), None, "the rates are too old");
+        assert_eq!(meter.load(head_of(&all)), None, "the size is too new");
         assert_eq!([400, 50].map(|it| second(it, &half)), [None, Some(50)]);
     }
 

@@ -188,7 +188,40 @@ fn samples(profile: &SizeProfile, range: &KeyRange) -> Vec<Bytes> {
 
 #[cfg(test)]
 mod tests {
+    use catena_proto::ids::ShardId;
+
     use super::*;
+    use crate::engine::{Batch, EngineKind, EngineOptions, RowChange, StoredRow, open};
+
+    #[test]
+    fn without_a_read_the_last_exact_size_moves_with_the_estimate() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let engine = open::open(EngineKind::Memory, dir.path(), EngineOptions::default());
+        let engine = engine.expect("an engine");
+        let put = |key: &'static str, row_bytes: usize| {
+            let row = StoredRow {
+                value: vec![0; row_bytes - key.len() - 24].into(),
+                version: Seq::new(1),
+                expires: None,
+            };
+            let (key, seq, row) = (key.into(), row.version, Some(row));
+            let batch = Batch {
+                rows: vec![RowChange { key, row, seq }],
+                ..Batch::default()
+            };
+            engine.apply(ShardId::new(1), batch).expect("a batch");
+        };
+        let at = (Mono::default(), Seq::ZERO);
+        let size = |last, may_read| measure(&*engine, KeyRange::all(), at, last, may_read);
+        put("a", 100);
+        put("b", 100);
+        let read = size(None, true);
+        assert_eq!(read.bytes, 200);
+        put("c", 1_000_000);
+        let moved = size(Some(read), false);
+        assert_eq!(moved.bytes, 1_000_200);
+        assert_eq!(moved.samples, ["b"; SIZE_SAMPLES_MAX]);
+    }
 
     #[test]
     fn reads_keep_to_their_share_and_a_slow_one_delays_the_next_by_a_bounded_time() {

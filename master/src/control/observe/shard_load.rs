@@ -38,3 +38,112 @@ impl Observed {
         seen.load()?.shard(chain.shard).filter(|_| is_current)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::config::{ChainPhase, KeyRange};
+    use catena_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, ShardId};
+    use catena_proto::level::ProtocolRange;
+    use catena_proto::report::{NodeOpen, ReplicaReport, ReplicaRole, Report};
+    use catena_proto::time::Mono;
+
+    use super::*;
+
+    const SHARD: ShardId = ShardId::new(1);
+
+    fn member(no: u64) -> Member {
+        Member {
+            node: NodeId::new(no),
+            disk: DiskId::new(no.into()),
+            joined_epoch: Epoch::new(1),
+        }
+    }
+
+    /// Subscribes node `no`, which reports `amount` bytes, writes and reads in `epoch`.
+    fn report(observed: &mut Observed, no: u64, epoch: u64, amount: u64) {
+        let Member {
+            node,
+            disk,
+            joined_epoch,
+        } = member(no);
+        let open = NodeOpen {
+            cluster: ClusterId::new(1),
+            node,
+            disk,
+            incarnation: Incarnation::new(epoch),
+            addr: String::new(),
+            http: String::new(),
+            zone: String::new(),
+            position: Default::default(),
+            speaks: ProtocolRange::of_this_build("test"),
+        };
+        let replica = ReplicaReport {
+            shard: SHARD,
+            epoch: Epoch::new(epoch),
+            joined_epoch,
+            standing: ReplicaRole::Outside,
+            synced: true,
+            in_sync: true,
+            last: Default::default(),
+            durable: Default::default(),
+            commit: Default::default(),
+            applied: Default::default(),
+            fenced: false,
+            serving_reads: true,
+            copying: false,
+            why: String::new(),
+        };
+        let load = ShardLoad {
+            shard: SHARD,
+            bytes: amount,
+            writes_per_s: amount,
+            reads_per_s: amount,
+            ..ShardLoad::default()
+        };
+        let report = Report {
+            no: 1,
+            acked: open.position,
+            effective: open.position,
+            config_source: String::new(),
+            replicas: vec![replica],
+            links: Vec::new(),
+            read_only: false,
+            uptime: Default::default(),
+            alarms: Vec::new(),
+            figures: Default::default(),
+            settings: Default::default(),
+            leaving: false,
+            load: NodeLoad {
+                shards: vec![load],
+                ..NodeLoad::default()
+            },
+        };
+        observed.on_open(Mono::default(), &open);
+        observed.on_report(Mono::default(), node, report);
+    }
+
+    #[test]
+    fn only_connected_members_in_the_epoch_of_the_chain_count() {
+        let chain = ChainConfig {
+            shard: SHARD,
+            epoch: Epoch::new(3),
+            range: KeyRange::all(),
+            phase: ChainPhase::Serving,
+            recovered: Epoch::ZERO,
+            members: (1..=3).map(member).collect(),
+        };
+        let totals = |observed: &Observed| {
+            let load = observed.shard_load(&chain)?;
+            Some([load.bytes, load.writes_per_s, load.reads_per_s])
+        };
+        let mut observed = Observed::new(Mono::default());
+        for (no, epoch, amount) in [(1, 2, 900), (2, 3, 20), (3, 2, 900)] {
+            report(&mut observed, no, epoch, amount);
+        }
+        assert_eq!(totals(&observed), None);
+        report(&mut observed, 1, 3, 10);
+        assert_eq!(totals(&observed), Some([20, 10, 30]));
+        observed.on_closed(Mono::default(), NodeId::new(2));
+        assert_eq!(totals(&observed), Some([10, 10, 10]));
+    }
+}
