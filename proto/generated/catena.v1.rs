@@ -5053,6 +5053,522 @@ pub mod restore_server {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetScalingRequest {
+    /// The expected cluster, 16 bytes. Optional.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for GetScalingRequest {
+    const NAME: &'static str = "GetScalingRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.GetScalingRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.GetScalingRequest".into()
+    }
+}
+/// The switch and the thresholds of automatic splitting.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScalingPolicy {
+    /// True if the masters split shards by themselves. False until an operator changes it.
+    #[prost(bool, tag = "1")]
+    pub enabled: bool,
+    /// The size above which a shard is too large.
+    #[prost(uint64, tag = "2")]
+    pub shard_bytes_max: u64,
+    /// The reads and writes per second below which a shard is never hot.
+    #[prost(uint64, tag = "3")]
+    pub hot_requests_per_s: u64,
+    /// The amount by which the load of a hot shard's busiest member exceeds that of the average node.
+    #[prost(uint64, tag = "4")]
+    pub hot_excess_percent: u64,
+}
+impl ::prost::Name for ScalingPolicy {
+    const NAME: &'static str = "ScalingPolicy";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ScalingPolicy".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ScalingPolicy".into()
+    }
+}
+/// The leader's view of automatic splitting.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ScalingStatus {
+    #[prost(message, optional, tag = "1")]
+    pub policy: ::core::option::Option<ScalingPolicy>,
+    /// True if an operator has paused the controller.
+    #[prost(bool, tag = "2")]
+    pub paused: bool,
+    /// The largest and busiest of the shards that exceed a threshold; at most 32.
+    #[prost(message, repeated, tag = "3")]
+    pub findings: ::prost::alloc::vec::Vec<ScalingFinding>,
+    /// The number of automatic splits in the last hour.
+    #[prost(uint64, tag = "4")]
+    pub splits_last_hour: u64,
+}
+impl ::prost::Name for ScalingStatus {
+    const NAME: &'static str = "ScalingStatus";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ScalingStatus".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ScalingStatus".into()
+    }
+}
+/// A shard that is too large or hot. It is advice, and does not affect the cluster's health.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScalingFinding {
+    #[prost(uint64, tag = "1")]
+    pub shard_id: u64,
+    /// "too-large" or "hot".
+    #[prost(string, tag = "2")]
+    pub kind: ::prost::alloc::string::String,
+    /// The reason why the shard cannot be split: "single-key", "keep-together", "sequential-keys" or
+    /// "no-samples". Empty if it can.
+    #[prost(string, tag = "3")]
+    pub obstacle: ::prost::alloc::string::String,
+    /// The key to split at. With "single-key" the first 256 bytes of that key, and with
+    /// "keep-together" the prefix of the group. Otherwise empty.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub key: ::prost::bytes::Bytes,
+    /// A description of the finding.
+    #[prost(string, tag = "5")]
+    pub detail: ::prost::alloc::string::String,
+    /// The recommended action; empty if the controller will act.
+    #[prost(string, tag = "6")]
+    pub to_do: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ScalingFinding {
+    const NAME: &'static str = "ScalingFinding";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ScalingFinding".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ScalingFinding".into()
+    }
+}
+/// Absent fields keep their values.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeScalingRequest {
+    /// The expected cluster, 16 bytes. Optional.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    #[prost(bool, optional, tag = "2")]
+    pub enabled: ::core::option::Option<bool>,
+    #[prost(uint64, optional, tag = "3")]
+    pub shard_bytes_max: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "4")]
+    pub hot_requests_per_s: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "5")]
+    pub hot_excess_percent: ::core::option::Option<u64>,
+    /// A reason for the event log. Optional.
+    #[prost(string, tag = "6")]
+    pub cause: ::prost::alloc::string::String,
+    /// Validates the change and returns its effects without applying it.
+    #[prost(bool, tag = "7")]
+    pub dry_run: bool,
+}
+impl ::prost::Name for ChangeScalingRequest {
+    const NAME: &'static str = "ChangeScalingRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ChangeScalingRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ChangeScalingRequest".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeScalingResponse {
+    /// The policy after the change.
+    #[prost(message, optional, tag = "1")]
+    pub policy: ::core::option::Option<ScalingPolicy>,
+    /// True if an operator has paused the controller.
+    #[prost(bool, tag = "2")]
+    pub paused: bool,
+}
+impl ::prost::Name for ChangeScalingResponse {
+    const NAME: &'static str = "ChangeScalingResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ChangeScalingResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ChangeScalingResponse".into()
+    }
+}
+/// Generated client implementations.
+pub mod scaling_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The masters' scaling controller. Errors are those of `Admin`. Masters before 0.3 return
+    /// UNIMPLEMENTED.
+    #[derive(Debug, Clone)]
+    pub struct ScalingClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> ScalingClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> ScalingClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            ScalingClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the controller's policy, and the shards that are too large or hot.
+        pub async fn get_scaling(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetScalingRequest>,
+        ) -> std::result::Result<tonic::Response<super::ScalingStatus>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Scaling/GetScaling",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Scaling", "GetScaling"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Turns automatic splitting on or off, or changes its thresholds.
+        pub async fn change_scaling(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangeScalingRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeScalingResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Scaling/ChangeScaling",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Scaling", "ChangeScaling"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod scaling_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with ScalingServer.
+    #[async_trait]
+    pub trait Scaling: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the controller's policy, and the shards that are too large or hot.
+        async fn get_scaling(
+            &self,
+            request: tonic::Request<super::GetScalingRequest>,
+        ) -> std::result::Result<tonic::Response<super::ScalingStatus>, tonic::Status>;
+        /// Turns automatic splitting on or off, or changes its thresholds.
+        async fn change_scaling(
+            &self,
+            request: tonic::Request<super::ChangeScalingRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeScalingResponse>,
+            tonic::Status,
+        >;
+    }
+    /// The masters' scaling controller. Errors are those of `Admin`. Masters before 0.3 return
+    /// UNIMPLEMENTED.
+    #[derive(Debug)]
+    pub struct ScalingServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> ScalingServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for ScalingServer<T>
+    where
+        T: Scaling,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Scaling/GetScaling" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetScalingSvc<T: Scaling>(pub Arc<T>);
+                    impl<
+                        T: Scaling,
+                    > tonic::server::UnaryService<super::GetScalingRequest>
+                    for GetScalingSvc<T> {
+                        type Response = super::ScalingStatus;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetScalingRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Scaling>::get_scaling(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetScalingSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Scaling/ChangeScaling" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangeScalingSvc<T: Scaling>(pub Arc<T>);
+                    impl<
+                        T: Scaling,
+                    > tonic::server::UnaryService<super::ChangeScalingRequest>
+                    for ChangeScalingSvc<T> {
+                        type Response = super::ChangeScalingResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeScalingRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Scaling>::change_scaling(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangeScalingSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for ScalingServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Scaling";
+    impl<T> tonic::server::NamedService for ScalingServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SampleShardRequest {
     /// The expected cluster, 16 bytes. Optional.
     #[prost(bytes = "bytes", tag = "1")]
@@ -5656,6 +6172,9 @@ pub struct MasterStatusResponse {
     pub chains: ::prost::alloc::vec::Vec<ChainView>,
     #[prost(uint64, tag = "14")]
     pub uptime_ms: u64,
+    /// Leader only. Absent before catena 0.3.
+    #[prost(message, optional, tag = "20")]
+    pub scaling: ::core::option::Option<ScalingStatus>,
 }
 impl ::prost::Name for MasterStatusResponse {
     const NAME: &'static str = "MasterStatusResponse";
@@ -5972,7 +6491,7 @@ pub struct WhyRequest {
     /// The expected cluster, 16 bytes. Optional.
     #[prost(bytes = "bytes", tag = "1")]
     pub cluster_id: ::prost::bytes::Bytes,
-    /// The target to explain: "chain/SHARD", "node/NODE" or "drain/NODE".
+    /// The target to explain: "chain/SHARD", "node/NODE", "drain/NODE", "rollout" or "scaling".
     #[prost(string, tag = "2")]
     pub thing: ::prost::alloc::string::String,
 }
@@ -6051,7 +6570,7 @@ pub struct ControlEvent {
     /// Unix time in milliseconds.
     #[prost(uint64, tag = "2")]
     pub at_ms: u64,
-    /// The initiator: "membership", "placement", "rollout", "operator" or "system".
+    /// The initiator: "membership", "placement", "rollout", "scaling", "operator" or "system".
     #[prost(string, tag = "3")]
     pub controller: ::prost::alloc::string::String,
     /// The reason for the action.
@@ -6085,7 +6604,7 @@ pub struct SwitchControllerRequest {
     /// The expected cluster, 16 bytes. Optional.
     #[prost(bytes = "bytes", tag = "1")]
     pub cluster_id: ::prost::bytes::Bytes,
-    /// "membership", "placement" or "rollout".
+    /// "membership", "placement", "rollout" or "scaling".
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
     /// True pauses the controller, and false resumes it.

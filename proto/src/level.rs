@@ -90,6 +90,8 @@ pub const LEVELS: &[(Level, &[&str])] = &[
              events in their state",
             "`AdoptAccess` in the log of masters that were restored or rolled back, once every master \
              supports this level",
+            "`SetScaling` and the scaling controller in the masters' log, and its policy and pause \
+             in their state",
             "the owner of a session, in its opening record, the engine and state transfers",
             "wall-clock stamps in records, skips over log positions, and restored rows that keep \
              their version",

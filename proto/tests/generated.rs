@@ -14,8 +14,8 @@ use std::path::Path;
 
 use prost::Message;
 
-const FILES: [&str; 7] = [
-    "config", "chain", "kv", "admin", "control", "raft", "access",
+const FILES: [&str; 8] = [
+    "config", "chain", "kv", "admin", "control", "raft", "access", "scaling",
 ];
 
 /// Rare and large variants. Unboxed, they would enlarge every request and response of a pipe.

@@ -50,6 +50,7 @@ mod restored_rows;
 mod retention;
 mod rollouts;
 mod scale;
+mod scaling;
 mod secure_dev;
 mod service_manager;
 mod sessions;

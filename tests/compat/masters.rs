@@ -30,6 +30,8 @@ const ADDED_LATER: &[&str] = &[
     "Change::ChangeAccess",
     "Change::AdoptAccess",
     "Change::Audited",
+    "Change::SetScaling",
+    "Controller::Scaling",
 ];
 
 /// Returns the state that catena 0.2 had when it closed the directory.

@@ -127,7 +127,7 @@ impl Masters {
         .map(|(response, _)| response.into_inner())
     }
 
-    /// Pauses or resumes the controller `name`: `membership`, `placement` or `rollout`.
+    /// Pauses or resumes the controller `name`: `membership`, `placement`, `rollout` or `scaling`.
     ///
     /// # Errors
     /// As [`Masters::change_chain`].

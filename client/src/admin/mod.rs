@@ -22,6 +22,7 @@ mod monitor;
 mod process;
 pub mod restore;
 mod sample;
+mod scaling;
 mod shards;
 mod sizes;
 mod status;

@@ -72,6 +72,27 @@ pub const SYNC_UPDATES_MAX: usize = 1_000;
 /// The time for which a chain, or the cluster, must be stable before zones and load are rebalanced.
 /// Chains must not move between the steps of a rolling restart.
 pub const REBALANCE_AFTER: Duration = Duration::from_secs(60);
+/// The shortest time for which an imbalance of load must last before a move, with automatic
+/// splitting on. The rates are already averages over several seconds.
+pub const LOAD_REBALANCE_AFTER_MIN: Duration = Duration::from_secs(5);
+/// The time for which a shard must be too large before it is split. Its size is measured several
+/// times meanwhile.
+pub const LARGE_SPLIT_AFTER: Duration = Duration::from_secs(3);
+/// The time for which a shard must be clearly hot before it is split, so that a burst splits
+/// nothing. Below twice the policy's excess, it is [`REBALANCE_AFTER`].
+pub const HOT_SPLIT_AFTER: Duration = Duration::from_secs(10);
+/// The time after a node's registration in which no hot shard is split. Nodes that are started
+/// together then get their shares from one split.
+pub const NODES_ARRIVE_WITHIN: Duration = Duration::from_secs(10);
+/// The limit on automatic splits per minute in a small cluster. In a larger one it is the number of
+/// nodes.
+pub const SPLITS_PER_MINUTE_MIN: usize = 4;
+/// The windows of the budget of automatic splits, each with its multiple of the limit per minute.
+/// Shards are never merged, so a wandering hot spot must not use the limit of every minute.
+pub const SPLIT_BUDGETS: [(Duration, usize); 2] = [
+    (Duration::from_secs(60), 1),
+    (Duration::from_secs(60 * 60), 10),
+];
 /// The time after which a move is canceled if its replacement cannot join. The old member stays,
 /// and another replacement may be chosen.
 pub const MOVE_CANCELED_AFTER: Duration = LEARNER_GONE_AFTER;

@@ -1,9 +1,9 @@
 //! The control loop: observe the nodes, compare with the desired state, and act on the differences.
 //!
 //! Everything here is pure, and time is an argument. [`Observed`] records what nodes report,
-//! [`compare`] lists the discrepancies, and [`act`] turns them into commands within budgets. Two
-//! controllers act, and each can be paused: `membership` keeps chains at their desired length, and
-//! `placement` drains nodes and balances load.
+//! [`compare`] lists the discrepancies, and [`act`] turns them into commands within budgets. Three
+//! controllers act, and each can be paused: `membership` keeps chains at their desired length,
+//! `placement` drains nodes and balances load, and `scaling` splits shards.
 //!
 //! Safety comes before liveness. Rules M1 to M3 are checked again when a command is applied, and a
 //! doubtful case raises a hold for operators instead of excluding a node.
@@ -19,11 +19,15 @@ mod reconcile;
 mod restore;
 mod restore_layout;
 mod round;
+mod scaling;
 mod split;
 mod upgrade;
 mod why;
 
-pub use self::discrepancy::{AbsenceReason, Discrepancy, DropReason, RebalanceStep, SlowComponent};
+pub use self::discrepancy::{
+    AbsenceReason, BalanceStep, Discrepancy, DropReason, Measure, RebalanceStep, SlowComponent,
+    SplitReason,
+};
 pub use self::forecast::{Forecast, forecast};
 pub use self::membership::MEMBERSHIP;
 pub use self::membership::deletion::{deletions, lacks_replica};
@@ -37,6 +41,7 @@ pub use self::placement::PLACEMENT;
 pub use self::reconcile::{act, compare};
 pub use self::restore::nodes_to_query;
 pub use self::round::Action;
+pub use self::scaling::{Finding, Obstacle, automatic_splits, scaling_findings};
 pub use self::split::check_split;
 pub use self::upgrade::{raise_level, raise_level_without_nodes};
 pub use self::why::{Explanation, ParseTargetError, Target, explain};

@@ -6,9 +6,11 @@ use catena_proto::time::Mono;
 use super::discrepancy::Discrepancy;
 use super::membership::{self, MEMBERSHIP};
 use super::observe::{DiscrepancyAges, Observed, slow};
+use super::placement::load::LoadModel;
 use super::placement::{self, PLACEMENT};
 use super::restore;
 use super::round::{Action, Round};
+use super::scaling;
 use crate::state::{Controller, MasterState, WallMs};
 
 /// Returns all discrepancies between `desired` and `observed`: those of nodes first, then links,
@@ -23,7 +25,10 @@ pub fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> Vec<Dis
     }
     let mut found = membership::compare(desired, config, observed, now);
     found.extend(slow::compare(observed, now));
-    found.extend(placement::compare(desired, observed, now));
+    if let Some(model) = LoadModel::of(desired, observed, now) {
+        found.extend(placement::compare(&model));
+        found.extend(scaling::compare(desired, observed, &model));
+    }
     found
 }
 
@@ -58,6 +63,10 @@ pub fn act(
     if !desired.is_paused(PLACEMENT) {
         round.by = Controller::Placement;
         placement::run(&mut round);
+    }
+    if desired.is_scaling() {
+        round.by = Controller::Scaling;
+        scaling::run(&mut round);
     }
     round.into_actions()
 }

@@ -232,6 +232,9 @@ impl Leader {
         if state.frozen().is_none() {
             self.observed.clear_held_configs();
         }
+        if let Some(config) = state.config() {
+            self.observed.record_load(config, now);
+        }
         let found = control::compare(state, &self.observed, now);
         self.ages.record_observed(&found, &self.observed, now);
         // An outdated state leads to no commands, pushes or deletions.

@@ -7,6 +7,7 @@ use axum::http::HeaderMap;
 use axum::routing::get;
 use catena_daemon::metrics::{gauge_value, register_alarms, respond, text};
 use catena_proto::report::MASTER_UNREACHABLE;
+use catena_proto::wire;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
@@ -118,6 +119,44 @@ fn register_health(view: &LeaderView, state: &MasterState, registry: &mut Regist
     );
 }
 
+/// Registers the state of automatic splitting. No metric carries a key.
+fn register_scaling(status: &wire::ScalingStatus, registry: &mut Registry) {
+    let is_on = status.policy.is_some_and(|it| it.enabled) && !status.paused;
+    let count = |is_counted: fn(&wire::ScalingFinding) -> bool| {
+        status.findings.iter().filter(|it| is_counted(it)).count() as u64
+    };
+    for (name, help, value) in [
+        (
+            "scaling_active",
+            "1 if automatic splitting is on and not paused, otherwise 0",
+            u64::from(is_on),
+        ),
+        (
+            "scaling_splits_last_hour",
+            "Number of automatic splits in the last hour",
+            status.splits_last_hour,
+        ),
+        (
+            "shards_too_large",
+            "Number of shards above the largest size, up to 16",
+            count(|it| it.kind == "too-large"),
+        ),
+        (
+            "shards_hot",
+            "Number of hot shards, up to 16",
+            count(|it| it.kind == "hot"),
+        ),
+        (
+            "shards_unsplittable",
+            "Number of the too large or hot shards that no split would help",
+            count(|it| !it.obstacle.is_empty()),
+        ),
+    ] {
+        let help = format!("{help}; only on the leader");
+        registry.register(name, help, ConstGauge::new(gauge_value(value)));
+    }
+}
+
 fn metrics(context: &MasterContext, view: &LeaderView) -> String {
     let mut registry = Registry::with_prefix("catena_master");
     catena_daemon::stderr::register_metrics(&mut registry);
@@ -163,6 +202,9 @@ fn metrics(context: &MasterContext, view: &LeaderView) -> String {
     if context.is_leading() {
         register_nodes(view, &mut registry);
         register_health(view, &state, &mut registry);
+        if let Some(status) = &view.scaling {
+            register_scaling(status, &mut registry);
+        }
         open.extend(logged.into_iter().chain(view.rollout_hold.clone()));
         open.extend(unreachable_alarms(context));
     }

@@ -52,6 +52,7 @@ use tonic::service::Routes;
 
 use self::access::{AccessService, SyncService};
 use self::admin::AdminService;
+use self::admin::scaling::ScalingService;
 use self::context::MasterContext;
 use self::discovery::DiscoveryService;
 use self::inbox::LeaderEvent;
@@ -429,10 +430,14 @@ async fn serve(
         .max_decoding_message_size(catena_proto::limits::CONFIG_BYTES_MAX);
     let admin = AdminService {
         context: Arc::clone(&context),
-        inbox,
+        inbox: inbox.clone(),
         started: clock::now(),
     };
     let shards = wire::shards_server::ShardsServer::new(admin.clone());
+    let scaling = wire::scaling_server::ScalingServer::new(ScalingService {
+        context: Arc::clone(&context),
+        inbox: inbox.clone(),
+    });
     let admin = wire::admin_server::AdminServer::new(admin);
     let raft = context.raft.service();
     let admission = Admission::new(format!("master {}", context.me), || {});
@@ -453,6 +458,7 @@ async fn serve(
         .add_service(admission.guard(shards, Callers::Clients))
         .add_service(exchanges.guard(sync, nodes))
         .add_service(admission.guard(access, Callers::Clients))
+        .add_service(admission.guard(scaling, Callers::Clients))
         .add_service(admission.guard(discovery, Callers::Clients))
         .add_service(admission.guard(raft, Callers::Peers));
     let (server, security) = (catena_transport::server(), context.security.clone());

@@ -12,7 +12,7 @@ use catena_proto::level::Level;
 use catena_proto::limits;
 
 use super::command::{Applied, Command, Refused};
-use super::{CONTROLLERS, CreationPlan, MasterState, ShardRecord};
+use super::{CONTROLLERS, CreationPlan, MasterState, SCALING, ShardRecord};
 use crate::state::bootstrap;
 
 impl MasterState {
@@ -254,6 +254,10 @@ impl MasterState {
                 "unknown controller; the controllers are: {}",
                 CONTROLLERS.join(", ")
             )));
+        }
+        // Masters of the previous release refuse this name, and all must reach the same state.
+        if name == SCALING && paused {
+            self.check_scaling_level()?;
         }
         let changed = if paused {
             self.paused.insert(name.to_owned())

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::placement::DesiredNodeState;
 use super::rollout::RolloutStep;
+use super::scaling::ScalingChange;
 
 /// Wall-clock time in milliseconds since the Unix epoch. Used for display and budgets, never for
 /// safety.
@@ -38,6 +39,8 @@ pub enum Controller {
     /// The system itself: node registration, cluster creation, graceful shutdown of a node, and the
     /// leader's bookkeeping.
     System,
+    /// The scaling controller. It acts only at level 3.
+    Scaling,
 }
 
 impl Controller {
@@ -50,6 +53,7 @@ impl Controller {
             Self::Rollout => "rollout",
             Self::Operator => "operator",
             Self::System => "system",
+            Self::Scaling => "scaling",
         }
     }
 }
@@ -258,6 +262,8 @@ pub enum Change {
         /// True to pause, false to resume.
         paused: bool,
     },
+    /// Turns automatic splitting on or off, or changes its thresholds. Refused below level 3.
+    SetScaling(ScalingChange),
     /// Logs the start or end of a hold or alarm. Changes nothing else.
     Note {
         /// The subject of the event, such as `node 3`.

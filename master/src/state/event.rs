@@ -39,6 +39,7 @@ pub struct Event {
     /// - splits: `split`, `split-done`, `add-keep-together`, `remove-keep-together`;
     /// - settings: `set`, `rollout`, `rollout-wave`, `rollout-pause`, `rollout-resume`,
     ///   `rollout-done`, `rollout-back`, `rollout-abort`;
+    /// - scaling: `enable`, `disable`, `set-thresholds`;
     /// - restore: `restore`, `adopt`, `adopt-access`, `stop-waiting`, `thaw`;
     /// - access: `add-user`, `change-user`, `remove-user`, `add-role`, `change-role`,
     ///   `remove-role`, `revoke-key`, `unrevoke-key`;

@@ -201,6 +201,7 @@ fn touched(change: &Change) -> Touched<'_> {
         Change::Note { .. }
         | Change::SnapshotStored(_)
         | Change::SwitchController { .. }
+        | Change::SetScaling(_)
         | Change::SetMasters { .. }
         | Change::RaiseLevel { .. }
         | Change::SetSettings { .. }

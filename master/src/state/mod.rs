@@ -12,6 +12,7 @@
 //! - [`placement`]: drains, moves and chain orders;
 //! - `split`, [`keep_together`]: shard splits, and the key prefixes that they do not divide;
 //! - `settings`, [`rollout`]: settings versions and their rollout;
+//! - `scaling`: the policy of automatic splitting;
 //! - `restore`: freezing and thawing a restored state;
 //! - `access`: users, roles and revoked certificates;
 //! - [`history`], [`event`], `audit`: the delta history, the event log and its actors;
@@ -42,6 +43,7 @@ pub mod placement;
 pub mod reconfigure;
 mod restore;
 pub mod rollout;
+mod scaling;
 mod settings;
 pub mod shard;
 mod split;
@@ -55,6 +57,7 @@ pub use mutant::Mutant;
 pub use placement::{DesiredNodeState, next_to_rejoin};
 pub use reconfigure::{StepContext, next_chain_config};
 pub use restore::{Frozen, NothingToRestore, SHARD_IDS_SKIPPED};
+pub use scaling::{SCALING, ScalingChange, ScalingPolicy};
 pub use settings::{SETTINGS_VERSIONS_MAX, SettingsEntry};
 pub use shard::ShardRecord;
 pub use split::PendingSplit;
@@ -63,7 +66,7 @@ pub use split::PendingSplit;
 pub use crate::compat::state::*;
 
 /// The names of the controllers that can be paused.
-pub const CONTROLLERS: &[&str] = &["membership", "placement", "rollout"];
+pub const CONTROLLERS: &[&str] = &["membership", "placement", "rollout", SCALING];
 
 /// The state that the masters replicate. It starts without a cluster; the first command is
 /// `CreateCluster`.
@@ -101,6 +104,8 @@ pub struct MasterState {
     /// The highest shard ID that masters may have issued before the last restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     shard_ids_skipped_to: Option<ShardId>,
+    #[serde(default, skip_serializing_if = "ScalingPolicy::is_default")]
+    scaling: ScalingPolicy,
     /// The enabled mutant. Production builds do not have this field.
     #[cfg(feature = "mutants")]
     #[serde(skip)]
@@ -264,6 +269,7 @@ impl MasterState {
             Change::SwitchController { name, paused } => {
                 self.switch_controller(command, name, *paused)
             }
+            Change::SetScaling(change) => self.set_scaling(command, change),
             Change::Note { subject, what } => Ok(self.note(command, subject, what)),
             Change::SnapshotStored(position) => self.snapshot_stored(*position),
             Change::Adopt { chains, nodes } => self.adopt(command, chains, nodes, &[]),

@@ -154,6 +154,7 @@ impl MasterState {
             Change::RegisterNode { .. }
                 | Change::SetMasters { .. }
                 | Change::SwitchController { .. }
+                | Change::SetScaling(_)
                 | Change::Note { .. }
                 | Change::Adopt { .. }
                 | Change::AdoptSplits { .. }

@@ -8,6 +8,7 @@
     reason = "a test reads its files"
 )]
 
+mod growth;
 mod node;
 mod outbox;
 mod properties;
@@ -15,6 +16,8 @@ mod restore;
 mod restore_splits;
 mod rules;
 mod script;
+mod script_load;
+mod traffic;
 mod upgrade;
 mod world;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use catena_master::control::{MEMBERSHIP, Observed, PLACEMENT, limits};
 use catena_master::state::{
-    ChainStep, Change, Command, Controller, Evidence, MasterState, Removal, WallMs,
+    ChainStep, Change, Command, Controller, Evidence, MasterState, Removal, SCALING, WallMs,
 };
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{NodeId, ShardId};
@@ -39,6 +39,10 @@ impl Rules {
             );
             let name = match command.by {
                 Controller::Placement => PLACEMENT,
+                Controller::Scaling => {
+                    assert!(state.scaling().enabled, "splitting is off: {command:?}");
+                    SCALING
+                }
                 _ => MEMBERSHIP,
             };
             assert!(

@@ -19,6 +19,8 @@
 //! | `drain N`, `decommission N`, `undrain N`, `forget N` | change a node |
 //! | `split S KEY`, `recover S N` | split a shard, at level 3; recover it on a node |
 //! | `why TARGET`, `status` | print |
+//!
+//! `script_load` has the commands about data, requests and automatic splitting.
 
 use catena_master::control::ParseTargetError;
 use catena_master::state::{Change, DesiredNodeState};
@@ -82,7 +84,7 @@ fn cluster(words: &[&str]) -> Result<World, String> {
     Ok(World::zoned(&nodes?, replicas, shards))
 }
 
-fn number(word: &str) -> Result<u64, String> {
+pub(crate) fn number(word: &str) -> Result<u64, String> {
     word.parse()
         .map_err(|_| format!("`{word}` is not a number"))
 }
@@ -175,7 +177,7 @@ fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
         ["split", s, key] => world.split(ShardId::new(number(s)?), key),
         ["recover", s, n] => world.recover(ShardId::new(number(s)?), node(n)?),
         ["touch"] => world.touch(),
-        _ => return Err(format!("no such command: {}", words.join(" "))),
+        _ => return crate::script_load::perform(world, words),
     }
     Ok(())
 }

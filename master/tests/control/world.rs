@@ -2,6 +2,7 @@
 //! break, and leader changes. Deterministic, in steps of 100 ms.
 
 mod describe;
+mod load;
 mod splits;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +25,7 @@ use catena_proto::time::Mono;
 use crate::node::Node;
 use crate::outbox::Outbox;
 use crate::rules::{Rules, may_delete};
+use crate::traffic::Traffic;
 
 /// One step of time, in milliseconds.
 pub(crate) const STEP_MS: u64 = 100;
@@ -69,6 +71,9 @@ pub(crate) struct World {
     /// The last push on each subscription.
     sent: BTreeMap<NodeId, ConfigPosition>,
     pub(crate) transcript: String,
+    /// True to omit the steps of moves and splits from the transcript.
+    pub(crate) is_brief: bool,
+    pub(crate) traffic: Traffic,
 }
 
 impl World {
@@ -110,6 +115,8 @@ impl World {
             pushed: BTreeMap::new(),
             sent: BTreeMap::new(),
             transcript: String::new(),
+            is_brief: false,
+            traffic: Traffic::default(),
         };
         for (node, zone) in nodes {
             world.add(*node, zone);
@@ -489,7 +496,7 @@ impl World {
         }
         node.reported = Some((now, digest));
         node.reports += 1;
-        let report = Report {
+        let mut report = Report {
             no: node.reports,
             acked: node.acked,
             effective: node.effective,
@@ -508,6 +515,7 @@ impl World {
             leaving: node.leaving,
             load: Default::default(),
         };
+        self.add_load(id, &mut report);
         self.send(id, NodeFrame::Report(Box::new(report)));
     }
 
@@ -570,7 +578,7 @@ impl World {
             deletion,
         );
         let (node, shard) = (self.node(id), deletion.shard);
-        if !node.stopped && node.stored.remove(&shard) {
+        if !node.stopped && node.stored.remove(&shard) && !self.is_brief {
             self.log(&format!("node {id} deletes its replica of shard {shard}"));
         }
     }

@@ -467,6 +467,7 @@ impl Script {
                     Controller::Rollout => "rollout",
                     Controller::Operator => "operator",
                     Controller::System => "system",
+                    Controller::Scaling => "scaling",
                 };
                 let actor = self.checker.state.actor_of(e.no);
                 let by = actor.unwrap_or(by);

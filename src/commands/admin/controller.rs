@@ -1,12 +1,14 @@
 //! `catena controller`: pauses and resumes the masters' control loops.
 
+use catena_client::{Cause, Error};
+use catena_master::state::SCALING;
 use clap::Subcommand;
 use serde::Serialize;
 
 use super::cluster;
 use crate::cli::Global;
 use crate::cli::exit::Failure;
-use crate::cli::output::Output;
+use crate::cli::output::{Output, note};
 
 /// The names of all controllers.
 const CONTROLLERS: &[&str] = catena_master::state::CONTROLLERS;
@@ -20,6 +22,7 @@ Controllers:
   membership  removes failed or stale members, and adds members, also those that operators request
   placement   moves members for zones, load and drains, and removes members that are due to leave
   rollout     advances rollouts; automatic rollback works even while it is paused
+  scaling     splits shards, but only after `catena scaling enable`
 
 Manual removals still work. A pause survives a change of leader.
 
@@ -65,14 +68,33 @@ pub(crate) async fn run(
     });
     for controller in names {
         let switched = masters.switch_controller(controller, paused, global.timeout);
-        switched
-            .await
-            .map_err(|error| Failure::write(format!("controller {verb} {controller}"), &error))?;
+        match switched.await {
+            Ok(()) => {}
+            // A cluster has no scaling controller until its upgrade from 0.2 is complete.
+            Err(Error::Failed(Cause::NoSuch(_) | Cause::Refused(_)))
+                if name.is_none() && *controller == SCALING =>
+            {
+                continue;
+            }
+            Err(error) => {
+                return Err(Failure::write(
+                    format!("controller {verb} {controller}"),
+                    &error,
+                ));
+            }
+        }
         if output.is_json() {
             output.json(&SwitchLine { controller, paused })?;
         } else {
             let state = if paused { "paused" } else { "running" };
             output.line(format!("{controller} is {state}").as_bytes())?;
+            if *controller == SCALING
+                && !paused
+                && let Ok(status) = masters.scaling(global.timeout).await
+                && !status.policy.is_some_and(|policy| policy.enabled)
+            {
+                note("automatic splitting is off: turn it on with `catena scaling enable`");
+            }
         }
     }
     Ok(())

@@ -13,6 +13,7 @@ mod master;
 mod node;
 mod progress;
 mod rollout;
+mod scaling;
 mod settings;
 mod status;
 mod timestamp;
@@ -56,12 +57,18 @@ pub(crate) enum Command {
     Events(events::Args),
     /// Explain what blocks a chain, a node or a drain, and how to fix it
     Why(why::Args),
-    /// Pause and resume automatic failover, repair and rebalancing
+    /// Pause and resume automatic failover, repair, rebalancing and splitting
     #[command(
         subcommand,
         after_help = "Examples:\n  catena controller pause placement\n  catena controller resume"
     )]
     Controller(controller::Command),
+    /// Split shards automatically when they are too large or hot
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  catena scaling status\n  catena scaling enable"
+    )]
+    Scaling(scaling::Command),
     /// Show and change cluster settings
     #[command(
         subcommand,
@@ -90,6 +97,7 @@ pub(crate) fn run(command: Command, global: &Global, output: &mut Output) -> Res
         Command::Events(args) => block_on(events::run(args, global, output)),
         Command::Why(args) => block_on(why::run(args, global, output)),
         Command::Controller(command) => block_on(controller::run(command, global, output)),
+        Command::Scaling(command) => block_on(scaling::run(command, global, output)),
         Command::Settings(command) => block_on(settings::run(command, global, output)),
         Command::Rollout(command) => block_on(rollout::run(command, global, output)),
         Command::Access(command) => block_on(access::run(command, global, output)),

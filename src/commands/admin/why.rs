@@ -1,4 +1,4 @@
-//! `catena why`: explains what blocks a chain, node, drain or rollout, and suggests a fix.
+//! `catena why`: explains what blocks a chain, node, drain, rollout or split, and suggests a fix.
 
 use catena_proto::wire;
 use serde::Serialize;
@@ -17,9 +17,10 @@ Examples:
   catena why chain/1      # the chain of shard 1
   catena why node/3       # node 3
   catena why drain/3      # the drain of node 3
-  catena why rollout      # the current settings rollout")]
+  catena why rollout      # the current settings rollout
+  catena why scaling      # automatic splitting")]
 pub(crate) struct Args {
-    /// Subject to explain: chain/SHARD, node/NODE, drain/NODE or rollout
+    /// Subject to explain: chain/SHARD, node/NODE, drain/NODE, rollout or scaling
     target: String,
 }
 

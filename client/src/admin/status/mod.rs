@@ -37,6 +37,9 @@ pub struct ClusterStatus {
     pub alarms: Vec<Alarm>,
     /// The names of the controllers that an operator has paused.
     pub paused_controllers: Vec<String>,
+    /// The policy of automatic splitting, and the shards that are too large or hot. `None` without
+    /// a leader, or with one before catena 0.3.
+    pub scaling: Option<wire::ScalingStatus>,
 }
 
 /// The health of one master.

@@ -34,6 +34,7 @@ impl ClusterView {
             chains: chain::summarize_all(self),
             alarms: alarms(self),
             paused_controllers: leader.map_or_else(Vec::new, |l| l.paused_controllers.clone()),
+            scaling: leader.and_then(|leader| leader.scaling.clone()),
         }
     }
 }

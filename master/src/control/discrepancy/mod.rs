@@ -1,14 +1,18 @@
-//! The differences between the desired and the observed state, and their descriptions.
+//! The differences between the desired and the observed state.
 
+mod display;
 mod rebalance;
+mod split;
 
-use std::fmt;
 use std::time::Duration;
 
+use bytes::Bytes;
 use catena_proto::config::ConfigPosition;
 use catena_proto::ids::{DiskId, Epoch, NodeId, ShardId};
 
-pub use self::rebalance::RebalanceStep;
+pub use self::rebalance::{BalanceStep, Measure, RebalanceStep};
+pub(super) use self::split::Size;
+pub use self::split::SplitReason;
 
 /// The reason why a node seems dead to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -203,6 +207,23 @@ pub enum Discrepancy {
         /// True if an undrained node is waiting for its share, so the step skips the usual delay.
         at_once: bool,
     },
+    /// Load or data is spread unevenly, and one step would improve the balance by a margin.
+    Imbalanced {
+        /// The step.
+        step: BalanceStep,
+        /// True if an undrained node is waiting for its share, so the step skips the usual delay.
+        at_once: bool,
+    },
+    /// Automatic splitting is on, and a shard is too large or hot. Its chain is healthy, so
+    /// [`Discrepancy::shard`] does not name it.
+    SplitDue {
+        /// The shard.
+        shard: ShardId,
+        /// The key to split at.
+        key: Bytes,
+        /// The threshold that the shard exceeds.
+        reason: SplitReason,
+    },
     /// A node that an operator undrained has its share of the chains again.
     Returned {
         /// The node.
@@ -337,6 +358,8 @@ impl Discrepancy {
             Self::Slow { .. } => "slow",
             Self::SharedZone { .. } => "shared-zone",
             Self::Uneven { .. } => "uneven",
+            Self::Imbalanced { .. } => "imbalanced",
+            Self::SplitDue { reason, .. } => reason.kind(),
             Self::Returned { .. } => "returned",
             Self::MoveStuck { .. } => "move-stuck",
             Self::Leaving { .. } => "leaving",
@@ -359,6 +382,8 @@ impl Discrepancy {
             | Self::DiskFull { .. }
             | Self::Stale { .. }
             | Self::Uneven { .. }
+            | Self::Imbalanced { .. }
+            | Self::SplitDue { .. }
             | Self::Returned { .. }
             | Self::Leaving { .. }
             | Self::Refusing { .. } => None,
@@ -389,6 +414,8 @@ impl Discrepancy {
             Self::Created { .. }
             | Self::Short { .. }
             | Self::SharedZone { .. }
+            | Self::Imbalanced { .. }
+            | Self::SplitDue { .. }
             | Self::Uneven { .. }
             | Self::Splitting { .. }
             | Self::Blocked { .. } => None,
@@ -412,146 +439,6 @@ impl Discrepancy {
             | Self::RedundantReplica { node, .. }
             | Self::LastInSyncStale { node, .. }
             | Self::Untold { node, .. } => Some(*node),
-        }
-    }
-}
-
-impl fmt::Display for Discrepancy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Created { shard, epoch } => write!(
-                f,
-                "every member of shard {shard} is in sync in its creating epoch {epoch}"
-            ),
-            Self::InSyncUnconfirmed {
-                shard, node, epoch, ..
-            } => write!(f, "node {node} is in sync in shard {shard}, epoch {epoch}"),
-            Self::SyncLost { shard, node, .. } => write!(
-                f,
-                "node {node} reports that its replica of shard {shard} is no longer synced (S1)"
-            ),
-            Self::SeemsDead { node, sign } => write!(f, "node {node} {}", sign.as_str()),
-            Self::LinkBroken { low, high } => {
-                write!(f, "the link between nodes {low} and {high} is broken")
-            }
-            Self::Stale {
-                node,
-                wanted,
-                acked,
-                effective,
-                ..
-            } => write!(
-                f,
-                "node {node} is stale: the desired version is {}, it has accepted {}, and {} is in effect",
-                wanted.version, acked.version, effective.version
-            ),
-            Self::ReplicaStale {
-                node,
-                shard,
-                wanted,
-                held,
-                ..
-            } => write!(
-                f,
-                "node {node} is stale: its replica of shard {shard} is in epoch {held}, but \
-                 the chain is in epoch {wanted}"
-            ),
-            Self::Refusing { node, to, reason } => {
-                write!(f, "node {node} refuses version {}: {reason}", to.version)
-            }
-            Self::WrongDisk {
-                shard,
-                node,
-                named,
-                registered,
-            } => write!(
-                f,
-                "node {node} now has disk {registered}, but shard {shard} lists disk {named} (C4)"
-            ),
-            Self::HeadUnsynced { shard, node } => write!(
-                f,
-                "node {node} is the head of shard {shard} and is not synced: it has no \
-                 predecessor to repair from (S2)"
-            ),
-            Self::Ceded { shard, node } => write!(
-                f,
-                "node {node} lost its replica of shard {shard} during a split, and must rejoin (P5)"
-            ),
-            Self::Splitting { parent, child } => {
-                write!(f, "shard {child} is being split off from shard {parent}")
-            }
-            Self::Short {
-                shard,
-                members,
-                leaving,
-                wanted,
-            } => {
-                write!(f, "shard {shard} has {members} of {wanted} desired members")?;
-                match leaving {
-                    0 => Ok(()),
-                    _ => write!(f, " and {leaving} leaving"),
-                }
-            }
-            Self::SharedZone {
-                shard,
-                from,
-                to,
-                zone,
-            } => write!(
-                f,
-                "node {from} shares zone {zone} with another member of shard {shard}, and \
-                 node {to} is in an unused zone"
-            ),
-            Self::Slow {
-                node,
-                part,
-                took,
-                others,
-            } => {
-                let what = match part {
-                    SlowComponent::Log => "its log latency is",
-                    SlowComponent::Link => "its round-trip time is",
-                };
-                write!(
-                    f,
-                    "node {node} is slower than its peers: {what} {} ms, theirs {} ms",
-                    took.as_millis(),
-                    others.as_millis()
-                )
-            }
-            Self::DiskFull { node } => write!(f, "the disk of node {node} is full"),
-            Self::Uneven { better, .. } => better.fmt(f),
-            Self::Returned { node } => {
-                write!(f, "node {node} has its share of the chains")
-            }
-            Self::Leaving { node } => write!(f, "node {node} is shutting down"),
-            Self::MoveStuck { shard, from, to } => {
-                write!(f, "node {to} cannot replace node {from} in shard {shard}")
-            }
-            Self::CaughtUp {
-                shard, node, lag, ..
-            } => write!(
-                f,
-                "learner {node} of shard {shard} has caught up to within {lag} records"
-            ),
-            Self::UselessLearner { shard, node, why } => {
-                write!(f, "learner {node} of shard {shard}: {}", why.as_str())
-            }
-            Self::RedundantReplica { shard, node, .. } => write!(
-                f,
-                "the removed replica of shard {shard} on node {node} can be deleted (M5)"
-            ),
-            Self::LastInSyncStale { shard, node } => write!(
-                f,
-                "node {node} is stale and is the last in-sync member of shard {shard}"
-            ),
-            Self::Untold { shard, node } => write!(
-                f,
-                "node {node} of shard {shard} has not returned its config since the masters were restored"
-            ),
-            Self::Blocked { shard } => {
-                write!(f, "no in-sync member of shard {shard} is reachable")
-            }
         }
     }
 }

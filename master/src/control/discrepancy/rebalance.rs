@@ -69,3 +69,46 @@ impl fmt::Display for RebalanceStep {
         }
     }
 }
+
+/// The quantity that a [`BalanceStep`] mainly evens out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Measure {
+    /// Reads and writes.
+    Load,
+    /// Data, relative to the capacity of the disks.
+    Bytes,
+}
+
+/// A change to one chain that evens out the nodes' load or data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BalanceStep {
+    /// The shard.
+    pub shard: ShardId,
+    /// One reordering, or one or more moves.
+    pub changes: Vec<RebalanceStep>,
+    /// The quantity that gains most.
+    pub measure: Measure,
+    /// The size of the shard.
+    pub bytes: u64,
+}
+
+impl fmt::Display for BalanceStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let shard = self.shard;
+        let moves = self.changes.iter().filter_map(|change| match change {
+            RebalanceStep::Move { from, to, .. } => Some((from.to_string(), to.to_string())),
+            RebalanceStep::Order { .. } => None,
+        });
+        let (from, to): (Vec<String>, Vec<String>) = moves.unzip();
+        let nodes = if from.len() == 1 { "node" } else { "nodes" };
+        let (from, to) = (from.join(", "), to.join(", "));
+        match from.is_empty() {
+            true => write!(f, "another head for shard {shard}")?,
+            false => write!(f, "moving shard {shard} from {nodes} {from} to {to}")?,
+        }
+        f.write_str(match self.measure {
+            Measure::Load => " evens out the load",
+            Measure::Bytes => " evens out the data",
+        })
+    }
+}

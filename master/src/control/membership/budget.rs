@@ -6,6 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use catena_proto::ids::{NodeId, ShardId};
 
 use crate::control::limits::{LEARNERS_PER_NODE_MAX, moves_max, transfers_max};
+use crate::control::placement::balance::Balance;
+use crate::control::placement::load::member_nodes;
 use crate::control::round::Round;
 
 /// The transfers in flight, including those started in this round, and the load of each node.
@@ -13,6 +15,8 @@ use crate::control::round::Round;
 pub(crate) struct TransferBudget {
     /// The number of chains in which each node is a member or learner.
     chains: BTreeMap<NodeId, usize>,
+    /// The work and the bytes of each node, as a member or learner.
+    balance: Balance,
     /// The number of chains in which each node is a learner.
     follows: BTreeMap<NodeId, usize>,
     /// The shards that have a learner.
@@ -30,6 +34,7 @@ impl TransferBudget {
     pub(crate) fn of(round: &Round<'_>, dropped: BTreeSet<(ShardId, NodeId)>) -> Self {
         let mut budget = Self {
             chains: BTreeMap::new(),
+            balance: Balance::new(round.desired, round.config, round.observed),
             follows: BTreeMap::new(),
             begun: BTreeSet::new(),
             dropped,
@@ -40,6 +45,11 @@ impl TransferBudget {
         let chains = round.config.chains.values();
         for member in chains.flat_map(|chain| &chain.members) {
             *budget.chains.entry(member.node).or_default() += 1;
+        }
+        if !budget.balance.is_weightless() {
+            for chain in round.config.chains.values() {
+                budget.balance.add_chain(chain.shard, &member_nodes(chain));
+            }
         }
         for learner in &round.config.learners {
             if !budget.dropped.contains(&(learner.shard, learner.node)) {
@@ -59,6 +69,7 @@ impl TransferBudget {
     pub(crate) fn add(&mut self, shard: ShardId, node: NodeId) {
         *self.chains.entry(node).or_default() += 1;
         *self.follows.entry(node).or_default() += 1;
+        self.balance.add_learner(shard, node);
         self.begun.insert(shard);
         self.in_flight += 1;
     }
@@ -66,6 +77,13 @@ impl TransferBudget {
     /// Returns the number of chains in which `node` is a member or learner.
     pub(crate) fn chains(&self, node: NodeId) -> usize {
         self.chains.get(&node).copied().unwrap_or(0)
+    }
+
+    /// Returns a number that grows with the harm to the balance if `node` joins the chain of
+    /// `shard`. It is 0 for an empty and idle shard.
+    pub(crate) fn cost(&self, shard: ShardId, node: NodeId) -> u64 {
+        // The bits of floats that are not negative have the order of their values.
+        self.balance.cost_of_replica(shard, node).to_bits()
     }
 
     /// Returns true if the shard has a learner. The state machine allows controllers only one per

@@ -140,8 +140,8 @@ impl SelectionReason {
 }
 
 /// Selects the best node to join the chain. Recent members come first. Spares are ranked by whether
-/// they add a new zone, then by their number of chains. Nodes that are short of disk space come
-/// last.
+/// they add a new zone, then by their load and data, then by their number of chains. Nodes that are
+/// short of disk space come last.
 pub(crate) fn choose(
     round: &Round<'_>,
     chain: &ChainConfig,
@@ -175,6 +175,7 @@ pub(crate) fn choose(
                 reason,
                 Reverse(left),
                 zones.contains(info.zone.as_str()),
+                budget.cost(shard, node),
                 budget.chains(node),
                 node,
             ))

@@ -24,6 +24,7 @@ enum Detail {
     None,
     Epoch(Epoch),
     Peer(NodeId),
+    Shard(ShardId),
     Reason(DropReason),
 }
 
@@ -50,6 +51,7 @@ impl Discrepancy {
             Self::RedundantReplica { epoch, .. } => Detail::Epoch(*epoch),
             Self::LinkBroken { high, .. } => Detail::Peer(*high),
             Self::UselessLearner { why, .. } => Detail::Reason(*why),
+            Self::SplitDue { shard, .. } => Detail::Shard(*shard),
             _ => Detail::None,
         };
         Key {

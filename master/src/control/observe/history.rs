@@ -71,6 +71,14 @@ pub(crate) struct History {
     outages: BTreeMap<NodeId, Vec<WallMs>>,
     /// The times at which an alarm about a node's full disk began.
     filled: BTreeMap<NodeId, Vec<WallMs>>,
+    /// The time at which a chain last lost a member to a failure, a restart or an operator.
+    pub(crate) member_lost: Option<WallMs>,
+    /// The time at which a new node last registered.
+    pub(crate) registered: Option<WallMs>,
+    /// The time at which a move was last requested for each shard.
+    pub(crate) moved: BTreeMap<ShardId, WallMs>,
+    /// The times of the scaling controller's splits.
+    splits: Vec<WallMs>,
 }
 
 /// The prefix of a full-disk alarm's subject. The node ID follows it.
@@ -79,6 +87,11 @@ pub(crate) const DISK_OF_NODE: &str = "disk of node ";
 /// Returns the absolute difference between two wall-clock times.
 pub(crate) fn wall_distance(a: WallMs, b: WallMs) -> Duration {
     Duration::from_millis(a.0.abs_diff(b.0))
+}
+
+/// Returns true if there is a time `at`, and it is less than `window` from `wall`.
+pub(crate) fn is_within(at: Option<WallMs>, window: Duration, wall: WallMs) -> bool {
+    at.is_some_and(|at| wall_distance(wall, at) < window)
 }
 
 impl History {
@@ -103,6 +116,7 @@ impl History {
                     return;
                 }
                 self.left.insert((shard, node), event.no);
+                self.member_lost = Some(event.at);
                 if !by_loop {
                     return;
                 }
@@ -120,6 +134,11 @@ impl History {
                     self.out.remove(&node);
                 }
             }
+            "register" => self.registered = Some(event.at),
+            "move-member" => self
+                .moved
+                .extend(shard_of(&event.subject).zip(Some(event.at))),
+            "split" if event.by == Controller::Scaling => self.splits.push(event.at),
             "reissue" => {
                 if let Some(shard) = shard_of(&event.subject) {
                     self.reissued.insert(shard, event.at);
@@ -140,6 +159,14 @@ impl History {
             }
             _ => {}
         }
+    }
+
+    /// Counts the scaling controller's splits within `window`.
+    pub(crate) fn splits_within(&self, window: Duration, wall: WallMs) -> usize {
+        let times = self.splits.iter();
+        times
+            .filter(|at| wall_distance(wall, **at) < window)
+            .count()
     }
 
     /// Counts how often the disk of `node` became full within [`FULL_WINDOW`].

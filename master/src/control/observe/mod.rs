@@ -7,10 +7,12 @@ mod ages;
 pub(super) mod failure_detector;
 mod held_configs;
 pub(super) mod history;
+mod load_history;
 mod observed;
 mod shard_load;
 pub(super) mod slow;
 
 pub use self::ages::DiscrepancyAges;
 pub use self::held_configs::HeldConfigs;
+pub(super) use self::load_history::{ShardHistory, Weight};
 pub use self::observed::{Observed, ObservedNode, PushRefusal, ReceivedReport, Subscription};

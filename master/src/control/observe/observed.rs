@@ -16,6 +16,7 @@ use catena_proto::report::{
 use catena_proto::time::Mono;
 
 use super::held_configs::HeldConfigs;
+use super::load_history::LoadHistory;
 use crate::control::limits::{
     COMMITS_PER_SECOND_MAX, PUSH_RETRY_AFTER, RATE_SPAN_MIN, SILENT_AFTER,
 };
@@ -27,6 +28,7 @@ pub struct Observed {
     nodes: BTreeMap<NodeId, ObservedNode>,
     /// The configs that nodes returned after a restore.
     held_configs: HeldConfigs,
+    load_history: LoadHistory,
 }
 
 /// The state of a node's stream to this leader.
@@ -225,6 +227,7 @@ impl Observed {
             leader_since,
             nodes: BTreeMap::new(),
             held_configs: HeldConfigs::default(),
+            load_history: LoadHistory::default(),
         }
     }
 
@@ -364,6 +367,18 @@ impl Observed {
                 });
             }
         }
+    }
+
+    /// Returns the smoothed size and load of the shards.
+    pub(crate) const fn load_history(&self) -> &LoadHistory {
+        &self.load_history
+    }
+
+    /// Adds the newest reports to the history of the shards' load. Call it before each comparison.
+    pub(crate) fn record_load(&mut self, config: &ClusterConfig, now: Mono) {
+        let mut history = std::mem::take(&mut self.load_history);
+        history.record(config, now, |chain| self.shard_load(chain));
+        self.load_history = history;
     }
 
     /// Returns the configs that nodes have returned after a restore.

@@ -1,8 +1,9 @@
-//! The load model: the chains, heads and tails of each node after all pending moves, and the steps
-//! that would balance them.
+//! The load model: the work, bytes, chains, heads and tails of each node after all pending moves,
+//! and the steps that would balance them.
 //!
-//! Every step lowers a bounded quantity: first the number of shared zones, then the sum of squares
-//! of chains per node, then that of heads and tails. Rebalancing therefore terminates.
+//! Every step lowers one of these bounded quantities and raises no earlier one: the number of shared
+//! zones, the potential of [`Balance`], the sum of squares of chains per node, and that of heads and
+//! tails. Rebalancing therefore terminates. In an empty and idle cluster, only the counts matter.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,19 +11,21 @@ use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig};
 use catena_proto::ids::NodeId;
 use catena_proto::time::Mono;
 
+use super::balance::Balance;
+use super::search::Search;
 use super::{all_in_sync_except, returning_nodes};
-use crate::control::discrepancy::{Discrepancy, RebalanceStep};
-use crate::control::observe::{Observed, ObservedNode};
+use crate::control::discrepancy::{BalanceStep, Discrepancy, RebalanceStep};
+use crate::control::observe::{Observed, ObservedNode, ShardHistory};
 use crate::state::{MasterState, ShardRecord};
 
 /// The number of least loaded nodes that are considered as move targets. Considering more would
 /// gain little, and the cost of a round must not grow with the cluster.
-const TARGETS_MAX: usize = 8;
+pub(super) const TARGETS_MAX: usize = 8;
 /// The minimum length of a chain that is reordered automatically. Such a chain keeps two members
 /// while one rejoins.
 pub(super) const REORDER_LEN_MIN: usize = 3;
 
-/// The load of one node.
+/// The counts of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Load {
     chains: i64,
@@ -31,12 +34,13 @@ struct Load {
 }
 
 /// The load of all nodes at one moment.
-pub(super) struct LoadModel<'a> {
+pub(crate) struct LoadModel<'a> {
     desired: &'a MasterState,
     config: &'a ClusterConfig,
     observed: &'a Observed,
     loads: BTreeMap<NodeId, Load>,
-    /// The nodes that could join another chain, least loaded first.
+    balance: Balance,
+    /// The nodes that could join another chain, those in the fewest chains first.
     available: Vec<NodeId>,
     /// The chains that have their desired length, are in sync, and have no pending change.
     settled: Vec<&'a ChainConfig>,
@@ -44,13 +48,14 @@ pub(super) struct LoadModel<'a> {
 }
 
 impl<'a> LoadModel<'a> {
-    pub(super) fn of(desired: &'a MasterState, observed: &'a Observed, now: Mono) -> Option<Self> {
+    pub(crate) fn of(desired: &'a MasterState, observed: &'a Observed, now: Mono) -> Option<Self> {
         let config = desired.config()?;
         let mut model = Self {
             desired,
             config,
             observed,
             loads: BTreeMap::new(),
+            balance: Balance::new(desired, config, observed),
             available: Vec::new(),
             settled: Vec::new(),
             stable: true,
@@ -63,7 +68,10 @@ impl<'a> LoadModel<'a> {
             model.count(chain, record);
             let wanted = !record.moves().is_empty()
                 || !record.order().is_empty()
-                || chain.members.iter().any(|m| desired.is_draining(m.node));
+                || chain.members.iter().any(|m| desired.is_draining(m.node))
+                // A split is no repair, unless it has lost a member.
+                || (desired.pending_split(*shard).is_some()
+                    && chain.members.len() >= desired.replicas_wanted());
             let is_full_length = chain.phase == ChainPhase::Serving
                 && chain.members.len() >= desired.replicas_wanted()
                 && all_in_sync_except(chain, record, None)
@@ -91,7 +99,7 @@ impl<'a> LoadModel<'a> {
 
     /// Adds the load of a chain, as it will be after its pending changes.
     fn count(&mut self, chain: &ChainConfig, record: &ShardRecord) {
-        let mut members: Vec<NodeId> = chain.members.iter().map(|m| m.node).collect();
+        let mut members = member_nodes(chain);
         if !record.order().is_empty() {
             members = record.order().to_vec();
         }
@@ -99,6 +107,7 @@ impl<'a> LoadModel<'a> {
         members.extend(joined.filter(|to| chain.position(*to).is_none()));
         members
             .retain(|node| !record.moves().contains_key(node) && !self.desired.is_draining(*node));
+        self.balance.add_chain(chain.shard, &members);
         for node in &members {
             self.load_mut(*node).chains += 1;
         }
@@ -123,8 +132,37 @@ impl<'a> LoadModel<'a> {
     }
 
     /// Returns true if no chain is being repaired. Chains with pending moves are ignored.
-    pub(super) const fn is_stable(&self) -> bool {
+    pub(crate) const fn is_stable(&self) -> bool {
         self.stable
+    }
+
+    pub(crate) const fn balance(&self) -> &Balance {
+        &self.balance
+    }
+
+    /// Returns the nodes that could join another chain.
+    pub(crate) fn available(&self) -> &[NodeId] {
+        &self.available
+    }
+
+    /// Returns the chains that have their desired length, are in sync, and have no pending change.
+    pub(crate) fn settled(&self) -> &[&'a ChainConfig] {
+        &self.settled
+    }
+
+    /// Returns true if the weight of the chain's shard rests on enough reports.
+    pub(super) fn is_measured(&self, chain: &ChainConfig) -> bool {
+        let history = self.observed.load_history().shard(chain.shard);
+        history.is_some_and(ShardHistory::is_measured)
+    }
+
+    /// Returns true if a shard with data or requests is being split, or is not measured yet.
+    pub(crate) fn has_estimates(&self) -> bool {
+        let loads = self.observed.load_history();
+        loads.weights().keys().any(|shard| {
+            let is_measured = loads.shard(*shard).is_some_and(ShardHistory::is_measured);
+            !is_measured || self.desired.pending_split(*shard).is_some()
+        })
     }
 
     /// Returns the moves that cannot complete: the replacement cannot join or is no longer needed,
@@ -177,10 +215,15 @@ impl<'a> LoadModel<'a> {
             }
         }
         let (from, zone) = second?;
-        let to = self.available.iter().copied().find(|node| {
+        let targets = self.available.iter().copied().filter(|node| {
             let other = self.zone(*node).is_some_and(|zone| !zones.contains(zone));
             other && self.may_join(chain, *node)
-        })?;
+        });
+        let cost = |node: &NodeId| self.balance.cost_of_replica(chain.shard, *node);
+        let to = match self.balance.is_weightless() {
+            true => { targets }.next()?,
+            false => targets.min_by(|a, b| cost(a).total_cmp(&cost(b)))?,
+        };
         Some(Discrepancy::SharedZone {
             shard: chain.shard,
             from,
@@ -189,7 +232,7 @@ impl<'a> LoadModel<'a> {
         })
     }
 
-    fn may_join(&self, chain: &ChainConfig, node: NodeId) -> bool {
+    pub(crate) fn may_join(&self, chain: &ChainConfig, node: NodeId) -> bool {
         let record = self.desired.shard(chain.shard);
         let unwanted = record.is_some_and(|r| r.unwanted().contains(&node));
         let seen = self.observed.node(node);
@@ -202,13 +245,16 @@ impl<'a> LoadModel<'a> {
     /// it has its share of the chains.
     pub(super) fn returning(&self) -> Vec<Discrepancy> {
         let nodes = returning_nodes(self.desired).filter(|node| self.available.contains(node));
-        let next = nodes.filter_map(|node| match self.balancing_move(&[node]) {
-            Some(step) => Some(Discrepancy::Uneven {
-                better: step,
-                at_once: true,
-            }),
-            None if self.is_coming(node) || self.is_surplus(node) => None,
-            None => Some(Discrepancy::Returned { node }),
+        let next = nodes.filter_map(|node| {
+            let at_once = true;
+            if let Some(step) = Search::new(self, &self.balance, &[node]).best_move(|_| true) {
+                return Some(Discrepancy::Imbalanced { step, at_once });
+            }
+            match self.balancing_move(&[node]) {
+                Some(better) => Some(Discrepancy::Uneven { better, at_once }),
+                None if self.is_coming(node) || self.is_surplus(node) => None,
+                None => Some(Discrepancy::Returned { node }),
+            }
         });
         next.collect()
     }
@@ -225,11 +271,45 @@ impl<'a> LoadModel<'a> {
         chains.any(|c| c.members.len() > wanted && c.position(node).is_some())
     }
 
-    /// Returns the next step that evens out the load, or `None` if there is none.
-    pub(super) fn next_step(&self) -> Option<RebalanceStep> {
+    /// Returns the next step that evens out the work and the bytes, or else the counts.
+    pub(super) fn next_step(&self) -> Option<Discrepancy> {
+        let at_once = false;
+        if let Some(step) = self.balance_step() {
+            return Some(Discrepancy::Imbalanced { step, at_once });
+        }
         let least = self.available.len().min(TARGETS_MAX);
-        self.balancing_move(&self.available[..least])
-            .or_else(|| self.best_order())
+        let better = self.balancing_move(&self.available[..least]);
+        let better = better.or_else(|| self.best_order())?;
+        Some(Discrepancy::Uneven { better, at_once })
+    }
+
+    fn balance_step(&self) -> Option<BalanceStep> {
+        if self.balance.is_weightless() {
+            return None;
+        }
+        let search = Search::new(self, &self.balance, &self.available);
+        (search.best_move(|_| true)).or_else(|| search.best_rotation())
+    }
+
+    /// Returns true if giving `chain` the members that `change` makes of them does not raise the
+    /// potential.
+    fn is_harmless(&self, chain: &ChainConfig, change: impl Fn(&[NodeId]) -> Vec<NodeId>) -> bool {
+        self.balance.is_weightless() || {
+            let (weight, members) = (self.balance.weight(chain.shard), member_nodes(chain));
+            let gain = self.balance.gain(weight, &members, &change(&members));
+            gain.is_harmless()
+        }
+    }
+
+    /// Returns true if `to` can replace `from` without harm to zones, disks or the potential.
+    fn may_replace(&self, chain: &ChainConfig, from: NodeId, to: NodeId) -> bool {
+        let replaced = |members: &[NodeId]| {
+            let staying = members.iter().copied().filter(|member| *member != from);
+            staying.chain([to]).collect()
+        };
+        self.keeps_zones(chain.members.iter().map(|m| m.node), from, to)
+            && self.balance.has_space(to, self.balance.weight(chain.shard))
+            && self.is_harmless(chain, replaced)
     }
 
     /// Returns a move to one of `targets`, from the most loaded node that is in at least two more
@@ -245,7 +325,7 @@ impl<'a> LoadModel<'a> {
             let from = chains.flat_map(|chain| {
                 let members = chain.members.iter().map(|m| m.node);
                 let enough = members.filter(|from| self.load(*from).chains >= carried + 2);
-                let sources = enough.filter(|from| self.keeps_zones(chain, *from, to));
+                let sources = enough.filter(|from| self.may_replace(chain, *from, to));
                 sources.map(|from| (self.load(from).chains, chain.shard, from))
             });
             let (_, shard, from) =
@@ -255,12 +335,17 @@ impl<'a> LoadModel<'a> {
     }
 
     /// Returns true if replacing `from` with `to` creates no new shared zone.
-    fn keeps_zones(&self, chain: &ChainConfig, from: NodeId, to: NodeId) -> bool {
+    pub(crate) fn keeps_zones(
+        &self,
+        members: impl Iterator<Item = NodeId>,
+        from: NodeId,
+        to: NodeId,
+    ) -> bool {
         let Some(zone) = self.zone(to) else {
             return true;
         };
-        let mut others = chain.members.iter().filter(|m| m.node != from);
-        self.zone(from) == Some(zone) || others.all(|m| self.zone(m.node) != Some(zone))
+        let mut others = members.filter(|member| *member != from);
+        self.zone(from) == Some(zone) || others.all(|member| self.zone(member) != Some(zone))
     }
 
     /// Returns the reordering that best balances heads, and then tails.
@@ -284,11 +369,13 @@ impl<'a> LoadModel<'a> {
                 )
             })
         });
-        let (gain, shard, reordering, chain) =
+        let options = options.filter(|(gain, _, reordering, chain)| {
+            *gain < (0, 0) && self.is_harmless(chain, |members| reordering.order(members))
+        });
+        let (_, shard, reordering, chain) =
             options.min_by_key(|(gain, shard, reordering, _)| (*gain, *reordering, *shard))?;
-        let members: Vec<NodeId> = chain.members.iter().map(|m| m.node).collect();
-        let order = reordering.order(&members);
-        (gain < (0, 0)).then_some(RebalanceStep::Order { shard, order })
+        let order = reordering.order(&member_nodes(chain));
+        Some(RebalanceStep::Order { shard, order })
     }
 
     /// Returns the change in the sums of squares of heads and of tails. Negative is better.
@@ -307,6 +394,11 @@ impl<'a> LoadModel<'a> {
         };
         (heads, passes(load(tail).tails, load(last).tails))
     }
+}
+
+/// Returns the members of a chain, head first.
+pub(crate) fn member_nodes(chain: &ChainConfig) -> Vec<NodeId> {
+    chain.members.iter().map(|m| m.node).collect()
 }
 
 /// A reordering of a chain. Those that need fewer rejoins sort first.

@@ -5,22 +5,27 @@
 //! budget. A move adds before it removes, so the chain never gets shorter than desired. Only a
 //! reordering shortens it, while a member rejoins as the tail (M1).
 
-mod load;
+pub(super) mod balance;
+pub(super) mod load;
+pub(super) mod search;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, ChainPhase};
 use catena_proto::ids::{Epoch, NodeId, ShardId};
-use catena_proto::time::Mono;
 
 use self::load::{LoadModel, REORDER_LEN_MIN};
 
-use super::discrepancy::{Discrepancy, RebalanceStep};
-use super::limits::{MOVE_CANCELED_AFTER, REBALANCE_AFTER, SLOW_HEAD_DEMOTED_AFTER, moves_max};
+use super::discrepancy::{BalanceStep, Discrepancy, Measure, RebalanceStep};
+use super::limits::{
+    LOAD_REBALANCE_AFTER_MIN, MOVE_CANCELED_AFTER, REBALANCE_AFTER, SLOW_HEAD_DEMOTED_AFTER,
+    moves_max,
+};
 use super::membership::MEMBERSHIP;
 use super::membership::evidence::evidence;
 use super::membership::full_disk;
-use super::observe::Observed;
+use super::observe::history::is_within;
 use super::observe::slow::is_clearly_slow;
 use super::round::Round;
 use crate::state::{
@@ -34,19 +39,12 @@ const FIRST_SERVING_EPOCH: Epoch = Epoch::new(2);
 pub const PLACEMENT: &str = "placement";
 
 /// Returns the placements that could be improved, and the moves that are stuck.
-pub(super) fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> Vec<Discrepancy> {
-    let Some(model) = LoadModel::of(desired, observed, now) else {
-        return Vec::new();
-    };
+pub(super) fn compare(model: &LoadModel<'_>) -> Vec<Discrepancy> {
     let mut found = model.stuck();
     found.extend(model.shared_zones());
     if model.is_stable() {
         found.extend(model.returning());
-        let step = model.next_step().map(|step| Discrepancy::Uneven {
-            better: step,
-            at_once: false,
-        });
-        found.extend(step);
+        found.extend(model.next_step());
     }
     found
 }
@@ -174,68 +172,98 @@ fn begin(round: &mut Round<'_>) {
         follows || !record.moves().is_empty() || !record.order().is_empty()
     });
     let mut in_flight = busy.count();
-    let mut begun = BTreeSet::new();
     let capacity = moves_max(round.config.nodes.len()).saturating_sub(in_flight);
     for (cause, step) in full_disk::moves(round, capacity) {
-        begun.insert(step.shard());
+        round.mark_changed(step.shard());
         in_flight += 1;
         round.propose(cause, step.change());
     }
     let slow = slow_nodes(round);
     let mut rebalanced = false;
     for discrepancy in round.found {
-        let (step, at_once) = match discrepancy {
-            Discrepancy::SharedZone {
-                shard, from, to, ..
-            } => {
-                let (shard, from, to) = (*shard, *from, *to);
-                // A new chain was built from the first nodes to register, and has almost no data to
-                // move.
-                let chain = round.config.chains.get(&shard);
-                let is_new = chain.is_some_and(|chain| chain.epoch <= FIRST_SERVING_EPOCH);
-                (RebalanceStep::Move { shard, from, to }, is_new)
-            }
-            // One step per round, so that the next one accounts for it.
-            Discrepancy::Uneven { .. } if rebalanced => continue,
-            // A slow node gets no additional load.
-            Discrepancy::Uneven { better: step, .. }
-                if step.gaining_node().is_some_and(|n| slow.contains(&n)) =>
-            {
-                continue;
-            }
-            Discrepancy::Uneven {
-                better: step,
-                at_once,
-            } => (step.clone(), *at_once),
-            Discrepancy::Slow { node, .. } => match demote_slow_head(round, discrepancy, *node) {
-                Some(step) => (step, true),
-                None => continue,
-            },
-            Discrepancy::Returned { node } => {
-                let (node, wish) = (*node, None);
-                round.propose(discrepancy.to_string(), Change::WishNode { node, wish });
-                continue;
-            }
-            _ => continue,
-        };
-        // A node that was full has space again because it lost its chains: it would fill again.
-        if let RebalanceStep::Move { to, .. } = step
-            && !at_once
-            && round.history.times_full(to, round.wall) > 0
-        {
-            continue;
-        }
-        let is_due = at_once || round.age(discrepancy) >= REBALANCE_AFTER;
-        let has_capacity = in_flight < moves_max(round.config.nodes.len());
-        // A chain that is reconfigured in this round may no longer have the member in question.
-        let settled = !round.is_changed(step.shard());
-        if is_due && has_capacity && settled && begun.insert(step.shard()) {
-            rebalanced |= matches!(discrepancy, Discrepancy::Uneven { .. });
-            in_flight += 1;
-            let change = step.change();
+        if let Discrepancy::Returned { node } = *discrepancy {
+            let change = Change::WishNode { node, wish: None };
             round.propose(discrepancy.to_string(), change);
         }
+        let Some((steps, wait)) = remedy(round, discrepancy) else {
+            continue;
+        };
+        let balances = matches!(
+            discrepancy,
+            Discrepancy::Uneven { .. } | Discrepancy::Imbalanced { .. }
+        );
+        // One step per round, so that the next one accounts for it. A slow node gets no more load.
+        let burdens = |step: &RebalanceStep| step.gaining_node().is_some_and(|n| slow.contains(&n));
+        if balances && (rebalanced || steps.iter().any(burdens)) {
+            continue;
+        }
+        // A node that was full has space again because it lost its chains: it would fill again.
+        let refills = |step: &RebalanceStep| match *step {
+            RebalanceStep::Move { to, .. } => round.history.times_full(to, round.wall) > 0,
+            RebalanceStep::Order { .. } => false,
+        };
+        if !wait.is_zero() && steps.iter().any(refills) {
+            continue;
+        }
+        let Some(shard) = steps.first().map(RebalanceStep::shard) else {
+            continue;
+        };
+        let has_capacity = in_flight < moves_max(round.config.nodes.len());
+        // A chain that is reconfigured in this round may no longer have the member in question.
+        let settled = !round.is_changed(shard) && round.desired.pending_split(shard).is_none();
+        if round.age(discrepancy) >= wait && has_capacity && settled {
+            rebalanced |= balances;
+            in_flight += 1;
+            round.mark_changed(shard);
+            for step in steps {
+                round.propose(discrepancy.to_string(), step.change());
+            }
+        }
     }
+}
+
+/// Returns the changes to one chain that remedy a discrepancy, and the age from which they are due.
+fn remedy(round: &Round<'_>, discrepancy: &Discrepancy) -> Option<(Vec<RebalanceStep>, Duration)> {
+    let wait = |at_once: bool| match at_once {
+        true => Duration::ZERO,
+        false => REBALANCE_AFTER,
+    };
+    Some(match discrepancy {
+        &Discrepancy::SharedZone {
+            shard, from, to, ..
+        } => {
+            // A new chain was built from the first nodes to register, and has almost no data to
+            // move.
+            let chain = round.config.chains.get(&shard);
+            let is_new = chain.is_some_and(|chain| chain.epoch <= FIRST_SERVING_EPOCH);
+            (vec![RebalanceStep::Move { shard, from, to }], wait(is_new))
+        }
+        Discrepancy::Uneven { better, at_once } => (vec![better.clone()], wait(*at_once)),
+        Discrepancy::Imbalanced { step, at_once } => {
+            let wait = wait(*at_once).min(wait_for_load(round, step));
+            (step.changes.clone(), wait)
+        }
+        Discrepancy::Slow { node, .. } => {
+            let step = demote_slow_head(round, discrepancy, *node)?;
+            (vec![step], Duration::ZERO)
+        }
+        _ => return None,
+    })
+}
+
+/// Returns the time for which an imbalance must last. A cluster that scales automatically follows
+/// its load sooner: a move then waits about as long as its state transfer would take.
+fn wait_for_load(round: &Round<'_>, step: &BalanceStep) -> Duration {
+    let is_recent = |at| is_within(at, REBALANCE_AFTER, round.wall);
+    let is_move = matches!(step.changes[..], [RebalanceStep::Move { .. }, ..]);
+    // A rolling restart moves nothing, and a hot spot that jumps does not keep a shard moving.
+    let is_calm = !is_recent(round.history.member_lost)
+        && !is_recent(round.history.moved.get(&step.shard).copied());
+    if !(round.desired.is_scaling() && step.measure == Measure::Load && is_move && is_calm) {
+        return REBALANCE_AFTER;
+    }
+    let transfer = step.bytes / round.config.settings.repair_bytes_per_s.max(1);
+    Duration::from_secs(transfer).clamp(LOAD_REBALANCE_AFTER_MIN, REBALANCE_AFTER)
 }
 
 /// Returns the reordering that moves a slow head to the tail, since the head decides and

@@ -7,6 +7,7 @@
 mod chain;
 mod full_disk;
 mod node;
+mod scaling;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -39,6 +40,8 @@ pub enum Target {
     /// The current or most recent settings rollout. [`explain`] does not handle it; the runtime
     /// asks the rollout controller.
     Rollout,
+    /// Automatic splitting.
+    Scaling,
 }
 
 impl fmt::Display for Target {
@@ -48,21 +51,24 @@ impl fmt::Display for Target {
             Self::Node(node) => write!(f, "node/{node}"),
             Self::Drain(node) => write!(f, "drain/{node}"),
             Self::Rollout => f.write_str("rollout"),
+            Self::Scaling => f.write_str("scaling"),
         }
     }
 }
 
 /// The error for text that does not name a [`Target`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid target `{0}`: expected chain/SHARD, node/NODE, drain/NODE or rollout")]
+#[error("invalid target `{0}`: expected chain/SHARD, node/NODE, drain/NODE, rollout or scaling")]
 pub struct ParseTargetError(String);
 
 impl FromStr for Target {
     type Err = ParseTargetError;
 
     fn from_str(text: &str) -> Result<Self, ParseTargetError> {
-        if text == "rollout" {
-            return Ok(Self::Rollout);
+        match text {
+            "rollout" => return Ok(Self::Rollout),
+            "scaling" => return Ok(Self::Scaling),
+            _ => {}
         }
         let unknown = || ParseTargetError(text.to_owned());
         let (kind, id) = text.split_once('/').ok_or_else(unknown)?;
@@ -123,10 +129,15 @@ pub fn explain(
     let round = Round::new(desired, observed, found, ages, now, wall)?;
     let budget = TransferBudget::of(&round, BTreeSet::new());
     let mut explanation = match target {
-        Target::Chain(shard) => chain::explain(&round, &budget, shard)?,
+        Target::Chain(shard) => {
+            let mut explanation = chain::explain(&round, &budget, shard)?;
+            scaling::add_findings(&round, |about| about == shard, &mut explanation);
+            explanation
+        }
         Target::Node(node) => node::explain(&round, node)?,
         Target::Drain(node) => node::drain(&round, &budget, node)?,
         Target::Rollout => return None,
+        Target::Scaling => scaling::explain(&round),
     };
     let mut registered = round.config.nodes.keys();
     let unheard =

@@ -3,6 +3,7 @@
 pub(super) mod masters;
 mod propose;
 mod rollouts;
+pub(super) mod scaling;
 mod settings;
 mod shards;
 
@@ -85,6 +86,7 @@ impl wire::admin_server::Admin for AdminService {
                 .map(|name| (*name).to_owned())
                 .collect(),
             chains: view.chains,
+            scaling: view.scaling,
             uptime_ms: u64::try_from(clock::now().since(self.started).as_millis())
                 .unwrap_or(u64::MAX),
         }))

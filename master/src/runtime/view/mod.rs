@@ -1,6 +1,7 @@
 //! Builds the leader's view of nodes, chains and alarms for `catena status` and the metrics.
 
 pub(super) mod rollout;
+pub(super) mod scaling;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,6 +29,7 @@ pub(crate) struct LeaderView {
     pub(crate) rollout: Option<wire::Rollout>,
     /// The alarm for a stalled rollout.
     pub(crate) rollout_hold: Option<wire::Alarm>,
+    pub(crate) scaling: Option<wire::ScalingStatus>,
 }
 
 impl LeaderView {
@@ -117,6 +119,7 @@ impl LeaderView {
             chains: chains.collect(),
             rollout: rollout::view(state, Some(progress)),
             rollout_hold: rollout::hold(state, progress, now),
+            scaling: Some(scaling::view(state, observed, now)),
         }
     }
 }

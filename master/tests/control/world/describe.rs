@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use catena_master::control::{Target, compare, explain};
+use catena_master::state::Controller;
 use catena_proto::ids::NodeId;
 
 use super::World;
@@ -74,6 +75,17 @@ impl World {
             .collect();
         for event in new_events {
             self.printed = event.no;
+            let is_step = [
+                "add-learner",
+                "append-member",
+                "confirm-in-sync",
+                "split-done",
+            ]
+            .contains(&&*event.action)
+                || (event.action == "remove-member" && event.by == Controller::Placement);
+            if self.is_brief && is_step {
+                continue;
+            }
             let (action, subject, cause) = (event.action, event.subject, event.cause);
             self.log(&format!("{action} {subject}: {cause}"));
         }

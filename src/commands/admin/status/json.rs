@@ -9,6 +9,7 @@ use catena_proto::wire;
 use serde::Serialize;
 
 use crate::cli::output::JsonBytes;
+use crate::commands::admin::scaling::ScalingLine;
 use crate::commands::admin::timestamp::rfc3339;
 
 /// The output of `catena status`.
@@ -26,6 +27,9 @@ pub(crate) struct StatusLine<'a> {
     chains: Vec<ChainLine<'a>>,
     alarms: Vec<AlarmLine<'a>>,
     paused_controllers: &'a [String],
+    /// Automatic splitting and its findings; absent if no leader reports them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    scaling: Option<ScalingLine<'a>>,
 }
 
 /// The JSON status of one master, also printed by `catena master list`.
@@ -133,6 +137,7 @@ impl<'a> From<&'a ClusterStatus> for StatusLine<'a> {
             chains: status.chains.iter().map(Into::into).collect(),
             alarms: alarms.collect(),
             paused_controllers: &status.paused_controllers,
+            scaling: status.scaling.as_ref().map(Into::into),
         }
     }
 }

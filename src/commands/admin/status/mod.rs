@@ -71,5 +71,8 @@ pub(crate) async fn run(_args: Args, global: &Global, output: &mut Output) -> Re
         let line = format!("\nalarm {}{since}: {}", alarm.name, alarm.detail);
         output.line(line.as_bytes())?;
     }
+    if let Some(status) = &status.scaling {
+        super::scaling::print_advice(status, output)?;
+    }
     Ok(())
 }

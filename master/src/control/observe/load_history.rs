@@ -1,0 +1,242 @@
+//! The smoothed size and request rates of each shard, with the sampled keys of recent reports.
+//!
+//! One report is too noisy to act on: its rates vary by tens of percent, and it has few samples.
+//! Placement and scaling therefore read only this history, which takes one reading per second.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::config::{ChainConfig, ClusterConfig};
+use catena_proto::ids::{Epoch, ShardId};
+use catena_proto::load::ShardLoad;
+use catena_proto::range::KeyRange;
+use catena_proto::time::Mono;
+
+/// The minimum interval between readings. Nodes report every second, with some jitter.
+const READING_INTERVAL: Duration = Duration::from_millis(900);
+/// The time after a reconfiguration for which a chain's rates are ignored. Writes have paused, and
+/// a new head or member has only begun to count.
+const RATES_IGNORED_FOR: Duration = Duration::from_secs(4);
+/// The number of readings that the moving average spans, which cuts their noise to a quarter.
+const READINGS_AVERAGED: u32 = 8;
+/// The number of readings after which a shard counts as measured.
+const READINGS_MIN: u32 = 3;
+/// The number of request samples kept per shard. Their median has a standard error of 1.6 %.
+const POOLED_SAMPLES_MAX: usize = 1_024;
+/// The time after which samples are dropped if the head has sent no new ones.
+const SAMPLES_KEPT_FOR: Duration = Duration::from_secs(30);
+/// The number of busiest shards that keep request samples, which bounds those to 16 MiB.
+const BUSIEST_SAMPLED_MAX: usize = 64;
+/// The number of largest shards that keep size samples, which bounds those to 4 MiB.
+const LARGEST_SAMPLED_MAX: usize = 1_024;
+
+/// The size and the request rates of a shard, or of a part of it.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct Weight {
+    pub(crate) bytes: f64,
+    pub(crate) writes_per_s: f64,
+    pub(crate) reads_per_s: f64,
+}
+
+impl Weight {
+    pub(crate) fn requests_per_s(&self) -> f64 {
+        self.writes_per_s + self.reads_per_s
+    }
+}
+
+/// The history of one shard in its current key range.
+#[derive(Clone, Debug)]
+pub(crate) struct ShardHistory {
+    range: KeyRange,
+    epoch: Epoch,
+    epoch_since: Mono,
+    /// The number of readings of the rates, up to [`READINGS_AVERAGED`].
+    readings: u32,
+    /// The moving average. After a split, it is an estimate until the first reading.
+    pub(crate) weight: Weight,
+    /// Sorted keys that divide the data into parts of equal size.
+    pub(crate) size_samples: Vec<Bytes>,
+    /// The keys of recent requests, oldest first.
+    pub(crate) request_samples: VecDeque<Bytes>,
+    sized_at: Mono,
+    sampled_at: Mono,
+}
+
+impl ShardHistory {
+    fn new(chain: &ChainConfig, now: Mono) -> Self {
+        Self {
+            range: chain.range.clone(),
+            epoch: chain.epoch,
+            epoch_since: now,
+            readings: 0,
+            weight: Weight::default(),
+            size_samples: Vec::new(),
+            request_samples: VecDeque::new(),
+            sized_at: now,
+            sampled_at: now,
+        }
+    }
+
+    /// Returns true if the weight rests on enough readings to act on.
+    pub(crate) const fn is_measured(&self) -> bool {
+        self.readings >= READINGS_MIN
+    }
+
+    /// Estimates the weight of the keys in `range` from the samples. Without any, it is half.
+    pub(crate) fn weight_of(&self, range: &KeyRange) -> Weight {
+        let share = |keys: &mut dyn ExactSizeIterator<Item = &Bytes>| {
+            let all = keys.len();
+            let inside = keys.filter(|key| range.contains(key)).count();
+            (all > 0).then(|| inside as f64 / all as f64)
+        };
+        let of_requests = share(&mut self.request_samples.iter());
+        let of_bytes = share(&mut self.size_samples.iter());
+        let requests = of_requests.or(of_bytes).unwrap_or(0.5);
+        Weight {
+            bytes: self.weight.bytes * of_bytes.unwrap_or(requests),
+            writes_per_s: self.weight.writes_per_s * requests,
+            reads_per_s: self.weight.reads_per_s * requests,
+        }
+    }
+
+    /// Starts the history of `chain`, which a split has made from this shard.
+    fn part(&self, chain: &ChainConfig, now: Mono) -> Self {
+        let samples = self.request_samples.iter();
+        let inside = samples.filter(|key| chain.range.contains(key));
+        Self {
+            weight: self.weight_of(&chain.range),
+            request_samples: inside.cloned().collect(),
+            ..Self::new(chain, now)
+        }
+    }
+
+    fn read(&mut self, load: &ShardLoad, now: Mono) {
+        self.weight.bytes = load.bytes as f64;
+        if now.since(self.epoch_since) >= RATES_IGNORED_FOR {
+            self.readings = READINGS_AVERAGED.min(self.readings + 1);
+            let readings = f64::from(self.readings);
+            let average = |held: &mut f64, rate: u64| {
+                *held += (rate as f64 - *held) / readings;
+                // The average would otherwise never reach zero.
+                if rate == 0 && *held < 1.0 {
+                    *held = 0.0;
+                }
+            };
+            average(&mut self.weight.writes_per_s, load.writes_per_s);
+            average(&mut self.weight.reads_per_s, load.reads_per_s);
+        }
+        // The keys are copied, so that they do not keep their report's buffer alive.
+        let copied = |keys: &[Bytes]| -> Vec<Bytes> {
+            let inside = keys.iter().filter(|key| self.range.contains(key));
+            inside.map(|key| Bytes::copy_from_slice(key)).collect()
+        };
+        let (mut by_size, requested) = (copied(&load.size_samples), copied(&load.request_samples));
+        if !by_size.is_empty() {
+            by_size.sort();
+            (self.size_samples, self.sized_at) = (by_size, now);
+        }
+        if !requested.is_empty() {
+            self.request_samples.extend(requested);
+            let surplus = (self.request_samples.len()).saturating_sub(POOLED_SAMPLES_MAX);
+            self.request_samples.drain(..surplus);
+            self.sampled_at = now;
+        }
+    }
+}
+
+/// The histories of all shards in this leader's term.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LoadHistory {
+    read_at: Option<Mono>,
+    shards: BTreeMap<ShardId, ShardHistory>,
+    /// The weights that are not zero. They are shared, since every round needs them.
+    weights: Arc<BTreeMap<ShardId, Weight>>,
+}
+
+impl LoadHistory {
+    pub(crate) fn shard(&self, shard: ShardId) -> Option<&ShardHistory> {
+        self.shards.get(&shard)
+    }
+
+    /// Returns the weights of the shards that have data or requests.
+    pub(crate) const fn weights(&self) -> &Arc<BTreeMap<ShardId, Weight>> {
+        &self.weights
+    }
+
+    /// Takes a reading of every shard if one is due, and follows splits at once.
+    pub(super) fn record(
+        &mut self,
+        config: &ClusterConfig,
+        now: Mono,
+        load_of: impl Fn(&ChainConfig) -> Option<ShardLoad>,
+    ) {
+        let is_due = (self.read_at).is_none_or(|at| now.since(at) >= READING_INTERVAL);
+        if !is_due && self.shards.len() == config.chains.len() {
+            return;
+        }
+        self.follow(config, now);
+        if is_due {
+            self.read_at = Some(now);
+            for chain in config.chains.values() {
+                if let Some((history, load)) = self.shards.get_mut(&chain.shard).zip(load_of(chain))
+                {
+                    history.read(&load, now);
+                }
+            }
+            self.drop_samples(now);
+        }
+        let weights = self.shards.iter().map(|(shard, it)| (*shard, it.weight));
+        self.weights = Arc::new(weights.filter(|(_, it)| *it != Weight::default()).collect());
+    }
+
+    /// Gives each chain of `config` a history. The halves of a split share that of their parent.
+    fn follow(&mut self, config: &ClusterConfig, now: Mono) {
+        let mut parents = Vec::new();
+        self.shards.retain(|shard, history| {
+            let chain = config.chains.get(shard);
+            let Some(chain) = chain.filter(|chain| chain.range == history.range) else {
+                parents.push(history.clone());
+                return false;
+            };
+            if chain.epoch != history.epoch {
+                (history.epoch, history.epoch_since) = (chain.epoch, now);
+            }
+            true
+        });
+        if self.shards.len() == config.chains.len() {
+            return;
+        }
+        for chain in config.chains.values() {
+            self.shards.entry(chain.shard).or_insert_with(|| {
+                let mut parents = parents.iter();
+                match parents.find(|parent| parent.range.contains(&chain.range.start)) {
+                    Some(parent) => parent.part(chain, now),
+                    None => ShardHistory::new(chain, now),
+                }
+            });
+        }
+    }
+
+    /// Drops outdated samples, and those of all but the busiest and the largest shards.
+    fn drop_samples(&mut self, now: Mono) {
+        let sampled = self.shards.values_mut();
+        let mut sampled: Vec<&mut ShardHistory> = sampled
+            .filter(|it| !(it.size_samples.is_empty() && it.request_samples.is_empty()))
+            .collect();
+        sampled.sort_by_key(|it| Reverse(it.weight.requests_per_s() as u64));
+        for (rank, history) in sampled.iter_mut().enumerate() {
+            if rank >= BUSIEST_SAMPLED_MAX || now.since(history.sampled_at) > SAMPLES_KEPT_FOR {
+                history.request_samples = VecDeque::new();
+            }
+        }
+        sampled.sort_by_key(|it| Reverse(it.weight.bytes as u64));
+        for (rank, history) in sampled.iter_mut().enumerate() {
+            if rank >= LARGEST_SAMPLED_MAX || now.since(history.sized_at) > SAMPLES_KEPT_FOR {
+                history.size_samples = Vec::new();
+            }
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! The search for the step that lowers the potential of [`Balance`] most.
+//!
+//! A step replaces one member of a chain, or several at once. Replacing all of them lets a chain
+//! move to a group of idle nodes as a unit: chains with the same members share their batches, and
+//! single moves would scatter them.
+
+use catena_proto::config::ChainConfig;
+use catena_proto::ids::NodeId;
+
+use super::balance::{Balance, Gain, MARGIN};
+use super::load::{LoadModel, REORDER_LEN_MIN, TARGETS_MAX, member_nodes};
+use crate::control::discrepancy::{BalanceStep, Measure, RebalanceStep};
+use crate::control::observe::Weight;
+
+/// The number of most promising chains that are examined, so that the cost of a round does not grow
+/// with the cluster.
+const CHAINS_EXAMINED_MAX: usize = 128;
+/// The smallest gain that counts. The potential is never negative, so the steps are finite.
+const GAIN_MIN: f64 = 1e-9;
+
+/// A replacement of members, with its effect.
+#[derive(Clone, Debug)]
+pub(crate) struct Relocation {
+    /// Each member with its replacement, in the order in which the replacements join.
+    moves: Vec<(NodeId, NodeId)>,
+    /// The members afterwards, head first.
+    pub(crate) after: Vec<NodeId>,
+    pub(crate) gain: Gain,
+}
+
+/// A search among the settled chains, with a fixed set of targets.
+pub(crate) struct Search<'a> {
+    model: &'a LoadModel<'a>,
+    balance: &'a Balance,
+    targets: Vec<NodeId>,
+}
+
+impl<'a> Search<'a> {
+    /// Starts a search whose targets are the `candidates` with the least work or the fewest bytes.
+    pub(crate) fn new(
+        model: &'a LoadModel<'a>,
+        balance: &'a Balance,
+        candidates: &[NodeId],
+    ) -> Self {
+        let mut targets = Vec::new();
+        for measure in [Balance::relative_work, Balance::relative_bytes] {
+            let mut nodes = candidates.to_vec();
+            nodes.sort_by(|a, b| measure(balance, *a).total_cmp(&measure(balance, *b)));
+            targets.extend(nodes.into_iter().take(TARGETS_MAX));
+        }
+        targets.sort();
+        targets.dedup();
+        Self {
+            model,
+            balance,
+            targets,
+        }
+    }
+
+    /// Returns the best move among the chains that `is_eligible` accepts.
+    pub(crate) fn best_move(
+        &self,
+        is_eligible: impl Fn(&ChainConfig) -> bool,
+    ) -> Option<BalanceStep> {
+        let found = self.promising(is_eligible).filter_map(|chain| {
+            let weight = self.balance.weight(chain.shard);
+            Some((chain, self.relocation(chain, weight, MARGIN)?))
+        });
+        let (chain, best) = best_by(found, |(_, it)| it.gain.beyond(MARGIN))?;
+        let shard = chain.shard;
+        let moves = best.moves.iter();
+        let moves = moves.map(|&(from, to)| RebalanceStep::Move { shard, from, to });
+        Some(self.step(chain, moves.collect(), best.gain))
+    }
+
+    /// Returns the best rotation, which passes the head's work to another member.
+    pub(super) fn best_rotation(&self) -> Option<BalanceStep> {
+        let chains = self.promising(|chain| chain.members.len() >= REORDER_LEN_MIN);
+        let found = chains.flat_map(|chain| {
+            let (members, weight) = (member_nodes(chain), self.balance.weight(chain.shard));
+            (1..members.len()).map(move |by| {
+                let mut order = members.clone();
+                order.rotate_left(by);
+                (chain, self.balance.gain(weight, &members, &order), order)
+            })
+        });
+        let (chain, gain, order) = best_by(found, |(_, gain, _)| gain.beyond(MARGIN))?;
+        let shard = chain.shard;
+        Some(self.step(chain, vec![RebalanceStep::Order { shard, order }], gain))
+    }
+
+    fn step(&self, chain: &ChainConfig, changes: Vec<RebalanceStep>, gain: Gain) -> BalanceStep {
+        BalanceStep {
+            shard: chain.shard,
+            changes,
+            measure: match gain.work >= gain.bytes {
+                true => Measure::Load,
+                false => Measure::Bytes,
+            },
+            bytes: self.balance.weight(chain.shard).bytes as u64,
+        }
+    }
+
+    /// Returns the settled and measured chains with a member that has clearly more than a target.
+    fn promising(
+        &self,
+        is_eligible: impl Fn(&ChainConfig) -> bool,
+    ) -> impl Iterator<Item = &'a ChainConfig> {
+        let balance = self.balance;
+        let lowest = |measure: fn(&Balance, NodeId) -> f64| {
+            let values = self.targets.iter().map(|node| measure(balance, *node));
+            values.fold(f64::INFINITY, f64::min)
+        };
+        let lowest = (
+            lowest(Balance::relative_work),
+            lowest(Balance::relative_bytes),
+        );
+        let settled = match balance.is_weightless() {
+            true => &[],
+            false => self.model.settled(),
+        };
+        let eligible = settled.iter().filter(|chain| is_eligible(chain));
+        let promises = eligible.filter_map(|chain| {
+            let (members, weight) = (member_nodes(chain), balance.weight(chain.shard));
+            let of_member = |node: &NodeId| balance.promise((weight, &members), *node, lowest);
+            let promise = members.iter().map(of_member).fold(0.0, f64::max);
+            (promise > 0.0 && self.model.is_measured(chain)).then_some((promise, *chain))
+        });
+        let mut promises: Vec<(f64, &ChainConfig)> = promises.collect();
+        promises.sort_by(|a, b| b.0.total_cmp(&a.0));
+        promises.truncate(CHAINS_EXAMINED_MAX);
+        promises.into_iter().map(|(_, chain)| chain)
+    }
+
+    /// Returns the best replacement of members for `weight`, which is the chain's or that of a part
+    /// of it. Returns `None` if none gains more than `margin`.
+    pub(crate) fn relocation(
+        &self,
+        chain: &ChainConfig,
+        weight: Weight,
+        margin: f64,
+    ) -> Option<Relocation> {
+        let members = member_nodes(chain);
+        let fits = |node: &NodeId| {
+            self.model.may_join(chain, *node) && self.balance.has_space(*node, weight)
+        };
+        let mut targets: Vec<NodeId> = self.targets.iter().copied().filter(fits).collect();
+        let burden = |node| self.balance.relative_work(node) + self.balance.relative_bytes(node);
+        targets.sort_by(|a, b| burden(*a).total_cmp(&burden(*b)));
+        let mut busiest = members.clone();
+        busiest.sort_by(|a, b| burden(*b).total_cmp(&burden(*a)));
+
+        let single = members.iter().flat_map(|from| {
+            let targets = targets.iter();
+            targets.filter_map(|to| self.replace(&members, &[*from], &[*to], weight))
+        });
+        let several = (2..=members.len())
+            .filter_map(|count| self.replace(&members, &busiest[..count], &targets, weight));
+        best_by(single.chain(several), |it| it.gain.beyond(margin))
+    }
+
+    /// Replaces each of `leaving` with the first of `targets` that shares no further zone.
+    fn replace(
+        &self,
+        members: &[NodeId],
+        leaving: &[NodeId],
+        targets: &[NodeId],
+        weight: Weight,
+    ) -> Option<Relocation> {
+        // The membership controller carries out a chain's moves by the ID of the leaving member.
+        let mut leaving = leaving.to_vec();
+        leaving.sort();
+        let (mut after, mut moves) = (members.to_vec(), Vec::new());
+        for from in leaving {
+            let mut free = targets.iter().copied().filter(|to| !after.contains(to));
+            let to = free.find(|to| self.model.keeps_zones(after.iter().copied(), from, *to))?;
+            after.retain(|member| *member != from);
+            after.push(to);
+            moves.push((from, to));
+        }
+        let gain = self.balance.gain(weight, members, &after);
+        Some(Relocation { moves, after, gain })
+    }
+}
+
+/// Returns the first of the items with the highest gain, if that is positive.
+pub(crate) fn best_by<T>(items: impl Iterator<Item = T>, gain: impl Fn(&T) -> f64) -> Option<T> {
+    let mut best = (0.0, None);
+    for item in items {
+        // Equal gains differ by rounding, which must not decide.
+        if gain(&item) > best.0 + GAIN_MIN {
+            best = (gain(&item), Some(item));
+        }
+    }
+    best.1
+}

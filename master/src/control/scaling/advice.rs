@@ -1,0 +1,81 @@
+//! The text of a finding for operators: what is the matter, and what they can do.
+//!
+//! It may quote a sampled key, which is user data. It goes only to callers who may read the status,
+//! and never into an event, a log line or a metric.
+
+use std::fmt;
+
+use catena_proto::load::SAMPLE_KEY_BYTES_MAX;
+use catena_proto::range::printable;
+
+use super::{Finding, Obstacle};
+use crate::control::discrepancy::SplitReason;
+use crate::state::{MasterState, SCALING};
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "shard {} {}", self.shard, self.reason)?;
+        let share = match self.reason {
+            SplitReason::TooLarge { .. } => "most of its data is in",
+            SplitReason::Hot { .. } => "most of its requests are for",
+        };
+        match &self.cut {
+            Ok(_) => Ok(()),
+            Err(Obstacle::SingleKey(key)) if key.len() >= SAMPLE_KEY_BYTES_MAX => {
+                write!(f, ": {share} keys that start with `{}`", printable(key))
+            }
+            Err(Obstacle::SingleKey(key)) => write!(f, ": {share} the key `{}`", printable(key)),
+            Err(Obstacle::KeepTogether(prefix)) => {
+                let prefix = printable(prefix);
+                write!(f, ": {share} the keep-together group `{prefix}`")
+            }
+            Err(Obstacle::SequentialKeys) => {
+                f.write_str(": its requests move through the keys, so one half would get them all")
+            }
+            Err(Obstacle::NoSamples) => f.write_str(": its head has sent no keys to split it at"),
+        }
+    }
+}
+
+impl Finding {
+    /// Returns the action that an operator can take, or `None` if the controller will act.
+    #[must_use]
+    pub fn advice(&self, desired: &MasterState) -> Option<String> {
+        let shard = self.shard;
+        let manual = match (&self.cut, self.reason) {
+            (Ok(key), SplitReason::Hot { .. }) if is_plain(key) => {
+                format!("`catena chain split {shard} --at {}`", printable(key))
+            }
+            _ => format!("`catena chain split {shard}`"),
+        };
+        Some(match &self.cut {
+            Ok(_) if desired.is_scaling() => return None,
+            Ok(_) if desired.scaling().enabled => {
+                format!("run `catena controller resume {SCALING}`, or {manual}")
+            }
+            Ok(_) => format!(
+                "turn on automatic splitting with `catena scaling enable`, or run {manual}; a \
+                 batch cannot span shards"
+            ),
+            Err(Obstacle::SingleKey(key)) if key.len() >= SAMPLE_KEY_BYTES_MAX => {
+                format!("if these are several keys, run `catena chain split {shard} --at KEY`")
+            }
+            Err(Obstacle::SingleKey(_)) => {
+                "a key cannot be split: spread its use over several keys".to_owned()
+            }
+            Err(Obstacle::KeepTogether(_)) => {
+                "a group is never split automatically: declare smaller ones with `catena chain keep-together`".to_owned()
+            }
+            Err(Obstacle::SequentialKeys) => {
+                "start the keys with something that varies, such as a hash".to_owned()
+            }
+            Err(Obstacle::NoSamples) => format!("if this lasts, run {manual}"),
+        })
+    }
+}
+
+/// Returns true if `key` can be pasted into a shell as it is.
+fn is_plain(key: &[u8]) -> bool {
+    let is_safe = |byte: &u8| byte.is_ascii_alphanumeric() || b"/:._-".contains(byte);
+    key.iter().all(is_safe) && !key.starts_with(b"-")
+}

@@ -1,0 +1,219 @@
+//! Finds the shards that are too large or hot, and the keys at which to split them.
+//!
+//! A saturated node serves no more than it can, so an absolute rate says little. A shard is hot if
+//! a member is clearly busier than the average node, no whole shard can move off that member, and
+//! placement would move a part of this one. The part is as large as the member's excess, so two
+//! chains on six nodes become equal shares on nine without being cut finer than necessary.
+
+use bytes::Bytes;
+use catena_proto::config::ChainConfig;
+use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::range::KeyRange;
+
+use super::cut::{self, Obstacle};
+use crate::control::discrepancy::{Measure, SplitReason};
+use crate::control::observe::{Observed, ShardHistory, Weight};
+use crate::control::placement::balance::{Balance, MARGIN, member_work};
+use crate::control::placement::load::{LoadModel, member_nodes};
+use crate::control::placement::search::{Search, best_by};
+use crate::state::MasterState;
+
+/// The maximum number of findings of each kind. The largest and the busiest shards come first.
+const FINDINGS_MAX: usize = 16;
+/// The margin by which moving a part must pay off. It exceeds placement's, so that an error in the
+/// samples does not leave a part that never moves.
+const SPLIT_MARGIN: f64 = 1.25 * MARGIN;
+/// The smallest share of its requests that a split takes from a shard.
+const SHARE_MIN: f64 = 0.1;
+
+/// A shard that exceeds a threshold of the scaling policy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    /// The shard.
+    pub shard: ShardId,
+    /// The threshold that the shard exceeds.
+    pub reason: SplitReason,
+    /// The key to split at, or the reason why there is none.
+    pub cut: Result<Bytes, Obstacle>,
+}
+
+/// Returns the shards that are too large: first those that can be split, and the largest first.
+pub(super) fn too_large(desired: &MasterState, observed: &Observed) -> Vec<Finding> {
+    let Some(config) = desired.config() else {
+        return Vec::new();
+    };
+    let (bytes_max, loads) = (desired.scaling().shard_bytes_max, observed.load_history());
+    let weights = loads.weights().iter();
+    let large = weights.filter(|(_, weight)| weight.bytes as u64 > bytes_max);
+    let found = large.filter_map(|(shard, weight)| {
+        let history = loads.shard(*shard).filter(|it| it.is_measured())?;
+        let (range, bytes) = (&config.chains.get(shard)?.range, weight.bytes as u64);
+        let finding = Finding {
+            shard: *shard,
+            reason: SplitReason::TooLarge { bytes, bytes_max },
+            cut: cut::by_size(&history.size_samples, range, desired.keep_together()),
+        };
+        Some((bytes, finding))
+    });
+    let mut found: Vec<(u64, Finding)> = found.collect();
+    found.sort_by_key(|(bytes, finding)| (finding.cut.is_err(), std::cmp::Reverse(*bytes)));
+    found.truncate(FINDINGS_MAX);
+    found.into_iter().map(|(_, finding)| finding).collect()
+}
+
+/// Returns the busiest settled shards that reach the request rate of the policy.
+fn busiest<'a>(
+    desired: &MasterState,
+    observed: &'a Observed,
+    model: &LoadModel<'a>,
+) -> Vec<(&'a ChainConfig, &'a ShardHistory)> {
+    let floor = desired.scaling().hot_requests_per_s as f64;
+    let settled = model.settled().iter();
+    let all = settled.filter_map(|it| Some((*it, observed.load_history().shard(it.shard)?)));
+    let mut busy: Vec<_> = all
+        .filter(|(_, it)| it.is_measured() && it.weight.requests_per_s() >= floor)
+        .collect();
+    busy.sort_by_key(|(_, it)| std::cmp::Reverse(it.weight.requests_per_s() as u64));
+    busy.truncate(FINDINGS_MAX);
+    busy
+}
+
+/// Returns the hot shards. Each split assumes that the parts of the earlier ones have moved.
+pub(super) fn hot(
+    desired: &MasterState,
+    observed: &Observed,
+    model: &LoadModel<'_>,
+) -> Vec<Finding> {
+    let busy = busiest(desired, observed, model);
+    // A repair or a recent split distorts the load, and a split cannot be undone.
+    if busy.is_empty() || !model.is_stable() || model.has_estimates() {
+        return Vec::new();
+    }
+    let nodes = model.available();
+    let total: f64 = (nodes.iter().map(|it| model.balance().work_as_member(*it))).sum();
+    let mut planner = Planner {
+        desired,
+        model,
+        balance: model.balance().clone(),
+        average: total / nodes.len().max(1) as f64,
+    };
+    let found = busy.into_iter();
+    found
+        .filter_map(|(chain, history)| planner.examine(chain, history))
+        .collect()
+}
+
+/// Returns the busy shards in which one key gets most requests. No split helps them, so they are
+/// reported whether or not another node is idle.
+pub(super) fn hot_keys(
+    desired: &MasterState,
+    observed: &Observed,
+    model: &LoadModel<'_>,
+) -> Vec<Finding> {
+    let busy = busiest(desired, observed, model).into_iter();
+    let found = busy.filter_map(|(chain, history)| {
+        let key = cut::dominant_key(&history.request_samples)?;
+        Some(Finding {
+            shard: chain.shard,
+            reason: SplitReason::Hot {
+                requests_per_s: history.weight.requests_per_s() as u64,
+                node: chain.head()?.node,
+                excess_percent: 0,
+            },
+            cut: Err(Obstacle::SingleKey(key)),
+        })
+    });
+    found.collect()
+}
+
+/// The state of one search for hot shards.
+///
+/// It compares the nodes' work as members. Splitting only to spread the heads' additional work
+/// would gain little, and would scatter the chains.
+struct Planner<'a> {
+    desired: &'a MasterState,
+    model: &'a LoadModel<'a>,
+    /// The balance after the splits and moves planned so far.
+    balance: Balance,
+    /// The work of the average node as a member.
+    average: f64,
+}
+
+impl Planner<'_> {
+    fn examine(&mut self, chain: &ChainConfig, history: &ShardHistory) -> Option<Finding> {
+        let members = member_nodes(chain);
+        let work = |node: &NodeId| self.balance.work_as_member(*node);
+        // Of equally busy members, name the head.
+        let node = (members.iter().rev()).max_by(|a, b| work(a).total_cmp(&work(b)))?;
+        let excess = work(node) - self.average;
+        let excess_percent = (100.0 * excess / self.average).round() as u64;
+        if excess_percent < self.desired.scaling().hot_excess_percent {
+            return None;
+        }
+        let targets = self.model.available().iter().filter(|to| {
+            self.model.may_join(chain, **to)
+                && self.model.keeps_zones(members.iter().copied(), *node, **to)
+        });
+        let room = self.average - targets.map(work).min_by(f64::total_cmp)?;
+        if room <= 0.0 || self.can_move_a_shard_off(*node) {
+            return None;
+        }
+        let share = self.share(member_work(history.weight, members.len()), excess.min(room));
+        let groups = self.desired.keep_together();
+        let cut = cut::by_requests(&history.request_samples, share, &chain.range, groups);
+        if let Ok(key) = &cut {
+            let (weight, after) = self.move_of_a_half(chain, history, key)?;
+            self.balance.shift(weight, &members, &after);
+        }
+        Some(Finding {
+            shard: chain.shard,
+            reason: SplitReason::Hot {
+                requests_per_s: history.weight.requests_per_s() as u64,
+                node: *node,
+                excess_percent,
+            },
+            cut,
+        })
+    }
+
+    fn can_move_a_shard_off(&self, node: NodeId) -> bool {
+        let search = Search::new(self.model, self.model.balance(), self.model.available());
+        let step = search.best_move(|chain| chain.position(node).is_some());
+        step.is_some_and(|step| step.measure == Measure::Load)
+    }
+
+    /// Returns the share to split off a shard that gives each member `work`, to shed `surplus`.
+    fn share(&self, work: f64, surplus: f64) -> f64 {
+        let parts = (work / self.average).round();
+        match parts > 2.0 {
+            // Halving reaches many parts in the fewest rounds.
+            true => (parts / 2.0).floor() / parts,
+            false => (surplus / work).clamp(SHARE_MIN, 1.0 - SHARE_MIN),
+        }
+    }
+
+    /// Returns the half that placement would move after a split at `key`, with its new members.
+    fn move_of_a_half(
+        &self,
+        chain: &ChainConfig,
+        history: &ShardHistory,
+        key: &Bytes,
+    ) -> Option<(Weight, Vec<NodeId>)> {
+        let lower = KeyRange {
+            start: chain.range.start.clone(),
+            end: Some(key.clone()),
+        };
+        let upper = KeyRange {
+            start: key.clone(),
+            end: chain.range.end.clone(),
+        };
+        let search = Search::new(self.model, &self.balance, self.model.available());
+        let moves = [upper, lower].into_iter().filter_map(|half| {
+            let weight = history.weight_of(&half);
+            let found = search.relocation(chain, weight, SPLIT_MARGIN)?;
+            (found.gain.work > 0.0).then_some((weight, found))
+        });
+        let (weight, found) = best_by(moves, |(_, found)| found.gain.beyond(SPLIT_MARGIN))?;
+        Some((weight, found.after))
+    }
+}

@@ -1,0 +1,146 @@
+//! The scaling controller: splits shards that are too large or hot, once an operator has turned it
+//! on.
+//!
+//! It only splits, and placement moves the halves. Shards are never merged, so every doubt is
+//! resolved against a split. While the controller is off, the same findings become advice.
+
+mod advice;
+mod cut;
+mod findings;
+
+use std::time::Duration;
+
+use catena_proto::time::Mono;
+
+pub use self::cut::Obstacle;
+pub use self::findings::Finding;
+use super::check_split;
+use super::discrepancy::{Discrepancy, SplitReason};
+use super::limits::{
+    HOT_SPLIT_AFTER, LARGE_SPLIT_AFTER, NODES_ARRIVE_WITHIN, REBALANCE_AFTER, SPLIT_BUDGETS,
+    SPLITS_PER_MINUTE_MIN,
+};
+use super::membership::MEMBERSHIP;
+use super::observe::Observed;
+use super::observe::history::{History, is_within};
+use super::placement::PLACEMENT;
+use super::placement::load::LoadModel;
+use super::round::Round;
+use crate::state::{Change, MasterState, WallMs};
+
+/// Returns the shards that are too large or hot, whether or not the controller is on.
+#[must_use]
+pub fn scaling_findings(desired: &MasterState, observed: &Observed, now: Mono) -> Vec<Finding> {
+    let mut found = findings::too_large(desired, observed);
+    if let Some(model) = LoadModel::of(desired, observed, now) {
+        let mut hot = findings::hot(desired, observed, &model);
+        // Only a moment's lack of samples keeps these from being split.
+        hot.retain(|finding| finding.cut != Err(Obstacle::NoSamples));
+        let mut keys = findings::hot_keys(desired, observed, &model);
+        keys.retain(|key| hot.iter().all(|finding| finding.shard != key.shard));
+        found.extend(hot.into_iter().chain(keys));
+    }
+    found
+}
+
+/// Counts the automatic splits within `window` before `wall`.
+#[must_use]
+pub fn automatic_splits(desired: &MasterState, window: Duration, wall: WallMs) -> usize {
+    History::read(desired.events()).splits_within(window, wall)
+}
+
+/// Returns the splits that the controller would make.
+pub(super) fn compare(
+    desired: &MasterState,
+    observed: &Observed,
+    model: &LoadModel<'_>,
+) -> Vec<Discrepancy> {
+    if !desired.is_scaling() {
+        return Vec::new();
+    }
+    let found = findings::too_large(desired, observed).into_iter();
+    let found = found.chain(findings::hot(desired, observed, model));
+    let splits = found.filter_map(|finding| {
+        Some(Discrepancy::SplitDue {
+            shard: finding.shard,
+            key: finding.cut.ok()?,
+            reason: finding.reason,
+        })
+    });
+    splits.collect()
+}
+
+/// Splits the shards whose discrepancies have lasted long enough, within the budget.
+pub(super) fn run(round: &mut Round<'_>) {
+    let mut allowed = budget(round).unwrap_or(0);
+    for discrepancy in round.found {
+        let Discrepancy::SplitDue { shard, key, .. } = discrepancy else {
+            continue;
+        };
+        let Some((chain, _)) = round.shard(*shard) else {
+            continue;
+        };
+        if allowed == 0 || round.is_changed(*shard) || delay(round, discrepancy).is_some() {
+            continue;
+        }
+        allowed -= 1;
+        round.mark_changed(*shard);
+        let change = Change::SplitShard {
+            shard: *shard,
+            epoch: chain.epoch,
+            key: key.clone(),
+        };
+        round.propose(discrepancy.to_string(), change);
+    }
+}
+
+/// Returns the number of splits that may start now, or a description of the budget that is used up.
+pub(super) fn budget(round: &Round<'_>) -> Result<usize, String> {
+    let per_minute = SPLITS_PER_MINUTE_MIN.max(round.config.nodes.len());
+    let mut allowed = usize::MAX;
+    for (window, factor) in SPLIT_BUDGETS {
+        let (made, limit) = (
+            round.history.splits_within(window, round.wall),
+            factor * per_minute,
+        );
+        if made >= limit {
+            let seconds = window.as_secs();
+            return Err(format!(
+                "{made} automatic splits in the last {seconds} s: the limit is {limit}"
+            ));
+        }
+        allowed = allowed.min(limit - made);
+    }
+    Ok(allowed)
+}
+
+/// Returns the reason why a due split cannot start yet, apart from the budget.
+pub(super) fn delay(round: &Round<'_>, due: &Discrepancy) -> Option<String> {
+    let Discrepancy::SplitDue { shard, reason, .. } = due else {
+        return None;
+    };
+    let mut wait = LARGE_SPLIT_AFTER;
+    if let SplitReason::Hot { excess_percent, .. } = *reason {
+        let mut needed = [MEMBERSHIP, PLACEMENT].into_iter();
+        if let Some(name) = needed.find(|name| round.desired.is_paused(name)) {
+            return Some(format!(
+                "no half could move while the {name} controller is paused"
+            ));
+        }
+        if is_within(round.history.member_lost, REBALANCE_AFTER, round.wall) {
+            return Some("a chain has lost a member within the last minute".to_owned());
+        }
+        if is_within(round.history.registered, NODES_ARRIVE_WITHIN, round.wall) {
+            return Some("a node has just registered, and more may follow".to_owned());
+        }
+        // A small excess may be noise.
+        wait = match excess_percent < 2 * round.desired.scaling().hot_excess_percent {
+            true => REBALANCE_AFTER,
+            false => HOT_SPLIT_AFTER,
+        };
+    }
+    if round.age(due) < wait {
+        return Some(format!("the condition must last {} s", wait.as_secs()));
+    }
+    check_split(round.desired, round.observed, *shard, round.now).err()
+}

@@ -1,0 +1,101 @@
+//! Explains the scaling controller: the shards that it will split, and why it leaves others alone.
+
+use catena_proto::ids::ShardId;
+
+use super::{Explanation, with_age};
+use crate::control::discrepancy::{Discrepancy, Size};
+use crate::control::round::Round;
+use crate::control::scaling::{budget, delay, scaling_findings};
+use crate::state::SCALING;
+
+pub(super) fn explain(round: &Round<'_>) -> Explanation {
+    let policy = round.desired.scaling();
+    let mut explanation = Explanation {
+        state: format!(
+            "automatic splitting is {}; a shard is too large above {}, and hot from {} requests/s \
+             on a node {} % above the average load",
+            if policy.enabled { "on" } else { "off" },
+            Size(policy.shard_bytes_max),
+            policy.hot_requests_per_s,
+            policy.hot_excess_percent
+        ),
+        ..Explanation::default()
+    };
+    if round.desired.is_paused(SCALING) {
+        let line = format!("the {SCALING} controller is paused: no shard is split");
+        explanation.blocked_by.push(line);
+        let line = format!("`catena controller resume {SCALING}`");
+        explanation.to_do.push(line);
+    }
+    add_findings(round, |_| true, &mut explanation);
+    add_placement(round, &mut explanation);
+    if explanation.waits_for.is_empty() && explanation.blocked_by.is_empty() {
+        add_busiest(round, &mut explanation);
+    }
+    explanation
+}
+
+/// Adds the findings about the shards that `is_about` accepts.
+pub(super) fn add_findings(
+    round: &Round<'_>,
+    is_about: impl Fn(ShardId) -> bool,
+    explanation: &mut Explanation,
+) {
+    let findings = scaling_findings(round.desired, round.observed, round.now);
+    for finding in findings.iter().filter(|finding| is_about(finding.shard)) {
+        if let Some(advice) = finding.advice(round.desired) {
+            explanation.blocked_by.push(finding.to_string());
+            Explanation::add(&mut explanation.to_do, advice);
+        }
+    }
+    for due in round.found {
+        if !matches!(due, Discrepancy::SplitDue { shard, .. } if is_about(*shard)) {
+            continue;
+        }
+        let reason = delay(round, due).unwrap_or_else(|| "it is split next".to_owned());
+        let line = format!("{}: {reason}", with_age(round, due));
+        explanation.waits_for.push(line);
+        if let Err(used_up) = budget(round) {
+            Explanation::add(&mut explanation.budgets, used_up);
+        }
+    }
+}
+
+/// Adds the splits and moves in progress and the next step of placement, which come before any
+/// further split for load.
+fn add_placement(round: &Round<'_>, explanation: &mut Explanation) {
+    let (mut splitting, mut moving) = (0, 0);
+    for (shard, record) in round.desired.shards() {
+        let split = round.desired.pending_split(*shard);
+        splitting += usize::from(split.is_some_and(|split| split.parent == *shard));
+        moving += usize::from(!record.moves().is_empty());
+    }
+    for (count, what) in [(splitting, "split"), (moving, "moved")] {
+        let line = match count {
+            0 => continue,
+            1 => format!("1 shard is being {what}"),
+            _ => format!("{count} shards are being {what}"),
+        };
+        explanation.waits_for.push(line);
+    }
+    let steps = round.found.iter();
+    for step in steps.filter(|it| matches!(it, Discrepancy::Imbalanced { .. })) {
+        let line = format!("placement: {}", with_age(round, step));
+        explanation.waits_for.push(line);
+    }
+}
+
+/// Explains why the busiest shard is not split.
+fn add_busiest(round: &Round<'_>, explanation: &mut Explanation) {
+    let weights = round.observed.load_history().weights().iter();
+    let rates = weights.map(|(shard, weight)| (weight.requests_per_s() as u64, *shard));
+    let floor = round.desired.scaling().hot_requests_per_s;
+    if let Some((rate, shard)) = rates.max().filter(|(rate, _)| *rate >= floor) {
+        explanation.waits_for.push(format!(
+            "shard {shard} is the busiest, with {rate} requests/s, but no node is idle enough to \
+             take a part of it"
+        ));
+        let line = "for more throughput, start more nodes";
+        explanation.to_do.push(line.to_owned());
+    }
+}

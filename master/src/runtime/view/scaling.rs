@@ -1,0 +1,47 @@
+//! The leader's view of automatic splitting, for `catena status`, `catena scaling` and the metrics.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::time::Mono;
+use catena_proto::wire;
+
+use crate::control::{self, Finding, Observed, Obstacle};
+use crate::runtime::clock;
+use crate::state::{MasterState, SCALING, ScalingPolicy};
+
+const HOUR: Duration = Duration::from_secs(60 * 60);
+
+pub(super) fn view(state: &MasterState, observed: &Observed, now: Mono) -> wire::ScalingStatus {
+    let findings = control::scaling_findings(state, observed, now);
+    wire::ScalingStatus {
+        policy: Some(policy(state.scaling())),
+        paused: state.is_paused(SCALING),
+        findings: findings.iter().map(|it| finding(state, it)).collect(),
+        splits_last_hour: control::automatic_splits(state, HOUR, clock::wall()) as u64,
+    }
+}
+
+pub(crate) const fn policy(policy: &ScalingPolicy) -> wire::ScalingPolicy {
+    wire::ScalingPolicy {
+        enabled: policy.enabled,
+        shard_bytes_max: policy.shard_bytes_max,
+        hot_requests_per_s: policy.hot_requests_per_s,
+        hot_excess_percent: policy.hot_excess_percent,
+    }
+}
+
+fn finding(state: &MasterState, finding: &Finding) -> wire::ScalingFinding {
+    let obstacle = finding.cut.as_ref().err();
+    wire::ScalingFinding {
+        shard_id: finding.shard.get(),
+        kind: finding.reason.kind().to_owned(),
+        obstacle: obstacle.map_or("", Obstacle::kind).to_owned(),
+        key: match &finding.cut {
+            Ok(key) | Err(Obstacle::SingleKey(key) | Obstacle::KeepTogether(key)) => key.clone(),
+            Err(Obstacle::SequentialKeys | Obstacle::NoSamples) => Bytes::new(),
+        },
+        detail: finding.to_string(),
+        to_do: finding.advice(state).unwrap_or_default(),
+    }
+}

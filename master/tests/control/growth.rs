@@ -1,0 +1,153 @@
+//! Scaling and placement in a closed loop with noisy reports: a cluster grows by starting nodes,
+//! and then comes to rest.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+
+use catena_master::state::{Change, ScalingChange};
+use catena_proto::ids::NodeId;
+use catena_proto::rng::Rng;
+use proptest::prelude::*;
+
+use crate::traffic::KEYS;
+use crate::world::World;
+
+/// The actions with which the controllers split a shard or begin to rebalance.
+const STEPS: &[&str] = &["split", "move-member", "order"];
+
+/// Returns true if the long versions of the tests run.
+fn is_slow() -> bool {
+    std::env::var_os("CATENA_TEST_SLOW").is_some()
+}
+
+/// Returns three saturated nodes with one shard, with automatic splitting on.
+fn saturated(seed: u64, zone: fn(u64) -> &'static str) -> World {
+    let mut world = World::zoned(&[1, 2, 3].map(|node| (node, zone(node))), 3, 1);
+    world.upgrade();
+    world.propose(Change::SetScaling(ScalingChange {
+        enabled: Some(true),
+        ..ScalingChange::default()
+    }));
+    world.traffic.rng = Rng::new(seed);
+    world.traffic.capacity = 2_000.0;
+    world.traffic.noise = 0.3;
+    world.traffic.bytes = 30 << 20;
+    world
+}
+
+fn start(world: &mut World, nodes: RangeInclusive<u64>, zone: fn(u64) -> &'static str) {
+    for node in nodes {
+        world.add(node, zone(node));
+        world.run(1_000);
+    }
+}
+
+/// Runs the world, and asserts that no controller takes a step.
+#[track_caller]
+fn assert_rests(world: &mut World, seconds: u64, seed: u64) {
+    let steps = world.count(STEPS);
+    world.run(seconds * 1_000);
+    world.print_layout();
+    assert_eq!(
+        world.count(STEPS),
+        steps,
+        "seed {seed}\n{}",
+        world.transcript
+    );
+}
+
+#[test]
+fn throughput_grows_with_six_and_nine_nodes_and_the_cluster_then_rests() {
+    for seed in 0..if is_slow() { 48 } else { 2 } {
+        let zone: fn(u64) -> &'static str = match seed % 2 {
+            0 => |_| "",
+            _ => |node| ["a", "b", "c"][node as usize % 3],
+        };
+        let mut world = saturated(seed, zone);
+        world.traffic.head_cost = [1.2, 1.8, 2.5][seed as usize % 3];
+        world.traffic.bytes <<= seed % 4;
+        assert_rests(&mut world, 30, seed);
+        let of_three = world.throughput();
+        for (nodes, factor, shards, moves) in [(4..=6, 1.85, 2, 3), (7..=9, 2.7, 4, 9)] {
+            start(&mut world, nodes, zone);
+            world.run(60_000);
+            let grown = world.throughput() / of_three;
+            // A new head follows a minute later if the zones dictated the order of a chain.
+            world.run(60_000);
+            assert_rests(&mut world, 70, seed);
+            let chains = &world.state.config().expect("created").chains;
+            let groups = chains.values().map(|chain| {
+                let members = chain.members.iter().map(|member| member.node);
+                members.collect::<BTreeSet<NodeId>>()
+            });
+            let groups = groups.collect::<BTreeSet<_>>().len();
+            assert!(
+                grown >= factor
+                    && (chains.len(), world.count(&["move-member"])) == (shards, moves)
+                    && groups == factor.round() as usize,
+                "seed {seed}: {grown:.2} times the throughput\n{}",
+                world.transcript
+            );
+        }
+    }
+}
+
+#[test]
+fn any_number_of_new_nodes_gets_a_share_of_the_load() {
+    for nodes in [4, 5, 7, 8, 12] {
+        let mut world = saturated(nodes, |_| "");
+        // Without extra work for the heads, the ideal throughput is proportional to the nodes.
+        world.traffic.head_cost = 1.0;
+        world.run(20_000);
+        start(&mut world, 4..=nodes, |_| "");
+        world.run(600_000);
+        assert_rests(&mut world, 150, nodes);
+        let efficiency = world.throughput() / (world.traffic.capacity * nodes as f64 / 3.0);
+        assert!(
+            efficiency > 0.8 && world.count(&["split"]) < nodes as usize,
+            "{nodes} nodes: {efficiency:.2} of the ideal throughput\n{}",
+            world.transcript
+        );
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
+
+    #[test]
+    fn any_steady_workload_comes_to_rest_with_its_zones_and_groups_intact(
+        seed in any::<u64>(),
+        nodes in 3..=8_u64,
+        (first, keys) in (0..KEYS / 2, 1_000..KEYS / 2),
+        (hot_percent, read_percent) in (prop_oneof![Just(0), 0..100_u32], 0..100_u32),
+        gibibytes in prop_oneof![Just(0), 0..20_u64],
+        keeps_groups in any::<bool>(),
+    ) {
+        let zone = |node| ["a", "b", "c"][node as usize % 3];
+        let mut world = saturated(seed, zone);
+        world.traffic.requested = first..first + keys;
+        world.traffic.hot_share = f64::from(hot_percent) / 100.0;
+        world.traffic.read_share = f64::from(read_percent) / 100.0;
+        world.traffic.bytes = gibibytes << 30;
+        if keeps_groups {
+            world.propose(Change::AddKeepTogether { pattern: "user/*/".into() });
+        }
+        start(&mut world, 4..=nodes, zone);
+        // Noise may carry a value that is close to a threshold across it at any time, so the
+        // steps die out rather than end at a fixed time.
+        let is_quiet = |_| {
+            let steps = world.count(STEPS);
+            world.run(200_000);
+            world.count(STEPS) == steps
+        };
+        prop_assert!((0..8).any(is_quiet), "no rest\n{}", world.transcript);
+        let config = world.state.config().expect("created");
+        prop_assert!(config.chains.len() <= 20, "too many shards\n{}", world.transcript);
+        for chain in config.chains.values() {
+            let zones: BTreeSet<_> = chain.members.iter().map(|m| zone(m.node.get())).collect();
+            prop_assert_eq!(zones.len(), 3, "{}", world.transcript);
+            let divided = world.state.keep_together().group_of(&chain.range.start);
+            prop_assert_eq!(divided, None);
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! A model of the data and the requests of a cluster, from which its nodes' load reports follow.
+//!
+//! The loop is closed: clients send as much as the busiest node can serve, so every split and move
+//! changes the rates that the controllers see next. The model's costs differ from theirs on purpose.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+use catena_proto::config::{ChainConfig, ClusterConfig, KeyRange};
+use catena_proto::ids::NodeId;
+use catena_proto::load::{NodeLoad, REQUEST_SAMPLES_MAX, SIZE_SAMPLES_MAX, ShardLoad};
+use catena_proto::rng::Rng;
+
+/// The number of keys. The key with the number 123456 is `user/1/23456`.
+pub(crate) const KEYS: u64 = 1_000_000;
+/// The number of the key that [`Traffic::hot_share`] goes to.
+const HOT_KEY: u64 = 424_242;
+/// The cost of a read, where a write costs each member 1.
+const READ_COST: f64 = 0.4;
+
+fn key(no: u64) -> Bytes {
+    format!("user/{}/{:05}", no / 100_000, no % 100_000).into()
+}
+
+/// Returns the numbers of the keys in `range`.
+fn numbers(range: &KeyRange) -> Range<u64> {
+    let first_from = |bound: &Bytes| {
+        let (mut low, mut high) = (0, KEYS);
+        while low < high {
+            let middle = low.midpoint(high);
+            match key(middle) < *bound {
+                true => low = middle + 1,
+                false => high = middle,
+            }
+        }
+        low
+    };
+    first_from(&range.start)..range.end.as_ref().map_or(KEYS, first_from)
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Traffic {
+    /// The work that a node can do per second; 0 for no requests.
+    pub(crate) capacity: f64,
+    /// The cost of a write for the head.
+    pub(crate) head_cost: f64,
+    pub(crate) read_share: f64,
+    /// The share of the requests that go to one key.
+    pub(crate) hot_share: f64,
+    /// The keys over which the other requests are spread.
+    pub(crate) requested: Range<u64>,
+    /// The number of keys per second by which `requested` moves up.
+    pub(crate) drift: u64,
+    /// The size of the data, which is spread over all keys.
+    pub(crate) bytes: u64,
+    /// The largest relative error of a reported rate. That of a size is a quarter of it.
+    pub(crate) noise: f64,
+    /// The size of each disk that is not huge.
+    pub(crate) disks: BTreeMap<NodeId, u64>,
+    pub(crate) rng: Rng,
+    /// The numbers of the keys of each range, which are slow to find.
+    ranges: Vec<(KeyRange, Range<u64>)>,
+}
+
+impl Default for Traffic {
+    fn default() -> Self {
+        Self {
+            capacity: 0.0,
+            head_cost: 1.8,
+            read_share: 0.0,
+            hot_share: 0.0,
+            requested: 0..KEYS,
+            drift: 0,
+            bytes: 0,
+            noise: 0.0,
+            disks: BTreeMap::new(),
+            rng: Rng::new(1),
+            ranges: Vec::new(),
+        }
+    }
+}
+
+impl Traffic {
+    fn keys_of(&mut self, chain: &ChainConfig) -> Range<u64> {
+        if let Some((_, keys)) = self.ranges.iter().find(|(range, _)| *range == chain.range) {
+            return keys.clone();
+        }
+        let keys = numbers(&chain.range);
+        self.ranges.push((chain.range.clone(), keys.clone()));
+        keys
+    }
+
+    /// Returns the requested keys among `keys`, their share of all requests, and the hot key's.
+    fn demand(&self, keys: &Range<u64>, now_ms: u64) -> (Range<u64>, f64, f64) {
+        let moved = self.drift * now_ms / 1_000;
+        let (start, end) = (self.requested.start + moved, self.requested.end + moved);
+        let inside = keys.start.max(start)..keys.end.min(end);
+        let spread = inside.end.saturating_sub(inside.start) as f64 / (end - start) as f64;
+        let hot = self.hot_share * f64::from(keys.contains(&HOT_KEY));
+        (inside, spread * (1.0 - self.hot_share), hot)
+    }
+
+    /// Returns the requests per second that the busiest node allows.
+    pub(crate) fn throughput(&mut self, config: &ClusterConfig, now_ms: u64) -> f64 {
+        let mut costs: BTreeMap<NodeId, f64> = BTreeMap::new();
+        for chain in config.chains.values() {
+            let keys = self.keys_of(chain);
+            let (_, spread, hot) = self.demand(&keys, now_ms);
+            let read = self.read_share * READ_COST / chain.members.len() as f64;
+            for (position, member) in chain.members.iter().enumerate() {
+                let write = if position == 0 { self.head_cost } else { 1.0 };
+                let cost = (spread + hot) * ((1.0 - self.read_share) * write + read);
+                *costs.entry(member.node).or_default() += cost;
+            }
+        }
+        self.capacity / costs.into_values().fold(1e-9, f64::max)
+    }
+
+    pub(crate) fn bytes_of(&mut self, chain: &ChainConfig) -> u64 {
+        let keys = self.keys_of(chain);
+        self.bytes / KEYS * (keys.end - keys.start)
+    }
+
+    /// Returns the load that `node` reports for its chains in `config`.
+    pub(crate) fn report(&mut self, config: &ClusterConfig, node: NodeId, now_ms: u64) -> NodeLoad {
+        if self.capacity == 0.0 && self.bytes == 0 {
+            return NodeLoad::default();
+        }
+        let throughput = self.throughput(config, now_ms);
+        let chains = config.chains.values();
+        let own = chains.filter(|chain| chain.position(node).is_some());
+        let shards: Vec<ShardLoad> = own
+            .map(|chain| self.shard(chain, chain.position(node) == Some(0), throughput, now_ms))
+            .collect();
+        let disk_total_bytes = self.disks.get(&node).copied().unwrap_or(1 << 50);
+        let held: u64 = shards.iter().map(|shard| shard.bytes).sum();
+        NodeLoad {
+            disk_free_bytes: disk_total_bytes.saturating_sub(held),
+            disk_total_bytes,
+            shards,
+        }
+    }
+
+    fn shard(&mut self, chain: &ChainConfig, is_head: bool, rate: f64, now_ms: u64) -> ShardLoad {
+        let keys = self.keys_of(chain);
+        let (requested, spread, hot) = self.demand(&keys, now_ms);
+        let rate = rate * (spread + hot);
+        let (bytes, reads) = (self.bytes_of(chain), rate * self.read_share);
+        let mut load = ShardLoad {
+            shard: chain.shard,
+            bytes: self.noisy(bytes as f64, self.noise / 4.0),
+            reads_per_s: self.noisy(reads / chain.members.len() as f64, self.noise),
+            ..ShardLoad::default()
+        };
+        if !is_head {
+            return load;
+        }
+        load.writes_per_s = self.noisy(rate - reads, self.noise);
+        if bytes > 0 {
+            let parts = SIZE_SAMPLES_MAX as u64 + 1;
+            let bound = |part| key(keys.start + (keys.end - keys.start) * part / parts);
+            load.size_samples = (1..parts).map(bound).collect();
+        }
+        for _ in 0..REQUEST_SAMPLES_MAX * usize::from(rate > 0.0) {
+            let no = match self.fraction() * (spread + hot) < hot {
+                true => HOT_KEY,
+                false => requested.start + self.rng.below(requested.end - requested.start),
+            };
+            load.request_samples.push(key(no));
+        }
+        load
+    }
+
+    fn fraction(&mut self) -> f64 {
+        self.rng.below(1 << 20) as f64 / f64::from(1 << 20)
+    }
+
+    fn noisy(&mut self, value: f64, noise: f64) -> u64 {
+        (value * (1.0 + noise * (2.0 * self.fraction() - 1.0))) as u64
+    }
+}

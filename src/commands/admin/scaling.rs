@@ -1,0 +1,246 @@
+//! `catena scaling`: turns automatic splitting on and off, and shows what it finds.
+
+use catena_proto::wire;
+use clap::Subcommand;
+use serde::Serialize;
+
+use super::cluster;
+use crate::cli::Global;
+use crate::cli::exit::Failure;
+use crate::cli::output::{JsonBytes, Output, format_bytes, note};
+
+/// Subcommands of `catena scaling`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Show the thresholds, and the shards that are too large or hot
+    #[command(after_help = "\
+Examples:
+  catena scaling status
+  catena scaling status --output json | jq '.findings[]'")]
+    Status,
+    /// Let the masters split shards that are too large or hot
+    #[command(after_help = "\
+A batch is atomic only within a shard, so a split can make a working batch fail, and shards are
+never merged. First declare the prefixes that must stay together, with
+`catena chain keep-together`.
+
+A hot shard is split only if a less busy node can take a part of it.
+
+Examples:
+  catena scaling enable
+  catena scaling enable --shard-size-max 1GiB --because 'ticket 4711'")]
+    Enable(ThresholdArgs),
+    /// Stop splitting shards automatically; earlier splits stay
+    #[command(after_help = "Examples:\n  catena scaling disable")]
+    Disable(ChangeArgs),
+    /// Change the thresholds, which also apply to the advice of `catena status`
+    #[command(after_help = "\
+Examples:
+  catena scaling set --shard-size-max 16GiB
+  catena scaling set --hot-requests 20000 --hot-excess 30 --dry-run")]
+    Set(ThresholdArgs),
+}
+
+/// Arguments of `enable` and `set`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ThresholdArgs {
+    /// Size above which a shard is too large [initially: 4GiB]
+    #[arg(long, value_name = "SIZE", value_parser = catena_input::quantity::size)]
+    shard_size_max: Option<u64>,
+    /// Reads and writes per second below which a shard is never hot [initially: 300]
+    #[arg(long, value_name = "RATE")]
+    hot_requests: Option<u64>,
+    /// Percentage by which a hot shard's busiest node exceeds the average load [initially: 15]
+    #[arg(long, value_name = "PERCENT")]
+    hot_excess: Option<u64>,
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
+/// Arguments of every change.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ChangeArgs {
+    /// Show what would change, without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// Reason for the event log
+    #[arg(long, value_name = "TEXT")]
+    because: Option<String>,
+}
+
+/// The JSON form of the policy.
+#[derive(Debug, Serialize)]
+struct PolicyLine {
+    enabled: bool,
+    paused: bool,
+    shard_bytes_max: u64,
+    hot_requests_per_s: u64,
+    hot_excess_percent: u64,
+}
+
+/// The JSON output of a change.
+#[derive(Debug, Serialize)]
+struct ChangeLine {
+    #[serde(flatten)]
+    policy: PolicyLine,
+    dry_run: bool,
+}
+
+/// The JSON output of `catena scaling status`, which is also part of `catena status`.
+#[derive(Debug, Serialize)]
+pub(super) struct ScalingLine<'a> {
+    #[serde(flatten)]
+    policy: PolicyLine,
+    splits_last_hour: u64,
+    findings: Vec<FindingLine<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+struct FindingLine<'a> {
+    shard: u64,
+    kind: &'a str,
+    /// The reason why the shard cannot be split; null if it can.
+    obstacle: Option<&'a str>,
+    /// The key to split at, the hot key, or the prefix of the group.
+    key: Option<JsonBytes>,
+    detail: &'a str,
+    /// The recommended action; null if the controller will act.
+    to_do: Option<&'a str>,
+}
+
+impl PolicyLine {
+    fn new(policy: Option<wire::ScalingPolicy>, paused: bool) -> Self {
+        let policy = policy.unwrap_or_default();
+        Self {
+            enabled: policy.enabled,
+            paused,
+            shard_bytes_max: policy.shard_bytes_max,
+            hot_requests_per_s: policy.hot_requests_per_s,
+            hot_excess_percent: policy.hot_excess_percent,
+        }
+    }
+
+    fn print(&self, verb: &str, output: &mut Output) -> Result<(), Failure> {
+        let state = match (self.enabled, self.paused) {
+            (false, _) => "off",
+            (true, false) => "on",
+            (true, true) => "on, but paused; resume it with `catena controller resume scaling`",
+        };
+        let text = format!(
+            "automatic splitting {verb} {state}\n  too large: above {}\n  hot: from {} requests/s, \
+             on a node {} % above the average load",
+            format_bytes(self.shard_bytes_max),
+            self.hot_requests_per_s,
+            self.hot_excess_percent
+        );
+        output.line(text.as_bytes())
+    }
+}
+
+impl<'a> From<&'a wire::ScalingStatus> for ScalingLine<'a> {
+    fn from(status: &'a wire::ScalingStatus) -> Self {
+        let present = |text: &'a str| Some(text).filter(|text| !text.is_empty());
+        let findings = status.findings.iter().map(|finding| FindingLine {
+            shard: finding.shard_id,
+            kind: &finding.kind,
+            obstacle: present(&finding.obstacle),
+            key: (!finding.key.is_empty()).then(|| finding.key[..].into()),
+            detail: &finding.detail,
+            to_do: present(&finding.to_do),
+        });
+        Self {
+            policy: PolicyLine::new(status.policy, status.paused),
+            splits_last_hour: status.splits_last_hour,
+            findings: findings.collect(),
+        }
+    }
+}
+
+/// Prints the findings that need an operator, each with its recommendation.
+pub(super) fn print_advice(
+    status: &wire::ScalingStatus,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    for finding in status.findings.iter().filter(|it| !it.to_do.is_empty()) {
+        let text = format!("\nadvice: {}\n  {}", finding.detail, finding.to_do);
+        output.line(text.as_bytes())?;
+    }
+    Ok(())
+}
+
+/// Runs a `catena scaling` command.
+pub(crate) async fn run(
+    command: Command,
+    global: &Global,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let (what, request) = match command {
+        Command::Status => return status(global, output).await,
+        Command::Enable(args) => ("scaling enable", args.request(Some(true))),
+        Command::Disable(args) => ("scaling disable", args.request(Some(false))),
+        Command::Set(args) => {
+            if (args
+                .shard_size_max
+                .or(args.hot_requests)
+                .or(args.hot_excess))
+            .is_none()
+            {
+                let help = "give --shard-size-max, --hot-requests or --hot-excess";
+                return Err(Failure::usage("scaling set", "no threshold is given", help));
+            }
+            ("scaling set", args.request(None))
+        }
+    };
+    let (dry_run, enables) = (request.dry_run, request.enabled == Some(true));
+    let masters = cluster::masters(global).await?;
+    let response = masters.change_scaling(request, global.timeout).await;
+    let response = response.map_err(|error| Failure::write(what, &error))?;
+    let policy = PolicyLine::new(response.policy, response.paused);
+    if output.is_json() {
+        return output.json(&ChangeLine { policy, dry_run });
+    }
+    policy.print(if dry_run { "would be" } else { "is" }, output)?;
+    if enables {
+        note("a batch cannot span shards: protect its prefix with `catena chain keep-together`");
+    }
+    Ok(())
+}
+
+async fn status(global: &Global, output: &mut Output) -> Result<(), Failure> {
+    let masters = cluster::masters(global).await?;
+    let status = masters.scaling(global.timeout).await;
+    let status = status.map_err(|error| Failure::read("scaling status", &error))?;
+    let line = ScalingLine::from(&status);
+    if output.is_json() {
+        return output.json(&line);
+    }
+    line.policy.print("is", output)?;
+    let splits = format!("  splits in the last hour: {}", status.splits_last_hour);
+    output.line(splits.as_bytes())?;
+    for finding in status.findings.iter().filter(|it| it.to_do.is_empty()) {
+        output.line(format!("\nto be split: {}", finding.detail).as_bytes())?;
+    }
+    print_advice(&status, output)
+}
+
+impl ChangeArgs {
+    fn request(self, enabled: Option<bool>) -> wire::ChangeScalingRequest {
+        wire::ChangeScalingRequest {
+            enabled,
+            cause: self.because.unwrap_or_default(),
+            dry_run: self.dry_run,
+            ..wire::ChangeScalingRequest::default()
+        }
+    }
+}
+
+impl ThresholdArgs {
+    fn request(self, enabled: Option<bool>) -> wire::ChangeScalingRequest {
+        wire::ChangeScalingRequest {
+            shard_bytes_max: self.shard_size_max,
+            hot_requests_per_s: self.hot_requests,
+            hot_excess_percent: self.hot_excess,
+            ..self.change.request(enabled)
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Automatic splitting on real processes: advice while it is off, splits by size, and growth under
+//! load.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use catena_client::{Client, Options};
+use catena_proto::rng::Rng;
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+
+use crate::harness::contents::Contents;
+use crate::harness::nodes::http_get;
+use crate::harness::{Cluster, WAIT_TIMEOUT, wait_until};
+
+/// Returns the members of every chain.
+fn chains(cluster: &Cluster) -> Vec<BTreeSet<u64>> {
+    let status = cluster.status().unwrap_or(Value::Null);
+    let members = |chain: &Value| {
+        let members = chain["members"].as_array().into_iter().flatten();
+        members.filter_map(|it| it["node"].as_u64()).collect()
+    };
+    let chains = status["chains"].as_array().into_iter().flatten();
+    chains.map(members).collect()
+}
+
+#[test]
+fn a_large_shard_gets_advice_and_is_split_only_after_scaling_is_enabled() {
+    let cluster = Cluster::start(&["--masters", "1"]);
+    cluster.wait_healthy();
+    let contents = Contents::write(&cluster, "user/", 2_000);
+    let mut bytes = 0;
+    wait_until("the shard is measured", || {
+        let status = cluster.status().unwrap_or(Value::Null);
+        bytes = status["chains"][0]["bytes"].as_u64().unwrap_or(0);
+        bytes > 100_000
+    });
+
+    cluster.run(&["scaling", "set"]).ended(2);
+    let refused = cluster.run(&["scaling", "set", "--shard-size-max", "1KiB"]);
+    assert!(refused.stderr.contains("choose 65536 to"), "{refused:?}");
+    let limit = (bytes * 3 / 4).to_string();
+    let policy = cluster.json(&["scaling", "set", "--shard-size-max", &limit]);
+    assert_eq!(policy["enabled"], false);
+    cluster.run(&["controller", "resume"]).ended(0);
+    assert_eq!(
+        cluster.json(&["scaling", "enable", "--dry-run"])["enabled"],
+        true
+    );
+
+    wait_until("the status has advice", || {
+        let text = cluster.run(&["status"]).ended(0).text();
+        text.contains("shard 1 is too large") && text.contains("`catena scaling enable`")
+    });
+    let status = cluster.status().expect("the status request succeeds");
+    assert_eq!(status["scaling"]["enabled"], false);
+    assert_eq!(status["scaling"]["findings"][0]["kind"], "too-large");
+    assert_eq!(status["chains"][0]["state"], "healthy");
+    assert_eq!(status["alarms"], json!([]));
+    let why = cluster.json(&["why", "scaling"]);
+    assert_eq!(why["to_do"][0], status["scaling"]["findings"][0]["to_do"]);
+
+    cluster.run(&["scaling", "enable"]).ended(0);
+    wait_until("the shard is split", || chains(&cluster).len() == 2);
+    cluster.wait_healthy();
+    contents.check(&cluster);
+    assert_eq!(cluster.json(&["scaling", "status"])["splits_last_hour"], 1);
+    let metrics = http_get(&cluster.master(1).http, "/metrics");
+    assert!(metrics.contains("catena_master_scaling_splits_last_hour 1"));
+}
+
+#[test]
+fn half_of_a_hot_shard_moves_to_idle_nodes_without_a_failed_request() {
+    if std::env::var_os("CATENA_TEST_SLOW").is_none() {
+        return;
+    }
+    let cluster = Cluster::start(&["--masters", "1", "--nodes", "6"]);
+    cluster.wait_healthy();
+    let runtime = Runtime::new().expect("a runtime");
+    let options = Options {
+        timeout: WAIT_TIMEOUT,
+        ..Options::default()
+    };
+    let connecting = Client::connect(cluster.ready().endpoints.clone(), options);
+    let client = runtime.block_on(connecting).expect("a cluster");
+    let stop = Arc::new(AtomicBool::new(false));
+    let writers = [1, 2, 3, 4].map(|seed| {
+        let (client, stop) = (client.clone(), Arc::clone(&stop));
+        runtime.spawn(async move {
+            let mut rng = Rng::new(seed);
+            while !stop.load(Ordering::Relaxed) {
+                let key = format!("user/{:05}", rng.below(10_000));
+                client.put(key, "value").await.expect("no put fails");
+            }
+        })
+    });
+
+    // A busy machine may stay below the default rate.
+    cluster.json(&["scaling", "enable", "--hot-requests", "20"]);
+    wait_until("the shard is split", || chains(&cluster).len() == 2);
+    wait_until(
+        "the halves have no node in common",
+        || matches!(&chains(&cluster)[..], [lower, upper] if lower.is_disjoint(upper)),
+    );
+    stop.store(true, Ordering::Relaxed);
+    for writer in writers {
+        runtime.block_on(writer).expect("the writer succeeds");
+    }
+    let status = cluster.status().expect("the status request succeeds");
+    let bound = status["chains"][1]["start"].as_str().expect("a text key");
+    assert!(("user/04".."user/06").contains(&bound), "{bound}");
+}
