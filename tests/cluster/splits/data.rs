@@ -152,6 +152,21 @@ fn sessions_ttls_and_positions_continue_in_both_halves() {
             assert!(read.is_some(), "{key}");
         }
 
+        // A position beyond the shard's log is one of the other half, and is satisfied.
+        let foreign = Consistency::AtLeast(written.version);
+        assert!(writer.get_with("a/long", foreign).await.unwrap().is_some());
+        let mut scan = writer.scan(ScanRange::prefix("a/").consistency(foreign));
+        assert!(scan.next().await.unwrap().is_some());
+        let get = wire::GetRequest {
+            key: "a/long".into(),
+            stale: Some(wire::Stale {
+                lag_ms_max: 0,
+                seen_seq: written.version.get(),
+            }),
+            ..Default::default()
+        };
+        assert!(kv.get(get).await.unwrap().get_ref().found);
+
         let straddling = Batch::new().put("a/x", "").put("z/x", "");
         let refused = batcher.batch(straddling).await;
         assert!(

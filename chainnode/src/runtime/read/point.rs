@@ -58,6 +58,15 @@ pub(crate) fn holds(replica: &Replica, key: &[u8]) -> bool {
     replica.chain().is_none_or(|it| it.range.contains(key))
 }
 
+/// Returns the freshness of a read that has satisfied the bound `seen`. Clients compare the two,
+/// even if `seen` is a position in the other half of a split.
+pub(crate) fn at_least(freshness: Freshness, seen: Seq) -> Freshness {
+    Freshness {
+        applied: freshness.applied.max(seen),
+        ..freshness
+    }
+}
+
 impl ReadPath {
     /// Hints to the engine that these keys are about to be read.
     pub(crate) fn prefetch(&self, keys: &[&[u8]]) {
@@ -212,11 +221,14 @@ impl ReadPath {
         bound: StaleBound,
         deadline: Mono,
     ) -> Result<(Option<Row>, Freshness), Refusal> {
-        self.wait_for_seen(shard, bound, deadline).await?;
+        let (seen, bound) = (
+            bound.seen,
+            self.wait_for_seen(shard, bound, deadline).await?,
+        );
         let mut attempt = self.get_stale(shard, key, bound, Source::Memory)?;
         loop {
-            if let Some(found) = attempt {
-                return Ok(found);
+            if let Some((row, freshness)) = attempt {
+                return Ok((row, at_least(freshness, seen)));
             }
             let (shard, key) = (Arc::clone(shard), key.clone());
             let read = move |reads: &Self| reads.get_stale(&shard, &key, bound, Source::Disk);
@@ -224,22 +236,40 @@ impl ReadPath {
         }
     }
 
+    /// Returns the position that this replica must have committed for a client that has seen `seen`.
+    ///
+    /// The halves of a split count on independently, and a client that has missed the split takes
+    /// them for one shard. Under a lease, a position beyond the log is therefore one of the other
+    /// half, and the log has all that the client can have seen of this one (R2).
+    pub(crate) fn position_for(&self, shard: &Shard, seen: Seq) -> Seq {
+        let (view, last) = {
+            let replica = shard.replica.read();
+            (replica.read_view(), replica.last())
+        };
+        let topology = &self.topology;
+        let is_foreign = seen > last
+            && view.admit(clock::now()).is_ok()
+            && (topology.parent(shard.id).is_some() || topology.last_child(shard.id).is_some());
+        if is_foreign { last } else { seen }
+    }
+
     /// Waits until this replica has committed everything that the client has seen, usually its own
-    /// writes.
+    /// writes. Returns the bound in positions of this shard.
     pub(crate) async fn wait_for_seen(
         &self,
         shard: &Shard,
-        bound: StaleBound,
+        mut bound: StaleBound,
         deadline: Mono,
-    ) -> Result<(), Refusal> {
+    ) -> Result<StaleBound, Refusal> {
         let view = shard.replica.read().read_view();
         if view.commit < bound.seen {
+            bound.seen = self.position_for(shard, bound.seen);
             // Every member's log has all acknowledged writes. If this one lacks them, the read that
             // follows is refused.
             self.wait_for_commit(shard, view, bound.seen, deadline)
                 .await?;
         }
-        Ok(())
+        Ok(bound)
     }
 
     /// Attempts a stale read without waiting for a commit. Returns `None` if the row is not in

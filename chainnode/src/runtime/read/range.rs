@@ -6,10 +6,11 @@ use bytes::Bytes;
 use catena_proto::call::{Freshness, StaleBound};
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::Seq;
 use catena_proto::time::Mono;
 
 use super::ReadPath;
-use super::point::{holds, missing_base};
+use super::point::{at_least, holds, missing_base};
 use crate::engine::View;
 use crate::replica::{
     KeyState, PageLimit, ReadPage, ReadView, Replica, merge_through, rows_to_read,
@@ -167,15 +168,15 @@ impl ReadPath {
         range: &KeyRange,
         limit: PageLimit,
         reverse: bool,
-        stale: Option<StaleBound>,
+        mut stale: Option<StaleBound>,
         deadline: Mono,
     ) -> Result<(ReadPage, Freshness), Refusal> {
         self.metrics.reads.inc();
         shard.mark_read();
         shard.meter.on_read(&range.start);
-        let mut admitted = None;
+        let (mut admitted, seen) = (None, stale.map_or(Seq::ZERO, |bound| bound.seen));
         match stale {
-            Some(bound) => self.wait_for_seen(shard, bound, deadline).await?,
+            Some(bound) => stale = Some(self.wait_for_seen(shard, bound, deadline).await?),
             None => admitted = Some(self.wait_for_pending(shard, range, deadline).await?),
         }
         let (shard, range) = (Arc::clone(shard), range.clone());
@@ -186,7 +187,7 @@ impl ReadPath {
                 engine,
             } = reads.snapshot(&shard, &range)?;
             let freshness = match stale {
-                Some(bound) => reads.admit_stale(&shard, &view, bound)?,
+                Some(bound) => at_least(reads.admit_stale(&shard, &view, bound)?, seen),
                 None => Freshness::default(),
             };
             let to_read = rows_to_read(limit, &overlay);

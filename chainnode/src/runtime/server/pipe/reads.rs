@@ -21,7 +21,7 @@ use crate::replica::ReadView;
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::PIPE_IN_FLIGHT_MAX;
 use crate::runtime::read::ReadPath;
-use crate::runtime::read::point::{Lookup, Source, holds, state_after};
+use crate::runtime::read::point::{Lookup, Source, at_least, holds, state_after};
 use crate::runtime::state::topology::Shard;
 
 /// The most reads that share one view of their replica.
@@ -178,10 +178,18 @@ impl Reader<'_> {
         };
         if get.waited_for.is_none() && shard.replica.read().commit() < bound.seen {
             let view = shard.replica.read().read_view();
-            return self.wait(get, &shard, view, bound.seen);
+            return self.wait(
+                get,
+                &shard,
+                view,
+                self.path.position_for(&shard, bound.seen),
+            );
         }
-        match self.path.get_stale(&shard, &get.key, bound, self.source) {
+        let seen = get.waited_for.unwrap_or(bound.seen);
+        let here = StaleBound { seen, ..bound };
+        match self.path.get_stale(&shard, &get.key, here, self.source) {
             Ok(Some((row, freshness))) => {
+                let freshness = at_least(freshness, bound.seen);
                 self.responses.push(get.call, read_response(row, freshness))
             }
             Ok(None) => self.misses.push(get.clone()),
