@@ -8,4 +8,5 @@ mod faults;
 mod locks;
 mod operations;
 mod security;
+mod splits;
 mod watches;

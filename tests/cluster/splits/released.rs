@@ -1,16 +1,26 @@
 //! The SDK of the previous release across a split, through that release's command line.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::watches::Counts;
 use super::{split, start};
-use crate::harness::{finish, previous_release, wait_until};
+use crate::harness::{finish, previous_release, signal, wait_until};
 
-/// Rows that the import writes between two steps.
-const ROWS: usize = 2000;
+/// Rows of each import. They take many seconds, so that the import is paused before its end.
+const ROWS: usize = 30_000;
+
+/// Returns an export file with these keys.
+fn export_of(keys: impl Iterator<Item = String>) -> String {
+    let line = |key| format!("{}\n", json!({"key": key, "value": "1", "version": 1}));
+    let rows: String = keys.map(line).collect();
+    let header = json!({"catena_export": 1, "cluster_id": ""});
+    let trailer = json!({"rows": rows.lines().count(), "crc32": crc32fast::hash(rows.as_bytes())});
+    format!("{header}\n{rows}{trailer}\n")
+}
 
 /// `.ci/run upgrade` builds the release and runs this test.
 #[test]
@@ -22,7 +32,7 @@ fn the_previous_release_follows_a_split_and_its_watches_end_with_an_error() {
     let old = |args: &[&str]| {
         let mut command = Command::new(&older);
         command.args(args).args(["--output", "json"]);
-        command.args(["--endpoints", &cluster.endpoints()]);
+        command.args(["--endpoints", &cluster.endpoints(), "--timeout", "60s"]);
         command
     };
     let run = |args: &[&str]| finish(&mut old(args), b"");
@@ -39,28 +49,28 @@ fn the_previous_release_follows_a_split_and_its_watches_end_with_an_error() {
     let (mut lower, _, lower_lines) = watch(&["w/a", "--limit", "2"]);
     let (mut upper, upper_start, _upper_lines) = watch(&["w/z"]);
 
-    // One process writes to both halves before, during and after the split.
-    let mut import = old(&["import", "-"]);
-    let import = import.stdin(Stdio::piped()).stdout(Stdio::null()).spawn();
-    let mut import = import.unwrap();
-    let mut rows = import.stdin.take().unwrap();
-    let mut write_rows = |step: usize| {
-        for (no, half) in (0..ROWS).zip(["a", "z"].iter().cycle()) {
-            let row = json!({"key": format!("{half}/{step}/{no}"), "value": "1"});
-            writeln!(rows, "{row}").unwrap();
-        }
-    };
+    // One process writes to both halves during the split, and the other is paused until after it.
+    let dir = tempfile::tempdir().unwrap();
+    let [mut running, mut paused] = ["1", "2"].map(|no| {
+        let prefixes = ["a", "z"].map(|half| format!("{half}/{no}/"));
+        let keys = (0..ROWS).map(|row| format!("{}{row}", prefixes[row % 2]));
+        let file = dir.path().join(no).display().to_string();
+        std::fs::write(&file, export_of(keys)).unwrap();
+        old(&["import", &file])
+            .stdout(Stdio::null())
+            .spawn()
+            .unwrap()
+    });
     let increment_both = || ["w/a", "w/z"].map(|key| run(&["incr", key]).ended(0));
-    write_rows(0);
-    wait_until("the import writes", || run(&["get", "a/0/0"]).status == 0);
+    wait_until("the import writes", || run(&["get", "a/2/0"]).status == 0);
+    signal(paused.id(), Signal::STOP);
     increment_both();
-    write_rows(1);
     split(&cluster, 1, "w/m");
-    write_rows(2);
+    assert_ne!(run(&["get", &format!("z/2/{}", ROWS - 1)]).status, 0);
+    signal(paused.id(), Signal::CONT);
     increment_both();
-    drop(rows);
-    assert!(import.wait().unwrap().success());
-    assert_eq!(run(&["scan"]).ended(0).lines().len(), 3 * ROWS + 2);
+    assert!(running.wait().unwrap().success() && paused.wait().unwrap().success());
+    assert_eq!(run(&["scan"]).ended(0).lines().len(), 2 * ROWS + 2);
     assert_eq!(run(&["get", "w/z"]).ended(0).json()["value"], "2");
 
     let mut seen = Counts::default();

@@ -1,6 +1,6 @@
 //! Scans, exports and range deletes that are in progress during a split.
 
-use catena_client::{Batch, ScanRange};
+use catena_client::{Batch, Cause, ScanRange};
 use catena_proto::limits::BATCH_OPS_MAX;
 use catena_proto::wire;
 use futures::TryStreamExt;
@@ -13,7 +13,7 @@ const VALUE_BYTES: usize = 256 << 10;
 
 #[test]
 fn scans_and_range_deletes_continue_across_a_split() {
-    let (cluster, runtime) = start(1);
+    let (mut cluster, runtime) = start(1);
     let client = runtime.block_on(connect(&cluster, 1));
     let keys: Vec<String> = (0..ROWS).map(|no| format!("big/{no:03}")).collect();
     runtime.block_on(async {
@@ -27,6 +27,7 @@ fn scans_and_range_deletes_continue_across_a_split() {
             let mut scan = connect(&cluster, 1).await.scan(range.clone());
             scans.push((range, scan.next().await.unwrap().unwrap(), scan));
         }
+        let unaware = connect(&cluster, 1).await;
         let mut kv = grpc(&cluster, 1).await;
         let plain = kv.scan(wire::ScanRequest::default()).await;
         let mut plain = plain.unwrap().into_inner();
@@ -49,6 +50,21 @@ fn scans_and_range_deletes_continue_across_a_split() {
             let found: Vec<_> = rows.iter().map(|row| text(&row.key)).collect();
             assert_eq!(found, keys, "{range:?}");
         }
+
+        // One stream has the snapshots of several shards, and only the last one starts again.
+        let mut scan = unaware.scan(ScanRange::prefix("big/").snapshot());
+        while scan.next().await.unwrap().unwrap().shard.get() == 1 {}
+        cluster.kill(1);
+        let lost = loop {
+            if let Err(error) = scan.next_page().await {
+                break error;
+            }
+        };
+        assert!(matches!(lost.cause(), Cause::Interrupted(_)), "{lost}");
+        cluster.restart(1);
+        assert_eq!(scan.next().await.unwrap().unwrap().key, "big/010");
+        drop(scan);
+        cluster.wait_healthy();
 
         for batch in 0..3 {
             let keys = (0..BATCH_OPS_MAX).map(|no| format!("del/{batch}/{no:04}"));

@@ -58,6 +58,8 @@ pub struct World {
     pub data: BTreeMap<Bytes, Row>,
     pub seq: Seq,
     pub sessions: BTreeMap<SessionId, BTreeMap<SlotNo, (RequestNo, Outcome)>>,
+    /// The shard of each session that was opened on a pipe.
+    pub opened_in: Vec<ShardId>,
     pub nodes: BTreeMap<NodeId, NodeState>,
     /// Values larger than this many bytes are refused on the pipe with `USE_UNARY`.
     pub pipe_value_max: usize,
@@ -89,6 +91,7 @@ impl World {
             data: BTreeMap::new(),
             seq: Seq::new(100),
             sessions: BTreeMap::new(),
+            opened_in: Vec::new(),
             pipe_value_max: 64 << 10,
             scan_page_rows: 10,
             is_old: false,
@@ -121,6 +124,17 @@ impl World {
                 joined_epoch: Epoch::new(1),
             })
             .collect();
+    }
+
+    /// Splits the last shard at `key`, and returns the new chain.
+    pub fn split(&mut self, key: &'static str) -> ChainConfig {
+        let parent = self.chains.last_mut().expect("a chain");
+        parent.epoch = parent.epoch.next();
+        let mut child = parent.clone();
+        (parent.range.end, child.range.start) = (Some(key.into()), key.into());
+        child.shard = ShardId::new(child.shard.get() + 1);
+        self.chains.push(child.clone());
+        child
     }
 
     pub fn chains_of(&self, node: NodeId) -> &[ChainConfig] {
@@ -199,7 +213,12 @@ impl World {
                 CallResponse::Refused(Refusal::new(Reason::CrossShard, "keys of two shards"))
             }
             CallBody::Get { key, .. } => self.read(key),
-            CallBody::Command { request, command } => self.command(*request, command),
+            CallBody::Command { request, command } => {
+                if *command == Command::OpenSession {
+                    self.opened_in.push(chain.shard);
+                }
+                self.command(*request, command)
+            }
         }
     }
 
