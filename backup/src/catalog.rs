@@ -167,7 +167,19 @@ impl<'a> Retained<'a> {
         (!copies.is_empty()).then_some(Self { copies })
     }
 
-    fn oldest(&self) -> CopyId {
+    /// Returns what must stay so that the shard that `split` created can be restored from these
+    /// `copies` too; `None` if that is everything.
+    pub(crate) fn extended_for(&self, split: SegmentName, copies: &'a [CopyName]) -> Option<Self> {
+        let is_before =
+            |it: &CopyName| (it.id.recovered, it.ceiling) < (split.recovered, split.last);
+        let expired = copies.len() - self.copies.len();
+        // Without a copy from before the split, the child needs this log to reach an older shard's.
+        let first = copies[..=expired].iter().rposition(is_before)?;
+        let copies = &copies[first..];
+        Some(Self { copies })
+    }
+
+    pub(crate) fn oldest(&self) -> CopyId {
         self.copies[0].id
     }
 
@@ -213,6 +225,7 @@ mod tests {
             last: Seq::new(last),
             after: Seq::new(after),
             complete_ms: 10 * last,
+            child: None,
         };
         Listed { name, bytes: 1 }
     }

@@ -10,6 +10,7 @@
 //! lock. `docs/internals/backup.md` describes the format.
 
 mod catalog;
+mod lineage;
 mod metadata;
 mod names;
 mod objects;

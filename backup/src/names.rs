@@ -51,12 +51,15 @@ pub(crate) struct SegmentName {
     pub(crate) after: Seq,
     /// Every write that was acknowledged before this Unix time is at or before `last`.
     pub(crate) complete_ms: u64,
+    /// The shard that a split record creates. Such a record is a segment of its own.
+    pub(crate) child: Option<ShardId>,
 }
 
 impl fmt::Display for SegmentName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let start = list_offset(self.recovered, self.last);
-        write!(f, "{start}-{}-{}", self.after, self.complete_ms)
+        write!(f, "{start}-{}-{}", self.after, self.complete_ms)?;
+        self.child.map_or(Ok(()), |child| write!(f, "-{child}"))
     }
 }
 
@@ -64,12 +67,15 @@ impl ShardObject for SegmentName {
     const DIRECTORY: &'static str = "log";
 
     fn parse(name: &str) -> Option<Self> {
-        let parsed = parse(name, |[recovered, last, after, complete_ms]| Self {
+        let build = |[recovered, last, after, complete_ms]: [u64; 4], child| Self {
             recovered: Epoch::new(recovered),
             last: Seq::new(last),
             after: Seq::new(after),
             complete_ms,
-        });
+            child,
+        };
+        let split = |[numbers @ .., child]: [u64; 5]| build(numbers, Some(ShardId::new(child)));
+        let parsed = parse(name, |numbers| build(numbers, None)).or_else(|| parse(name, split));
         parsed.filter(|segment| segment.after < segment.last)
     }
 }
@@ -211,6 +217,8 @@ mod tests {
         assert_eq!((parsed.after.get(), parsed.last.get()), (41, 90));
         let path = parsed.path(ShardId::new(7));
         assert_eq!(path, format!("shard-7/log/{segment}"));
+        let split = SegmentName::parse("0000000000002-0000000000000091-90-1700000000123-8");
+        assert_eq!(split.and_then(|it| it.child), Some(ShardId::new(8)));
         let copy = CopyName::parse("0000000000002-0000000000000041-5-50-6-700").expect("a copy");
         assert_eq!((copy.ceiling.get(), copy.finished_ms), (50, 6));
         let part = PartName::parse("0000000000002-0000000000000041-5-3-44-9").expect("a part");

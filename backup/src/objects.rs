@@ -112,6 +112,12 @@ pub(crate) struct Part {
     /// The shard's log time at the part's position.
     #[prost(uint64, tag = "3")]
     pub(crate) log_time: u64,
+    /// The end of the shard's range when the part was read; `None` in the last shard.
+    #[prost(bytes = "vec", optional, tag = "4")]
+    pub(crate) end: Option<Vec<u8>>,
+    /// A position at or after the split, if any, that set `end`.
+    #[prost(uint64, tag = "5")]
+    pub(crate) end_since: u64,
 }
 
 #[derive(Message)]
@@ -167,6 +173,9 @@ pub(crate) struct Manifest {
     /// The name of the newest copy that the node knew; empty in the first.
     #[prost(string, tag = "3")]
     pub(crate) previous: String,
+    /// The end of the keys that the copy covers; `None` if it reaches the end of the key space.
+    #[prost(bytes = "vec", optional, tag = "4")]
+    pub(crate) end: Option<Vec<u8>>,
 }
 
 /// A node's progress, replaced after every round. It shows how current the backup of an idle shard
@@ -181,6 +190,29 @@ pub(crate) struct Checkpoint {
     /// The node may have deleted the objects that only times before this one need.
     #[prost(uint64, tag = "3")]
     pub(crate) cutoff_ms: u64,
+    /// The splits that the node knows to be in the backup. Only writers read them.
+    #[prost(message, repeated, tag = "4")]
+    pub(crate) splits: Vec<Split>,
+}
+
+/// A split record in the backup, and the state of the parent's backup when it was uploaded.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct Split {
+    #[prost(uint64, tag = "1")]
+    pub(crate) child: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) parent: u64,
+    #[prost(uint64, tag = "3")]
+    pub(crate) recovered: u64,
+    /// The position of the record.
+    #[prost(uint64, tag = "4")]
+    pub(crate) position: u64,
+    /// The parent's log has no gap from this position to the record.
+    #[prost(uint64, tag = "5")]
+    pub(crate) log_start: u64,
+    /// True if that log follows a finished copy of the parent.
+    #[prost(bool, tag = "6")]
+    pub(crate) has_copy: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -201,6 +233,9 @@ pub(crate) struct ShardCheckpoint {
     /// The name of the newest finished copy, if there is one.
     #[prost(string, tag = "6")]
     pub(crate) copy: String,
+    /// The shard's first key. Without masters, no config object may have the shard yet.
+    #[prost(bytes = "vec", tag = "7")]
+    pub(crate) start: Vec<u8>,
 }
 
 /// One version of the cluster's shards, settings and users.
@@ -224,7 +259,7 @@ mod tests {
         let manifest = Manifest {
             parts: vec!["a".into()],
             node: 2,
-            previous: String::new(),
+            ..Manifest::default()
         };
         let sealed = seal("x", &manifest.encode_to_vec());
         assert_eq!(open::<Manifest>("x", &sealed).expect("intact").node, 2);

@@ -2865,6 +2865,10 @@ pub struct RaiseVersionsRequest {
     /// The position, at most 2^52.
     #[prost(uint64, tag = "3")]
     pub floor: u64,
+    /// Optional. The end of the shard's range according to `Routes`, empty for the last shard. If the
+    /// shard has been split since, the call fails with `WRONG_CHAIN`, since the new shard may be lower.
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    pub end_key: ::core::option::Option<::prost::bytes::Bytes>,
 }
 impl ::prost::Name for RaiseVersionsRequest {
     const NAME: &'static str = "RaiseVersionsRequest";

@@ -26,7 +26,7 @@ pub struct RestoredRow {
 }
 
 /// A request to raise a shard's log to a position.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaiseVersionsCall {
     /// The request metadata.
     pub header: Header,
@@ -34,6 +34,8 @@ pub struct RaiseVersionsCall {
     pub shard: ShardId,
     /// The position that all later versions exceed.
     pub floor: Seq,
+    /// The end of the shard's range that the caller expects; empty for the last shard.
+    pub end_key: Option<Bytes>,
 }
 
 /// A request to load rows into one shard, as one record.

@@ -156,3 +156,22 @@ fn loaded_rows_keep_their_versions_through_a_failover_and_a_restart() {
     let client = connect(&runtime, &cluster);
     runtime.block_on(assert_holds(&client, &rows));
 }
+
+#[test]
+fn a_client_whose_routes_predate_a_split_raises_and_loads_both_halves() {
+    let cluster = Cluster::start(&["--masters", "1", "--nodes", "1"]);
+    let runtime = Runtime::new().expect("a runtime");
+    let client = connect(&runtime, &cluster);
+    cluster.json(&["chain", "split", "1", "--at", "x"]);
+    let raised = runtime.block_on(raise_versions(&client, FLOOR));
+    raised.expect("the versions are raised");
+    assert!(cluster.json(&["put", "z", "v"])["version"].as_u64() > Some(FLOOR.get()));
+
+    // The first record of the load has keys of both halves.
+    cluster.wait_healthy();
+    cluster.json(&["chain", "split", "1", "--at", "b/00100"]);
+    runtime.block_on(async {
+        load(&client, backup()).await.expect("a load");
+        assert_holds(&client, &backup()).await;
+    });
+}

@@ -145,6 +145,51 @@ fn a_mistaken_delete_is_undone_from_s3() {
 }
 
 #[test]
+fn times_before_and_after_splits_are_restored_also_without_copies_of_the_new_shards() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let store = directory(scratch.path());
+    let old = start(&store, &["--backup-interval", "200ms"]);
+    wait_restorable(&store, instant());
+    old.json(&["put", "zone/lock", "me", "--ttl", "1h"]);
+    let mut states = vec![(contents(&old), instant())];
+    let load = Load::start(&old.ready().endpoints);
+    for (shard, at) in [("1", "load/l"), ("2", "load/r"), ("1", "b")] {
+        load.wait_progress(50);
+        old.wait_healthy();
+        old.json(&["chain", "split", shard, "--at", at]);
+    }
+    load.wait_progress(50);
+    let history = load.stop();
+    states.push((contents(&old), instant()));
+    wait_restorable(&store, instant());
+    let cluster = scratch.path().join(&old.ready().cluster_id);
+    wait_until("every shard has a copy", || {
+        (1..=4).all(|shard| cluster.join(format!("shard-{shard}/copies")).exists())
+    });
+    drop(old);
+    let verified = backup(None, &store, "verify", &[]).ended(0).json();
+    assert_eq!(verified["intact"], true);
+
+    let new = Cluster::start(&["--masters", "1", "--nodes", "1"]);
+    let restore = |(expected, at_ms): &(_, u64), shards: usize| {
+        new.json(&["del", "--all"]);
+        let to = ["--to", &at_ms.to_string()];
+        let restored = backup(Some(&new), &store, "restore", &to).ended(0).json();
+        assert_eq!(restored["shards"].as_array().map(Vec::len), Some(shards));
+        assert_eq!(&contents(&new), expected);
+    };
+    restore(&states[0], 1);
+    restore(&states[1], 4);
+    // Without their own copies, the new shards are restored from the first one's and the logs.
+    for shard in 2..=4 {
+        let copies = cluster.join(format!("shard-{shard}/copies"));
+        std::fs::remove_dir_all(copies).expect("a directory");
+    }
+    restore(&states[1], 4);
+    history.check(&new.ready().endpoints);
+}
+
+#[test]
 fn a_missing_object_is_named_before_anything_is_restored() {
     let scratch = tempfile::tempdir().expect("a directory");
     let store = directory(scratch.path());

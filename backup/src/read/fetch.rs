@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use catena_proto::config::KeyRange;
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::record::Group;
 use futures::stream::BoxStream;
@@ -10,6 +11,7 @@ use prost::Message;
 
 use super::{Backup, unless_unavailable};
 use crate::catalog::Catalog;
+use crate::lineage::Owners;
 use crate::names::{CopyName, PartName, SegmentName, ShardObject};
 use crate::objects::{Manifest, Part, Segment};
 use crate::store::{BackupError, Listed};
@@ -20,10 +22,20 @@ const LARGE_OBJECTS_AT_ONCE: usize = 4;
 const SMALL_OBJECT_BYTES_MAX: u64 = 512 << 10;
 
 /// A decoded manifest.
+#[derive(Clone)]
 pub(super) struct FullCopy {
     pub(super) parts: Vec<PartName>,
     pub(super) writer: NodeId,
     pub(super) previous: Option<CopyName>,
+    end: Option<Vec<u8>>,
+}
+
+impl FullCopy {
+    /// Returns true if the copy reaches the end of `range`, the keys of its shard or a descendant.
+    pub(super) fn covers(&self, range: &KeyRange) -> bool {
+        let reaches = |end: &[u8]| range.end.as_deref().is_some_and(|needed| needed <= end);
+        self.end.as_deref().is_none_or(reaches)
+    }
 }
 
 /// A segment whose records are valid and match its name.
@@ -67,6 +79,9 @@ impl Backup {
         if end != name.last {
             return Err(self.store.corrupt(&path, format!("it ends at seq {end}")));
         }
+        if groups.iter().find_map(Group::split).map(|it| it.shard) != name.child {
+            return Err(self.store.corrupt(&path, "its split differs from its name"));
+        }
         Ok(LogSegment {
             name,
             previous: SegmentName::parse(&stored.previous),
@@ -79,7 +94,7 @@ impl Backup {
     /// Streams segments in order.
     pub(super) fn segments<'a>(
         &'a self,
-        shard: ShardId,
+        owners: &'a Owners,
         listed: &'a [Listed<SegmentName>],
     ) -> BoxStream<'a, Result<LogSegment, BackupError>> {
         let is_small = |it: &Listed<_>| it.bytes <= SMALL_OBJECT_BYTES_MAX;
@@ -90,7 +105,8 @@ impl Backup {
                 false => LARGE_OBJECTS_AT_ONCE,
             };
             let names: Vec<_> = alike.iter().map(|it| it.name).collect();
-            let reads = stream::iter(names).map(move |name| self.segment(shard, name));
+            let reads =
+                stream::iter(names).map(move |name| self.segment(owners.of_segment(name), name));
             streams.push(reads.buffered(at_once).boxed());
         }
         stream::iter(streams).flatten().boxed()
@@ -109,6 +125,7 @@ impl Backup {
                 parts,
                 writer: NodeId::new(manifest.node),
                 previous: CopyName::parse(&manifest.previous),
+                end: manifest.end,
             }),
             _ => Err(self.store.corrupt(&path, "its list of parts is invalid")),
         }

@@ -102,7 +102,8 @@ impl Merge {
     fn run(mut self) -> Result<(), BackupError> {
         let mut changes = self.sorted_log()?;
         let mut next = changes.next().transpose().map_err(temporary)?;
-        let (backup, ShardPlan { shard, copy, .. }) = (self.backup.clone(), self.plan);
+        let (backup, copy) = (self.backup.clone(), self.plan.copy);
+        let shard = self.plan.owners.of_copy(copy);
         let manifest = self.runtime.block_on(backup.manifest(shard, copy))?;
         let mut parts = backup.parts(shard, manifest.parts);
         while let Some(part) = self.runtime.block_on(parts.next()) {
@@ -121,7 +122,11 @@ impl Merge {
                     .min()
                     .cloned()
                     .unwrap_or_default();
-                let mut row = rows.next_if(|row| row.key == key);
+                if self.plan.range.end.as_ref().is_some_and(|end| key >= end) {
+                    return self.flush();
+                }
+                let row = rows.next_if(|row| row.key == key);
+                let mut row = row.filter(|_| key >= self.plan.range.start);
                 while let Some(change) = next.take_if(|change| change.key == key) {
                     if change.seq > name.applied.get() {
                         row = self.apply(row, change)?;
@@ -136,14 +141,18 @@ impl Merge {
 
     fn sorted_log(&self) -> Result<Sorted, BackupError> {
         let (shard, copy, end) = (self.plan.shard, self.plan.copy.id, self.plan.position);
-        let offset = Some(list_offset(copy.recovered, copy.floor));
-        let catalog = Catalog {
-            segments: (self.runtime).block_on(self.backup.store.list_shard(shard, offset))?,
-            ..Catalog::default()
-        };
+        let (owners, mut catalog) = (&self.plan.owners, Catalog::default());
+        let first = owners.of_copy(self.plan.copy);
+        for owner in owners.all().skip_while(|owner| *owner != first) {
+            let offset = Some(list_offset(copy.recovered, copy.floor));
+            let listed = self.backup.store.list_shard(owner, offset);
+            let listed = self.runtime.block_on(listed)?.into_iter();
+            let listed = listed.filter(|it| owners.of_segment(it.name) == owner);
+            catalog.segments.extend(listed);
+        }
         let mut listed = catalog.run_from(copy.recovered, copy.floor).segments;
         listed.truncate(listed.partition_point(|it| it.name.last < end) + 1);
-        let mut segments = self.backup.segments(shard, &listed);
+        let mut segments = self.backup.segments(owners, &listed);
         let (mut sorter, mut position) = (Sorter::new(SORT_BUFFER_BYTES), copy.floor);
         while position < end {
             let Some(segment) = self.runtime.block_on(segments.next()) else {
@@ -156,7 +165,8 @@ impl Merge {
             for record in segment?.groups.iter().flat_map(|group| group.views()) {
                 if position < record.seq && record.seq <= end {
                     position = record.seq;
-                    for effect in record.effects() {
+                    let is_ours = |effect: &Effect| self.plan.range.contains(&effect.key);
+                    for effect in record.effects().filter(is_ours) {
                         sorter.push(change(position, effect)).map_err(temporary)?;
                     }
                 }

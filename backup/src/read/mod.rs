@@ -4,6 +4,7 @@
 //! objects are streamed, and the log is sorted in temporary files.
 
 mod fetch;
+mod histories;
 mod merge;
 mod plan;
 mod sort;

@@ -1,18 +1,21 @@
 //! Finds the copy and the log position of each shard for a restore, and reads every object that the
 //! restore will need.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use catena_proto::access::{AccessTable, Name};
+use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, NodeId, Seq, ShardId};
 use catena_proto::settings::Settings;
 use futures::StreamExt;
 
-use super::fetch::LogSegment;
+use super::fetch::{FullCopy, LogSegment};
 use super::{Backup, dedup, unless_unavailable};
 use crate::Metadata;
 use crate::catalog::{Catalog, LogRun};
-use crate::names::{CopyName, ShardObject};
+use crate::lineage::{History, Owners};
+use crate::names::{CopyName, SegmentName, ShardObject};
 use crate::store::BackupError;
 
 /// New versions start at a multiple of this, and at least this far above every position in the
@@ -25,7 +28,7 @@ pub struct Plan {
     /// The reasons why the plan falls short of the request. The rest of the plan then describes the
     /// closest state that is intact.
     pub problems: Vec<BackupError>,
-    /// The shards that can be restored.
+    /// The shards that can be restored, in key order.
     pub shards: Vec<ShardPlan>,
     /// The shards of which nothing can be restored.
     pub omitted: Vec<ShardId>,
@@ -43,7 +46,7 @@ pub struct Plan {
 }
 
 /// The state to which one shard will be restored.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct ShardPlan {
     /// The shard, in the old cluster.
     pub shard: ShardId,
@@ -51,12 +54,46 @@ pub struct ShardPlan {
     pub position: Seq,
     /// Every write that was acknowledged before this Unix time is included.
     pub complete_ms: u64,
+    /// The keys to restore. The copy and the log may have more.
+    pub(super) range: KeyRange,
+    pub(super) owners: Owners,
     pub(super) copy: CopyName,
     /// The log time at `position`, if the log has any record after the copy's floor.
     pub(super) log_time: LogTime,
 }
 
+impl ShardPlan {
+    /// Returns the copy and the last record, each with the shard that wrote it.
+    fn sources(&self) -> (ShardId, CopyName, ShardId, Seq) {
+        let (copy, owners) = (self.copy, &self.owners);
+        let last = owners.of_record((copy.id.recovered, self.position));
+        (owners.of_copy(copy), copy, last, self.position)
+    }
+
+    /// Takes over the keys of the plan that follows if both restore one state of one shard, as the
+    /// two halves do at a time before their split.
+    fn absorb(&mut self, next: &Self) -> bool {
+        let sources @ (_, _, shard, _) = self.sources();
+        if sources != next.sources() || self.range.end.as_ref() != Some(&next.range.start) {
+            return false;
+        }
+        (self.shard, self.range.end) = (shard, next.range.end.clone());
+        self.complete_ms = self.complete_ms.min(next.complete_ms);
+        true
+    }
+}
+
+/// What planning has read, by copy and its owner, so that the halves of a split need not read it
+/// again.
+#[derive(Default)]
+struct Checked {
+    copies: BTreeMap<(ShardId, CopyName), Result<FullCopy, Vec<BackupError>>>,
+    /// Scans that passed the requested time, each with the segment in which it did and its owner.
+    scans: BTreeMap<(ShardId, CopyName), (Scan, SegmentName, ShardId)>,
+}
+
 /// The result of scanning the log that follows a copy.
+#[derive(Clone)]
 struct Scan {
     plan: ShardPlan,
     /// True if the scan ended at a record that is later than the requested time.
@@ -105,17 +142,17 @@ impl Backup {
             None => newest.clone(),
         };
         let (mut shards, mut omitted, mut position_max) = (Vec::new(), Vec::new(), Seq::ZERO);
-        for shard in metadata.config.chains.keys().copied() {
-            let catalog = self.catalog(shard).await?;
-            position_max = position_max.max(catalog.position_max());
-            match self
-                .plan_shard(shard, &catalog, to_ms, &mut problems)
-                .await?
-            {
+        // Today's shards cover every time, since a child's history begins with its parent's.
+        let (mut histories, mut checked) = (self.histories(&newest.config), Checked::default());
+        while let Some(history) = histories.next().await? {
+            position_max = position_max.max(history.own.position_max());
+            let plan = self.plan_shard(&history, to_ms, &mut checked, &mut problems);
+            match plan.await? {
                 Some(plan) => shards.push(plan),
-                None => omitted.push(shard),
+                None => omitted.push(history.owners.shard),
             }
         }
+        shards.dedup_by(|next, plan| plan.absorb(next));
         dedup(&mut problems);
         let margins = position_max.get().div_ceil(VERSION_MARGIN) + 1;
         let mut access = Arc::unwrap_or_clone(metadata.access);
@@ -162,23 +199,32 @@ impl Backup {
     /// Tries the copies from the newest one that is old enough, until one is intact.
     async fn plan_shard(
         &self,
-        shard: ShardId,
-        catalog: &Catalog,
+        history: &History,
         to_ms: Option<u64>,
+        checked: &mut Checked,
         problems: &mut Vec<BackupError>,
     ) -> Result<Option<ShardPlan>, BackupError> {
-        let known = problems.len();
+        let (known, catalog) = (problems.len(), &history.catalog);
         for copy in catalog.bases_for(to_ms) {
-            let writer = match self.check_copy(shard, copy).await? {
-                Ok(manifest) => manifest.writer,
+            let key @ (owner, _) = (history.owners.of_copy(copy), copy);
+            let manifest = match checked.copies.get(&key) {
+                Some(manifest) => manifest.clone(),
+                None => self.check_copy(owner, copy).await?,
+            };
+            checked.copies.insert(key, manifest.clone());
+            let writer = match manifest {
+                Ok(manifest) if manifest.covers(&history.range) => manifest.writer,
+                // The backup has lost every trace of the shard that took the other keys.
+                Ok(_) => continue,
                 Err(found) => {
                     problems.extend(found);
                     continue;
                 }
             };
             let run = catalog.run_from(copy.id.recovered, copy.id.floor);
-            let scan = self.scan(shard, copy, writer, &run, to_ms).await?;
-            let mut plan = scan.plan;
+            let scan = self.scan(history, copy, writer, &run, to_ms, checked);
+            let scan = scan.await?;
+            let mut plan = scan.plan.clone();
             if !scan.has_passed_target {
                 let confirmed = catalog.confirmed_ms(copy.id.recovered, plan.position);
                 plan.complete_ms = plan.complete_ms.max(confirmed);
@@ -194,6 +240,7 @@ impl Backup {
             return Ok(Some(plan));
         }
         if problems.len() == known {
+            let (shard, catalog) = (history.owners.shard, &history.own);
             problems.extend(self.missing_newest(shard, catalog));
             if let Some(oldest) = catalog.copies.first()
                 && let Ok(manifest) = unless_unavailable(self.manifest(shard, *oldest).await)?
@@ -209,32 +256,60 @@ impl Backup {
 
     async fn scan(
         &self,
-        shard: ShardId,
+        history: &History,
         copy: CopyName,
         writer: NodeId,
         run: &LogRun,
         to_ms: Option<u64>,
+        checked: &mut Checked,
     ) -> Result<Scan, BackupError> {
+        let owners = &history.owners;
         let plan = ShardPlan {
-            shard,
+            shard: owners.shard,
+            range: history.range.clone(),
+            owners: owners.clone(),
             position: copy.id.floor,
             complete_ms: 0,
             copy,
             log_time: LogTime::ZERO,
         };
+        let key = (owners.of_copy(copy), copy);
+        if let Some((scan, last, owner)) = checked.scans.get(&key)
+            && owners.of_segment(*last) == *owner
+            && run.segments.iter().any(|it| it.name == *last)
+        {
+            let plan = ShardPlan {
+                position: scan.plan.position,
+                complete_ms: scan.plan.complete_ms,
+                log_time: scan.plan.log_time,
+                ..plan
+            };
+            return Ok(Scan {
+                plan,
+                ..scan.clone()
+            });
+        }
         let mut scan = Scan {
             plan,
             has_passed_target: false,
             broken: None,
             writer,
         };
-        let mut segments = self.segments(shard, &run.segments);
+        let mut segments = self.segments(owners, &run.segments);
         while !scan.has_passed_target
             && scan.broken.is_none()
             && let Some(segment) = segments.next().await
         {
             match unless_unavailable(segment)? {
-                Ok(segment) => scan.advance(&segment, to_ms),
+                Ok(segment) => {
+                    scan.advance(&segment, to_ms);
+                    if scan.has_passed_target {
+                        let owner = owners.of_segment(segment.name);
+                        checked
+                            .scans
+                            .insert(key, (scan.clone(), segment.name, owner));
+                    }
+                }
                 Err(why) => scan.broken = Some(why),
             }
         }
@@ -254,12 +329,14 @@ impl Backup {
             shard,
             position,
             copy,
+            owners,
             ..
         } = scan.plan;
         if let Some(why) = scan.broken {
             return Ok(vec![why]);
         }
         if let Some(beyond) = run.beyond {
+            let shard = owners.of_segment(beyond);
             match unless_unavailable(self.segment(shard, beyond).await)? {
                 Ok(LogSegment {
                     previous: Some(previous),

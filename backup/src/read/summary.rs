@@ -20,7 +20,7 @@ pub struct Summary {
 pub struct ShardSummary {
     /// The shard.
     pub shard: ShardId,
-    /// The spans of time to which the shard can be restored.
+    /// The spans of time to which the shard's keys can be restored, also from before its split.
     pub windows: Vec<(u64, u64)>,
     /// The full copies, oldest first.
     pub copies: Vec<CopySummary>,
@@ -48,8 +48,9 @@ impl Backup {
         let Ok(metadata) = unless_unavailable(self.newest_metadata(&mut Vec::new()).await)? else {
             return Ok(true);
         };
-        for shard in metadata.config.chains.keys() {
-            if self.catalog(*shard).await?.position_max() > Seq::ZERO {
+        let mut histories = self.histories(&metadata.config);
+        while let Some(history) = histories.next().await? {
+            if history.own.position_max() > Seq::ZERO {
                 return Ok(true);
             }
         }
@@ -67,9 +68,10 @@ impl Backup {
             windows: vec![(configured_from, u64::MAX)],
             shards: Vec::new(),
         };
-        for shard in metadata.config.chains.keys().copied() {
-            let catalog = self.catalog(shard).await?;
-            let windows = catalog.windows();
+        let mut histories = self.histories(&metadata.config);
+        while let Some(history) = histories.next().await? {
+            let (shard, catalog) = (history.owners.shard, &history.own);
+            let windows = history.catalog.windows();
             summary.windows = intersect(&summary.windows, &windows);
             let copies = catalog.copies.iter().map(|copy| CopySummary {
                 finished_ms: copy.finished_ms,
@@ -83,6 +85,7 @@ impl Backup {
                 log_bytes: catalog.segments.iter().map(|it| it.bytes).sum(),
             });
         }
+        summary.shards.sort_by_key(|it| it.shard);
         Ok(summary)
     }
 }

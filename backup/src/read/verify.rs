@@ -7,6 +7,7 @@ use futures::StreamExt;
 
 use super::{Backup, dedup, unless_unavailable};
 use crate::catalog::Catalog;
+use crate::lineage::Owners;
 use crate::names::{CopyName, SegmentName, ShardObject};
 use crate::store::BackupError;
 
@@ -21,14 +22,16 @@ impl Backup {
         self.check_configs(&mut problems).await?;
         let checkpoints = self.checkpoints.values();
         problems.extend(checkpoints.filter_map(|read| read.as_ref().err().cloned()));
-        for shard in metadata.config.chains.keys().copied() {
-            let catalog = self.catalog(shard).await?;
-            let mut found = self.verify_shard(shard, &catalog).await?;
+        let mut histories = self.histories(&metadata.config);
+        while let Some(history) = histories.next().await? {
+            let (shard, catalog) = (history.owners.shard, &history.own);
+            let inherits = history.catalog.copies.len() > catalog.copies.len();
+            let mut found = self.verify_shard(shard, catalog, inherits).await?;
             if !found.is_empty() {
                 // Objects that expired meanwhile are not missing.
                 let now = self.catalog(shard).await?;
                 if now.copies.first() != catalog.copies.first() {
-                    found = self.verify_shard(shard, &now).await?;
+                    found = self.verify_shard(shard, &now, inherits).await?;
                 }
             }
             problems.append(&mut found);
@@ -78,18 +81,28 @@ impl Backup {
         Ok(is_lost.then(|| self.store.missing(&absent.path(shard))))
     }
 
+    /// Checks a shard's own objects. `inherits` is true if an ancestor has a copy of its keys.
     async fn verify_shard(
         &self,
         shard: ShardId,
         catalog: &Catalog,
+        inherits: bool,
     ) -> Result<Vec<BackupError>, BackupError> {
         let mut problems = self.missing_newest(shard, catalog);
-        let Some(oldest) = catalog.copies.first() else {
+        let oldest = catalog.copies.first();
+        if oldest.is_none() && !inherits {
             if problems.is_empty() {
                 let why = format!("shard {shard} has no full copy");
                 problems.push(BackupError::NotCovered(why));
             }
             return Ok(problems);
+        }
+        // A child needs the log before its first copy until that copy has expired.
+        let needed_after = match oldest {
+            Some(copy) if !inherits || self.has_expired(copy.finished_ms).await? => {
+                Some((copy.id.recovered, copy.id.floor))
+            }
+            _ => None,
         };
         let mut writers = BTreeSet::new();
         for copy in &catalog.copies {
@@ -101,12 +114,12 @@ impl Backup {
                 Err(found) => problems.extend(found),
             }
         }
-        let is_needed =
-            |it: SegmentName| (it.recovered, it.last) > (oldest.id.recovered, oldest.id.floor);
+        let is_needed = |it: SegmentName| Some((it.recovered, it.last)) > needed_after;
         let needed =
             &catalog.segments[catalog.segments.partition_point(|it| !is_needed(it.name))..];
         let is_absent = |name| needed.binary_search_by_key(&name, |it| it.name).is_err();
-        let mut segments = self.segments(shard, needed);
+        let owners = Owners::new(shard);
+        let mut segments = self.segments(&owners, needed);
         while let Some(segment) = segments.next().await {
             match unless_unavailable(segment)? {
                 Ok(segment) => {

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::config::{KeyRange, key_after};
-use catena_proto::ids::ShardId;
+use catena_proto::ids::{Seq, ShardId};
 use prost::Message;
 
-use super::Shipper;
+use super::{ReplicaState, Shipper};
 use crate::catalog::Retained;
 use crate::names::{CopyId, CopyName, PartName, SegmentName, ShardObject, list_offset};
 use crate::objects::{Manifest, Part};
@@ -27,6 +27,27 @@ struct FullCopy {
     parts: Vec<Listed<PartName>>,
     /// The first key of the next part; `None` after the last part.
     next: Option<Bytes>,
+    /// The fields of the same names in the newest part.
+    end: Option<Vec<u8>>,
+    end_since: Seq,
+}
+
+impl FullCopy {
+    const fn new(id: CopyId, parts: Vec<Listed<PartName>>, next: Option<Bytes>) -> Self {
+        Self {
+            id,
+            parts,
+            next,
+            end: None,
+            end_since: Seq::ZERO,
+        }
+    }
+
+    fn continue_after(&mut self, part: Part) {
+        let last = part.rows.last().filter(|_| !part.is_last);
+        self.next = last.map(|row| key_after(row.key()));
+        (self.end, self.end_since) = (part.end, Seq::new(part.end_since));
+    }
 }
 
 impl Shipper {
@@ -37,7 +58,7 @@ impl Shipper {
             self.copy(shard).await?;
         }
         let expiry = self.expiry();
-        if self.progress(shard, |it| it.has_expired(expiry)) == Some(true) {
+        if self.progress(shard, |it| it.has_expired(expiry, &self.options)) == Some(true) {
             // A store that refuses deletes may still accept the other shards' copies.
             let failed = |why| BackupError::Local(format!("cannot delete expired objects: {why}"));
             self.prune(shard).await.map_err(failed)?;
@@ -68,11 +89,8 @@ impl Shipper {
                 tokio::time::sleep(APPLY_POLL).await;
                 continue;
             }
-            let end = range.end.clone();
             let began = tokio::time::Instant::now();
-            let bytes = self
-                .put_part(shard, &mut copy, KeyRange { start, end })
-                .await?;
+            let bytes = self.put_part(shard, &mut copy, start, replica).await?;
             let micros = bytes.saturating_mul(1_000_000) / self.options.bytes_per_s.max(1);
             tokio::time::sleep_until(began + Duration::from_micros(micros)).await;
         }
@@ -82,7 +100,8 @@ impl Shipper {
         let applied = copy.parts.iter().map(|part| part.name.applied);
         let name = CopyName {
             id: copy.id,
-            ceiling: applied.max().unwrap_or(copy.id.floor),
+            // A copy whose ceiling is before a split therefore has the keys of both halves.
+            ceiling: applied.fold(copy.end_since, Seq::max),
             finished_ms: self.source.wall_ms(),
             bytes: copy.parts.iter().map(|part| part.bytes).sum(),
         };
@@ -90,6 +109,7 @@ impl Shipper {
         self.progress(shard, |it| {
             let manifest = Manifest {
                 parts,
+                end: copy.end,
                 node: self.node.get(),
                 previous: it
                     .copies
@@ -128,8 +148,9 @@ impl Shipper {
                         parts = parts.len(),
                         "resuming a full copy"
                     );
-                    let (id, next) = (newest.copy, next_key(&part));
-                    return Ok(Some(FullCopy { id, parts, next }));
+                    let mut copy = FullCopy::new(newest.copy, parts, None);
+                    copy.continue_after(part);
+                    return Ok(Some(copy));
                 }
                 Err(why) if why.object().is_some() => {}
                 Err(why) => return Err(why),
@@ -144,8 +165,7 @@ impl Shipper {
             started_ms: (self.source.wall_ms())
                 .max(earlier.map_or(0, |id| id.started_ms.saturating_add(1))),
         };
-        let (parts, next) = (Vec::new(), Some(start));
-        Ok(Some(FullCopy { id, parts, next }))
+        Ok(Some(FullCopy::new(id, Vec::new(), Some(start))))
     }
 
     /// Uploads the next part, and returns its size.
@@ -153,8 +173,14 @@ impl Shipper {
         &self,
         shard: ShardId,
         copy: &mut FullCopy,
-        rest: KeyRange,
+        start: Bytes,
+        replica: ReplicaState,
     ) -> Result<u64, BackupError> {
+        let end = replica.range.end;
+        let rest = KeyRange {
+            start,
+            end: end.clone(),
+        };
         let read = self
             .source
             .read_rows(shard, rest, self.options.object_bytes);
@@ -168,9 +194,12 @@ impl Shipper {
             rows: page.rows.into_iter().map(Into::into).collect(),
             is_last: !page.more,
             log_time: page.log_time.get(),
+            end_since: end.as_ref().map_or(0, |_| replica.commit.get()),
+            end: end.map(Vec::from),
         };
-        let (payload, next) = (part.encode_to_vec(), next_key(&part));
-        drop(part);
+        let payload = part.encode_to_vec();
+        // A failed upload ends this attempt, and the next one starts from the store.
+        copy.continue_after(part);
         let name = PartName {
             copy: copy.id,
             number: copy.parts.len() as u64,
@@ -179,7 +208,6 @@ impl Shipper {
         };
         let bytes = self.put(&name.path(shard), payload).await?;
         copy.parts.push(Listed { name, bytes });
-        copy.next = next;
         Ok(bytes)
     }
 
@@ -210,7 +238,16 @@ impl Shipper {
         let expiry = self.confirmed_expiry().await?;
         let copies = self.store.list_shard::<CopyName>(shard, None).await?;
         let copies: Vec<_> = copies.into_iter().map(|it| it.name).collect();
-        let Some(retained) = Retained::new(&copies, expiry) else {
+        // Until its first copy expires, a child needs all of its log.
+        let has_expired = |it: &Retained<'_>| !it.keeps_copy(copies[0]);
+        let Some(retained) = Retained::new(&copies, expiry).filter(has_expired) else {
+            self.progress(shard, |it| {
+                it.copies.retain(|copy| Some(copy) >= copies.first())
+            });
+            return Ok(());
+        };
+        let retained = self.retain_for_children(shard, &copies, retained, expiry);
+        let Some(retained) = retained.await? else {
             return Ok(());
         };
         self.delete_unless(shard, |it: CopyName| retained.keeps_copy(it))
@@ -235,10 +272,4 @@ impl Shipper {
         let paths = expired.map(|it| it.name.path(shard)).collect();
         self.store.delete(paths).await
     }
-}
-
-/// Returns the key at which the part after `part` starts.
-fn next_key(part: &Part) -> Option<Bytes> {
-    let last = part.rows.last().filter(|_| !part.is_last);
-    last.map(|row| key_after(row.key()))
 }

@@ -72,7 +72,7 @@ impl Shipper {
             segments: self.store.list_shard(shard, Some(offset)).await?,
             checkpoints: Vec::new(),
         };
-        let progress = Progress::resume(recovered, replica.applied, &catalog, unfinished);
+        let progress = Progress::resume(replica, self.is_child(shard), &catalog, unfinished);
         let position = progress.position.get();
         tracing::info!(shard = shard.get(), position, "backing up the shard");
         self.duty(shard, |duty| duty.progress = Some(progress));
@@ -86,14 +86,21 @@ impl Shipper {
         replica: &ReplicaState,
     ) -> Result<Vec<Group>, LogReadError> {
         let (mut groups, mut bytes) = (Vec::new(), 0);
-        while after < replica.commit && bytes < self.options.object_bytes {
+        'segment: while after < replica.commit && bytes < self.options.object_bytes {
             let before = after;
             for group in self.source.read_log(shard, after, replica.commit).await? {
                 if group.first != after.next() {
                     break;
                 }
-                (after, bytes) = (group.last, bytes + group.weight());
-                groups.push(group);
+                // A split record is a segment of its own.
+                let is_split = group.is_split();
+                if !is_split || groups.is_empty() {
+                    (after, bytes) = (group.last, bytes + group.weight());
+                    groups.push(group);
+                }
+                if is_split {
+                    break 'segment;
+                }
             }
             if after == before {
                 let why = format!("the log has no record after {after}");
@@ -146,7 +153,11 @@ impl Shipper {
         // Later records were executed, and so acknowledged, no earlier than the last one here.
         let executed_ms = last.views().last().and_then(|record| record.wall_ms());
         let executed_ms = executed_ms.map_or(0, |at| at.min(read_ms).saturating_sub(1));
+        let child = last.split().map(|child| child.shard);
+        // The child's backup continues this segment, and the child may have acknowledged writes.
+        let complete_ms = complete_ms.filter(|_| child.is_none());
         let name = SegmentName {
+            child,
             recovered,
             last: last.last,
             after: first.first.prev(),
@@ -162,6 +173,7 @@ impl Shipper {
         drop(segment);
         let bytes = self.put(&name.path(shard), payload).await?;
         self.progress(shard, |it| it.on_segment(name, bytes));
+        self.note_split(shard, name);
         Ok(())
     }
 }

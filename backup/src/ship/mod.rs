@@ -12,6 +12,7 @@ mod log;
 mod progress;
 mod round;
 mod source;
+mod splits;
 mod status;
 
 use std::collections::BTreeMap;
@@ -31,7 +32,7 @@ pub use self::source::{LogReadError, ReplicaState, RowPage, Source};
 pub use self::status::Stale;
 use crate::catalog::Expiry;
 use crate::names::checkpoint_path;
-use crate::objects::Checkpoint;
+use crate::objects::{Checkpoint, Split};
 use crate::store::{BackupError, BackupStore, ClusterStore};
 
 /// Interval between checks for new duties and for changed settings or users.
@@ -94,6 +95,8 @@ struct State {
     failures: BTreeMap<Activity, String>,
     /// The number of times that the store was found changed.
     resets: u64,
+    /// The splits that are known to be in the backup, by child.
+    splits: BTreeMap<u64, Split>,
 }
 
 /// The backup of one node.

@@ -1,8 +1,9 @@
 //! A node's knowledge of one shard's backup, and the decisions that follow from it. No I/O.
 
+use bytes::Bytes;
 use catena_proto::ids::{Epoch, Seq, ShardId};
 
-use super::Options;
+use super::{Options, ReplicaState};
 use crate::catalog::{Catalog, Expiry, Retained};
 use crate::names::{CopyId, CopyName, SegmentName};
 use crate::objects::{Manifest, ShardCheckpoint};
@@ -10,13 +11,18 @@ use crate::objects::{Manifest, ShardCheckpoint};
 /// A new copy is also due once the log since the last one exceeds both this size and twice that
 /// copy's. This bounds the time and temporary space of a restore.
 const LOG_BYTES_PER_COPY_MIN: u64 = 1 << 30;
+/// Attempts per interval between copies to delete objects that a child still needed. Each attempt
+/// lists the log.
+const PRUNES_PER_COPY_MAX: u32 = 8;
 
 /// The progress of one shard's backup within one recovery.
 #[derive(Clone, Debug)]
 pub(super) struct Progress {
+    /// The shard's first key.
+    pub(super) start: Bytes,
     pub(super) recovered: Epoch,
     /// The backup's log has no gap from `log_start` to `position`.
-    log_start: Seq,
+    pub(super) log_start: Seq,
     pub(super) position: Seq,
     /// The segment that ends at `position`.
     pub(super) segment: Option<SegmentName>,
@@ -27,30 +33,41 @@ pub(super) struct Progress {
     log_bytes: u64,
     /// A copy whose manifest waits until the log has reached its ceiling.
     pub(super) pending: Option<(CopyName, Manifest)>,
+    /// The time at which expired objects were last kept for a shard that was split off.
+    pub(super) kept_for_child_ms: Option<u64>,
 }
 
 impl Progress {
-    /// Continues after the newest object in `catalog`, or starts at `applied` if there is none.
-    /// `unfinished` is the newest copy that has only parts.
+    /// Continues after the newest object in `catalog`, or starts at the applied position if there
+    /// is none. `unfinished` is the newest copy that has only parts. A child without a copy starts
+    /// at the beginning of its log instead, so that it continues its parent's backup.
     pub(super) fn resume(
-        recovered: Epoch,
-        applied: Seq,
+        replica: &ReplicaState,
+        is_child: bool,
         catalog: &Catalog,
         unfinished: Option<CopyId>,
     ) -> Self {
+        let (recovered, is_new_child) = (replica.recovered, is_child && catalog.copies.is_empty());
         let ids = catalog.copies.last().map(|copy| copy.id).into_iter();
         let ids = ids.chain(unfinished).filter(|id| id.recovered == recovered);
-        let floors: Vec<Seq> = ids.map(|id| id.floor).collect();
         let segments = catalog.segments.iter().map(|it| it.name);
-        let segment = segments.rev().find(|it| it.recovered == recovered);
+        let segments = segments.filter(|it| it.recovered == recovered);
+        let first = segments.clone().map(|it| it.after).min();
+        let first = first.filter(|_| is_new_child).into_iter();
+        let floors: Vec<Seq> = first.chain(ids.map(|id| id.floor)).collect();
+        let segment = segments.max();
         let ends = floors.iter().copied().chain(segment.map(|it| it.last));
-        let position = ends.max().unwrap_or(applied);
+        let position = ends.max().unwrap_or(match is_new_child {
+            true => replica.log_start,
+            false => replica.applied,
+        });
         let runs = floors
             .iter()
             .map(|floor| (*floor, catalog.run_from(recovered, *floor)));
         let run = runs.into_iter().find(|(_, run)| run.end == position);
         let logged = run.iter().flat_map(|(_, run)| &run.segments);
         Self {
+            start: replica.range.start.clone(),
             recovered,
             log_start: run.as_ref().map_or(position, |(floor, _)| *floor),
             position,
@@ -59,6 +76,7 @@ impl Progress {
             copies: catalog.copies.clone(),
             log_bytes: logged.map(|it| it.bytes).sum(),
             pending: None,
+            kept_for_child_ms: None,
         }
     }
 
@@ -89,10 +107,13 @@ impl Progress {
         self.pending.is_none() && !is_superseded && self.base().is_none_or(is_old)
     }
 
-    /// Returns true if a copy is older than the retention needs.
-    pub(super) fn has_expired(&self, expiry: Expiry) -> bool {
+    /// Returns true if a copy is older than the retention needs, and it is time to try deleting it.
+    pub(super) fn has_expired(&self, expiry: Expiry, options: &Options) -> bool {
+        let pause_ms = (options.full_interval / PRUNES_PER_COPY_MAX).as_millis();
+        let is_recent = |at_ms| u128::from(expiry.now_ms.abs_diff(at_ms)) < pause_ms;
         let retained = Retained::new(&self.copies, expiry);
-        retained.is_some_and(|it| !it.keeps_copy(self.copies[0]))
+        !self.kept_for_child_ms.is_some_and(is_recent)
+            && retained.is_some_and(|it| !it.keeps_copy(self.copies[0]))
     }
 
     pub(super) const fn on_segment(&mut self, segment: SegmentName, bytes: u64) {
@@ -119,6 +140,7 @@ impl Progress {
     pub(super) fn checkpoint(&self, shard: ShardId) -> ShardCheckpoint {
         ShardCheckpoint {
             shard: shard.get(),
+            start: self.start.to_vec(),
             recovered: self.recovered.get(),
             position: self.position.get(),
             complete_ms: self.complete_ms,

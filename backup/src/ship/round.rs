@@ -74,10 +74,10 @@ impl Shipper {
         let mut uploads = stream::iter(shards)
             .map(|shard| async move { (shard, self.ship_log(shard).await) })
             .buffer_unordered(if has_failed { 1 } else { SHARDS_AT_ONCE });
-        let (mut outcome, mut restorable) = (Ok(false), Vec::new());
+        let (mut outcome, mut uploaded) = (Ok(false), Vec::new());
         while let Some((shard, shipped)) = uploads.next().await {
             if let Some(entry) = self.progress(shard, |it| it.checkpoint(shard)) {
-                restorable.extend((!entry.copy.is_empty()).then_some((shard, entry.complete_ms)));
+                uploaded.push((shard, entry.complete_ms));
                 update(&mut checkpoint, entry, self.source.wall_ms());
             }
             match shipped {
@@ -87,6 +87,8 @@ impl Shipper {
                 Ok(is_behind) => outcome = outcome.map(|others| others || is_behind),
             }
         }
+        self.merge_splits(&mut checkpoint).await?;
+        uploaded.retain(|(shard, _)| self.is_restorable(*shard));
         let now_ms = self.source.wall_ms();
         checkpoint.config = config;
         checkpoint.cutoff_ms = checkpoint.cutoff_ms.max(self.retention_start(now_ms));
@@ -94,7 +96,7 @@ impl Shipper {
         self.announced_cutoff_ms
             .store(checkpoint.cutoff_ms, Ordering::Relaxed);
         *written = Some(checkpoint);
-        for (shard, complete_ms) in restorable {
+        for (shard, complete_ms) in uploaded {
             self.duty(shard, |duty| {
                 duty.complete_ms = later(duty.complete_ms, complete_ms, now_ms)
             });
@@ -110,6 +112,7 @@ impl Shipper {
         self.announced_cutoff_ms.store(0, Ordering::Relaxed);
         let mut state = self.state.lock();
         state.resets += 1;
+        state.splits.clear();
         state
             .duties
             .values_mut()

@@ -13,11 +13,13 @@ use crate::Metadata;
 pub struct ReplicaState {
     /// The epoch of the chain's latest recovery with data loss.
     pub recovered: Epoch,
-    /// The shard's keys.
+    /// The shard's keys as of `commit`. A split narrows them when its record is committed.
     pub range: KeyRange,
+    /// The log retains the records after this position. In a new shard it is that of the split.
+    pub log_start: Seq,
     /// The commit point.
     pub commit: Seq,
-    /// The applied position. The log retains the records after it.
+    /// The applied position, which is never before `log_start`.
     pub applied: Seq,
     /// True if no write beyond `commit` has been acknowledged: the replica is a tail with a lease.
     pub is_current: bool,

@@ -35,7 +35,10 @@ impl Shipper {
         let shards = state.duties.iter().map(|(shard, duty)| Oldest {
             shard: *shard,
             complete_ms: duty.complete_ms,
-            has_copy: duty.progress.as_ref().is_none_or(|it| it.base().is_some()),
+            has_copy: duty
+                .progress
+                .as_ref()
+                .is_none_or(|it| state.is_restorable(*shard, it)),
         });
         shards.min_by_key(|it| it.complete_ms)
     }

@@ -5,6 +5,7 @@
     reason = "runtime: the store is a directory"
 )]
 
+mod splits;
 mod world;
 
 use std::path::{Path, PathBuf};
@@ -76,7 +77,7 @@ impl Rig {
         let plan = backup.plan(to_ms).await.expect("a plan");
         let mut all = Vec::new();
         for shard in &plan.shards {
-            let mut rows = backup.rows(*shard);
+            let mut rows = backup.rows(shard.clone());
             while let Some(batch) = rows.next().await.expect("rows") {
                 all.extend(batch);
             }

@@ -1,4 +1,4 @@
-//! A model of one shard on two nodes, which records the state at every time.
+//! A model of a shard and its descendants on two nodes, which records the rows at every time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(7);
-const SHARD: ShardId = ShardId::new(1);
+pub(crate) const SHARD: ShardId = ShardId::new(1);
 const KEYS: u64 = 12;
 
 /// The shard after one record.
@@ -27,6 +27,42 @@ const KEYS: u64 = 12;
 struct State {
     rows: BTreeMap<Bytes, StateRow>,
     log_time: LogTime,
+    /// The end of the shard's keys.
+    end: Option<Bytes>,
+}
+
+/// A chain. A child starts as a clone of its parent, so that positions index its vectors too.
+#[derive(Clone, Default)]
+struct Shard {
+    start: Bytes,
+    parent: Option<ShardId>,
+    /// The position of the split that created the shard.
+    created_at: usize,
+    /// The position of the shard's latest split, which no recovery loses.
+    split_at: usize,
+    /// The records up to this position are trimmed.
+    log_start: usize,
+    recovered: Epoch,
+    log: Vec<Group>,
+    /// The state at each position, from 0.
+    states: Vec<State>,
+}
+
+impl Shard {
+    fn state(&self) -> &State {
+        &self.states[self.log.len()]
+    }
+
+    fn range_at(&self, position: usize) -> KeyRange {
+        KeyRange {
+            start: self.start.clone(),
+            end: self.states[position].end.clone(),
+        }
+    }
+}
+
+fn key(no: u64) -> Bytes {
+    format!("k{:02}", no % KEYS).into()
 }
 
 pub(crate) struct World {
@@ -34,17 +70,19 @@ pub(crate) struct World {
     pub(crate) now_ms: u64,
     /// The node that is the tail. The other one lags, and may still believe that it is.
     pub(crate) tail: u64,
-    /// The records up to this position are trimmed.
-    log_start: usize,
+    /// True if the shards with even IDs have the other node as their tail, and each node backs up
+    /// only the shards whose tail it is.
+    pub(crate) is_spread: bool,
     /// True if reads may fail, and writes may happen during a copy.
     pub(crate) has_faults: bool,
     pub(crate) config: ClusterConfig,
-    recovered: Epoch,
-    log: Vec<Group>,
-    /// The state at each position, from 0.
-    states: Vec<State>,
-    timeline: Vec<(u64, State)>,
+    shards: BTreeMap<ShardId, Shard>,
+    timeline: Vec<(u64, Vec<RestoredRow>)>,
+    /// A split that the masters have decided and the chain has not committed: shard and key.
+    decided: Option<(ShardId, Bytes)>,
     pub(crate) rows_read: usize,
+    /// The key at which a shard splits as soon as a copy has read a part of it.
+    pub(crate) split_after_read: Option<Bytes>,
 }
 
 impl World {
@@ -58,46 +96,100 @@ impl World {
             http: String::new(),
             zone: String::new(),
         };
+        let peer = NodeInfo {
+            node: NodeId::new(2),
+            addr: "127.0.0.1:2".into(),
+            ..info.clone()
+        };
         config.nodes.insert(node, info);
-        let epoch = Epoch::new(1);
+        config.nodes.insert(peer.node, peer);
+        // No recovery of the model is later than this.
+        let epoch = Epoch::new(1000);
         let chain = ChainConfig {
             shard: SHARD,
             epoch,
             range: KeyRange::all(),
             phase: ChainPhase::Serving,
             recovered: Epoch::ZERO,
-            members: vec![Member {
-                node,
-                disk,
-                joined_epoch: epoch,
-            }],
+            members: [1, 2]
+                .map(|no| Member {
+                    node: NodeId::new(no),
+                    disk,
+                    joined_epoch: epoch,
+                })
+                .into(),
         };
         config.chains.insert(SHARD, chain);
+        let first = Shard {
+            states: vec![State::default()],
+            ..Shard::default()
+        };
         Self {
             rng: Rng::new(seed),
             now_ms: 1_000_000,
             tail: 1,
-            log_start: 0,
+            is_spread: false,
             has_faults: false,
             config,
-            recovered: Epoch::ZERO,
-            log: Vec::new(),
-            states: vec![State::default()],
-            timeline: vec![(0, State::default())],
+            shards: BTreeMap::from([(SHARD, first)]),
+            timeline: vec![(0, Vec::new())],
+            decided: None,
             rows_read: 0,
+            split_after_read: None,
         }
     }
 
-    /// Commits a record that changes up to three keys.
+    fn shard(&mut self, id: ShardId) -> &mut Shard {
+        self.shards.get_mut(&id).expect("a shard")
+    }
+
+    fn pick(&mut self) -> ShardId {
+        match self.shards.len() as u64 {
+            1 => SHARD,
+            count => ShardId::new(1 + self.rng.below(count)),
+        }
+    }
+
+    pub(crate) fn shard_count(&self) -> usize {
+        self.shards.len()
+    }
+
+    /// Adds the current rows to the timeline.
+    fn record(&mut self) {
+        let mut rows = Vec::new();
+        for state in self.shards.values().map(Shard::state) {
+            rows.extend(state.rows.values().cloned().map(|row| RestoredRow {
+                key: row.key,
+                value: row.value,
+                version: row.version,
+                ttl: row.expires.map(|at| at.since(state.log_time)),
+            }));
+        }
+        rows.sort_by(|a, b| a.key.cmp(&b.key));
+        self.timeline.push((self.now_ms, rows));
+        self.now_ms += 1;
+    }
+
+    /// Commits a record that changes up to three keys of some shard.
     pub(crate) fn write(&mut self) {
+        let id = self.pick();
+        self.write_to(id);
+    }
+
+    pub(crate) fn write_to(&mut self, id: ShardId) {
         self.now_ms += 1 + self.rng.below(20);
-        let seq = Seq::new(self.states.len() as u64);
-        let mut state = self.states[self.log.len()].clone();
+        let shard = &self.shards[&id];
+        let (seq, range) = (
+            Seq::new(shard.states.len() as u64),
+            shard.range_at(shard.log.len()),
+        );
+        let mut state = shard.state().clone();
         state.log_time = state.log_time.plus_ms(3);
         let first = self.rng.below(KEYS);
-        let keys = (0..self.rng.below(4)).map(|no| format!("k{:02}", (first + 5 * no) % KEYS));
+        let keys = (0..self.rng.below(4)).map(|no| key(first + 5 * no));
         let effects = keys
-            .map(|key| self.change(&mut state, key.into(), seq))
+            .filter(|key| range.contains(key))
+            .map(|key| self.change(&mut state, key, seq))
             .collect();
         let mut builder = GroupBuilder::new(ORIGIN_NONE, seq);
         builder.set_wall_ms(Some(self.now_ms));
@@ -108,10 +200,95 @@ impl World {
             effects,
             session: SessionChange::None,
         });
-        self.log.extend(builder.take());
-        self.states.push(state.clone());
-        self.timeline.push((self.now_ms, state));
+        self.shard(id).log.extend(builder.take());
+        self.shard(id).states.push(state);
+        self.record();
+    }
+
+    /// Lets the masters decide to split some shard at some key, unless a split is pending.
+    pub(crate) fn decide_split(&mut self) {
+        let at = key(1 + self.rng.below(KEYS - 1));
+        let holds = |it: &Shard| it.start < at && it.range_at(it.log.len()).contains(&at);
+        let found = self.shards.iter().find(|(_, it)| holds(it));
+        self.decided = self.decided.take().or(found.map(|(id, _)| (*id, at)));
+    }
+
+    /// Commits the record of the split that was decided.
+    pub(crate) fn commit_split(&mut self) {
+        if let Some((parent, at)) = self.decided.take() {
+            self.split(parent, &at);
+        }
+    }
+
+    /// Commits a split record. The nodes' config does not change.
+    pub(crate) fn split(&mut self, parent: ShardId, at: &[u8]) -> ShardId {
         self.now_ms += 1;
+        let (id, now_ms) = (self.next_id(), self.now_ms);
+        let (at, config) = (Bytes::copy_from_slice(at), self.child_config(parent, at));
+        let shard = self.shard(parent);
+        let mut builder = GroupBuilder::new(ORIGIN_NONE, Seq::new(shard.states.len() as u64));
+        builder.set_wall_ms(Some(now_ms));
+        let mut lower = shard.state().clone();
+        shard.log.push(builder.split(&config, lower.log_time));
+        shard.split_at = shard.log.len();
+        let upper = State {
+            rows: lower.rows.split_off(&at),
+            end: lower.end.replace(at.clone()),
+            log_time: lower.log_time,
+        };
+        let mut child = Shard {
+            start: at,
+            parent: Some(parent),
+            created_at: shard.split_at,
+            log_start: shard.split_at,
+            ..shard.clone()
+        };
+        shard.states.push(lower);
+        child.states.push(upper);
+        self.shards.insert(id, child);
+        self.record();
+        id
+    }
+
+    fn next_id(&self) -> ShardId {
+        ShardId::new(self.shards.len() as u64 + 1)
+    }
+
+    fn child_config(&self, parent: ShardId, at: &[u8]) -> ChainConfig {
+        let parent = &self.shards[&parent];
+        ChainConfig {
+            shard: self.next_id(),
+            range: KeyRange {
+                start: Bytes::copy_from_slice(at),
+                end: parent.state().end.clone(),
+            },
+            recovered: parent.recovered,
+            ..self.config.chains[&SHARD].clone()
+        }
+    }
+
+    /// Sends the nodes a config with every split that the masters have decided.
+    pub(crate) fn publish(&mut self) {
+        self.now_ms += 1;
+        self.config.position.version = ConfigVersion::new(self.now_ms);
+        for (&id, shard) in &self.shards {
+            let chain = ChainConfig {
+                shard: id,
+                range: shard.range_at(shard.log.len()),
+                ..self.config.chains[&SHARD].clone()
+            };
+            self.config.chains.insert(id, chain);
+            if let Some(parent) = shard.parent {
+                self.config.parents.insert(id, parent);
+            }
+        }
+        if let Some((parent, at)) = self.decided.clone() {
+            let child = self.child_config(parent, &at);
+            self.config.parents.insert(child.shard, parent);
+            self.config.chains.insert(child.shard, child);
+            let parent = self.config.chains.get_mut(&parent);
+            parent.expect("a chain").range.end = Some(at);
+        }
     }
 
     fn change(&mut self, state: &mut State, key: Bytes, version: Seq) -> Effect {
@@ -149,21 +326,25 @@ impl World {
         }
     }
 
-    /// Trims the log as far as a replica may.
+    /// Trims the logs as far as a replica may.
     pub(crate) fn trim(&mut self) {
-        self.log_start = self.log_start.max(self.log.len().saturating_sub(4));
+        for shard in self.shards.values_mut() {
+            shard.log_start = shard.log_start.max(shard.log.len().saturating_sub(4));
+        }
     }
 
-    /// Recovers the chain from a member that lacks the last records.
+    /// Recovers some chain from a member that lacks the last records.
     pub(crate) fn recover(&mut self) {
-        let kept = self.log.len().saturating_sub(3);
-        self.log.truncate(kept);
-        self.states.truncate(kept + 1);
-        self.log_start = self.log_start.min(kept.saturating_sub(4));
-        self.recovered = Epoch::new(self.recovered.get() + 1);
-        self.timeline
-            .push((self.now_ms + 1, self.states[kept].clone()));
-        self.now_ms += 2;
+        let id = self.pick();
+        let shard = self.shard(id);
+        let kept = shard.log.len().saturating_sub(3).max(shard.split_at);
+        shard.log.truncate(kept);
+        shard.states.truncate(kept + 1);
+        let log_start = shard.log_start.min(kept.saturating_sub(4));
+        shard.log_start = log_start.max(shard.created_at);
+        shard.recovered = Epoch::new(shard.recovered.get() + 1);
+        self.now_ms += 1;
+        self.record();
     }
 
     pub(crate) fn set_lease(&mut self, lease_ms: u64) {
@@ -173,30 +354,27 @@ impl World {
     }
 
     pub(crate) fn rows_at(&self, at_ms: u64) -> Vec<RestoredRow> {
-        let (_, state) = self
-            .timeline
-            .iter()
-            .rfind(|it| it.0 <= at_ms)
-            .expect("a state");
-        let rows = state.rows.values().cloned().map(|row| RestoredRow {
-            key: row.key,
-            value: row.value,
-            version: row.version,
-            ttl: row.expires.map(|at| at.since(state.log_time)),
-        });
-        rows.collect()
+        let found = self.timeline.iter().rfind(|it| it.0 <= at_ms);
+        found.expect("a state").1.clone()
     }
 
-    fn commit(&self, node: u64) -> usize {
-        self.log
-            .len()
-            .saturating_sub(if node == self.tail { 0 } else { 2 })
+    fn is_tail(&self, id: ShardId, node: u64) -> bool {
+        (node == self.tail) != (self.is_spread && id.get().is_multiple_of(2))
+    }
+
+    fn commit(&self, id: ShardId, node: u64) -> usize {
+        let (shard, lag) = (
+            &self.shards[&id],
+            if self.is_tail(id, node) { 0 } else { 2 },
+        );
+        shard.log.len().saturating_sub(lag).max(shard.created_at)
     }
 
     /// The state lags in node 1 only, so that a failover can move it back.
-    fn applied(&self, node: u64) -> usize {
-        let lags = self.has_faults && node == 1;
-        self.commit(node).saturating_sub(if lags { 2 } else { 0 })
+    fn applied(&self, id: ShardId, node: u64) -> usize {
+        let lag = if self.has_faults && node == 1 { 2 } else { 0 };
+        let applied = self.commit(id, node).saturating_sub(lag);
+        applied.max(self.shards[&id].created_at)
     }
 }
 
@@ -219,53 +397,66 @@ impl Source for Node {
     }
 
     fn duties(&self) -> Vec<ShardId> {
-        vec![SHARD]
+        let world = self.world.lock();
+        let is_ours = |id: &ShardId| !world.is_spread || world.is_tail(*id, self.id);
+        world.shards.keys().copied().filter(is_ours).collect()
     }
 
-    fn replica(&self, _: ShardId) -> Option<ReplicaState> {
+    fn replica(&self, id: ShardId) -> Option<ReplicaState> {
         let mut world = self.world.lock();
         // Load keeps a lagging state moving.
         if world.has_faults && world.rng.one_in(4) {
-            world.write();
+            world.write_to(id);
         }
+        let (shard, commit) = (&world.shards[&id], world.commit(id, self.id));
         Some(ReplicaState {
-            recovered: world.recovered,
-            range: KeyRange::all(),
-            commit: Seq::new(world.commit(self.id) as u64),
-            applied: Seq::new(world.applied(self.id) as u64),
-            is_current: world.tail == self.id,
+            recovered: shard.recovered,
+            range: shard.range_at(commit),
+            log_start: Seq::new(shard.log_start as u64),
+            commit: Seq::new(commit as u64),
+            applied: Seq::new(world.applied(id, self.id) as u64),
+            is_current: world.is_tail(id, self.id),
         })
     }
 
     fn read_log(
         &self,
-        _: ShardId,
+        id: ShardId,
         after: Seq,
         to: Seq,
     ) -> BoxFuture<'_, Result<Vec<Group>, LogReadError>> {
         let mut world = self.world.lock();
         let (after, to) = (after.get() as usize, to.get() as usize);
-        let read = if after < world.log_start {
+        let read = if after < world.shards[&id].log_start {
             Err(LogReadError::Lost("trimmed".into()))
         } else if world.has_faults && world.rng.one_in(20) {
             Err(LogReadError::Failed("a fault".into()))
         } else {
-            Ok(world.log[after..to.min(after + 3)].to_vec())
+            Ok(world.shards[&id].log[after..to.min(after + 3)].to_vec())
         };
         Box::pin(async { read })
     }
 
     fn read_rows(
         &self,
-        _: ShardId,
+        id: ShardId,
         range: KeyRange,
         _: usize,
     ) -> BoxFuture<'_, Result<RowPage, String>> {
         let mut world = self.world.lock();
         let fails = world.has_faults && world.rng.one_in(5);
-        let applied = world.applied(self.id);
-        let state = &world.states[applied];
-        let mut rest = state.rows.range(range.start..).map(|(_, row)| row.clone());
+        let applied = world.applied(id, self.id);
+        let state = &world.shards[&id].states[applied];
+        // All shards share one key space, so a range that a split has outdated has others' rows.
+        let is_foreign = |it: &&StateRow| state.end.as_ref().is_some_and(|end| it.key >= end);
+        let others = world
+            .shards
+            .values()
+            .flat_map(|it| it.state().rows.values());
+        let rows = state.rows.values().chain(others.filter(is_foreign));
+        let mut rows: Vec<_> = rows.filter(|it| range.contains(&it.key)).cloned().collect();
+        rows.sort_by(|a, b| a.key.cmp(&b.key));
+        let mut rest = rows.into_iter();
         let page = RowPage {
             applied: Seq::new(applied as u64),
             log_time: state.log_time,
@@ -273,6 +464,9 @@ impl Source for Node {
             more: rest.next().is_some(),
         };
         world.rows_read += if fails { 0 } else { page.rows.len() };
+        if let Some(at) = world.split_after_read.take() {
+            world.split(id, &at);
+        }
         Box::pin(async move {
             if fails {
                 Err("a fault".into())

@@ -7,6 +7,11 @@ use catena_proto::record::Group;
 use super::{Replica, WATCH_READ_BYTES, WatchEnd, log};
 
 impl Replica {
+    /// Returns the position after which the log retains every record.
+    pub(crate) fn retained_after(&self) -> Seq {
+        self.log.start()
+    }
+
     /// Returns the first committed records in (`after`, `to`], or `None` if they are only on disk.
     ///
     /// # Errors

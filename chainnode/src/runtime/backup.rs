@@ -79,7 +79,8 @@ impl Source for BackupSource {
         let is_tail = chain.tail().is_some_and(|tail| tail.node == self.node);
         Some(ReplicaState {
             recovered: chain.recovered,
-            range: chain.range.clone(),
+            range: replica.data_range()?,
+            log_start: replica.retained_after(),
             commit: view.commit,
             applied: view.applied,
             is_current: is_tail && view.admit(clock::now()).is_ok(),

@@ -1,8 +1,8 @@
 //! Loading of rows from a backup, with their original versions.
 //!
 //! Call [`raise_versions`] once, and then [`load`] from as many tasks as needed. Both need an admin,
-//! and a cluster at protocol level 3. Each request is retried through failovers and overload for
-//! 30 s, or for the client's timeout if that is longer.
+//! and a cluster at protocol level 3. Each request is retried through failovers, splits and
+//! overload for 30 s, or for the client's timeout if that is longer.
 
 #![allow(clippy::disallowed_methods, reason = "runtime: timeouts")]
 
@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::ids::{Seq, ShardId};
+use catena_proto::ids::Seq;
 use catena_proto::limits::{BATCH_OPS_MAX, GROUP_BYTES_TARGET, UNARY_BYTES_MAX};
 use catena_proto::op::RequestId;
 use catena_proto::restore::{LoadRowsCall, RaiseVersionsCall, check_rows};
@@ -108,9 +108,15 @@ async fn send(
             Request::Load(rows) => Request::Load(first_record(rows, &chain.range)),
         };
         let until = op.attempt_deadline(Instant::now());
-        let Err(failure) = attempt(ctx, head, chain.shard, request, id, until).await else {
+        let Err(mut failure) = attempt(ctx, head, chain, request, id, until).await else {
             return Ok(Arc::clone(chain));
         };
+        // The rows fit the route, so the shard has been split and the route is out of date.
+        if let AttemptError::Refused(refusal) = &mut failure
+            && refusal.reason == Reason::CrossShard
+        {
+            refusal.reason = Reason::WrongChain;
+        }
         let step = ctx.handle_failure(&mut op, failure, key, chain, head.id());
         if step.await? == Step::NewSession
             && let Some(guard) = guard.take()
@@ -123,7 +129,7 @@ async fn send(
 async fn attempt(
     ctx: &ClientContext,
     head: &Node,
-    shard: ShardId,
+    chain: &ChainHandle,
     request: Request<'_>,
     id: Option<RequestId>,
     until: Instant,
@@ -135,8 +141,9 @@ async fn attempt(
             Request::Raise(floor) => {
                 let call = RaiseVersionsCall {
                     header,
-                    shard,
+                    shard: chain.shard,
                     floor,
+                    end_key: Some(chain.range.end.clone().unwrap_or_default()),
                 };
                 service.raise_versions(timed(call.into(), until)).await
             }

@@ -13,6 +13,7 @@ impl From<RaiseVersionsCall> for wire::RaiseVersionsRequest {
             header: Some(call.header.into()),
             shard_id: call.shard.get(),
             floor: call.floor.get(),
+            end_key: call.end_key,
         }
     }
 }
@@ -25,6 +26,7 @@ impl TryFrom<wire::RaiseVersionsRequest> for RaiseVersionsCall {
             header: header(from.header)?,
             shard: ShardId::new(from.shard_id),
             floor: Seq::new(from.floor),
+            end_key: from.end_key,
         })
     }
 }

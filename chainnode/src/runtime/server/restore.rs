@@ -40,7 +40,16 @@ impl wire::restore_server::Restore for KvService {
         by.caller.authorize(Action::Command(&command))?;
         self.check(call.header.cluster)?;
         let chain = self.chain_of_shard(call.shard)?;
-        self.execute_at_head(&chain, None, command, by).await
+        let response = self.execute_at_head(&chain, None, command, by).await?;
+        // Checked afterwards, because a shard that splits off later starts above the floor.
+        let end_key = self.local(&chain).and_then(|shard| {
+            let replica = shard.replica.read();
+            Some(replica.chain()?.range.end.clone().unwrap_or_default())
+        });
+        if call.end_key.is_some() && call.end_key != end_key {
+            return Err(self.ctx.refusals.wrong_chain(chain.shard).to_status());
+        }
+        Ok(response)
     }
 
     async fn load_rows(

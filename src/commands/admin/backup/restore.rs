@@ -215,7 +215,7 @@ async fn load(
     let mut loads = FuturesUnordered::new();
     let refused = |error| Failure::write(what, &error);
     for (done, shard) in plan.shards.iter().enumerate() {
-        let mut rows = backup.rows(*shard);
+        let mut rows = backup.rows(shard.clone());
         loop {
             let (keys, size) = (loaded.keys, format_bytes(loaded.bytes));
             let (no, all) = (done + 1, plan.shards.len());
