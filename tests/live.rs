@@ -72,7 +72,7 @@ fn with_one_increment_too_many(history: &Path) -> String {
 }
 
 #[test]
-fn a_run_through_kills_and_partitions_is_linearizable_and_a_doubled_write_would_not_be() {
+fn a_run_through_kills_partitions_and_splits_is_linearizable_and_a_doubled_write_would_not_be() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = |name: &str| dir.path().join(name).display().to_string();
     let (history, report) = (path("history.jsonl"), path("report.html"));
@@ -80,7 +80,7 @@ fn a_run_through_kills_and_partitions_is_linearizable_and_a_doubled_write_would_
         "--seed",
         "3",
         "--faults",
-        "kill,partition",
+        "kill,partition,split",
         "--workload",
         "register,counter,append,watch",
         "--history",
@@ -92,6 +92,7 @@ fn a_run_through_kills_and_partitions_is_linearizable_and_a_doubled_write_would_
         require::skip("namespaces", why);
     }
     assert!(summary["faults"]["kill"].as_u64().is_some(), "{summary:#}");
+    assert!(summary["faults"]["split"].as_u64() > Some(0), "{summary:#}");
     let page = std::fs::read_to_string(&report).expect("the report file exists");
     assert!(page.contains("All checks passed") && page.ends_with("</html>\n"));
 

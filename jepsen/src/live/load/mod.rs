@@ -32,6 +32,8 @@ mod worker;
 use std::fmt;
 use std::str::FromStr;
 
+use bytes::Bytes;
+
 pub(crate) use self::resp::ReplyStats;
 #[doc(hidden)]
 pub use crate::compat::harness::chapter;
@@ -103,6 +105,23 @@ impl Workload {
         (self == Self::RespPipeline).then_some(resp::pipeline::SPLIT_KEY)
     }
 
+    /// Returns a key near `used`, one of the workload's keys, at which a shard may be split: the
+    /// keys of a batch stay together, and so do those whose order a checker compares.
+    pub(crate) fn cut_near(self, used: &Bytes) -> Option<Bytes> {
+        let segment_end = self.prefix().len() + "00001/".len();
+        match self {
+            Self::Watch => Some(
+                [used.get(..segment_end)?, watch::LANES[1].as_bytes()]
+                    .concat()
+                    .into(),
+            ),
+            Self::RespPipeline => Some(used.clone()),
+            _ => used
+                .get(..segment_end + "0001".len())
+                .map(Bytes::copy_from_slice),
+        }
+    }
+
     /// Returns the prefix of the workload's keys.
     pub(crate) fn prefix(self) -> String {
         match self.name().strip_prefix("resp-") {
@@ -152,6 +171,31 @@ impl FromStr for Workload {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_cut_divides_no_bank_lock_or_watched_lane() {
+        for (workload, used, cut) in [
+            (Workload::Bank, "bank/00002/0013/c", Some("bank/00002/0013")),
+            (
+                Workload::Lock,
+                "lock/00001/0004-resource",
+                Some("lock/00001/0004"),
+            ),
+            (
+                Workload::RespBank,
+                "resp/0/bank/00001/0007/b",
+                Some("resp/0/bank/00001/0007"),
+            ),
+            (
+                Workload::Watch,
+                "watch/00001/b/0009",
+                Some("watch/00001/b/"),
+            ),
+            (Workload::Register, "register/after", None),
+        ] {
+            assert_eq!(workload.cut_near(&used.into()), cut.map(Bytes::from));
+        }
+    }
 
     #[test]
     fn workload_names_round_trip() {

@@ -169,7 +169,9 @@ impl Segment {
         }
         for (workload, keys) in self.keys.clone() {
             if workload == Workload::Watch {
-                self.write_last(&watch::last_key(&keys), None).await;
+                for key in watch::last_keys(&keys) {
+                    self.write_last(&key, None).await;
+                }
                 while let Some(ended) = self.watchers.join_next().await {
                     ended.map_err(io::Error::other)?;
                 }
@@ -179,6 +181,11 @@ impl Segment {
                 Workload::Bank => {
                     for account in keys.iter().flat_map(bank::accounts) {
                         self.read_last(account, ledger, false).await;
+                    }
+                }
+                Workload::Watch => {
+                    for key in keys.iter().flat_map(watch::in_lanes) {
+                        self.read_last(key, ledger, false).await;
                     }
                 }
                 Workload::Lock => {
@@ -204,11 +211,7 @@ impl Segment {
                         ledger.lock().add(self.number, row, version, is_certain);
                     }
                 }
-                Workload::Register
-                | Workload::Counter
-                | Workload::Append
-                | Workload::Scan
-                | Workload::Watch => {
+                Workload::Register | Workload::Counter | Workload::Append | Workload::Scan => {
                     for key in keys {
                         self.read_last(key, ledger, false).await;
                     }

@@ -202,11 +202,9 @@ impl Worker {
     }
 
     /// Records the changes that a watch delivered.
-    pub(super) fn watched(&self, watched: Option<WatchRecord>) {
+    pub(super) fn watched(&self, watched: &WatchRecord) {
         let recorder = &self.shared.recorder;
-        if let Some(watched) = watched {
-            recorder.line(&watch_line(&watched, Some(recorder.now_ns())));
-        }
+        recorder.line(&watch_line(watched, Some(recorder.now_ns())));
     }
 
     pub(super) fn shared(&self) -> &SharedState {

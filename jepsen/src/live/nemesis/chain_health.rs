@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bytes::Bytes;
 use catena_proto::wire;
 use futures::future::join_all;
 
@@ -20,6 +21,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Chain {
     /// The shard id.
     pub(super) shard: u64,
+    /// The shard's first key.
+    pub(super) start: Bytes,
     /// The members' node ids, from head to tail.
     pub(super) members: Vec<u64>,
     /// The members that are in sync and serving in the chain's newest epoch.
@@ -65,6 +68,7 @@ impl ChainHealth {
             };
             Chain {
                 shard: chain.shard_id,
+                start: chain.start_key.clone(),
                 members: chain.members.iter().map(|member| member.node_id).collect(),
                 serving: statuses
                     .iter()
@@ -93,6 +97,12 @@ impl ChainHealth {
             let mut now = self.chains.iter().filter(|now| now.shard == before.shard);
             now.any(|now| now.members.len() >= before.members.len())
         })
+    }
+
+    /// Returns the chain whose range contains `key`.
+    pub(super) fn chain_of(&self, key: &[u8]) -> Option<&Chain> {
+        let before = self.chains.iter().filter(|chain| chain.start <= key);
+        before.max_by_key(|chain| &chain.start)
     }
 
     /// Returns true if `node` is a member of the shard's chain.

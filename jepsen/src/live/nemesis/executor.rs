@@ -18,19 +18,19 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::chain_health::ChainHealth;
-use super::{Fault, Kind, Planned, disk};
+use super::{Fault, Kind, Planned, disk, split};
 use crate::live::disks::FaultyDisk;
 use crate::live::testbed::{Member, NetFaultHandle, Testbed};
 
 /// Time that a node has for a graceful shutdown.
 pub(in crate::live) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout of one request to the masters.
-const MASTERS_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const MASTERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that the cluster has to recover on its own. It is generous because the machine may be busy;
 /// only a stuck cluster uses all of it.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between polls of the cluster.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The cluster resources that faults act on.
 #[derive(Debug)]
@@ -190,6 +190,10 @@ impl<T: Fn(Phase)> Execution<'_, T> {
                 return injected.map(Active::Network).map_err(error_text);
             }
             Kind::Clock => self.set_clocks(self.fault.ahead_s)?,
+            Kind::Split | Kind::SplitKill => {
+                let is_late = || Instant::now() > until || *self.stopping.borrow();
+                Box::pin(split::begin(self.context, self.fault, is_late)).await?;
+            }
             Kind::DiskFull
             | Kind::DiskSlow
             | Kind::DiskHangs

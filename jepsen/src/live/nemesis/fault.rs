@@ -83,6 +83,11 @@ impl Fault {
                 }
             }
             Kind::StoreGone => {}
+            Kind::Split => return master.map(|_| fault),
+            Kind::SplitKill => match victim {
+                Member::Master(_) => fault.victims.extend(topology.masters()),
+                Member::Node(_) => fault.victims.extend(master.and(Some(node))),
+            },
             Kind::Partition => {
                 let links = links(victim, topology, rng);
                 let both = links.iter().flat_map(|peer| Link::both(victim, *peer));

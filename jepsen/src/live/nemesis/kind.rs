@@ -79,9 +79,16 @@ kinds! {
     BitFlip "bit-flip" Nothing "a bit is flipped in a file of a stopped node"
     Emptied "emptied" Nothing "a node restarts with an empty data directory"
     OldDisk "old-disk" Nothing "a node restarts with an old copy of its data directory"
+    Split "split" Nothing "a shard is split among the keys that a workload is using"
+    SplitKill "split-kill" Nothing "a shard is split, and a node or all masters are killed meanwhile"
 }
 
 impl Kind {
+    /// Returns true if the fault adds a shard.
+    pub(super) const fn is_split(self) -> bool {
+        matches!(self, Self::Split | Self::SplitKill)
+    }
+
     /// Returns the reason why this machine cannot inject the fault, or `None` if it can.
     #[must_use]
     pub fn unsupported_reason(self, sandbox: &Sandbox) -> Option<String> {

@@ -7,6 +7,7 @@
 //! | `plan` | schedules faults so that the cluster can survive them (pure) |
 //! | `executor` | starts and heals the scheduled faults |
 //! | `disk` | the executor's disk and data directory faults |
+//! | `split` | the executor's shard splits |
 //! | `chain_health` | checks whether every chain can tolerate the loss of a node |
 
 mod chain_health;
@@ -15,6 +16,7 @@ mod executor;
 mod fault;
 mod kind;
 mod plan;
+mod split;
 
 pub(super) use executor::SHUTDOWN_TIMEOUT;
 pub use executor::{FaultContext, FaultEvent, Phase, execute};

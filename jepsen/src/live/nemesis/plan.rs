@@ -19,6 +19,9 @@ const QUIET_START: Duration = Duration::from_secs(2);
 const RECOVERY: Duration = Duration::from_secs(4);
 /// Maximum pause between the starts of two faults.
 const PAUSE_MS_MAX: u64 = 3_000;
+/// Maximum number of splits in a run. A split is never healed, and each chain prolongs every
+/// recovery.
+const SPLITS_MAX: usize = 24;
 
 /// A scheduled fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,6 +70,8 @@ impl Planned {
                 | Kind::OneWay
                 | Kind::DiskFull
                 | Kind::DiskSlow
+                | Kind::Split
+                | Kind::SplitKill
         )
     }
 }
@@ -81,6 +86,7 @@ const fn lasts_ms(kind: Kind) -> (u64, u64) {
         Kind::PowerCut => (500, 4_000),
         Kind::Clock | Kind::StoreGone => (2_000, 15_000),
         Kind::DiskLies | Kind::OldDisk | Kind::Churn => (2_000, 8_000),
+        Kind::Split | Kind::SplitKill => (3_000, 8_000),
         Kind::BitFlip | Kind::Emptied => (200, 3_000),
         _ => (300, 8_000),
     }
@@ -94,15 +100,21 @@ const fn lasts_ms(kind: Kind) -> (u64, u64) {
 pub fn plan(seed: u64, kinds: &[Kind], topology: &Topology, length: Duration) -> Vec<Planned> {
     let mut rng = Rng::new(seed);
     let mut planned: Vec<Planned> = Vec::new();
-    let mut bag: Vec<Kind> = Vec::new();
+    let (mut kinds, mut bag) = (kinds.to_vec(), Vec::new());
     let mut at = QUIET_START;
     // Consecutive kinds that did not fit. The schedule is full when none fits.
     let mut misses = 0;
     while misses < kinds.len() {
         if bag.is_empty() {
-            bag = kinds.to_vec();
+            bag.clone_from(&kinds);
         }
         let kind = bag.swap_remove(rng.index(bag.len()));
+        let splits = || planned.iter().filter(|it| it.fault.kind.is_split()).count();
+        if kind.is_split() && splits() == SPLITS_MAX {
+            kinds.retain(|kind| !kind.is_split());
+            bag.retain(|kind| !kind.is_split());
+            continue;
+        }
         let Some(fault) = Fault::draw(kind, topology, &mut rng) else {
             misses += 1;
             continue;
@@ -203,6 +215,15 @@ mod tests {
                 assert!(nodes.count() <= 1, "seed {seed} at {:?}", moment.at);
             }
         }
+    }
+
+    #[test]
+    fn splits_are_bounded_and_the_other_faults_go_on() {
+        let kinds = [Kind::Split, Kind::SplitKill, Kind::Stop];
+        let planned = plan(1, &kinds, &topology(), 12 * MINUTES);
+        let splits = planned.iter().filter(|one| one.fault.kind.is_split());
+        assert_eq!(splits.count(), SPLITS_MAX);
+        assert!(planned.last().is_some_and(|one| one.at > 11 * MINUTES));
     }
 
     #[test]
