@@ -264,7 +264,11 @@ impl ClientContext {
         let step = match next {
             Next::GiveUp(verdict) => return Err(op.attempts.error(verdict, &failure, &context)),
             Next::Unary => return Ok(Step::Unary),
-            Next::NewSession => Step::NewSession,
+            Next::NewSession => {
+                // A node may have rerouted the write to a shard that lacks the session.
+                self.refresher.want(target.key);
+                Step::NewSession
+            }
             Next::Retry { after } => {
                 tokio::time::sleep(after).await;
                 Step::Again

@@ -37,6 +37,9 @@ pub struct Scan {
     remaining: Option<KeyRange>,
     current: Option<ShardScan>,
     rows: VecDeque<ScanRow>,
+    /// The shard of the last page, and the key from which the scan began to return its rows. During
+    /// a split, a stream can have several shards, and a shard several streams.
+    last_shard: Option<(ShardId, Bytes)>,
     /// True until the first page has arrived.
     is_fresh: bool,
 }
@@ -48,9 +51,8 @@ struct ShardScan {
     node: Arc<Node>,
     range: KeyRange,
     pages: Streaming<wire::ScanResponse>,
-    /// The shard of the last page, and the key from which the stream began to return its rows. A
-    /// stream has several shards if the client has missed a split.
-    started: Option<(ShardId, Bytes)>,
+    /// True once rows of this stream have been returned.
+    started: bool,
     /// True if the request uses options that nodes of catena 0.1 ignore.
     needs_0_2: bool,
 }
@@ -73,6 +75,7 @@ impl Scan {
             request,
             current: None,
             rows: VecDeque::new(),
+            last_shard: None,
             is_fresh: true,
         }
     }
@@ -120,10 +123,11 @@ impl Scan {
             {
                 Ok(PageResult::Page(page)) if page.rows.is_empty() => {}
                 Ok(PageResult::Page(page)) => {
-                    if let Some(ShardScan { started, .. }) = &mut self.current
-                        && started.as_ref().is_none_or(|it| it.0 != page.shard)
-                    {
-                        *started = Some((page.shard, remaining.start.clone()));
+                    if let Some(current) = &mut self.current {
+                        current.started = true;
+                    }
+                    if self.last_shard.as_ref().is_none_or(|it| it.0 != page.shard) {
+                        self.last_shard = Some((page.shard, remaining.start.clone()));
                     }
                     self.is_fresh = false;
                     self.take(page);
@@ -132,8 +136,9 @@ impl Scan {
                 Ok(PageResult::ShardDone) => self.finish_shard(&remaining),
                 Err(failure) => {
                     let current = self.current.take();
-                    let started = current.as_ref().and_then(|it| it.started.clone());
-                    if let Some((shard, start)) = started.filter(|_| self.request.one_moment) {
+                    let is_lost =
+                        self.request.one_moment && current.as_ref().is_some_and(|it| it.started);
+                    if let Some((shard, start)) = self.last_shard.take_if(|_| is_lost) {
                         self.remaining = Some(KeyRange {
                             start,
                             end: remaining.end.clone(),
@@ -344,7 +349,7 @@ async fn open(
             chain,
             range,
             pages: response.into_inner(),
-            started: None,
+            started: false,
             needs_0_2,
         }),
         Err(failure) => {

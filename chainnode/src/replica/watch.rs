@@ -45,6 +45,9 @@ pub struct Watch {
     /// The commit point at the last poll. A watch that has reached it may pause.
     commit: Seq,
     coalesce_until: Mono,
+    /// A commit point at which watched keys had left the shard. The watch must meet their split
+    /// record by then.
+    split_by: Option<Seq>,
     /// The end that [`Watch::consume`] has reached, for the next poll to return.
     end: Option<WatchEnd>,
 }
@@ -152,6 +155,7 @@ impl Watch {
             sent_at: None,
             commit: Seq::ZERO,
             coalesce_until: Mono::ZERO,
+            split_by: None,
             end: None,
         }
     }
@@ -215,7 +219,7 @@ impl Watch {
         }
         if has_moved_keys {
             // Without a lease, the commit point may still be before the split record.
-            if fresh && at.seq == commit {
+            if fresh && at.seq >= *self.split_by.get_or_insert(commit) {
                 return WatchStep::End(WatchEnd::Uncovered);
             }
             // The first mark would confirm a position that may turn out to be invalid.

@@ -29,6 +29,9 @@ use crate::limits::{
 };
 use crate::{Cause, Error, SecurityFailure};
 
+/// The SDK of 0.2 sent only the name of its gRPC library, by which nodes recognize it.
+const USER_AGENT: &str = concat!("catena-client/", env!("CARGO_PKG_VERSION"));
+
 /// The address of one process, with everything that is needed to connect to it.
 #[derive(Clone, Debug)]
 pub(crate) struct Dialer {
@@ -65,6 +68,8 @@ impl Dialer {
             None => endpoint,
         };
         let endpoint = endpoint
+            .user_agent(USER_AGENT)
+            .map_err(|why| Error::Failed(Cause::Internal(why.to_string())))?
             .connect_timeout(connector.with_handshake(CONNECT_TIMEOUT))
             .tcp_nodelay(true)
             .tcp_keepalive(Some(TCP_KEEPALIVE))

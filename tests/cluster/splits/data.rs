@@ -99,8 +99,8 @@ fn sessions_ttls_and_positions_continue_in_both_halves() {
     let (cluster, runtime) = start(4);
     let mut kv = runtime.block_on(grpc(&cluster, spare(&cluster)));
     // These clients miss the split. Each finds out in another way.
-    let [writer, reader, scanner, batcher] =
-        [1; 4].map(|node| runtime.block_on(connect(&cluster, node)));
+    let [writer, reader, scanner, batcher, newcomer] =
+        [1; 5].map(|node| runtime.block_on(connect(&cluster, node)));
     let session = runtime.block_on(async {
         for (key, ttl) in [("a/long", HOUR), ("z/long", HOUR)] {
             writer.put_with_ttl(key, "", ttl).await.unwrap();
@@ -151,6 +151,10 @@ fn sessions_ttls_and_positions_continue_in_both_halves() {
             let read = writer.get_with(key, Consistency::Seen).await.unwrap();
             assert!(read.is_some(), "{key}");
         }
+
+        // This client opens its first session in the parent, too late for the child to inherit it.
+        let (first, _) = newcomer.replace("z/first", "", None).await.unwrap();
+        assert_eq!(first.shard.get(), 2);
 
         // A position beyond the shard's log is one of the other half, and is satisfied.
         let foreign = Consistency::AtLeast(written.version);

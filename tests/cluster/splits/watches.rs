@@ -170,6 +170,12 @@ fn watches_and_tokens_continue_across_splits() {
         let refused = client.watch(WatchRange::prefix("w/").after(late)).await;
         assert!(matches!(refused.unwrap_err().cause(), Cause::OutOfRange(_)));
         let mut kv = grpc(&cluster, outside).await;
+        // Without changes before the split, the parent's position still precedes the child's.
+        let mut quiet = request(Vec::new(), Some(first.get()));
+        (quiet.start_key, quiet.end_key) = ("w/k".into(), Some("w/m0".into()));
+        let mut messages = kv.watch(quiet).await.unwrap().into_inner();
+        let mark = messages.message().await.unwrap().unwrap();
+        assert_eq!(mark.position.map(|at| at.shard_id), Some(1));
         let messages = kv.watch(request(Vec::new(), Some(late.get()))).await;
         let refused = messages.unwrap().into_inner().message().await.unwrap_err();
         assert_eq!(Refusal::from_status(&refused).reason, Reason::OutOfRange);

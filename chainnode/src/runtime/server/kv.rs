@@ -461,13 +461,21 @@ impl wire::kv_server::Kv for KvService {
         request: Request<wire::ScanRequest>,
     ) -> Result<Response<Self::ScanStream>, Status> {
         let by = &Requester::of(&request);
+        let agent = request.metadata().get("user-agent");
+        let is_tonic = agent.is_some_and(|it| it.as_bytes().starts_with(b"tonic/"));
         let call = ScanCall::try_from(request.into_inner()).map_err(invalid)?;
         by.caller.authorize(Action::Scan(&call.range))?;
         self.check(call.header.cluster)?;
         if call.one_moment && call.reverse {
             return Err(invalid("`one_moment` cannot be combined with `reverse`"));
         }
-        self.begin_scan(call, by).map(Response::new)
+        let is_old_sdk = is_tonic && call.header.cluster.is_some() && !call.header.forwarded;
+        let hides_splits = is_old_sdk && call.one_moment;
+        let pages = self.begin_scan(call, by)?;
+        Ok(Response::new(match hides_splits {
+            true => self.hide_splits(pages),
+            false => pages,
+        }))
     }
 
     type WatchStream = WatchStream;

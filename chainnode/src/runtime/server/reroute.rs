@@ -98,7 +98,7 @@ impl KvService {
         let has_moved = match &parts {
             Some(parts) => parts.iter().any(|part| Some(part.chain.shard) != tried),
             // A parent has given keys up, and its child is not known yet.
-            None => topology.config().chain_of(&range.start).is_some(),
+            None => topology.listed_shard(&range.start).is_some(),
         };
         if !(learned || has_moved || topology.is_splitting(&range.start, self.ctx.identity.node)) {
             return false;
@@ -136,8 +136,8 @@ impl KvService {
     /// Learns routes from the nodes that hold `range`, until `is_known` returns true.
     async fn ask_peers(&self, range: &KeyRange, by: &Requester, is_known: impl Fn() -> bool) {
         let topology = &self.ctx.topology;
-        let config = topology.config();
-        let Some(first) = config.chain_of(&range.start) else {
+        let first = topology.listed_shard(&range.start);
+        let Some(first) = first.and_then(|shard| topology.chain(shard)) else {
             return;
         };
         let mut asked = BTreeSet::from([self.ctx.identity.node]);

@@ -10,12 +10,12 @@ use catena_proto::call::{
 };
 use catena_proto::config::{ChainConfig, KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::ids::Seq;
+use catena_proto::ids::{Seq, ShardId};
 use catena_proto::level::Level;
 use catena_proto::time::Mono;
 use catena_proto::{limits, wire};
-use futures::StreamExt;
 use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
@@ -199,6 +199,21 @@ impl KvService {
         let end = futures::stream::once(end);
         let end = end.filter_map(|why| std::future::ready(why.ok().map(Err)));
         Ok(ReceiverStream::new(stream).map(Ok).chain(end).boxed())
+    }
+
+    /// Labels the pages of shards that were split off with the shard before them.
+    ///
+    /// The SDK of 0.2 takes a stream for one shard, and restarts all of it if a snapshot is lost.
+    /// Its export discards only the rows with the last label, and would write the others twice.
+    pub(super) fn hide_splits(&self, pages: Pages) -> Pages {
+        let (topology, mut label) = (Arc::clone(&self.ctx.topology), None);
+        let relabel = move |mut page: wire::ScanResponse| {
+            let is_child = topology.parent(ShardId::new(page.shard_id)).is_some();
+            page.shard_id = label.filter(|_| is_child).unwrap_or(page.shard_id);
+            label = Some(page.shard_id);
+            page
+        };
+        pages.map_ok(relabel).boxed()
     }
 
     fn overloaded(&self, why: String) -> Refusal {

@@ -89,6 +89,11 @@ impl Refusals {
         match refusal.reason {
             _ if child.is_some() => self.topology.with_chain(child, refusal),
             Reason::WrongChain | Reason::NotReady => self.topology.with_route(shard, refusal),
+            // A unary call may have been rerouted from the parent, where its client would open
+            // another session.
+            Reason::UnknownSession if self.topology.parent(shard).is_some() => {
+                self.topology.with_route(shard, refusal)
+            }
             _ => refusal,
         }
     }

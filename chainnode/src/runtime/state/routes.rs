@@ -5,8 +5,10 @@
 //! Routes only choose where a request goes: each replica checks keys against its own config.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition, KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, ShardId};
@@ -31,6 +33,31 @@ impl PeerRoutes {
     fn beyond(&self, config: &ClusterConfig) -> Option<&BTreeMap<ShardId, ChainConfig>> {
         (self.position == config.position && !self.chains.is_empty()).then_some(&self.chains)
     }
+}
+
+/// The start key of a shard.
+type Start = (Bytes, ShardId);
+
+/// The shards of a cluster config, sorted by start key.
+#[derive(Debug)]
+pub(super) struct StartIndex {
+    config: Arc<ClusterConfig>,
+    starts: Vec<Start>,
+}
+
+fn sorted_starts<'a>(chains: impl Iterator<Item = &'a ChainConfig>) -> Vec<Start> {
+    let mut starts: Vec<_> = chains
+        .map(|it| (it.range.start.clone(), it.shard))
+        .collect();
+    starts.sort_unstable();
+    starts
+}
+
+/// Returns the nearest of the sorted `starts` at or before `range`, and those in it.
+fn starts_in<'a>(starts: &'a [Start], range: &KeyRange) -> &'a [Start] {
+    let after = starts.partition_point(|(start, _)| *start <= range.start);
+    let inside = starts[after..].partition_point(|(start, _)| range.contains(start));
+    &starts[after.saturating_sub(1)..after + inside]
 }
 
 /// The keys of a range that one chain holds.
@@ -65,13 +92,33 @@ impl Topology {
         newest.cloned()
     }
 
+    fn start_index(&self) -> Arc<StartIndex> {
+        let config = self.config();
+        let index = self.start_index.read().clone();
+        let index = index.filter(|it| Arc::ptr_eq(&it.config, &config));
+        index.unwrap_or_else(|| {
+            let starts = sorted_starts(config.chains.values());
+            let index = Arc::new(StartIndex { config, starts });
+            *self.start_index.write() = Some(Arc::clone(&index));
+            index
+        })
+    }
+
+    /// Returns the shard that holds `key` according to the cluster config alone.
+    pub(crate) fn listed_shard(&self, key: &[u8]) -> Option<ShardId> {
+        let index = self.start_index();
+        let after = index.starts.partition_point(|(start, _)| &start[..] <= key);
+        let (_, shard) = index.starts[..after].last()?;
+        let chain = index.config.chains.get(shard)?;
+        chain.range.contains(key).then_some(*shard)
+    }
+
     /// Returns the newest known config of the chain that holds `key`.
     pub(crate) fn chain_of(&self, key: &[u8]) -> Option<ChainConfig> {
         let holds = |chain: &ChainConfig| chain.range.contains(key);
-        let config = self.config();
-        let is_current = self.peer_routes.read().beyond(&config).is_none();
-        let listed = config.chain_of(key).filter(|_| is_current);
-        let listed = listed.and_then(|chain| self.chain(chain.shard));
+        let is_current = self.peer_routes.read().beyond(&self.config()).is_none();
+        let listed = self.listed_shard(key).filter(|_| is_current);
+        let listed = listed.and_then(|shard| self.chain(shard));
         listed
             .filter(holds)
             .or_else(|| self.chains_in(&only(key), 1).pop().filter(holds))
@@ -80,17 +127,14 @@ impl Topology {
     /// Returns at most `count_max` chains in key order: the one with the nearest start at or before
     /// `range`, and those that start in it.
     pub(crate) fn chains_in(&self, range: &KeyRange, count_max: usize) -> Vec<ChainConfig> {
-        let config = self.config();
-        let unlisted = self.unlisted(&config);
-        let mut all: Vec<&ChainConfig> = config.chains.values().chain(unlisted.values()).collect();
-        all.sort_by(|a, b| a.range.start.cmp(&b.range.start));
-        let after = all.partition_point(|chain| chain.range.start <= range.start);
-        let chains = all[after.saturating_sub(1)..].iter();
-        chains
-            .take_while(|it| it.range.start <= range.start || range.contains(&it.range.start))
-            .take(count_max)
-            .filter_map(|chain| self.chain(chain.shard))
-            .collect()
+        let index = self.start_index();
+        let mut starts = sorted_starts(self.unlisted(&index.config).values());
+        let listed = starts_in(&index.starts, range).iter();
+        // An unlisted shard may displace the first one.
+        starts.extend(listed.take(count_max.saturating_add(1)).cloned());
+        starts.sort();
+        let shards = starts_in(&starts, range).iter().take(count_max);
+        shards.filter_map(|(_, shard)| self.chain(*shard)).collect()
     }
 
     /// Returns the known chains that `config` does not list.
@@ -144,7 +188,7 @@ impl Topology {
         let config = self.config();
         let is_split = match config.chains.get(&chain.shard) {
             Some(listed) => listed.range != chain.range,
-            None => config.chain_of(&chain.range.start).is_some(),
+            None => self.listed_shard(&chain.range.start).is_some(),
         };
         let is_known = |known: ChainConfig| known.epoch >= chain.epoch;
         if !is_split || self.chain(chain.shard).is_some_and(is_known) {
@@ -168,7 +212,7 @@ impl Topology {
         };
         let is_new = |key: &[u8]| match self.chain_of(key) {
             // The parent has given the key up, and its child is not known yet.
-            None => self.config().chain_of(key).is_some(),
+            None => self.listed_shard(key).is_some(),
             Some(chain) => {
                 chain.position(me).is_some()
                     && self.shard(chain.shard).is_none_or(|it| is_recent(&it))

@@ -14,7 +14,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::meter::{Meter, Scope};
-use super::routes::PeerRoutes;
+use super::routes::{PeerRoutes, StartIndex};
 use crate::replica::Replica;
 use crate::runtime::base::clock;
 
@@ -93,6 +93,8 @@ pub(crate) struct Topology {
     /// The origin of the newest config: `none`, `disk`, `snapshot`, `push` or `peer`.
     pub(crate) config_source: Mutex<&'static str>,
     pub(super) peer_routes: RwLock<PeerRoutes>,
+    /// The index of `config`, which the first lookup in a new config builds.
+    pub(super) start_index: RwLock<Option<Arc<StartIndex>>>,
     /// The latest result of [`Self::effective_position`].
     effective: Mutex<ConfigPosition>,
 }
@@ -104,6 +106,7 @@ impl Topology {
             config: RwLock::new(Arc::new(config)),
             config_source: Mutex::new(source),
             peer_routes: RwLock::default(),
+            start_index: RwLock::default(),
             effective: Mutex::default(),
         }
     }

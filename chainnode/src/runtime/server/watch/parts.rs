@@ -159,14 +159,15 @@ impl KvService {
         };
         let seq = child.seq;
         let parent = part.subscriber.at.map(|at| WatchPosition { seq, ..at });
-        // The client must have the child's position before the parent's passes the split record.
-        let mark = WatchBatch {
-            position: child,
-            changes: Vec::new(),
-        };
+        // The client must have a position in the parent before it gets the child's, and the
+        // child's before the parent's passes the split record.
+        for position in part.subscriber.at.into_iter().chain([child]) {
+            let changes = Vec::new();
+            let mark = WatchBatch { position, changes };
+            part.subscriber.send(mark.into()).await?;
+        }
         let to = part.subscriber.to.clone();
         let mut halves = vec![ShardWatch::new(child.shard, upper, Some(child), &to)];
-        part.subscriber.send(mark.into()).await?;
         if let Some(at) = parent.filter(|_| !lower.is_empty()) {
             halves.push(ShardWatch::new(at.shard, lower, parent, &to));
         }
