@@ -1656,7 +1656,8 @@ pub struct SessionRef {
     #[prost(uint64, tag = "3")]
     pub request_no: u64,
     /// The session's shard. If set, a `Kv` write to a key of another shard fails with INVALID. There,
-    /// the same `session_id` may belong to another client.
+    /// the same `session_id` may belong to another client. A shard that is split off inherits the
+    /// sessions that were open at that time.
     #[prost(uint64, tag = "4")]
     pub shard_id: u64,
 }
@@ -2317,10 +2318,12 @@ pub struct WatchRequest {
     /// End of the range, exclusive. Absent means the end of the key space.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub end_key: ::core::option::Option<::prost::bytes::Bytes>,
-    /// Resumes strictly after these positions. A shard that is not listed is watched from now on.
+    /// Resumes strictly after these positions. A shard that is not listed is watched from now on,
+    /// unless it was split off from a listed one: that position then stands for its keys too.
     #[prost(message, repeated, tag = "4")]
     pub after: ::prost::alloc::vec::Vec<WatchPosition>,
-    /// Resumes strictly after this `seq`. Only for a range within one shard; excludes `after`.
+    /// Resumes strictly after this `seq`. Only for a range that was within one shard at that `seq`;
+    /// excludes `after`.
     #[prost(uint64, optional, tag = "5")]
     pub after_seq: ::core::option::Option<u64>,
     /// Requests each key's previous row in `WatchChange.previous`.
@@ -3080,7 +3083,8 @@ pub enum Reason {
     /// The watch position is older than this node's log. The metadata keys "shard_id" and "seq" give
     /// the oldest available position. Another member may retain more.
     Compacted = 16,
-    /// The shard never reached the watch position, or a recovery discarded it. Do not retry.
+    /// The shard never reached the watch position, or a recovery discarded it. Do not retry. Also the
+    /// end of a watch with `hops` at a split: "shard_id" and "seq" then give the new shard's position.
     OutOfRange = 17,
     /// The client did not read a watch or scan for 10 seconds. Resume after the last data received.
     TooSlow = 18,
@@ -3455,6 +3459,7 @@ pub mod kv_client {
         }
         /// Streams committed changes to a range, in commit order within each shard, until the client
         /// cancels or the stream fails. To resume, send the last position of each shard in `after`.
+        /// The stream continues across a split, with positions in the new shard.
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchRequest>,
@@ -3632,6 +3637,7 @@ pub mod kv_server {
             + 'static;
         /// Streams committed changes to a range, in commit order within each shard, until the client
         /// cancels or the stream fails. To resume, send the last position of each shard in `after`.
+        /// The stream continues across a split, with positions in the new shard.
         async fn watch(
             &self,
             request: tonic::Request<super::WatchRequest>,
