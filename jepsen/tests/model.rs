@@ -2,9 +2,11 @@
 //! and its traces replay cleanly on the production replica.
 #![allow(missing_docs, reason = "a test")]
 
+use std::collections::BTreeSet;
+
 use catena_chainnode::sim;
 use catena_jepsen::model::{
-    Bounds, Limits, Mutation, Rules, Scenario, check, format_steps, scenario, script,
+    Bounds, Limits, Mutation, Rules, Scenario, check, format_steps, scenario, script, split,
 };
 use catena_proto::rng::Rng;
 use stateright::Model;
@@ -116,4 +118,36 @@ fn traces_of_the_model_are_clean_on_the_production_replica() {
             scenario.name, played.transcript
         );
     }
+}
+
+/// `CATENA_TEST_SLOW=1` adds the scenarios that take from seconds to minutes.
+#[test]
+fn the_rules_of_a_split_hold_in_every_scenario() {
+    let runs_all = std::env::var_os("CATENA_TEST_SLOW").is_some();
+    let scenarios = split::Scenario::ALL.iter();
+    for scenario in scenarios.filter(|scenario| runs_all || !scenario.is_slow) {
+        let report = split::check(scenario.bounds, None, Limits::default());
+        assert!(report.complete, "{}: {report}", scenario.name);
+    }
+}
+
+#[test]
+fn every_mutation_of_a_split_is_caught_and_every_property_catches_one() {
+    let mut violated = BTreeSet::new();
+    for &mutation in split::Mutation::ALL {
+        let name = mutation.name();
+        assert_eq!(Mutation::named(name), None, "both models have {name}");
+        let scenario = split::Scenario::named(mutation.scenario()).expect("a scenario");
+        let report = split::check(scenario.bounds, Some(mutation), Limits::default());
+        assert!(report.broken.is_some(), "{name} was not caught: {report}");
+        violated.extend(report.broken.map(|(property, _)| property));
+    }
+    let rules = split::Rules {
+        bounds: split::Scenario::ALL[0].bounds,
+        mutation: None,
+    };
+    assert_eq!(
+        violated,
+        rules.properties().iter().map(|p| p.name).collect()
+    );
 }

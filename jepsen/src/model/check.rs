@@ -1,13 +1,14 @@
 //! Runs the model checker and reports its result.
 
 use std::fmt;
+use std::hash::Hash;
 
 use stateright::{Checker, HasDiscoveries, Model};
 
 use super::bounds::{Bounds, Scenario};
 use super::mutation::Mutation;
 use super::rules::Rules;
-use super::step::{Step, format_steps};
+use super::step::{Step, format_any};
 
 /// The limits of a search. The default is unlimited, on one thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -22,7 +23,7 @@ pub struct Limits {
 
 /// The result of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
+pub struct Report<S = Step> {
     /// The number of distinct states that the search visited.
     pub states: usize,
     /// The number of generated states, including duplicates.
@@ -34,20 +35,28 @@ pub struct Report {
     pub complete: bool,
     /// The name of a violated property and the steps that lead to it; `None` if no violation was
     /// found.
-    pub broken: Option<(&'static str, Vec<Step>)>,
+    pub broken: Option<(&'static str, Vec<S>)>,
 }
 
 /// Searches breadth first until a property is violated, all states are visited, or a limit is
 /// reached.
 #[must_use]
 pub fn check(bounds: Bounds, mutation: Option<Mutation>, limits: Limits) -> Report {
-    let mut builder = Rules {
-        bounds: bounds.clamped(),
-        mutation,
-    }
-    .checker()
-    .threads(limits.threads.max(1))
-    .finish_when(HasDiscoveries::Any);
+    let bounds = bounds.clamped();
+    search(Rules { bounds, mutation }, limits)
+}
+
+/// Like [`check`], for any model.
+pub(super) fn search<M>(model: M, limits: Limits) -> Report<M::Action>
+where
+    M: Model + Send + Sync + 'static,
+    M::State: Hash + Send + Sync + Clone + PartialEq,
+    M::Action: Clone + PartialEq,
+{
+    let mut builder = model
+        .checker()
+        .threads(limits.threads.max(1))
+        .finish_when(HasDiscoveries::Any);
     if let Some(limit) = limits.states_max {
         builder = builder.target_state_count(limit);
     }
@@ -82,7 +91,16 @@ pub fn scenario(mutation: Mutation) -> Bounds {
     Scenario::named(mutation.scenario()).map_or(Bounds::THREE, |scenario| scenario.bounds)
 }
 
-impl fmt::Display for Report {
+impl<S: fmt::Display> Report<S> {
+    /// Formats the counterexample with one numbered line per step; empty if there is none.
+    #[must_use]
+    pub fn steps_text(&self) -> String {
+        let steps = self.broken.as_ref().map(|(_, steps)| format_any(steps));
+        steps.unwrap_or_default()
+    }
+}
+
+impl<S: fmt::Display> fmt::Display for Report<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let coverage = if self.complete {
             "complete"
@@ -96,7 +114,7 @@ impl fmt::Display for Report {
         )?;
         match &self.broken {
             None => write!(f, "every property holds"),
-            Some((name, steps)) => write!(f, "broken: {name}\n{}", format_steps(steps)),
+            Some((name, steps)) => write!(f, "broken: {name}\n{}", format_any(steps)),
         }
     }
 }

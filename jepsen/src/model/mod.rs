@@ -6,6 +6,8 @@
 //! protocol rule to show that the search detects it, and [`script`] converts a trace for the
 //! production replicas.
 //!
+//! [`split`] is a separate model of a shard split.
+//!
 //! Rule numbers such as C3 and R2 refer to `docs/internals/protocol.md`.
 //!
 //! # Granularity of the steps
@@ -37,6 +39,9 @@
 //! - A disk rollback across epochs ([`Bounds::rollbacks`]), which a sole member cannot detect.
 //! - The `creating` epoch (C4), and recovery by an operator (M3).
 
+#[macro_use]
+mod mutation_list;
+
 mod bounds;
 mod check;
 mod deletion;
@@ -47,6 +52,7 @@ mod properties;
 mod replay;
 mod replication;
 mod rules;
+pub mod split;
 mod state;
 mod step;
 

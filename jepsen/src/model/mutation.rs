@@ -1,38 +1,5 @@
 //! Mutations: protocol rules that are deliberately weakened, to show that the search detects it.
 
-macro_rules! mutations {
-    ($($(#[doc = $doc:literal])+ $name:ident = $kebab:literal in $scenario:literal;)+) => {
-        /// A deliberately weakened protocol rule, which the model checker must detect.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-        pub enum Mutation {
-            $($(#[doc = $doc])+ $name,)+
-        }
-
-        impl Mutation {
-            /// All mutations.
-            pub const ALL: &'static [Self] = &[$(Self::$name,)+];
-
-            /// Returns the name used on the command line.
-            #[must_use]
-            pub fn name(self) -> &'static str {
-                match self { $(Self::$name => $kebab,)+ }
-            }
-
-            /// Returns the name of a scenario that detects the mutation within seconds.
-            #[must_use]
-            pub fn scenario(self) -> &'static str {
-                match self { $(Self::$name => $scenario,)+ }
-            }
-
-            /// Returns a description of the weakened rule.
-            #[must_use]
-            pub fn rule(self) -> &'static str {
-                match self { $(Self::$name => concat!($($doc,)+).trim_ascii(),)+ }
-            }
-        }
-    };
-}
-
 mutations! {
     /// C1: an older config is accepted.
     OlderConfigAccepted = "older-config-accepted" in "removal";
@@ -101,15 +68,4 @@ mutations! {
     DeletedBeforeInSync = "deleted-before-in-sync" in "deletion";
     /// M5: data is deleted while the chain is short.
     DeletedWhileShort = "deleted-while-short" in "deletion";
-}
-
-impl Mutation {
-    /// Returns the mutation with this name.
-    #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
-        Self::ALL
-            .iter()
-            .copied()
-            .find(|mutation| mutation.name() == name)
-    }
 }

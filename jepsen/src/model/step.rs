@@ -235,6 +235,11 @@ impl fmt::Display for Step {
 /// Formats a trace with one numbered line per step.
 #[must_use]
 pub fn format_steps(steps: &[Step]) -> String {
+    format_any(steps)
+}
+
+/// Like [`format_steps`], for the steps of any model.
+pub(super) fn format_any(steps: &[impl fmt::Display]) -> String {
     steps
         .iter()
         .enumerate()

@@ -5,10 +5,11 @@
     reason = "reports the duration of each search"
 )]
 
+use std::fmt::Display;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use catena_jepsen::model::{Limits, Mutation, Report, Scenario, check, format_steps};
+use catena_jepsen::model::{self, Limits, Report, split};
 
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
@@ -18,16 +19,35 @@ use crate::cli::output::Output;
 pub(crate) struct ModelArgs {
     /// Comma-separated scenarios to check [default: all]
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = scenario)]
-    scenarios: Vec<Scenario>,
+    scenarios: Vec<&'static str>,
     /// Disable this protocol rule, and check the scenario that should detect it; `all` tries each
     /// rule
     #[arg(long, value_name = "NAME", conflicts_with = "scenarios")]
     mutation: Option<String>,
 }
 
-fn scenario(name: &str) -> Result<Scenario, String> {
-    let names = || Scenario::ALL.iter().map(|s| s.name).collect::<Vec<_>>();
-    Scenario::named(name).ok_or_else(|| format!("choose one of: {}", names().join(", ")))
+/// Returns the names of the scenarios of both models.
+fn scenario_names() -> Vec<&'static str> {
+    let of_chain = model::Scenario::ALL.iter().map(|s| s.name);
+    let of_split = split::Scenario::ALL.iter().map(|s| s.name);
+    of_chain.chain(of_split).collect()
+}
+
+/// Returns the name of each mutation of both models, and that of its scenario.
+fn mutation_names() -> Vec<(&'static str, &'static str)> {
+    let of_chain = model::Mutation::ALL
+        .iter()
+        .map(|m| (m.name(), m.scenario()));
+    let of_split = split::Mutation::ALL
+        .iter()
+        .map(|m| (m.name(), m.scenario()));
+    of_chain.chain(of_split).collect()
+}
+
+fn scenario(name: &str) -> Result<&'static str, String> {
+    let names = scenario_names();
+    let found = names.iter().copied().find(|known| *known == name);
+    found.ok_or_else(|| format!("choose one of: {}", names.join(", ")))
 }
 
 /// Runs the model checker. Exits with 0 only if all properties hold, or all mutations were
@@ -35,22 +55,19 @@ fn scenario(name: &str) -> Result<Scenario, String> {
 pub(crate) fn run(args: ModelArgs, output: &mut Output) -> Result<ExitCode, Failure> {
     let Some(requested) = args.mutation else {
         let all = match args.scenarios.is_empty() {
-            true => Scenario::ALL.to_vec(),
+            true => scenario_names(),
             false => args.scenarios,
         };
         let mut all_hold = true;
         for scenario in all {
-            all_hold &= search(scenario, None, output)?.complete;
+            all_hold &= search(scenario, None, output)?;
         }
         return Ok(status(all_hold));
     };
-    let mutations: Vec<Mutation> = Mutation::ALL
-        .iter()
-        .copied()
-        .filter(|m| requested == "all" || m.name() == requested)
-        .collect();
+    let mut mutations = mutation_names();
+    mutations.retain(|(name, _)| requested == "all" || *name == requested);
     if mutations.is_empty() {
-        let names: Vec<&str> = Mutation::ALL.iter().map(|m| m.name()).collect();
+        let names: Vec<&str> = mutation_names().into_iter().map(|(name, _)| name).collect();
         return Err(Failure::usage(
             format!("jepsen model --mutation {requested}"),
             "unknown mutation",
@@ -58,10 +75,8 @@ pub(crate) fn run(args: ModelArgs, output: &mut Output) -> Result<ExitCode, Fail
         ));
     }
     let mut all_detected = true;
-    for mutation in mutations {
-        if let Some(scenario) = Scenario::named(mutation.scenario()) {
-            all_detected &= search(scenario, Some(mutation), output)?.broken.is_some();
-        }
+    for (mutation, scenario) in mutations {
+        all_detected &= search(scenario, Some(mutation), output)?;
     }
     Ok(status(all_detected))
 }
@@ -73,23 +88,38 @@ fn status(passed: bool) -> ExitCode {
     }
 }
 
-/// Checks one scenario, and prints a summary line and any counterexample.
-fn search(
-    scenario: Scenario,
-    mutation: Option<Mutation>,
-    output: &mut Output,
-) -> Result<Report, Failure> {
-    let started = Instant::now();
-    let report = check(scenario.bounds, mutation, Limits::default());
-    let seconds = started.elapsed().as_secs_f64();
-    let (rule, steps) = match &report.broken {
-        Some((rule, steps)) => (Some(*rule), format_steps(steps)),
-        None => (None, String::new()),
+/// Checks one scenario of either model. Returns true if its properties hold, or if the mutation is
+/// detected.
+fn search(scenario: &str, mutation: Option<&str>, output: &mut Output) -> Result<bool, Failure> {
+    let (started, limits) = (Instant::now(), Limits::default());
+    if let Some(found) = split::Scenario::named(scenario) {
+        let weakened = mutation.and_then(split::Mutation::named);
+        let report = split::check(found.bounds, weakened, limits);
+        return print(scenario, mutation, &report, started, output);
+    }
+    let Some(found) = model::Scenario::named(scenario) else {
+        return Ok(false);
     };
+    let weakened = mutation.and_then(model::Mutation::named);
+    let report = model::check(found.bounds, weakened, limits);
+    print(scenario, mutation, &report, started, output)
+}
+
+/// Prints a summary line and any counterexample, and returns the result of [`search`].
+fn print(
+    scenario: &str,
+    mutation: Option<&str>,
+    report: &Report<impl Display>,
+    started: Instant,
+    output: &mut Output,
+) -> Result<bool, Failure> {
+    let seconds = started.elapsed().as_secs_f64();
+    let rule = report.broken.as_ref().map(|(rule, _)| *rule);
+    let steps = report.steps_text();
     if output.is_json() {
         output.json(&serde_json::json!({
-            "scenario": scenario.name,
-            "mutation": mutation.map(Mutation::name),
+            "scenario": scenario,
+            "mutation": mutation,
             "states": report.states,
             "depth": report.depth,
             "complete": report.complete,
@@ -98,15 +128,14 @@ fn search(
             "seconds": seconds,
         }))?;
     } else {
-        let mutation_label =
-            mutation.map_or(String::new(), |m| format!(" with mutation {}", m.name()));
+        let mutation_label = mutation.map_or(String::new(), |m| format!(" with mutation {m}"));
         let found = rule.map_or("every property holds".to_owned(), |rule| {
             format!("violated: {rule}")
         });
         output.line(
             format!(
-                "{}{mutation_label}: {} states, depth {}, {seconds:.1} s: {found}",
-                scenario.name, report.states, report.depth
+                "{scenario}{mutation_label}: {} states, depth {}, {seconds:.1} s: {found}",
+                report.states, report.depth
             )
             .as_bytes(),
         )?;
@@ -115,5 +144,5 @@ fn search(
         }
     }
     output.flush()?;
-    Ok(report)
+    Ok(mutation.map_or(report.complete, |_| rule.is_some()))
 }
