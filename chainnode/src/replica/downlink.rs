@@ -490,6 +490,7 @@ impl Replica {
             .map(|d| d.peer)
             .collect::<Vec<_>>()
         {
+            self.introduce_chain(peer, out);
             self.send_hello(now, peer, out);
         }
         self.spread_config(out);

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use catena_proto::config::ChainConfig;
-use catena_proto::ids::{Epoch, LogTime, Origin, Seq, SessionId};
+use catena_proto::ids::{Epoch, LogTime, NodeId, Origin, Seq, SessionId};
 use catena_proto::level::Level;
 use catena_proto::message::{Body, SessionState};
 use catena_proto::time::Mono;
@@ -188,6 +188,17 @@ impl Replica {
         };
         for member in chain.members.iter().filter(|m| m.node != self.id.node) {
             self.send(member.node, Body::Refuse(Box::new(chain.clone())), out);
+        }
+    }
+
+    /// Sends the config to a successor that has not responded in this epoch. If it missed the split
+    /// that created this shard, it has no replica that could ask for the config (C3).
+    pub(super) fn introduce_chain(&self, peer: NodeId, out: &mut Outputs) {
+        let may_be_child = |chain: &&ChainConfig| !chain.range.start.is_empty();
+        if let Some(chain) = self.chain.as_ref().filter(may_be_child)
+            && self.unconfirmed_peers.contains(&peer)
+        {
+            self.send(peer, Body::Refuse(Box::new(chain.clone())), out);
         }
     }
 

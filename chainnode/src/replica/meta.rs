@@ -31,6 +31,9 @@ pub struct Meta {
     /// The position at which this replica was forked, until its log durably starts there. Otherwise
     /// zero.
     pub inherited: Seq,
+    /// The start of the membership period in which the replica gave up keys without a fork (rule
+    /// P5). Otherwise zero.
+    pub ceded_for: Epoch,
 }
 
 /// A committed split record, which a start must replay with the data range that it ended.
@@ -48,7 +51,7 @@ pub struct PastFork {
 pub struct MetaError(&'static str);
 
 const FORMAT: u8 = 2;
-/// [`FORMAT`], followed by the state of a split. Written only during one, and so only at level 3.
+/// [`FORMAT`], followed by the state of a split. Written only after one began, so at level 3.
 const FORMAT_SPLITTING: u8 = 3;
 const EVIDENCE_BYTES_MAX: usize = 4096;
 
@@ -66,6 +69,7 @@ impl Meta {
             fenced: None,
             forks: Vec::new(),
             inherited: Seq::ZERO,
+            ceded_for: Epoch::ZERO,
         }
     }
 
@@ -76,7 +80,8 @@ impl Meta {
         let chain = &self.chain;
         let is_splitting = self.data_end != chain.range.end
             || !self.forks.is_empty()
-            || self.inherited > Seq::ZERO;
+            || self.inherited > Seq::ZERO
+            || self.ceded_for > Epoch::ZERO;
         out.put_u8(if is_splitting {
             FORMAT_SPLITTING
         } else {
@@ -112,6 +117,7 @@ impl Meta {
         if is_splitting {
             put_end(&mut out, self.data_end.as_ref());
             out.put_u64_le(self.inherited.get());
+            out.put_u64_le(self.ceded_for.get());
             out.put_u32_le(self.forks.len() as u32);
             for fork in &self.forks {
                 out.put_u64_le(fork.at.get());
@@ -171,8 +177,10 @@ impl Meta {
             None
         };
         let (mut data_end, mut inherited, mut forks) = (end.clone(), Seq::ZERO, Vec::new());
+        let mut ceded_for = Epoch::ZERO;
         if format == FORMAT_SPLITTING {
             (data_end, inherited) = (get_end(from)?, Seq::new(get_u64(from)?));
+            ceded_for = Epoch::new(get_u64(from)?);
             for _ in 0..from.try_get_u32_le().map_err(|_| TRUNCATED)? {
                 let (at, data_end) = (Seq::new(get_u64(from)?), get_end(from)?);
                 forks.push(PastFork { at, data_end });
@@ -198,6 +206,7 @@ impl Meta {
             descends,
             data_end,
             forks,
+            ceded_for,
             inherited,
         })
     }
@@ -273,6 +282,7 @@ mod tests {
             data_end: Some("b".into()),
             forks: Vec::new(),
             inherited: Seq::ZERO,
+            ceded_for: Epoch::ZERO,
         };
         let splitting = Meta {
             data_end: Some("c".into()),
@@ -281,6 +291,7 @@ mod tests {
                 data_end: None,
             }],
             inherited: Seq::new(4),
+            ceded_for: Epoch::new(2),
             ..meta.clone()
         };
         for (meta, format) in [(meta, FORMAT), (splitting, FORMAT_SPLITTING)] {

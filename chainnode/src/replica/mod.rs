@@ -22,7 +22,7 @@
 //! | `append_delta` | appends to long values, logged as deltas |
 //! | `read`, `scan_page`, `watch` | point reads, scans and watches |
 //! | `recover` | startup and log truncation (L5) |
-//! | `split`, `inherit` | the parent's and the child's part of a split (P) |
+//! | `split`, `inherit`, `host` | the parent's, the child's and the node's part of a split (P) |
 //! | `deletion` | deleting a removed replica (M5) |
 //! | `status`, `invariants`, `mutant` | status reports, assertions and deliberate bugs |
 
@@ -38,6 +38,7 @@ mod epochs;
 mod eviction;
 mod expiry;
 mod head;
+mod host;
 mod inherit;
 mod invariants;
 mod io;
@@ -100,6 +101,7 @@ pub(crate) use self::expiry::Schedule as ExpirySchedule;
 pub use self::expiry::{
     ExpiryPosition, ExpiryRequest, ExpiryResponse, ExpirySearch, ExpirySearchResult,
 };
+pub(crate) use self::host::Host;
 pub use self::inherit::Fork;
 pub use self::io::{
     Apply, ChunkRead, Event, Identity, Input, LogRead, MemoryBudget, MetaNo, Outputs, Persist,

@@ -259,7 +259,16 @@ impl Replica {
             self.fork(fork.data_end, logged, out);
         }
         let has_log = self.log.last() > Seq::ZERO;
+        let (period, applied) = (
+            self.newest_period(),
+            self.state.applied.max(self.log.start()),
+        );
         self.change_meta(out, |meta| {
+            // A record that the log has lost leaves the child without its data.
+            let is_lost = |fork: &PastFork| fork.at > applied && !kept.contains(fork);
+            if meta.forks.iter().any(is_lost) {
+                meta.ceded_for = period;
+            }
             meta.forks = kept;
             if has_log {
                 meta.inherited = Seq::ZERO;
@@ -350,7 +359,10 @@ impl Replica {
         if !is_before(start, end.as_ref()) {
             return;
         }
-        self.change_meta(out, |meta| meta.data_end = Some(start.clone()));
+        let period = self.newest_period();
+        self.change_meta(out, |meta| {
+            (meta.data_end, meta.ceded_for) = (Some(start.clone()), period);
+        });
         self.splits.released.push(Released {
             end,
             at: self.applying,
@@ -360,6 +372,20 @@ impl Replica {
         // An unfinished state transfer starts again, which wipes the rows that were given up.
         self.transfer_needed |= self.state.scan.is_some();
         out.events.push(Event::Ceded);
+    }
+
+    /// Returns the start of the membership period in the newest config; zero for a non-member.
+    fn newest_period(&self) -> Epoch {
+        let chain = self.newest_config();
+        let member = chain.and_then(|chain| chain.member(self.id.node, self.id.disk));
+        member.map_or(Epoch::ZERO, |member| member.joined_epoch)
+    }
+
+    /// P5: returns true if this member has ceded keys. It goes on serving the rest, but must not
+    /// count as synced at the masters: they could remove every member that can still fork.
+    pub(super) fn has_ceded_as_member(&self) -> bool {
+        let both = self.meta.as_ref().zip(self.membership());
+        both.is_some_and(|(meta, member)| meta.ceded_for == member.joined_epoch)
     }
 
     /// P5: gives up the keys beyond the config's range.

@@ -2,7 +2,7 @@
 
 use catena_proto::config::{ChainConfig, Role};
 use catena_proto::ids::{Epoch, NodeId, Seq};
-use catena_proto::report::{ReplicaReport, ReplicaRole, STATE_INCOMPLETE};
+use catena_proto::report::{RANGE_CEDED, ReplicaReport, ReplicaRole, STATE_INCOMPLETE};
 use catena_proto::time::Mono;
 
 use super::{CatchUpBytes, CatchUpProgress, Replica};
@@ -101,7 +101,7 @@ impl Replica {
     #[must_use]
     pub fn report(&self, now: Mono) -> Option<ReplicaReport> {
         let chain = self.chain().filter(|_| !self.is_deleted())?;
-        let status = self.status(now);
+        let (status, has_ceded) = (self.status(now), self.has_ceded_as_member());
         Some(ReplicaReport {
             shard: self.id.shard,
             epoch: chain.epoch,
@@ -109,8 +109,8 @@ impl Replica {
                 .member(self.id.node, self.id.disk)
                 .map_or(Epoch::ZERO, |m| m.joined_epoch),
             standing: status.standing,
-            synced: status.synced,
-            in_sync: status.in_sync,
+            synced: status.synced && !has_ceded,
+            in_sync: status.in_sync && !has_ceded,
             last: status.last,
             durable: status.durable,
             commit: status.commit,
@@ -119,6 +119,7 @@ impl Replica {
             serving_reads: status.serving_reads,
             copying: self.up.is_none() || status.catching_up.is_some(),
             why: match self.has_complete_state() {
+                true if has_ceded => RANGE_CEDED.to_owned(),
                 true => status.why,
                 false => STATE_INCOMPLETE.to_owned(),
             },

@@ -30,7 +30,7 @@ use self::expiry::ExpiryContext;
 use crate::control::restore_fence::RestoreFence;
 use crate::repair::TransferSlots;
 use crate::replica::{
-    Apply, Event, Handover, Input, MemoryBudget, Outputs, Recovered, Replica, Reply, Timer,
+    Apply, Event, Handover, Host, Input, MemoryBudget, Outputs, Recovered, Replica, Reply, Timer,
 };
 use crate::runtime::base::clock::{self, ReusableTimer};
 use crate::runtime::base::identity::NodeIdentity;

@@ -117,6 +117,7 @@ mod tests {
             data_end: None,
             forks: Vec::new(),
             inherited: catena_proto::ids::Seq::ZERO,
+            ceded_for: Epoch::ZERO,
         }
     }
 
