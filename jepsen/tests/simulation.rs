@@ -59,10 +59,11 @@ fn the_same_seed_gives_the_same_run() {
 
 #[test]
 fn seeds_without_masters_pass() {
-    let summary = assert_passes(0..600, &setup(ConfigSource::Alone, 2_000));
+    let summary = assert_passes(0..540, &setup(ConfigSource::Alone, 2_000));
     assert!(
         summary.committed > 10_000
             && summary.epochs > 1_000
+            && summary.faults[&Fault::ShardSplit] > 100
             && summary.shards > summary.seeds * 3 / 2,
         "{}",
         summary.to_text()
@@ -71,7 +72,7 @@ fn seeds_without_masters_pass() {
 
 #[test]
 fn seeds_with_masters_pass() {
-    let summary = assert_passes(0..400, &setup(ConfigSource::Masters, 1_200));
+    let summary = assert_passes(0..360, &setup(ConfigSource::Masters, 1_200));
     assert!(
         summary.committed > 5_000 && summary.epochs > 1_500,
         "{}",

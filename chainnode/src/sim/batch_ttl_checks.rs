@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use catena_proto::batch::{Batch, ChangeOp};
+use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::op::{Found, Outcome};
 use catena_proto::record::{Effect, NewValue, Record};
@@ -15,13 +16,14 @@ const FOUND_KEYS_MAX: usize = 2;
 
 impl State {
     /// Searches the model's expiry index.
-    pub(super) fn due(&self, read: &ExpiryRequest) -> ExpiryResponse {
+    pub(super) fn due(&self, range: &KeyRange, read: &ExpiryRequest) -> ExpiryResponse {
         let search = read.search();
         let position = |(key, expires): (&Bytes, &LogTime)| ExpiryPosition {
             expires: *expires,
             key: key.clone(),
         };
         let mut index: Vec<ExpiryPosition> = self.lives.iter().map(position).collect();
+        index.retain(|at| range.contains(&at.key));
         index.sort();
         let next = index
             .iter()

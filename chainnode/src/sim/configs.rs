@@ -48,9 +48,15 @@ impl World {
             recovered: old.as_ref().map_or(Epoch::ZERO, |c| c.recovered),
             members,
         };
+        self.record_config(chain);
+        self.offer(to);
+    }
+
+    /// Makes `chain` the newest config of the selected shard.
+    pub(super) fn record_config(&mut self, chain: ChainConfig) {
+        self.range = Some(chain.range.clone());
         self.configs.push(chain.clone());
         self.chain = Some(chain);
-        self.offer(to);
     }
 
     /// M3: recovers the chain from this member's data, as an operator would, and offers the config
@@ -68,8 +74,7 @@ impl World {
             }],
             ..old
         };
-        self.configs.push(chain.clone());
-        self.chain = Some(chain);
+        self.record_config(chain);
         let all: Vec<u64> = self.nodes.keys().copied().collect();
         self.offer(&all);
         Some(())
@@ -90,6 +95,10 @@ impl World {
                 Some("M1: a change removes members, or appends one tail")
             } else if removes && !members.iter().any(synced) {
                 Some("M2: a removal leaves a member that is in sync")
+            } else if removes && !self.keeps_a_forker(members) {
+                Some("P1: a removal leaves a member that can fork")
+            } else if members.len() > kept && self.is_splitting() {
+                Some("P1: no member is appended during a split")
             } else if self.starts_with_restored_disk(members) {
                 Some("L2: a restored disk stays downstream of a complete one")
             } else if members.len() > kept && !old.members.iter().all(synced) {
@@ -139,7 +148,7 @@ impl World {
             others.filter(|m| self.has_all_committed(m)).count()
         });
         let member = chain.is_some_and(|c| c.position(NodeId::new(n)).is_some());
-        if member && others == 0 {
+        if member && others == 0 && !self.can_fork_without(n) {
             self.invalid_step = self.invalid_step.or(Some("M3: the last copy is lost"));
         }
     }
@@ -173,8 +182,16 @@ impl World {
             return;
         };
         for n in to {
-            self.step(*n, Input::Config(chain.clone()));
+            self.offer_config(*n, chain.clone());
         }
+    }
+
+    /// Makes a node follow the selected shard as a learner.
+    pub fn learn(&mut self, n: u64) {
+        self.offer_splits(n);
+        self.step(n, Input::Learn(true));
+        // The new replica of a shard that was split off needs a config before any message.
+        self.offer_splits(n);
     }
 
     /// Offers a config of any epoch, as an outdated or faulty source would.
@@ -183,6 +200,9 @@ impl World {
             accept_chain(None, &chain).is_ok(),
             "scripts offer only well-formed configs"
         );
+        self.offer_splits(n);
         self.step(n, Input::Config(chain));
+        // The config may have started a replica that a later split has narrowed.
+        self.offer_splits(n);
     }
 }

@@ -37,6 +37,7 @@ impl World {
         };
         let (n, epoch) = (n.parse().ok()?, Epoch::new(epoch.parse().ok()?));
         let forbidden = match self.config_at(epoch) {
+            Some(_) if self.is_splitting() => Some("a split is pending".to_owned()),
             Some(chain) => self.oracle.forbids_deletion(NodeId::new(n), chain),
             None => Some(format!("there is no epoch {epoch}")),
         };

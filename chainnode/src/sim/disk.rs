@@ -3,16 +3,18 @@
 //! The log itself is the production one ([`super::log_device`]). This module tracks what it must
 //! contain, and checks every restart against that. The state is a model of the engine.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
-use catena_proto::ids::{DiskId, Epoch, Seq};
-use catena_proto::message::StateRow;
-use catena_proto::record::Record;
+use bytes::Bytes;
+use catena_proto::config::KeyRange;
+use catena_proto::ids::{DiskId, Epoch, Seq, SessionId};
+use catena_proto::message::{SessionState, StateRow};
+use catena_proto::record::{Group, Record};
 
 use super::expected_log::ExpectedLog;
 use super::oracle::Durable;
 use super::state::State;
-use crate::replica::{Apply, Input, Persist, Recovered};
+use crate::replica::{Input, Persist, Recovered, StateProgress};
 
 /// One replica's data on a simulated disk.
 #[derive(Clone, Debug, Default)]
@@ -21,7 +23,7 @@ pub struct Disk {
     pub(super) expected_log: ExpectedLog,
     /// The writes requested since the last sync, in order.
     unsynced: VecDeque<Persist>,
-    /// The engine's current state.
+    /// The engine's current state. While the shard is selected, it has the rows of the whole node.
     pub state: State,
     /// The engine's state as of its last flush, which survives a crash.
     flushed: State,
@@ -30,7 +32,10 @@ pub struct Disk {
     /// True if the state was wiped after the last flush, so the flushed state must not be reported
     /// as durable.
     wiped: bool,
-    queue: VecDeque<Apply>,
+    /// True if the engine has applied batches since it last notified the replica.
+    has_applied: bool,
+    /// The numbers of the chunks among those batches.
+    chunks: Vec<u64>,
     /// True if all applied records are flushed and the replica has been notified.
     is_idle: bool,
     /// True if the disk was restored from a backup and has not been in sync since.
@@ -41,11 +46,15 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Queues a step's writes to the log and the engine.
-    pub(super) fn take(&mut self, persist: &[Persist], apply: Vec<Apply>) {
+    /// Queues a step's writes to the log.
+    pub(super) fn take(&mut self, persist: &[Persist]) {
         self.unsynced.extend(persist.iter().cloned());
-        self.is_idle &= apply.is_empty();
-        self.queue.extend(apply);
+    }
+
+    /// Exchanges the rows with those of `other`. A node's replicas share one set of them.
+    pub(super) const fn swap_rows(&mut self, other: &mut Self) {
+        self.state.swap_rows(&mut other.state);
+        self.flushed.swap_rows(&mut other.flushed);
     }
 
     /// Marks the first `writes` pending writes durable.
@@ -63,58 +72,79 @@ impl Disk {
         self.unsynced.clear();
     }
 
-    /// Applies all queued engine writes. With `flush`, they also survive a crash.
-    pub(super) fn apply(&mut self, flush: bool) -> Vec<Input> {
+    /// Applies records, without their effects on keys from `data_end` on.
+    pub(super) fn apply_groups(
+        &mut self,
+        groups: &[Group],
+        merge_until: Seq,
+        data_end: Option<&Bytes>,
+    ) {
+        for group in groups {
+            for (seq, mut record) in group.decode().unwrap_or_default() {
+                record
+                    .effects
+                    .retain(|it| data_end.is_none_or(|end| it.key < *end));
+                self.state.record(seq, record, merge_until);
+            }
+            self.state.progress.applied = group.last;
+            self.state.progress.applied_origin = Some(group.origin);
+        }
+        (self.has_applied, self.is_idle) = (true, false);
+    }
+
+    /// Takes over the parent's sessions and progress at a split record (P4).
+    pub(super) fn inherit(
+        &mut self,
+        sessions: BTreeMap<SessionId, SessionState>,
+        progress: StateProgress,
+    ) {
+        (self.state.sessions, self.state.progress) = (sessions, progress);
+        (self.has_applied, self.is_idle) = (true, false);
+    }
+
+    /// Removes the replica's sessions and progress, and the rows in `range`.
+    pub(super) fn wipe(&mut self, range: &KeyRange) {
+        self.state.rows.retain(|key, _| !range.contains(key));
+        self.state.lives.retain(|key, _| !range.contains(key));
+        self.state.sessions.clear();
+        self.state.progress = StateProgress::default();
+        (self.wiped, self.is_idle) = (true, false);
+    }
+
+    /// Writes a chunk of a state transfer.
+    pub(super) fn apply_chunk(
+        &mut self,
+        rows: Vec<StateRow>,
+        sessions: Option<Vec<SessionState>>,
+        progress: StateProgress,
+        chunk_no: u64,
+    ) {
+        for row in rows {
+            self.state
+                .set(row.key, Some(row.value), row.version, row.expires);
+        }
+        if let Some(sessions) = sessions {
+            self.state.sessions = sessions.into_iter().map(|s| (s.session, s)).collect();
+        }
+        self.state.progress = progress;
+        self.chunks.push(chunk_no);
+        (self.has_applied, self.is_idle) = (true, false);
+    }
+
+    /// Returns true if the engine has any state of the replica.
+    pub(super) fn has_state(&self) -> bool {
+        self.state.progress != StateProgress::default()
+    }
+
+    /// Returns the inputs that report the applied batches. With `flush`, they survive a crash.
+    pub(super) fn finish_batches(&mut self, flush: bool) -> Vec<Input> {
         if self.is_idle {
             return Vec::new();
         }
-        let mut inputs = Vec::new();
-        let mut applied = None;
-        for apply in std::mem::take(&mut self.queue) {
-            match apply {
-                Apply::Groups {
-                    groups,
-                    merge_until,
-                    ..
-                } => {
-                    for group in groups {
-                        for (seq, record) in group.decode().unwrap_or_default() {
-                            self.state.record(seq, record, merge_until);
-                        }
-                        self.state.progress.applied = group.last;
-                        self.state.progress.applied_origin = Some(group.origin);
-                    }
-                    applied = Some(self.state.progress.applied);
-                }
-                Apply::Split { .. } => unreachable!("no script splits a shard"),
-                Apply::Wipe => {
-                    self.state = State::default();
-                    self.wiped = true;
-                }
-                Apply::Page {
-                    rows,
-                    sessions,
-                    progress,
-                    page_no,
-                } => {
-                    for StateRow {
-                        key,
-                        value,
-                        version,
-                        expires,
-                    } in rows
-                    {
-                        self.state.set(key, Some(value), version, expires);
-                    }
-                    if let Some(sessions) = sessions {
-                        self.state.sessions =
-                            sessions.into_iter().map(|s| (s.session, s)).collect();
-                    }
-                    self.state.progress = *progress;
-                    inputs.push(Input::PageApplied { page_no });
-                }
-            }
-        }
+        let chunks = self.chunks.drain(..);
+        let mut inputs: Vec<_> = chunks
+            .map(|page_no| Input::PageApplied { page_no })
+            .collect();
         if flush {
             self.flushed = self.state.clone();
             self.is_idle = true;
@@ -127,7 +157,7 @@ impl Disk {
         } else {
             Seq::ZERO
         };
-        if applied.is_some() || !inputs.is_empty() || flushed != self.reported_flushed {
+        if std::mem::take(&mut self.has_applied) || flushed != self.reported_flushed {
             self.reported_flushed = flushed;
             inputs.push(Input::Applied {
                 applied: self.state.progress.applied,
@@ -143,14 +173,22 @@ impl Disk {
     }
 
     /// Rolls log and state back to a position.
-    pub(super) fn rollback(&mut self, to: Seq) {
+    pub(super) fn rollback(&mut self, to: Seq, range: &KeyRange) {
         let cut = self.expected_log.end_at(to);
         self.expected_log.write(&cut);
         self.is_idle = false;
-        self.state.rows.retain(|_, (_, version)| *version <= to);
+        self.state
+            .rows
+            .retain(|key, (_, version)| *version <= to || !range.contains(key));
         self.state.progress.applied = self.expected_log.end();
         self.state.progress.applied_origin = self.expected_log.last_origin();
         self.flushed = self.state.clone();
+    }
+
+    /// Loses the engine's state, but not the log.
+    pub(super) fn lose_state(&mut self) {
+        self.flushed = State::default();
+        self.crash();
     }
 
     /// Returns a copy of the durable contents.
@@ -163,7 +201,6 @@ impl Disk {
 
     /// Drops the engine's unflushed state, as a crash does.
     pub(super) fn crash(&mut self) {
-        self.queue.clear();
         self.wiped = false;
         self.is_idle = false;
         self.state = self.flushed.clone();

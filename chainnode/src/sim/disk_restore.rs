@@ -12,6 +12,7 @@ use catena_proto::ids::{DiskId, NodeId, Seq, ShardId};
 
 use super::disk::Disk;
 use super::log_device::LogDevice;
+use super::shards::FIRST;
 use super::world::World;
 
 /// A point-in-time copy of a node's disk.
@@ -130,9 +131,14 @@ impl World {
             if !world.may_swap(a, b) {
                 world.invalid_step = world.invalid_step.or(Some("M3: the last copy is lost"));
             }
-            let disk = std::mem::take(&mut world.node(a).disk);
-            let disk = std::mem::replace(&mut world.node(b).disk, disk);
-            world.node(a).disk = disk;
+            let mut of_a = std::mem::take(&mut world.node(a).disk);
+            let of_b = &mut world.node(b).disk;
+            std::mem::swap(&mut of_a, of_b);
+            // All shards share the rows, so those are swapped only once.
+            if world.shard() != FIRST {
+                of_a.swap_rows(&mut world.node(b).disk);
+            }
+            world.node(a).disk = of_a;
             for n in [a, b] {
                 world.lost.insert(n, world.now);
                 world.oracle.on_new_disk(NodeId::new(n));

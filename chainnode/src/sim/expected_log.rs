@@ -26,6 +26,10 @@ impl ExpectedLog {
         }
     }
 
+    pub(super) fn groups(&self) -> &[Group] {
+        &self.groups
+    }
+
     pub(super) fn end(&self) -> Seq {
         self.groups.last().map_or(self.start, |g| g.last)
     }

@@ -28,8 +28,7 @@ impl World {
             let rule = "C2: an epoch is issued once";
             self.oracle.report_violation(rule, what);
         }
-        self.configs.push(chain.clone());
-        self.chain = Some(chain);
+        self.record_config(chain);
     }
 
     /// Continues from the config that restored masters adopted, ignoring later decisions.

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use catena_proto::access::SessionOwner;
+use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, NodeId, Seq, SessionId};
 use catena_proto::op::{Outcome, RequestId};
 use catena_proto::record::{Group, NewValue, Record};
@@ -65,6 +66,10 @@ pub struct Oracle {
     pub(super) in_sync: BTreeSet<(Epoch, NodeId)>,
     /// The owner of each session whose opening was acknowledged, for checking rule E2.
     pub(super) owners: BTreeMap<SessionId, SessionOwner>,
+    /// The committed split records, each with the first config of its child.
+    pub(super) splits: Vec<(Seq, ChainConfig)>,
+    /// The position up to which the history is that of the shard's parent.
+    inherited: Seq,
     violations: Vec<Violation>,
     seen: BTreeSet<&'static str>,
 }
@@ -107,6 +112,11 @@ impl Oracle {
 
     /// Checks records that a node applies, and therefore considers committed.
     pub fn on_apply(&mut self, node: NodeId, epoch: Epoch, groups: &[Group]) {
+        for group in groups {
+            if let Some(child) = group.split() {
+                self.on_split(group.last, child);
+            }
+        }
         for (seq, record) in groups.iter().filter_map(|g| g.decode().ok()).flatten() {
             match self.committed.get(&seq) {
                 Some(known) if known.record == record => continue,
@@ -129,11 +139,38 @@ impl Oracle {
                 let what = format!("request {id:?} was executed at seq {before} and at seq {seq}");
                 self.add_violation("exactly once", what);
             }
+            self.check_halves(seq, &record);
             self.on_expirations(seq, &record);
             self.note_values(seq, &record);
             let by = node;
             self.committed.insert(seq, Committed { record, by, epoch });
         }
+    }
+
+    /// Returns the history of the keys in `range` up to the split record at `at`.
+    pub(super) fn history_of(&self, range: &KeyRange, at: Seq) -> Self {
+        let mut history = self.clone();
+        history.committed.retain(|seq, committed| {
+            committed
+                .record
+                .effects
+                .retain(|effect| range.contains(&effect.key));
+            *seq <= at
+        });
+        history
+            .values
+            .retain(|(key, seq), _| range.contains(key) && *seq <= at);
+        history.executed.retain(|_, seq| *seq <= at);
+        history.acknowledged_at.retain(|seq, _| *seq <= at);
+        history.inherited = at;
+        history
+    }
+
+    /// Continues from the result of the parent's [`Oracle::history_of`].
+    pub(super) fn inherit(&mut self, history: Self) {
+        (self.committed, self.values) = (history.committed, history.values);
+        (self.executed, self.owners) = (history.executed, history.owners);
+        (self.acknowledged_at, self.inherited) = (history.acknowledged_at, history.inherited);
     }
 
     /// Records the values that a record writes, resolving append deltas.
@@ -203,7 +240,8 @@ impl Oracle {
         for (node, durable) in durable_on(version) {
             let lacks = match durable {
                 Durable::Trimmed => false,
-                Durable::Nothing => true,
+                // An inherited record is in the parent's log.
+                Durable::Nothing => version > self.inherited,
                 Durable::Record(found) => self
                     .committed
                     .get(&version)
@@ -292,6 +330,8 @@ impl Oracle {
         last: Seq,
         holds: impl Fn(Seq, &Record) -> bool,
     ) {
+        // Until a fork's log writes are durable, the inherited records are in the parent's log.
+        let last = last.max(self.inherited);
         // A member that is still in an older epoch may lack what newer epochs committed.
         for (seq, Committed { record, by, .. }) in
             self.committed.iter().filter(|(_, c)| c.epoch <= epoch)
@@ -306,10 +346,7 @@ impl Oracle {
 
     /// Checks that a learner's log, which ends at `last`, holds only committed records.
     pub fn on_learner(&mut self, node: NodeId, last: Seq) {
-        let committed = self
-            .committed
-            .last_key_value()
-            .map_or(Seq::ZERO, |(seq, _)| *seq);
+        let committed = self.commit();
         if last > committed {
             let what =
                 format!("learner {node} holds seq {last}, but the commit point is {committed}");

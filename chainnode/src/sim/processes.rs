@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use catena_proto::ids::{DiskId, Incarnation, NodeId, Seq, ShardId};
+use catena_proto::ids::{DiskId, NodeId, Seq, ShardId};
 use catena_wal::Fault;
 
 use super::disk::Disk;
+use super::host::NodeHost;
 use super::log_device::{Corruption, LogDevice, SyncResult};
-use super::world::{SETTINGS, World};
+use super::world::World;
 use crate::node_log::LogContents;
-use crate::replica::{Identity, Input, Outputs, Replica, StateProgress};
+use crate::replica::{Host, Input, Recovered, StateProgress};
 
 impl World {
     /// Starts a node's process from its disk. `damage` makes it treat its replicas as corrupt.
@@ -18,29 +19,35 @@ impl World {
             self.each(|world| world.check_disk_loss(n));
         }
         if let Some(found) = self.open_log(n) {
-            self.node(n).incarnation += 1;
-            self.each(|world| world.start_replica(n, &found, damage.clone()));
+            let node = self.node(n);
+            (node.is_up, node.is_full) = (true, false);
+            node.incarnation += 1;
+            let mut recovered = BTreeMap::new();
+            self.each(|world| {
+                let read = world.read_replica(n, &found, damage.clone());
+                recovered.extend(read.map(|read| (world.shard(), read)));
+            });
+            NodeHost(self, n).start_recovered(recovered);
         }
     }
 
-    fn start_replica(&mut self, n: u64, found: &LogContents, damage: Option<String>) {
-        let (mutant, now, shard) = (self.mutant, self.clock(n), self.shard());
+    /// Returns what the disk holds of the selected shard, or `None` if no replica starts.
+    fn read_replica(
+        &mut self,
+        n: u64,
+        found: &LogContents,
+        damage: Option<String>,
+    ) -> Option<Recovered> {
+        let shard = self.shard();
         let node = self.node(n);
-        let id = Identity {
-            node: NodeId::new(n),
-            disk: node.disk_id,
-            incarnation: Incarnation::new(node.incarnation),
-            shard,
-        };
-        let Some(log) = node.device.log() else {
-            return;
-        };
+        let log = node.device.log()?;
         let full_log = log.recovered(found, shard, None, StateProgress::default(), Vec::new());
         let checked = node.disk.started(full_log);
         let state = &node.disk.state;
         let sessions = state.sessions.values().cloned().collect();
         let kept = node.device.epoch_copy(shard);
         let mut recovered = log.recovered(found, shard, kept, state.progress.clone(), sessions);
+        let is_held = recovered.meta.is_some() || recovered.has_history();
         recovered.damage = damage.or(recovered.damage);
         if let Some(meta) = &recovered.meta {
             node.device.save_epoch_copy(shard, meta);
@@ -50,12 +57,8 @@ impl World {
             self.oracle
                 .report_violation("L5: a restart recovers all synced writes", what);
         }
-        let mut out = Outputs::default();
-        let mut replica =
-            Replica::recover_with_mutant(id, SETTINGS, recovered, mutant, now, &mut out);
-        replica.limit_sessions(self.session_limits);
-        self.node(n).replica = Some(replica);
-        self.handle_outputs(n, out);
+        let is_original = !self.is_split_off(shard) && !self.lost_shards.contains(&shard);
+        (is_held || is_original).then_some(recovered)
     }
 
     /// Opens the log. A node that has lost its log gets a new disk id (C4).
@@ -126,6 +129,8 @@ impl World {
             node.disk.crash();
         });
         let node = self.node(n);
+        node.is_up = false;
+        node.batches.clear();
         node.held.clear();
         node.paused = None;
         node.device.close();
@@ -256,11 +261,11 @@ impl World {
     /// Rolls a disk back to a position. Only its peers can detect that.
     pub(super) fn roll_back(&mut self, n: u64, to: Seq) {
         self.forks_expected = true;
-        let shard = self.shard();
+        let (shard, range) = (self.shard(), self.range());
         let node = self.node(n);
         let cut = node.disk.expected_log.end_at(to);
         if node.device.write(node.disk_id, vec![(shard, cut)]) {
-            node.disk.rollback(to);
+            node.disk.rollback(to, &range);
         }
     }
 
@@ -298,7 +303,9 @@ impl World {
 
     /// Makes the disk too full for another file, or frees it again.
     pub(super) fn fill(&mut self, n: u64, full: bool) {
-        self.node(n).device.fill(full);
+        let node = self.node(n);
+        node.is_full = full;
+        node.device.fill(full);
         self.each(|world| world.step(n, Input::ReadOnly(full)));
     }
 }

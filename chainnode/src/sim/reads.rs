@@ -54,8 +54,8 @@ pub struct StaleReadResponse {
 impl World {
     fn reader(&self, n: u64) -> Result<(&Replica, Mono), String> {
         let node = self.nodes.get(&n).filter(|node| node.paused.is_none());
-        let replica = node.and_then(|node| node.replica.as_ref());
-        let replica = replica.ok_or("the node is down")?;
+        let node = node.filter(|node| node.is_up).ok_or("the node is down")?;
+        let replica = node.replica.as_ref().ok_or("the node has no replica")?;
         Ok((replica, self.clock(n)))
     }
 
@@ -68,7 +68,7 @@ impl World {
         let view = replica.read_view();
         view.admit(now)
             .map_err(|refusal| format!("refused: {refusal}"))?;
-        let key = Bytes::copy_from_slice(key);
+        let key = key_in_range(replica, key)?;
         let row = match replica.key_state(&key) {
             KeyState::WaitFor(seq) => return Err(format!("waits until {seq} is committed")),
             state => self.row(n, &key, state)?,
@@ -115,7 +115,10 @@ impl World {
         let view = replica.read_view();
         view.admit(now)
             .map_err(|refusal| format!("refused: {refusal}"))?;
-        let range = intersect(range, self.range());
+        let own = replica
+            .chain()
+            .map_or_else(|| self.range(), |it| it.range.clone());
+        let range = intersect(range, own);
         if let Some(seq) = replica.range_wait(&range) {
             return Err(format!("waits until {seq} is committed"));
         }
@@ -218,13 +221,24 @@ impl World {
         let view = replica.read_view();
         view.admit_stale()
             .map_err(|refusal| format!("refused: {refusal}"))?;
-        let key = Bytes::copy_from_slice(key);
+        let key = key_in_range(replica, key)?;
         let state = replica.committed_state(&key);
         let (seq, lag) = (view.commit, view.lag(now));
         let row = self.row(n, &key, state)?;
         let response = StaleReadResponse { row, seq, lag };
         self.oracle.on_stale(NodeId::new(n), &key, &response);
         Ok(response)
+    }
+}
+
+/// P2: returns `key`, unless it is outside the range of the replica's config.
+fn key_in_range(replica: &Replica, key: &[u8]) -> Result<Bytes, String> {
+    match replica
+        .chain()
+        .is_none_or(|chain| chain.range.contains(key))
+    {
+        true => Ok(Bytes::copy_from_slice(key)),
+        false => Err("refused: the key is in another shard".to_owned()),
     }
 }
 

@@ -23,10 +23,12 @@
 //! | `break 1->2` | breaks a stream and drops its messages |
 //! | `persist 1`, `hold 1`, `release 1` | syncs the log; syncs without the completion; delivers it |
 //! | `apply 1 [lazy]` | runs the engine, with a flush unless `lazy` |
+//! | `apply 1 first BATCHES` | applies and flushes only the oldest batches |
 //! | `crash 1 [keep [WRITES]]` | cuts the power, and optionally keeps unsynced writes |
 //! | `crash 1 torn SEED` | cuts the power during a write; SEED selects the surviving sectors |
 //! | `kill 1`, `restart 1 [damaged]` | kills the process; starts it, optionally with a corrupt log |
 //! | `empty 1`, `rollback 1 SEQ`, `trim 1 SEQ` | replaces the disk; rolls it back; trims the log |
+//! | `stateless 1` | deletes a stopped node's engine, and keeps its log |
 //! | `backup 1`, `restore 1`, `swap 1-2` | copies the disk; restores that copy; swaps two disks |
 //! | `fail 1 sync\|write\|read` | fails the next such call; the process exits, except on a read |
 //! | `hang 1` | hangs the disk until `release 1` |
@@ -44,6 +46,7 @@
 //! | `watch 2 SEQ` | prints the changes that a watch gets after SEQ |
 //! | `status` | prints a status table |
 //! | `shards d,k` | as the first command, splits the key space into shards 1, 2 and 3 |
+//! | `split k [to 1,3\|nobody]` | splits a shard at a key (P1); the child gets the next shard number |
 //! | `s2 config 1,2` | runs a command on another shard; requests and reads are routed by key |
 //!
 //! A batch also takes `if a VERSION|absent|present`, `live a v MS` (a put with a TTL), `ttl a MS`,
@@ -167,13 +170,15 @@ pub fn address<'a>(world: &World, command: &'a str) -> Option<(ShardId, Vec<&'a 
     let shard = match words[..] {
         [
             "at",
-            _,
+            n,
             "put" | "del" | "incr" | "append" | "cas" | "load",
             key,
             ..,
         ]
-        | ["at", _, "batch", _, key, ..]
-        | ["admit" | "read" | "stale", _, key, ..] => world.shard_of(key.as_bytes()),
+        | ["at", n, "batch", _, key, ..]
+        | ["admit" | "read" | "stale", n, key, ..] => {
+            world.shard_at(number(n).unwrap_or(0), key.as_bytes())
+        }
         ["answer", n] => {
             let reading = world.shards_with_pending_read(number(n).unwrap_or(0));
             reading.first().copied().unwrap_or(FIRST)
@@ -278,6 +283,9 @@ fn processes(world: &mut World, words: &[&str]) -> Option<()> {
         ["apply", n, "lazy"] => {
             world.apply(number(n)?, false);
         }
+        ["apply", n, "first", batches] => {
+            world.apply_some(number(n)?, batches.parse().ok()?, true);
+        }
         ["rollback", n, to] => world.roll_back(number(n)?, Seq::new(number(to)?)),
         ["trim", n, to] => world.trim(number(n)?, Seq::new(number(to)?)),
         _ => return None,
@@ -288,6 +296,10 @@ fn processes(world: &mut World, words: &[&str]) -> Option<()> {
 fn disks(world: &mut World, words: &[&str]) -> Option<()> {
     match words {
         ["kill", n] => world.kill(number(n)?),
+        ["stateless", n] => {
+            let n = number(n).filter(|n| !world.is_up(*n))?;
+            world.each(|world| world.node(n).disk.lose_state());
+        }
         ["backup", n] => world.back_up(number(n)?),
         ["restore", n] => world.restore(number(n)?),
         ["swap", nodes] => {
@@ -315,6 +327,16 @@ fn disks(world: &mut World, words: &[&str]) -> Option<()> {
     Some(())
 }
 
+/// Parses the end of a command that creates a config: the nodes to which it is offered.
+fn recipients(world: &World, words: &[&str]) -> Option<Vec<u64>> {
+    match words {
+        [] => Some(world.nodes.keys().copied().collect()),
+        ["to", "nobody"] => Some(Vec::new()),
+        ["to", nodes] => list(nodes),
+        _ => None,
+    }
+}
+
 fn configs(world: &mut World, words: &[&str]) -> Option<()> {
     match words {
         ["chain", members] => {
@@ -325,18 +347,11 @@ fn configs(world: &mut World, words: &[&str]) -> Option<()> {
             world.run(250);
             world.take_transcript();
         }
-        ["config", members] => {
-            let all: Vec<u64> = world.nodes.keys().copied().collect();
-            world.configure(&list(members)?, ChainPhase::Serving, &all);
-        }
-        ["config", members, "to", to] => {
-            let to = if *to == "nobody" {
-                Vec::new()
-            } else {
-                list(to)?
-            };
+        ["config", members, to @ ..] => {
+            let to = recipients(world, to)?;
             world.configure(&list(members)?, ChainPhase::Serving, &to);
         }
+        ["split", key, to @ ..] => world.split_at(key.as_bytes(), &recipients(world, to)?)?,
         ["recover", n] => world.recover(number(n)?)?,
         ["offer", to] => world.offer(&list(to)?),
         ["older", n, epoch] => {
@@ -378,7 +393,7 @@ fn configs(world: &mut World, words: &[&str]) -> Option<()> {
             world.offer_config(number(n)?, chain);
         }
         ["learn", n, "off"] => world.step(number(n)?, Input::Learn(false)),
-        ["learn", n] => world.step(number(n)?, Input::Learn(true)),
+        ["learn", n] => world.learn(number(n)?),
         _ => return world.play_deletion(words),
     }
     Some(())
@@ -473,7 +488,8 @@ fn status(world: &mut World) {
     let mut lines = vec!["  node  role    sync  last  durable  commit  applied  reads".to_owned()];
     for (n, node) in &world.nodes {
         let Some(replica) = &node.replica else {
-            lines.push(format!("  {n:<4}  down"));
+            let state = if node.is_up { "no replica" } else { "down" };
+            lines.push(format!("  {n:<4}  {state}"));
             continue;
         };
         let s = replica.status(world.now);

@@ -46,6 +46,8 @@ impl NodeShard {
     const fn swap_with(&mut self, node: &mut Node) {
         std::mem::swap(&mut self.replica, &mut node.replica);
         std::mem::swap(&mut self.disk, &mut node.disk);
+        // The rows belong to the node, so they stay with the selected shard.
+        self.disk.swap_rows(&mut node.disk);
         std::mem::swap(&mut self.timers, &mut node.timers);
         std::mem::swap(&mut self.admitted, &mut node.admitted);
     }
@@ -55,6 +57,11 @@ impl InactiveShard {
     fn swap_with(&mut self, world: &mut World) {
         std::mem::swap(&mut self.range, &mut world.range);
         std::mem::swap(&mut self.oracle, &mut world.oracle);
+        // What clients have seen of a key holds in whichever shard serves it.
+        std::mem::swap(
+            &mut self.oracle.acknowledged,
+            &mut world.oracle.acknowledged,
+        );
         std::mem::swap(&mut self.chain, &mut world.chain);
         std::mem::swap(&mut self.configs, &mut world.configs);
         std::mem::swap(&mut self.synced_members, &mut world.synced_members);
@@ -179,6 +186,11 @@ impl World {
         here.into_iter().chain(inactive)
     }
 
+    /// Returns a node's disk contents for a shard that is not selected.
+    pub(super) fn disk_in(&self, shard: ShardId, n: u64) -> Option<&Disk> {
+        Some(&self.inactive.get(&shard)?.nodes.get(&n)?.disk)
+    }
+
     /// Returns the number of a node's writes that wait for a sync.
     #[must_use]
     pub fn unsynced(&self, n: u64) -> usize {
@@ -223,6 +235,7 @@ impl World {
     /// Copies the other shards' violations and invalid steps to the selected shard, so that one
     /// check covers all.
     pub fn collect_violations(&mut self) {
+        self.update_splits();
         let violations: Vec<_> = self
             .inactive
             .iter()

@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq, SessionId};
 use catena_proto::message::{SessionState, SlotState, StatePage, StateRow};
-use catena_proto::record::{Effect, NewValue, ORIGIN_NONE, Record, SessionChange};
+use catena_proto::record::{Effect, Header, NewValue, ORIGIN_NONE, Record, SessionChange};
 
 use crate::replica::{ChunkRead, StateProgress, apply_delta};
 
-/// The model engine's rows, sessions and progress for one replica.
+/// The model engine's sessions and progress for one replica, and the rows of its node.
 #[derive(Clone, Debug, Default)]
 pub struct State {
     /// Value and version by key.
@@ -24,8 +25,13 @@ pub struct State {
 }
 
 impl State {
+    pub(super) const fn swap_rows(&mut self, other: &mut Self) {
+        std::mem::swap(&mut self.rows, &mut other.rows);
+        std::mem::swap(&mut self.lives, &mut other.lives);
+    }
+
     pub(super) fn record(&mut self, seq: Seq, record: Record, merge_until: Seq) {
-        let opened = catena_proto::record::Header::from(&record).opened_session(seq);
+        let opened = Header::from(&record).opened_session(seq);
         for Effect {
             key,
             value,
@@ -101,12 +107,12 @@ impl State {
 }
 
 /// Reads a state transfer chunk of at most two rows, so that transfers take several chunks.
-pub(super) fn page(state: &State, read: &ChunkRead) -> StatePage {
+pub(super) fn page(state: &State, range: &KeyRange, read: &ChunkRead) -> StatePage {
     let after = read.after.clone();
     let mut rows: Vec<StateRow> = state
         .rows
         .iter()
-        .filter(|(key, _)| after.as_ref().is_none_or(|a| *key > a))
+        .filter(|(key, _)| range.contains(key) && after.as_ref().is_none_or(|a| *key > a))
         .map(|(key, (value, version))| StateRow {
             key: key.clone(),
             value: value.clone(),

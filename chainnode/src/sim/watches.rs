@@ -11,7 +11,7 @@ impl World {
     ///
     /// # Errors
     /// The reason why the watch cannot continue there. Batches produced before that are lost, as on
-    /// a broken connection.
+    /// a broken connection, except at a split, which the next poll reports.
     pub fn poll_watch(&mut self, n: u64, watch: &mut Watch) -> Result<Vec<WatchBatch>, WatchEnd> {
         let (now, shard) = (self.clock(n), self.shard());
         let node = self.node(n);
@@ -28,6 +28,9 @@ impl World {
                 }
                 WatchStep::Mark(mark) => batches.push(mark),
                 WatchStep::Wait(_) | WatchStep::Rest(_) => return Ok(batches),
+                WatchStep::End(WatchEnd::Split { .. }) if !batches.is_empty() => {
+                    return Ok(batches);
+                }
                 WatchStep::End(end) => return Err(end),
             }
         }

@@ -4,22 +4,25 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Write as _;
 
 use catena_proto::config::{ChainConfig, KeyRange, Member};
-use catena_proto::ids::{DiskId, Epoch, NodeId, ShardId};
+use catena_proto::ids::{DiskId, NodeId, ShardId};
 use catena_proto::message::{Body, Message};
 use catena_proto::op::{Command, Outcome};
 use catena_proto::time::Mono;
 
 use super::disk::Disk;
 use super::disk_restore::Backup;
+use super::host::NodeHost;
 use super::log_device::LogDevice;
 use super::oracle::Oracle;
 use super::owners::Claim;
 use super::reads::{Admitted, ReadResponse};
 use super::shards::InactiveShard;
+use super::splits::Split;
 use super::{state, transcript};
 use crate::control::restore_fence::RestoreFence;
 use crate::replica::{
-    Apply, Event, Input, Mutant, Outputs, Refusal, Replica, ReplicaSettings, SessionLimits, Timer,
+    Apply, Event, Host, Input, Mutant, Outputs, Refusal, Replica, ReplicaSettings, SessionLimits,
+    Timer,
 };
 
 pub(super) const SETTINGS: ReplicaSettings = ReplicaSettings {
@@ -34,12 +37,17 @@ const STABILIZE_ROUNDS_MAX: usize = 10_000;
 /// A simulated node.
 #[derive(Debug)]
 pub struct Node {
-    /// The replica of the selected shard; `None` while the node is down.
+    /// The replica of the selected shard; `None` while the node is down, or if it has never needed
+    /// one of a shard that was split off.
     pub replica: Option<Replica>,
     /// The replica's data on disk.
     pub disk: Disk,
     /// The log disk, which all shards share.
     pub(super) device: LogDevice,
+    /// The batches that the engine has not applied, of all shards, in order.
+    pub(super) batches: VecDeque<(ShardId, Apply)>,
+    pub(super) is_up: bool,
+    pub(super) is_full: bool,
     pub(super) disk_id: DiskId,
     pub(super) incarnation: u64,
     pub(super) timers: BTreeMap<Timer, Mono>,
@@ -100,6 +108,10 @@ pub struct World {
     pub(super) selected: Option<ShardId>,
     /// The state of the other shards.
     pub(super) inactive: BTreeMap<ShardId, InactiveShard>,
+    /// The splits that were decided, in order.
+    pub(super) splits: Vec<Split>,
+    /// The children of splits that restored masters have forgotten.
+    pub(super) lost_shards: BTreeSet<ShardId>,
 }
 
 impl World {
@@ -128,6 +140,9 @@ impl World {
             replica: None,
             disk: Disk::default(),
             device: LogDevice::default(),
+            batches: VecDeque::new(),
+            is_up: false,
+            is_full: false,
             disk_id: DiskId::new(u128::from(n) * 100),
             incarnation: n * 10,
             timers: BTreeMap::new(),
@@ -166,7 +181,8 @@ impl World {
             Input::Message { from, message } if matches!(message.body, Body::Refuse(_)) => {
                 let replica = self.nodes.get(&n).and_then(|node| node.replica.as_ref());
                 let held = replica.and_then(|replica| replica.newest_config());
-                let fence = self.testimonies.get(&n);
+                // For a missing replica, the host checks the fence.
+                let fence = self.testimonies.get(&n).filter(|_| replica.is_some());
                 ignores_configs
                     || fence.is_some_and(|it| !it.admits_peer_config(self.clock(n), *from, held))
             }
@@ -180,16 +196,16 @@ impl World {
             return;
         }
         let (now, shard) = (self.clock(n), self.shard());
-        let Some(node) = self.nodes.get_mut(&n) else {
-            return;
-        };
-        let Some(replica) = node.replica.as_mut() else {
+        let Some(node) = self.nodes.get_mut(&n).filter(|node| node.is_up) else {
             return;
         };
         if let Some(waiting) = &mut node.paused {
             waiting.push_back((shard, input));
             return;
         }
+        let Some(replica) = node.replica.as_mut() else {
+            return self.step_without_replica(n, input);
+        };
         let mut out = Outputs::default();
         replica.step(now, input, &mut out);
         self.handle_outputs(n, out);
@@ -198,19 +214,20 @@ impl World {
     pub(super) fn handle_outputs(&mut self, n: u64, out: Outputs) {
         self.check_outputs(n, &out);
         self.check_owners(n, &out.replies);
+        // After a split, several chains on the same nodes take the same steps.
+        let of = match self.has_splits() {
+            true => format!("s{}: ", self.shard()),
+            false => String::new(),
+        };
         for send in out.send {
             let to = send.to.get();
             if !self.quiet {
                 self.log(&format!(
-                    "  {n}->{to} {}",
+                    "  {of}{n}->{to} {}",
                     transcript::message(&send.message)
                 ));
             }
-            let up = self
-                .nodes
-                .get(&to)
-                .is_some_and(|other| other.replica.is_some());
-            if up && !self.partitioned.contains(&(n, to)) {
+            if self.is_up(to) && !self.partitioned.contains(&(n, to)) {
                 self.links
                     .entry((n, to))
                     .or_default()
@@ -226,7 +243,7 @@ impl World {
                 Event::PeerRefused { .. } | Event::LinkUp { .. } | Event::ConfigRefused(_)
             );
             if !(minor && self.quiet) {
-                self.log(&format!("  {n} {}", transcript::event(&event)));
+                self.log(&format!("  {of}{n} {}", transcript::event(&event)));
             }
         }
         for reply in out.replies {
@@ -240,10 +257,19 @@ impl World {
         let shard = self.shard();
         let node = self.node(n);
         node.timers.extend(out.timers);
-        node.disk.take(&out.persist, out.apply);
+        node.disk.take(&out.persist);
+        node.batches
+            .extend(out.apply.into_iter().map(|batch| (shard, batch)));
         node.device.enqueue(shard, out.persist);
         self.record_synced_member(n);
+        for handover in out.handovers {
+            NodeHost(self, n).hand_over(shard, handover);
+        }
         let node = self.node(n);
+        let Some(replica) = &node.replica else {
+            return;
+        };
+        let range = replica.chain().map(|chain| &chain.range);
         let logs: Vec<_> = out
             .log_reads
             .iter()
@@ -252,12 +278,12 @@ impl World {
         let pages: Vec<_> = out
             .page_reads
             .iter()
-            .map(|r| (r.to, state::page(&node.disk.state, r)))
+            .filter_map(|r| Some((r.to, state::page(&node.disk.state, range?, r))))
             .collect();
         let found: Vec<_> = out
             .due_reads
             .iter()
-            .map(|read| node.disk.state.due(read))
+            .filter_map(|read| Some(node.disk.state.due(&replica.data_range()?, read)))
             .collect();
         for (link, groups) in logs {
             self.step(n, Input::LogRead { link, groups });
@@ -273,96 +299,6 @@ impl World {
                     page: Box::new(page),
                 },
             );
-        }
-    }
-
-    /// Passes a step's outputs to the oracle.
-    fn check_outputs(&mut self, n: u64, out: &Outputs) {
-        let id = NodeId::new(n);
-        let Some(node) = self.nodes.get(&n) else {
-            return;
-        };
-        let epoch = node
-            .replica
-            .as_ref()
-            .and_then(|r| r.chain())
-            .map_or(Epoch::ZERO, |c| c.epoch);
-        // The epoch copy outside the log also counts as persisted (C1).
-        let kept = node
-            .device
-            .epoch_copy(self.shard())
-            .map_or(Epoch::ZERO, |m| m.chain.epoch);
-        self.oracle.on_epoch(id, epoch, node.disk.epoch().max(kept));
-        self.oracle.on_epoch_active(id, epoch, self.now);
-        for apply in &out.apply {
-            if let Apply::Groups { groups, .. } = apply {
-                self.oracle.on_apply(id, epoch, groups);
-            }
-        }
-        for reply in &out.replies {
-            let command = self.requests.get(&reply.to.request);
-            if let (Some(Command::Batch(batch)), Ok(outcome)) = (command, &reply.result) {
-                self.oracle.on_batch(batch, *outcome, &reply.found);
-            }
-            if let (Some(Command::LoadRows(rows)), Ok(outcome)) = (command, &reply.result) {
-                let seq = outcome.version().unwrap_or_default();
-                self.oracle.on_load(rows, seq);
-            }
-            let key = command.and_then(|command| match command {
-                Command::Write { key, .. } => Some(key.clone()),
-                _ => None,
-            });
-            if let Ok(outcome) = reply.result {
-                // A synced member has all committed records; a joiner or a replaced disk does not
-                // (S1, C4).
-                let members: Vec<NodeId> = node
-                    .replica
-                    .as_ref()
-                    .and_then(|r| r.chain())
-                    .map(|c| {
-                        // A disk that was corrupted later is exempt: it only had to hold the record
-                        // once.
-                        let same = |m: &&Member| self.has_all_committed(m);
-                        c.members.iter().filter(same).map(|m| m.node).collect()
-                    })
-                    .unwrap_or_default();
-                let nodes = &self.nodes;
-                let durable = |seq| {
-                    let of = |n: &NodeId| Some((*n, nodes.get(&n.get())?.disk.durable_at(seq)));
-                    members.iter().filter_map(of).collect()
-                };
-                self.oracle.on_acknowledged(key.as_ref(), outcome, durable);
-            }
-        }
-        if let Some(replica) = node.replica.as_ref()
-            && out
-                .persist
-                .iter()
-                .any(|p| matches!(p, crate::replica::Persist::Append(_)))
-            && replica.status(self.now).standing == catena_proto::report::ReplicaRole::Learner
-        {
-            self.oracle.on_learner(id, replica.last());
-        }
-        let chain = node.replica.as_ref().and_then(Replica::chain);
-        for event in &out.events {
-            if let Event::InSync { epoch, .. } = event {
-                self.oracle.in_sync.insert((*epoch, id));
-            }
-            match event {
-                Event::Deleting if let Some(chain) = chain => self.oracle.on_deleting(id, chain),
-                Event::Fenced { evidence } if !self.forks_expected => {
-                    self.oracle.on_false_alarm(id, evidence);
-                }
-                Event::InSync { epoch, .. } if *epoch > Epoch::new(1) && !self.forks_expected => {
-                    let last = node.disk.durable();
-                    let start = node.disk.start();
-                    let disk = &node.disk;
-                    self.oracle.on_in_sync(id, *epoch, last, |seq, record| {
-                        seq <= start || disk.record(seq).is_none_or(|found| found == *record)
-                    });
-                }
-                _ => {}
-            }
         }
     }
 
@@ -385,20 +321,7 @@ impl World {
     pub fn is_running(&self, n: u64) -> bool {
         self.nodes
             .get(&n)
-            .is_some_and(|node| node.replica.is_some() && node.paused.is_none())
-    }
-
-    /// Lets a node's engine apply its queue. Returns false if there was nothing to do.
-    pub fn apply(&mut self, n: u64, flush: bool) -> bool {
-        let mut any = false;
-        if self.is_running(n) && !self.disks(n).all(Disk::is_idle) {
-            self.each(|world| {
-                let inputs = world.node(n).disk.apply(flush);
-                any |= !inputs.is_empty();
-                inputs.into_iter().for_each(|input| world.step(n, input));
-            });
-        }
-        any
+            .is_some_and(|node| node.is_up && node.paused.is_none())
     }
 
     /// Delivers the oldest message of a link. Returns false if there is none or the receiver is
@@ -520,8 +443,6 @@ impl World {
     /// Returns true if a node's process is up, even if it is paused.
     #[must_use]
     pub fn is_up(&self, n: u64) -> bool {
-        self.nodes
-            .get(&n)
-            .is_some_and(|node| node.replica.is_some())
+        self.nodes.get(&n).is_some_and(|node| node.is_up)
     }
 }

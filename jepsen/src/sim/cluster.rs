@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
-use catena_chainnode::replica::Input;
 use catena_chainnode::sim::{ScriptError, World, address, execute};
 use catena_proto::ids::ShardId;
 
@@ -138,8 +137,7 @@ impl Cluster {
                 let started: Vec<u64> = started.collect();
                 for (shard, n) in &self.learners {
                     if started.contains(n) {
-                        let follows = Input::Learn(true);
-                        self.world.within(*shard, |world| world.step(*n, follows));
+                        self.world.within(*shard, |world| world.learn(*n));
                     }
                 }
             }

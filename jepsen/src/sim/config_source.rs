@@ -3,7 +3,7 @@
 
 use catena_chainnode::sim::World;
 use catena_proto::config::Member;
-use catena_proto::ids::{NodeId, Seq};
+use catena_proto::ids::{Epoch, NodeId, Seq};
 use catena_proto::rng::Rng;
 
 use super::cluster::Cluster;
@@ -82,6 +82,8 @@ impl ScriptedConfigs {
                 // A node receives an old config again.
                 let newest = world.chain()?.epoch.get();
                 let epoch = 1 + rng.below(newest);
+                // A shard that was split off lacks the first epochs.
+                world.config_at(Epoch::new(epoch))?;
                 Some(format!("again {} {epoch}", rng.pick(&nodes(world))?))
             }
             _ => match rng.below(10) {
@@ -118,7 +120,8 @@ impl ScriptedConfigs {
         let safe = complete.iter().any(|n| stay.contains(n));
         let chain = world.chain().into_iter().flat_map(|c| &c.members);
         let left = chain.filter(|m| stay.contains(&m.node.get())).copied();
-        let safe = safe && !world.starts_with_restored_disk(&left.collect::<Vec<Member>>());
+        let left: Vec<Member> = left.collect();
+        let safe = safe && !world.starts_with_restored_disk(&left) && world.keeps_a_forker(&left);
         (safe && stay.len() < members.len()).then(|| config_command(world, late, rng, &stay))
     }
 
@@ -126,7 +129,7 @@ impl ScriptedConfigs {
     fn append(&self, world: &Cluster, late: bool, rng: &mut Rng) -> Option<String> {
         let mut members = members(world);
         let waits = complete_members(world).len() < members.len() && !world.appends_while_joining();
-        if members.len() >= self.length_max || waits {
+        if members.len() >= self.length_max || waits || world.is_splitting() {
             return None;
         }
         let outside: Vec<u64> = nodes(world)
@@ -162,27 +165,38 @@ fn change_non_member(world: &Cluster, rng: &mut Rng) -> Option<String> {
 }
 
 fn config_command(world: &World, late: bool, rng: &mut Rng, members: &[u64]) -> String {
-    // Some nodes, possibly none, get the config now; the others get it later or from a peer (C3).
+    format!(
+        "config {} to {}",
+        list(members),
+        recipients(world, late, rng)
+    )
+}
+
+/// Draws the nodes that get a new config now. With `late`, the others, possibly all, get it later or
+/// from a peer (C3).
+pub(super) fn recipients(world: &World, late: bool, rng: &mut Rng) -> String {
     let few = 1 + rng.below(4);
     let to: Vec<u64> = nodes(world)
         .into_iter()
         .filter(|_| !late || !rng.one_in(few))
         .collect();
-    let to = if to.is_empty() {
+    if to.is_empty() {
         "nobody".to_owned()
     } else {
         list(&to)
-    };
-    format!("config {} to {to}", list(members))
+    }
 }
 
 /// Returns the commands that end a run: every node gets the newest config, and members that cannot
 /// get in sync are removed. These are members with a replaced disk (C4) and members without a
 /// complete replica upstream (M3).
-pub(super) fn heal(world: &Cluster) -> Vec<String> {
+///
+/// With `spares_splits`, the child of a pending split keeps its members, which may still fork.
+pub(super) fn heal(world: &Cluster, spares_splits: bool) -> Vec<String> {
     let all = list(&nodes(world));
     let mut commands = vec![world.for_current_shard(&format!("offer {all}"))];
-    let Some(chain) = world.chain() else {
+    let is_spared = spares_splits && world.awaits_forks();
+    let Some(chain) = world.chain().filter(|_| !is_spared) else {
         return commands;
     };
     let first = chain

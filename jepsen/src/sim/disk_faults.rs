@@ -64,6 +64,8 @@ fn can_lose(world: &Cluster, n: u64) -> bool {
         .iter()
         .any(is_healthy);
     match &world.masters {
+        // The parent's own check has covered the rest.
+        _ if world.can_fork_without(n) => true,
         Some(masters) if member => master_faults::can_lose(masters, world, n),
         // The only copy may be on this former member, from which an operator would recover it.
         Some(_) => others,

@@ -99,6 +99,8 @@ catena_proto::named! {
         ForeignSession = "foreign-session",
         /// A restore skips log positions and loads rows with their own versions.
         LoadedRows = "loaded-rows",
+        /// A shard is split, and later its halves, while the other faults go on.
+        ShardSplit = "shard-split",
     }
 }
 

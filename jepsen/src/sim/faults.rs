@@ -167,8 +167,13 @@ pub(super) fn recover(
 pub(super) fn draw(allowed: &Faults, rng: &mut Rng) -> Faults {
     let mut drawn = allowed.clone();
     // Draw for every kind, so that restricting `allowed` does not shift the random sequence.
-    // `ForeignSession` and `LoadedRows` have their own generators.
-    let has_own = |kind: &Fault| matches!(kind, Fault::ForeignSession | Fault::LoadedRows);
+    // `ForeignSession`, `LoadedRows` and `ShardSplit` have their own generators.
+    let has_own = |kind: &Fault| {
+        matches!(
+            kind,
+            Fault::ForeignSession | Fault::LoadedRows | Fault::ShardSplit
+        )
+    };
     let roll = |kind: &Fault| has_own(kind) || !rng.one_in(4);
     let rolls: Vec<bool> = Fault::ALL.iter().map(roll).collect();
     drawn.retain(|kind| rolls.get(*kind as usize).copied().unwrap_or(true));

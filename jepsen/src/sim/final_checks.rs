@@ -115,8 +115,15 @@ fn heal(cluster: &mut Cluster) -> Checked {
     if cluster.masters.is_some() {
         return heal_by_masters(cluster);
     }
+    if cluster.has_splits() {
+        heal_by_script(cluster, true)?;
+    }
+    heal_by_script(cluster, false)
+}
+
+fn heal_by_script(cluster: &mut Cluster, spares_splits: bool) -> Checked {
     for shard in shards(cluster) {
-        for command in cluster.at(shard, config_source::heal) {
+        for command in cluster.at(shard, |it| config_source::heal(it, spares_splits)) {
             play(cluster, &command)?;
         }
     }
@@ -197,8 +204,8 @@ fn are_deleted(cluster: &Cluster) -> ShardCheck {
                 .as_ref()
                 .is_some_and(|m| m.needs_replica(cluster.shard(), *n));
         let state = &node.disk.state;
-        let has_data =
-            !state.rows.is_empty() || !state.sessions.is_empty() || node.disk.durable() > Seq::ZERO;
+        let has_rows = !rows(cluster, node).is_empty();
+        let has_data = has_rows || !state.sessions.is_empty() || node.disk.durable() > Seq::ZERO;
         if status.standing == ReplicaRole::Outside && has_data && !is_spared {
             let what = format!("node {n} keeps its data\n{}", statuses(cluster));
             return Err(("M5: a removed replica is eventually deleted", what));
@@ -379,7 +386,7 @@ fn are_equal(cluster: &Cluster) -> ShardCheck {
         return Ok(());
     };
     let applied = head.disk.state.progress.applied;
-    let expected = digest(head);
+    let expected = digest(cluster, head);
     for (n, node) in &cluster.nodes {
         let standing = replica_status(cluster, *n).map(|s| s.standing);
         if !matches!(
@@ -392,7 +399,7 @@ fn are_equal(cluster: &Cluster) -> ShardCheck {
             let what = format!("node {n} is behind seq {applied}\n{}", statuses(cluster));
             return Err((LIVENESS, what));
         }
-        let found = digest(node);
+        let found = digest(cluster, node);
         if found != expected {
             let what =
                 format!("node {n} and the head differ at seq {applied}: {found}, {expected}");
@@ -402,8 +409,14 @@ fn are_equal(cluster: &Cluster) -> ShardCheck {
     Ok(())
 }
 
+/// Returns a node's rows of the current shard.
+fn rows<'a>(cluster: &Cluster, node: &'a Node) -> Vec<(&'a Bytes, &'a (Bytes, Seq))> {
+    let (range, all) = (cluster.range(), node.disk.state.rows.iter());
+    all.filter(|(key, _)| range.contains(key)).collect()
+}
+
 /// Formats a node's rows with values and versions, and its sessions with their results.
-fn digest(node: &Node) -> String {
+fn digest(cluster: &Cluster, node: &Node) -> String {
     let state = &node.disk.state;
     let sessions: Vec<String> = state
         .sessions
@@ -414,14 +427,16 @@ fn digest(node: &Node) -> String {
             format!("{} {:?} {:?} {slots:?}", s.session, s.owner, s.used)
         })
         .collect();
-    format!("{:?} {sessions:?}", state.rows)
+    format!("{:?} {sessions:?}", rows(cluster, node))
 }
 
 /// Checks that each key in the final state reflects the last committed record that changed it.
 fn holds_committed(cluster: &Cluster) -> ShardCheck {
     let records = cluster.oracle.committed();
     let effects = records.flat_map(|(_, record)| &record.effects);
-    let keys: BTreeSet<&Bytes> = effects.map(|effect| &effect.key).collect();
+    let mut keys: BTreeSet<&Bytes> = effects.map(|effect| &effect.key).collect();
+    // The checks of a child cover the keys that were split off.
+    keys.retain(|key| cluster.range().contains(key));
     let end = Seq::new(u64::MAX);
     let expected = keys
         .into_iter()

@@ -21,7 +21,7 @@
 //! | `clients`, `workload` | writers, readers, watchers and their history; their requests |
 //! | `config_source` | the scripted config source |
 //! | `masters` | the control plane: command log, leaders, subscriptions, snapshot store |
-//! | `fault_kinds`, `faults`, `disk_faults`, `master_faults` | fault injection |
+//! | `fault_kinds`, `faults`, `disk_faults`, `master_faults`, `splitter` | fault injection |
 //! | `mutants`, `schedules` | deliberate bugs, and the directed schedule that exposes each |
 //! | `goal` | liveness checks while a fault lasts |
 //! | `final_checks` | healing and the checks at the end of a run |
@@ -42,6 +42,7 @@ mod masters;
 mod mutants;
 mod random_run;
 mod schedules;
+mod splitter;
 mod summary;
 mod trace;
 mod workload;

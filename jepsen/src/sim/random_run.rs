@@ -18,6 +18,7 @@ use super::intruder::Intruder;
 use super::loader::Loader;
 use super::master_faults;
 use super::mutants::AnyMutant;
+use super::splitter::Splitter;
 use super::trace::Trace;
 use super::workload::Workload;
 
@@ -117,6 +118,7 @@ struct Sim {
     watchers: Rng,
     intruder: Option<Intruder>,
     loader: Option<Loader>,
+    splitter: Option<Splitter>,
     rates: Rates,
     /// The fault kinds drawn for this run.
     faults: Faults,
@@ -203,6 +205,7 @@ impl Sim {
             watchers: Rng::new(!seed),
             intruder: Intruder::draw(seed, &faults),
             loader: Loader::draw(seed, &faults),
+            splitter: Splitter::draw(seed, &faults),
             rates,
             faults,
             injected: BTreeMap::new(),
@@ -215,10 +218,13 @@ impl Sim {
     }
 
     fn run(&mut self, steps: u64) -> Result<(), RuleViolation> {
-        let setup_commands = match self.config_source {
+        let mut setup_commands = match self.config_source {
             ConfigSource::Alone => faults::setup_commands(&self.faults, &mut self.rng),
             ConfigSource::Masters => master_faults::setup_commands(&self.faults, &mut self.rng),
         };
+        if let Some(splitter) = &mut self.splitter {
+            splitter.simplify(&mut setup_commands);
+        }
         for command in setup_commands {
             self.play(command)?;
         }
@@ -241,8 +247,21 @@ impl Sim {
             if let Some(request) = loader.and_then(|loader| loader.request(&mut self.world)) {
                 self.inject_fault(Fault::LoadedRows, vec![request])?;
             }
+            self.split()?;
         }
         self.play("end".to_owned())
+    }
+
+    /// Occasionally splits a shard.
+    fn split(&mut self) -> Result<(), RuleViolation> {
+        let splitter = self.splitter.as_mut();
+        let Some(split) = splitter.and_then(|it| it.split(&mut self.world, &self.faults)) else {
+            return Ok(());
+        };
+        if self.config_source == ConfigSource::Alone {
+            self.change_steps_left = 1 + self.rng.below(CHANGE_STEPS_MAX);
+        }
+        self.inject_fault(Fault::ShardSplit, vec![split])
     }
 
     /// Occasionally moves a watcher to a random node, in whatever state that node is.
@@ -306,7 +325,9 @@ impl Sim {
             Choice::Sync => self.sync(n),
             Choice::Apply => {
                 let lazy = if self.rng.one_in(3) { "" } else { " lazy" };
-                self.play(format!("apply {n}{lazy}"))
+                let splitter = self.splitter.as_mut();
+                let partial = splitter.and_then(|it| it.partial_flush(&self.world, n));
+                self.play(partial.unwrap_or_else(|| format!("apply {n}{lazy}")))
             }
             Choice::Tick => {
                 let ms = rates.tick_ms(&mut self.rng);

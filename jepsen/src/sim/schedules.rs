@@ -129,6 +129,12 @@ pub const SCHEDULES: &[Schedule] = &[
         "acknowledged means durable"
     ),
     schedule!(RestoreOverwrites, "restore-overwrites", "V2"),
+    schedule!(WriteForWrongHalf, "write-for-wrong-half", "P2"),
+    schedule!(LeaseOutlivesSplit, "lease-outlives-split", "no stale read"),
+    schedule!(ForkBeforeCommit, "fork-before-commit", "P4"),
+    schedule!(WipeWithoutCede, "wipe-without-cede", "P5"),
+    schedule!(SplitLosesSessions, "split-loses-sessions", "exactly once"),
+    schedule!(SessionIdsCollide, "session-ids-collide", "linearizability"),
     schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",

@@ -1,6 +1,6 @@
 //! Simulated watchers. Each one watches all keys of a shard at the node that the script selects,
 //! and resumes from its position when it moves to another node. The changes that it receives are
-//! checked against the committed records.
+//! checked against the committed records. At a split, a copy of it continues in the child.
 
 use std::collections::BTreeMap;
 
@@ -8,9 +8,10 @@ use catena_chainnode::replica::{Watch, WatchEnd};
 use catena_chainnode::sim::World;
 use catena_client::plan::Mutant;
 use catena_client::plan::watch::Cursor;
+use catena_proto::config::KeyRange;
 use catena_proto::ids::{Incarnation, NodeId, Seq, ShardId};
 use catena_proto::record::{NewValue, Record};
-use catena_proto::watch::{KeyChange, WatchBatch, WatchChange, WatchFrom};
+use catena_proto::watch::{KeyChange, WatchBatch, WatchChange, WatchFrom, WatchPosition};
 
 use crate::check::watch;
 
@@ -21,6 +22,8 @@ const RULE: &str = "a watch delivers exactly the committed changes";
 #[derive(Debug)]
 struct Watcher {
     cursor: Cursor,
+    /// The watched keys: those that the shard had at the position.
+    range: KeyRange,
     /// The watcher's connection: the node, that node's incarnation, and the server side of the
     /// watch.
     at: Option<(u64, Incarnation, Watch)>,
@@ -55,23 +58,26 @@ impl Watchers {
     /// Connects a watcher of the current shard to node `n`, creating the watcher if necessary.
     pub(in crate::sim) fn connect(&mut self, world: &mut World, watcher: u64, n: u64) {
         let (shard, mutant) = (world.shard(), self.mutant);
-        let watcher = self.all.entry((shard, watcher)).or_insert_with(|| Watcher {
-            cursor: Cursor::with_mutant(shard, None, mutant),
-            at: None,
-            delivered: None,
-            must_restart: false,
-        });
-        if std::mem::take(&mut watcher.must_restart) {
-            watcher.cursor = Cursor::with_mutant(shard, None, mutant);
-            watcher.delivered = None;
+        let new = || Watcher::new(Cursor::with_mutant(shard, None, mutant), world.range());
+        let held = self.all.entry((shard, watcher)).or_insert_with(new);
+        if held.must_restart {
+            *held = new();
         }
-        let WatchFrom::Positions(from) = watcher.cursor.begin() else {
-            return;
-        };
-        let from = from.first().copied();
-        watcher.at =
-            incarnation(world, n).map(|start| (n, start, Watch::new(shard, world.range(), from)));
-        watcher.poll(world);
+        held.connect(world, n);
+        self.poll(world, (shard, watcher));
+    }
+
+    /// Delivers the available changes to a watcher, and follows any splits among them.
+    fn poll(&mut self, world: &mut World, (shard, no): (ShardId, u64)) {
+        while let Some(watcher) = self.all.get_mut(&(shard, no))
+            && let Some((n, child)) = world.within(shard, |it| watcher.poll(it, self.mutant))
+        {
+            world.within(shard, |world| watcher.connect(world, n));
+            let id = (child.cursor.shard(), no);
+            let child = self.all.entry(id).insert_entry(child).into_mut();
+            world.within(id.0, |world| child.connect(world, n));
+            self.poll(world, id);
+        }
     }
 
     /// Breaks all watch connections to node `n`.
@@ -83,8 +89,8 @@ impl Watchers {
 
     /// Delivers all available changes to all watchers.
     pub(super) fn settle(&mut self, world: &mut World) {
-        for ((shard, _), watcher) in &mut self.all {
-            world.within(*shard, |world| watcher.poll(world));
+        for id in self.all.keys().copied().collect::<Vec<_>>() {
+            self.poll(world, id);
         }
     }
 
@@ -101,17 +107,33 @@ impl Watchers {
 }
 
 impl Watcher {
-    fn poll(&mut self, world: &mut World) {
-        let Some((n, start, mut watch)) = self.at.take() else {
-            return;
-        };
+    fn new(cursor: Cursor, range: KeyRange) -> Self {
+        Self {
+            delivered: cursor.position().map(|position| position.seq),
+            cursor,
+            range,
+            at: None,
+            must_restart: false,
+        }
+    }
+
+    fn connect(&mut self, world: &World, n: u64) {
+        if let WatchFrom::Positions(from) = self.cursor.begin() {
+            let watch = Watch::new(world.shard(), self.range.clone(), from.first().copied());
+            self.at = incarnation(world, n).map(|start| (n, start, watch));
+        }
+    }
+
+    /// Takes the available changes. At a split, returns the node and the child's watcher.
+    fn poll(&mut self, world: &mut World, mutant: Option<Mutant>) -> Option<(u64, Self)> {
+        let (n, start, mut watch) = self.at.take()?;
         if incarnation(world, n) != Some(start) {
-            return;
+            return None;
         }
         if !world.is_running(n) {
             // A paused process sends nothing, but the connection stays open.
             self.at = Some((n, start, watch));
-            return;
+            return None;
         }
         match world.poll_watch(n, &mut watch) {
             Ok(batches) => {
@@ -127,15 +149,33 @@ impl Watcher {
                 let gone = self.cursor.mark_compacted(NodeId::new(n), oldest, members);
                 self.must_restart = gone.is_some();
             }
+            Err(WatchEnd::TakenBack { .. } | WatchEnd::Misrouted) => self.must_restart = true,
+            Err(WatchEnd::Split { at, child }) => {
+                let position = |shard| WatchPosition {
+                    shard,
+                    seq: at,
+                    recovered: Some(child.recovered),
+                };
+                // This checks that no change before the split record is missing.
+                let (position_here, changes) = (position(world.shard()), Vec::new());
+                self.take(
+                    world,
+                    n,
+                    WatchBatch {
+                        position: position_here,
+                        changes,
+                    },
+                );
+                let start = child.range.start.clone();
+                let end = self.range.end.replace(start.clone());
+                let cursor = Cursor::with_mutant(child.shard, Some(position(child.shard)), mutant);
+                return Some((n, Self::new(cursor, KeyRange { start, end })));
+            }
             Err(
-                WatchEnd::TakenBack { .. }
-                | WatchEnd::Split { .. }
+                why @ (WatchEnd::Beyond { .. }
                 | WatchEnd::Uncovered
-                | WatchEnd::Misrouted,
-            ) => self.must_restart = true,
-            Err(
-                why
-                @ (WatchEnd::Beyond { .. } | WatchEnd::Unreadable(_) | WatchEnd::Damaged { .. }),
+                | WatchEnd::Unreadable(_)
+                | WatchEnd::Damaged { .. }),
             ) => {
                 let what =
                     format!("node {n} rejects a position that another member delivered: {why}");
@@ -143,6 +183,7 @@ impl Watcher {
             }
             Err(WatchEnd::NotWhole | WatchEnd::Behind) => {}
         }
+        None
     }
 
     fn take(&mut self, world: &mut World, n: u64, batch: WatchBatch) {
@@ -170,6 +211,7 @@ impl Watcher {
         let committed = committed.take_while(|(seq, _)| **seq <= to);
         let committed: Vec<WatchChange> = committed
             .flat_map(|(seq, record)| changes(*seq, record))
+            .filter(|change| self.range.contains(&change.key))
             .collect();
         if let Err(violation) = watch::check(before, &delivered, &committed, |_| false) {
             world

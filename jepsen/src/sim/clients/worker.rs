@@ -47,8 +47,11 @@ enum WriteState {
 #[derive(Debug)]
 pub(super) struct PendingWrite {
     command: Command,
-    /// The shard of the key.
+    /// The shard whose session the write uses or waits for. After a split, a retry takes its request
+    /// ID along to another shard.
     shard: ShardId,
+    /// The shard of the latest attempt.
+    target: ShardId,
     kind: Kind,
     began: Mono,
     attempt: Attempt,
@@ -86,6 +89,7 @@ impl Worker {
         self.pending = Some(PendingWrite {
             command,
             shard,
+            target: shard,
             kind,
             began: now,
             attempt: Attempt::new(kind, mutant),
@@ -143,7 +147,7 @@ impl Clients {
             Ok(outcome) => self.finish(w, to_response(outcome)),
             Err(refusal) => {
                 let mut details = refusal.to_client_error();
-                let held = world.replicas(node).remove(&pending.shard);
+                let held = world.replicas(node).remove(&pending.target);
                 let routed = matches!(details.reason, Reason::WrongChain | Reason::NotReady);
                 if let Some(chain) = held.and_then(|r| r.chain()).filter(|_| routed) {
                     details = details.route(chain.clone(), Vec::new());
@@ -199,11 +203,19 @@ impl Clients {
         let Command::Write { key, .. } = &pending.command else {
             return;
         };
-        let head = sdk.route(key).and_then(|chain| chain.head());
-        let Some(head) = head.map(|member| member.node.get()) else {
+        let route = sdk
+            .route(key)
+            .and_then(|it| Some((it.shard, it.head()?.node.get())));
+        let Some((target, head)) = route else {
             let why = "no route for the key yet";
             return self.on_attempt_error(w, &AttemptError::NotSent(why.into()), world);
         };
+        pending.target = target;
+        if pending.request_id.is_none() && pending.shard != target {
+            let session = sdk.session(std::mem::replace(&mut pending.shard, target));
+            session.opener = session.opener.filter(|opener| *opener != w);
+            pending.opening = None;
+        }
         if pending.kind == Kind::Session
             && pending.request_id.is_none()
             && pending.opening.is_none()
@@ -243,9 +255,7 @@ impl Clients {
         let caller = self
             .are_users
             .then(|| owner_named(&format!("client-{}", worker.sdk + 1)));
-        world.within(pending.shard, |world| {
-            world.submit_as(caller, head, id, command)
-        });
+        world.within(target, |world| world.submit_as(caller, head, id, command));
     }
 
     /// Handles a failed attempt; `plan` decides what follows.

@@ -12,7 +12,7 @@ use catena_proto::config::{ClusterConfig, ConfigPosition, Delta};
 use catena_proto::ids::{DiskId, Incarnation, NodeId, Seq, ShardId};
 use catena_proto::level::ProtocolRange;
 use catena_proto::report::{
-    Deletion, ItemRefused, LinkReport, NodeOpen, PeerLatency, ReplicaReport, Report,
+    Deletion, ItemRefused, LinkReport, NodeOpen, PeerLatency, RANGE_CEDED, ReplicaReport, Report,
 };
 use catena_proto::stats::RequestStats;
 use catena_proto::time::Mono;
@@ -156,11 +156,11 @@ impl Agent {
     /// Forwards the masters' permissions to delete removed replicas to node `n`'s replicas (M5).
     pub(super) fn delete(n: u64, world: &mut World, deletions: &[Deletion]) {
         for Deletion { shard, epoch } in deletions.iter().copied() {
-            // Every simulated node has a replica of every shard. A real node has none for a shard
-            // that it never used, and can join that shard from the log, whereas a deleted replica
+            // Every simulated node has a replica of every original shard. A real node has none for
+            // one that it never used, and can join that shard from the log, whereas a deleted replica
             // needs a state transfer.
             let replica = world.replicas(n).get(&shard).map(|r| r.last());
-            if replica.is_some_and(|last| last > Seq::ZERO) {
+            if world.is_split_off(shard) || replica.is_some_and(|last| last > Seq::ZERO) {
                 world.within(shard, |world| world.step(n, Input::Delete { epoch }));
             }
         }
@@ -318,7 +318,8 @@ impl Agent {
         let replicas = world.replicas(n).into_values();
         let mut reports: Vec<_> = replicas.filter_map(|r| r.report(now)).collect();
         // A change of the explanatory text alone must not trigger a report.
-        reports.iter_mut().for_each(|report| report.why.clear());
+        let explained = reports.iter_mut().filter(|it| it.why != RANGE_CEDED);
+        explained.for_each(|report| report.why.clear());
         reports
     }
 

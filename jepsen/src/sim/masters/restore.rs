@@ -65,6 +65,7 @@ impl Masters {
         else {
             return;
         };
+        world.forget_splits(|shard| config.chains.contains_key(&shard));
         for (shard, chain) in thawed.into_iter().flat_map(|config| &config.chains) {
             world.within(*shard, |world| world.resume_from(chain));
         }
@@ -73,6 +74,11 @@ impl Masters {
             if chain.epoch != ended {
                 let known = self.invariants.known_complete(*shard, ended);
                 world.within(*shard, |world| world.decide(chain.clone(), &known));
+            }
+        }
+        for (child, parent) in &config.parents {
+            if let Some((parent, child)) = config.chains.get(parent).zip(config.chains.get(child)) {
+                world.record_split(parent.clone(), child.clone());
             }
         }
     }

@@ -22,6 +22,7 @@
 //! | `op recover N` | an operator recovers the chain from N, accepting the loss of what N lacks |
 //! | `op drain N`, `op undrain N`, `op rest` | drains or undrains a node; pauses placement |
 //! | `op move F T`, `op order A,B,C` | replaces member F with node T; reorders the members |
+//! | `op split KEY` | an operator splits the shard |
 //! | `op settings good\|bad\|pause\|resume` | starts, pauses or resumes a settings rollout |
 //! | `expect outside N` | checks that no chain has N |
 //! | `expect converged`, `expect no-duplicates` | checks the desired state; that all duplicates exited |
@@ -29,7 +30,7 @@
 use std::time::Duration;
 
 use catena_chainnode::sim::World;
-use catena_master::control::{PLACEMENT, removal_evidence};
+use catena_master::control::{PLACEMENT, check_split, removal_evidence};
 use catena_master::state::rollout::RolloutStep;
 use catena_master::state::{ChainStep, Change, Command, Controller, DesiredNodeState, Removal};
 use catena_proto::ids::{NodeId, ShardId};
@@ -134,6 +135,7 @@ impl Masters {
                 let order = nodes.collect::<Result<_, _>>().ok()?;
                 self.submit(world, Change::OrderChain { shard, order });
             }
+            ["op", "split", key] => self.operator_splits(world, shard, key),
             ["op", "settings", what] => self.settings(world, what)?,
             ["op", "thaw"] => self.submit(world, Change::StopWaiting),
             ["load", n, load] => {
@@ -241,6 +243,22 @@ impl Masters {
             step: ChainStep::Remove(vec![Removal { node, evidence }]),
         };
         self.submit(world, change);
+    }
+
+    /// Splits a shard as `catena chain split` does, if the leader finds its members ready (P1).
+    fn operator_splits(&mut self, world: &mut World, shard: ShardId, key: &str) {
+        let Some(master) = self.leader.and_then(|m| self.masters.get(m)) else {
+            return;
+        };
+        let chain = master.state.config().and_then(|it| it.chains.get(&shard));
+        let Some((term, chain)) = master.term.as_ref().zip(chain) else {
+            return;
+        };
+        let seen = term.leader.observed();
+        if check_split(&master.state, seen, shard, world.now).is_ok() {
+            let (epoch, key) = (chain.epoch, key.to_owned().into());
+            self.submit(world, Change::SplitShard { shard, epoch, key });
+        }
     }
 
     fn submit(&mut self, world: &mut World, change: Change) {
