@@ -109,6 +109,13 @@ fn shards_are_split_around_kept_prefixes_and_survive_a_restore_of_the_masters() 
     assert_eq!(split["key"], binary);
     let expected = json!([[1, ""], [2, "t/b0"], [3, "t/d/000005"], [1004, binary]]);
     assert_eq!(shards(&cluster), expected);
+    cluster.run(&words("chain split 1 --at t/b/")).ended(0);
+    let table = cluster.run(&words("chain list")).text();
+    let ids: Vec<&str> = table
+        .lines()
+        .filter_map(|it| it.split(' ').next())
+        .collect();
+    assert_eq!(ids, ["SHARD", "1", "1005", "2", "3", "1004"], "by key");
     cluster.wait_healthy();
     contents.iter().for_each(|tenant| tenant.check(&cluster));
 }

@@ -61,14 +61,17 @@ pub(super) fn creating(desired: &MasterState, shard: ShardId) -> Option<PendingS
 }
 
 /// Returns true if `shard` is the child of a pending split, and a running node that is in sync in
-/// the parent has yet to be confirmed in it.
+/// the parent has yet to be confirmed in it. A recovered parent may have lost the child's keys, so
+/// nothing is expected of it.
 pub(super) fn expects_fork(
     desired: &MasterState,
     observed: &Observed,
     shard: ShardId,
     now: Mono,
 ) -> bool {
-    creating(desired, shard).is_some_and(|split| {
+    let recovered = |shard| Some(desired.config()?.chains.get(&shard)?.recovered);
+    let split = creating(desired, shard).filter(|it| recovered(it.parent) <= recovered(shard));
+    split.is_some_and(|split| {
         let parent = desired.shard(split.parent);
         desired.awaited_forks(split).any(|node| {
             let seen = observed.node(node);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use catena_proto::config::{ChainConfig, ConfigPosition, Learner};
 use catena_proto::ids::{DiskId, Epoch, NodeId, Seq, ShardId};
 use catena_proto::level::Level;
-use catena_proto::report::{LinkReport, PeerLatency, ReplicaReport, ReplicaRole};
+use catena_proto::report::{LinkReport, PeerLatency, RANGE_CEDED, ReplicaReport, ReplicaRole};
 use catena_proto::shared_map::SharedMap;
 
 use crate::world::{PushBehavior, Space};
@@ -45,6 +45,8 @@ pub(super) struct Node {
     pub(super) synced: BTreeSet<(ShardId, Epoch)>,
     /// The children of splits for which it has no data yet.
     pub(super) placeholders: BTreeSet<ShardId>,
+    /// The membership periods in which it has ceded the keys of a split, and reports so (P5).
+    pub(super) ceded: BTreeSet<(ShardId, Epoch)>,
     pub(super) period_began: BTreeMap<(ShardId, Epoch), u64>,
     pub(super) last_contact: BTreeMap<NodeId, u64>,
     pub(super) reports: u64,
@@ -63,7 +65,9 @@ impl Node {
                 None => return None,
             };
             let joined_epoch = member.map_or(Epoch::ZERO, |m| m.joined_epoch);
-            let synced = self.synced.contains(&(chain.shard, joined_epoch));
+            let period = (chain.shard, joined_epoch);
+            let has_ceded = self.ceded.contains(&period);
+            let synced = self.synced.contains(&period) && !has_ceded;
             let end = match self.placeholders.contains(&chain.shard) && !synced {
                 true => Seq::ZERO,
                 false => Seq::new(commit.get().saturating_sub(self.lag)),
@@ -82,7 +86,7 @@ impl Node {
                 fenced: false,
                 serving_reads: synced,
                 copying: self.copying,
-                why: String::new(),
+                why: if has_ceded { RANGE_CEDED } else { "" }.to_owned(),
             })
         });
         mine.collect()

@@ -17,7 +17,7 @@
 //! | `pause [CONTROLLER]`, `resume [CONTROLLER]` | operator commands, as are the next two rows |
 //! | `want S N`, `unwant S N`, `move S FROM TO`, `order S N…` | change a chain |
 //! | `drain N`, `decommission N`, `undrain N`, `forget N` | change a node |
-//! | `split S KEY`, `recover S N` | split a shard, at level 3; recover it on a node |
+//! | `split S KEY`, `cede S N`, `recover S N` | split a shard; make a member cede; recover |
 //! | `why TARGET`, `status` | print |
 //!
 //! `script_load` has the commands about data, requests and automatic splitting.
@@ -175,6 +175,7 @@ fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
             node: node(n)?,
         }),
         ["split", s, key] => world.split(ShardId::new(number(s)?), key),
+        ["cede", s, n] => world.cede(ShardId::new(number(s)?), node(n)?),
         ["recover", s, n] => world.recover(ShardId::new(number(s)?), node(n)?),
         ["touch"] => world.touch(),
         _ => return crate::script_load::perform(world, words),

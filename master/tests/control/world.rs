@@ -158,6 +158,7 @@ impl World {
             learners: Vec::new(),
             synced: BTreeSet::new(),
             placeholders: BTreeSet::new(),
+            ceded: BTreeSet::new(),
             period_began: BTreeMap::new(),
             last_contact: BTreeMap::new(),
             reports: 0,

@@ -110,7 +110,7 @@ fn recovery(
     };
     if let Some(parent) = recovery.awaited_parent() {
         let line = format!(
-            "restore shard {parent} first, which has this shard's data: see `catena why chain/{parent}`"
+            "repair shard {parent} first, which has this shard's data: see `catena why chain/{parent}`"
         );
         return explanation.to_do.push(line);
     }

@@ -54,6 +54,16 @@ impl World {
         });
     }
 
+    /// Makes a member of `shard` lose its data in a split, and report that it has ceded keys.
+    pub(crate) fn cede(&mut self, shard: ShardId, id: NodeId) {
+        let node = self.node(id);
+        let member = node.chains[&shard].member(id, node.disk).expect("a member");
+        let period = (shard, member.joined_epoch);
+        node.ceded.insert(period);
+        node.synced.remove(&period);
+        node.period_began.remove(&period);
+    }
+
     fn epoch(&self, shard: ShardId) -> Epoch {
         self.state.config().expect("created").chains[&shard].epoch
     }

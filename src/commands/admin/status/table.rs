@@ -110,7 +110,10 @@ pub(crate) fn print_chains(chains: &[ChainSummary], output: &mut Output) -> Resu
         "learners",
         "why",
     ];
-    output.table(&headers, chains.iter().map(chain_row).collect())
+    // Splits number the shards out of key order.
+    let mut by_key: Vec<&ChainSummary> = chains.iter().collect();
+    by_key.sort_by_key(|chain| &chain.start);
+    output.table(&headers, by_key.into_iter().map(chain_row).collect())
 }
 
 /// Returns the cells of a chain's row. `!` marks a member that is not in sync.
