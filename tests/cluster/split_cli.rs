@@ -34,18 +34,30 @@ fn shards_are_split_around_kept_prefixes_and_survive_a_restore_of_the_masters() 
     assert_fails(&cluster, "chain split 1 --at=", 1, "already starts at");
     assert_fails(&cluster, "chain split 1 --hex --at m", 2, "hex digits");
 
+    // A boundary is visible to every user, so it is not a whole key.
+    let secrets = ["a-secret", "b-secret", "c-secret"];
+    for key in secrets {
+        cluster.run(&["put", key, "1"]).ended(0);
+    }
+    wait_until("the split key is a prefix", || {
+        let plan = cluster.run(&words("chain split 1 --dry-run --output json"));
+        plan.status == 0 && plan.json()["key"] == "c"
+    });
+    for key in secrets {
+        cluster.run(&["del", key]).ended(0);
+    }
+
     let tenants = [("t/a/", 10), ("t/b/", 20), ("t/c/", 30), ("t/d/", 20)];
     let contents = tenants.map(|(prefix, keys)| Contents::write(&cluster, prefix, keys));
     let plan = || cluster.json(&words("chain split 1 --dry-run"));
     // The last writes take a moment to reach the engine.
     wait_until("the median divides the 80 keys", || {
         let median = plan()["key"].as_str().map(str::to_owned);
-        median.is_some_and(|key| ("t/c/000009".."t/c/000012").contains(&key.as_str()))
+        median.is_some_and(|key| ("t/c/000008".."t/c/000012").contains(&key.as_str()))
     });
     let plan = plan();
     let size = |half: &str| plan[half]["bytes"].as_u64().expect("a size");
     assert!(size("parent").abs_diff(size("child")) < size("child") / 5);
-    assert_eq!(plan["exact"], true, "{plan}");
     assert_eq!(shards(&cluster), json!([[1, ""]]), "it was a dry run");
 
     // The median moves to the nearer edge of its tenant.

@@ -3,7 +3,7 @@
 //! The child of a pending split has no data on a member until that member commits the parent's
 //! split record. This is not a failure for as long as the parent can commit.
 
-use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::time::Mono;
 
 use super::discrepancy::Discrepancy;
@@ -98,7 +98,9 @@ pub(super) fn is_before_fork(
     // A node that has forked has committed the record in both logs, which bounds its position.
     let bounds = observed.nodes().filter_map(|(_, seen)| {
         let child = seen.replica(shard).filter(|replica| replica.synced)?;
-        Some(child.commit.min(seen.replica(split.parent)?.commit))
+        // Without a replica of the parent, the node got the child's data long after the record.
+        let parent = seen.replica(split.parent);
+        Some(parent.map_or(Seq::ZERO, |it| it.commit.min(child.commit)))
     });
     let parent = observed.node(node).and_then(|it| it.replica(split.parent));
     let positions = parent.zip(bounds.min());

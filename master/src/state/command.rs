@@ -283,7 +283,8 @@ pub enum Change {
         nodes: Vec<NodeInfo>,
     },
     /// Like `Adopt`, for chains among which are the children of splits. It is proposed only if a
-    /// node knows of a split, so only in a cluster that has reached level 3.
+    /// node knows of a split, so only in a cluster that has reached level 3, and raises the state
+    /// to that level.
     AdoptSplits {
         /// The chain configs. Those that are not newer than the state's are ignored.
         chains: Vec<ChainConfig>,

@@ -94,6 +94,29 @@ impl KeepTogether {
     }
 }
 
+/// Shortens a cut at one of the ascending `samples` to the shortest key between that sample and its
+/// neighbor. Every user can read the shard boundaries, so they must reveal as little of a stored key
+/// as possible. The result divides no group unless `cut` does.
+#[must_use]
+pub fn shorten_cut(cut: Bytes, samples: &[Bytes], groups: &KeepTogether) -> Bytes {
+    // The key before the first sample is unknown, so a prefix of that could leave no row below.
+    let Some(at) = samples.binary_search(&cut).ok().map(|at| at.max(1)) else {
+        return cut;
+    };
+    let Some((lower, upper)) = samples.get(at - 1).zip(samples.get(at)) else {
+        return cut;
+    };
+    let common = lower.iter().zip(upper).take_while(|(a, b)| a == b).count();
+    let length = upper.len().min(common + 1);
+    // Text stays valid UTF-8.
+    let length = std::str::from_utf8(upper).map_or(length, |it| it.ceil_char_boundary(length));
+    let short = upper.slice(..length);
+    match groups.group_of(&short) {
+        None => short,
+        Some(_) => cut,
+    }
+}
+
 /// Returns the length of the prefix of `key` that matches `pattern`, if there is one.
 fn prefix_length(pattern: &[u8], key: &[u8]) -> Option<usize> {
     let mut rest = key;

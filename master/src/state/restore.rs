@@ -216,6 +216,8 @@ impl MasterState {
             nodes.len()
         ));
         let new_shards: Vec<_> = chains.iter().map(|chain| chain.shard).collect();
+        // A split proves that the cluster has reached level 3 since the backup.
+        let level = Some(Level::RELEASE_0_3).filter(|it| *it > held.level && !splits.is_empty());
         let items: Vec<DeltaItem> = nodes
             .into_iter()
             .map(DeltaItem::Node)
@@ -225,6 +227,7 @@ impl MasterState {
                     .iter()
                     .map(|(&child, &parent)| DeltaItem::Parent { child, parent }),
             )
+            .chain(level.map(DeltaItem::Level))
             .collect();
         let mut trial = (**held).clone();
         for item in &items {
@@ -282,7 +285,8 @@ impl MasterState {
             )));
         }
         self.frozen = None;
-        if held.level >= Level::RELEASE_0_3 || !held.parents.is_empty() {
+        self.drop_outgrown_splits();
+        if held.level >= Level::RELEASE_0_3 {
             let highest = self.next_shard_id().get() - 1;
             let skipped = highest.saturating_add(SHARD_IDS_SKIPPED);
             self.shard_ids_skipped_to = Some(ShardId::new(skipped));

@@ -8,13 +8,20 @@ use bytes::Bytes;
 use catena_proto::config::{ChainConfig, ChainPhase, DeltaItem, KeyRange};
 use catena_proto::ids::{Epoch, NodeId, ShardId};
 use catena_proto::level::Level;
-use catena_proto::limits::{KEY_BYTES_MAX, SHARDS_MAX};
+use catena_proto::limits::{CONFIG_BYTES_MAX, KEY_BYTES_MAX, SHARDS_MAX};
 use catena_proto::range::printable;
 use serde::{Deserialize, Serialize};
 
 use super::command::{Applied, Command, Controller, Refused};
 use super::reconfigure::{named, outside, rule};
 use super::{MasterState, ShardRecord};
+
+/// The total size of the shard boundaries beyond which split keys must be short. A config contains
+/// each boundary twice, and needs the rest of its limit for short keys and the members.
+const BOUNDARY_BYTES_MAX: usize = CONFIG_BYTES_MAX / 4;
+/// The size of a split key that is always allowed.
+const SHORT_KEY_BYTES_MAX: usize = 64;
+const _: () = assert!(SHARDS_MAX * SHORT_KEY_BYTES_MAX < BOUNDARY_BYTES_MAX / 2);
 
 /// A split that the nodes have not completed. It ends once the child has an in-sync member, and
 /// every member of the child that is still in the parent is in sync in the child.
@@ -110,6 +117,7 @@ impl MasterState {
     ) -> Result<Applied, Refused> {
         let held = self.chain_at(shard, expected)?;
         check_key(held, key)?;
+        self.check_boundary_size(key)?;
         self.check_split(shard)?;
         // An operator may have added the pattern while the command was in flight.
         if command.by != Controller::Operator
@@ -160,6 +168,21 @@ impl MasterState {
         Ok(Applied::Changed(delta))
     }
 
+    /// Refuses a long split key once the boundaries take their share of the config.
+    fn check_boundary_size(&self, key: &[u8]) -> Result<(), Refused> {
+        let chains = self.created_config().chains.values();
+        let sizes = chains.map(|chain| chain.range.start.len());
+        if key.len() <= SHORT_KEY_BYTES_MAX
+            || sizes.sum::<usize>() + key.len() <= BOUNDARY_BYTES_MAX
+        {
+            return Ok(());
+        }
+        Err(Refused::Invalid(format!(
+            "the shard boundaries would exceed {BOUNDARY_BYTES_MAX} bytes: use a split key of at \
+             most {SHORT_KEY_BYTES_MAX} bytes"
+        )))
+    }
+
     /// Ends the pending split of `shard` if it is complete.
     pub(super) fn settle_split(&mut self, command: &Command, shard: ShardId) {
         let Some(split) = self.pending_split(shard) else {
@@ -175,8 +198,8 @@ impl MasterState {
         }
     }
 
-    /// Treats a split that a restored state learns of as pending, unless the chains have no member
-    /// in common any more. The first reports end it if it is complete. Callers pass splits in the
+    /// Treats a split that a restored state learns of as pending, unless the chains show that the
+    /// child has had data. The first reports end it if it is complete. Callers pass splits in the
     /// order of their children, because a later split proves that the earlier one had ended.
     pub(super) fn presume_pending(&mut self, split: PendingSplit) {
         for shard in [split.parent, split.child] {
@@ -186,12 +209,27 @@ impl MasterState {
                 None => {}
             }
         }
-        let (Ok(parent), Ok(child)) = (self.chain(split.parent), self.chain(split.child)) else {
-            return;
-        };
-        if child.members.iter().any(|it| parent.members.contains(it)) {
+        if self.may_be_unforked(split) {
             self.set_split(split, Some(split));
         }
+    }
+
+    /// Ends the splits that were pending in a backup, and that the adopted chains have outgrown.
+    pub(super) fn drop_outgrown_splits(&mut self) {
+        let splits = self.shards.values().filter_map(|record| record.split);
+        let outgrown: Vec<_> = splits.filter(|it| !self.may_be_unforked(*it)).collect();
+        for split in outgrown {
+            self.set_split(split, None);
+        }
+    }
+
+    /// Returns true if every member of the parent is in the child. That holds until the child has
+    /// an in-sync member, because until then only the parent loses members, and neither gains any.
+    fn may_be_unforked(&self, split: PendingSplit) -> bool {
+        let (Ok(parent), Ok(child)) = (self.chain(split.parent), self.chain(split.child)) else {
+            return false;
+        };
+        parent.members.iter().all(|it| child.members.contains(it))
     }
 
     fn set_split(&mut self, halves: PendingSplit, split: Option<PendingSplit>) {
@@ -224,7 +262,8 @@ impl MasterState {
         let split = self.pending_split(shard).filter(|it| it.child == shard)?;
         let (parent, child) = (self.chain(split.parent).ok()?, self.chain(shard).ok()?);
         let is_empty = self.shards.get(&shard)?.in_sync.is_empty();
-        (is_empty && parent.recovered <= child.recovered).then_some(split.parent)
+        let may_fork = self.awaited_forks(split).next().is_some();
+        (is_empty && may_fork && parent.recovered <= child.recovered).then_some(split.parent)
     }
 
     pub(super) fn check_parent_recovered(&self, shard: ShardId) -> Result<(), Refused> {

@@ -85,6 +85,8 @@ fn splits_since_the_backup_are_adopted_and_their_ids_are_not_reused() {
     ];
     assert_eq!(layout(&restored.state), expected);
     assert_eq!(restored.state.next_shard_id(), ShardId::new(1_005));
+    let level = restored.state.config().expect("created").level;
+    assert_eq!(level, after.level, "the backup had level 1");
 }
 
 #[test]
@@ -151,4 +153,27 @@ fn the_state_refuses_to_thaw_with_a_gap() {
         why.to_string()
             .starts_with("no shard has the keys from `m`")
     );
+}
+
+#[test]
+fn a_split_whose_halves_have_diverged_is_not_pending() {
+    for backup_has_split in [false, true] {
+        let mut world = World::new(&[1, 2, 3], 3, 1);
+        let older = Restored::of(&world);
+        world.split(ShardId::new(1), "m");
+        let mut restored = if backup_has_split {
+            Restored::of(&world)
+        } else {
+            older
+        };
+        let mut after = (**world.state.config().expect("created")).clone();
+        let child = after.chains.get_mut(&ShardId::new(2)).expect("it exists");
+        child.members.pop();
+        child.epoch = child.epoch.next();
+        for node in 1..=3 {
+            returns(&mut restored, node, &after);
+        }
+        assert_eq!(restored.state.frozen(), None);
+        assert_eq!(layout(&restored.state), ["1 ..m", "2 m.. from 1"]);
+    }
 }

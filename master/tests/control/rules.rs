@@ -9,7 +9,7 @@ use catena_master::state::{
 };
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{NodeId, ShardId};
-use catena_proto::report::Deletion;
+use catena_proto::report::{Deletion, RANGE_CEDED, ReplicaReport};
 use catena_proto::time::Mono;
 
 /// The checker's state between steps.
@@ -256,7 +256,11 @@ fn assert_justified(
         let refuses = seen.refusal.is_some();
         // S2: a head that lost its data has no predecessor to repair from.
         let is_head = chain.members.first().is_some_and(|m| m.node == node);
-        let lost = is_head && seen.replica(shard).is_some_and(|r| !r.synced);
+        // P5: nor is a member repaired that has ceded keys in a split.
+        let is_final = |r: &ReplicaReport| is_head || r.why == RANGE_CEDED;
+        let lost = seen
+            .replica(shard)
+            .is_some_and(|r| !r.synced && is_final(r));
         let replaced = seen.is_full() && can_replace(state, observed, now, chain, node);
         assert!(
             behind || replica || cut || refuses || lost || replaced,

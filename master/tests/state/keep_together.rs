@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use catena_master::state::KeepTogether;
-use catena_master::state::keep_together::PATTERNS_MAX;
+use catena_master::state::keep_together::{PATTERNS_MAX, shorten_cut};
 use catena_proto::range::KeyRange;
 use proptest::prelude::*;
 
@@ -71,6 +71,17 @@ fn the_median_cut_is_the_most_even_safe_one() {
     assert_eq!(cut(&late_edge), Some("t/10".into()));
     assert_eq!(cut(&["t/1/a", "t/1/b", "t/1/c"]), None);
     assert_eq!(cut(&[]), None);
+}
+
+#[test]
+fn a_cut_at_a_sample_is_shortened_to_separate_it_from_its_neighbor() {
+    let samples = ["s/1-secret", "s/7-secret", "s/é-secret", "t/a", "t/b"].map(Bytes::from);
+    let cut = |key: &'static str, samples| shorten_cut(key.into(), samples, &groups(&["t/"]));
+    assert_eq!(cut("s/7-secret", &samples), "s/7");
+    assert_eq!(cut("s/é-secret", &samples), "s/é");
+    assert_eq!(cut("s/1-secret", &samples), "s/7", "a row stays below");
+    assert_eq!(cut("s/5", &samples), "s/5", "it is not a sample");
+    assert_eq!(cut("s/1-secret", &samples[..1]), "s/1-secret");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use catena_master::state::{Change, MasterState};
+use catena_master::state::{Change, Command, Controller, MasterState, WallMs};
 use catena_proto::ids::{Epoch, NodeId, ShardId};
 use catena_proto::limits::SHARDS_MAX;
 use catena_proto::range::printable;
@@ -97,6 +97,37 @@ fn the_number_of_shards_is_bounded() {
     let refusal = MasterState::from_config(config).check_split(shard);
     let refusal = refusal.expect_err("there is no room").to_string();
     assert!(refusal.contains("maximum of 100000 shards"), "{refusal}");
+}
+
+#[test]
+fn long_split_keys_are_refused_before_the_config_outgrows_its_limit() {
+    let (script, _) = run_draws(&[]);
+    let mut config = (**script.checker.state.config().expect("created")).clone();
+    let (shard, count) = (ShardId::new(1), 4_200_u64);
+    let first = config.chains[&shard].clone();
+    let key = |no: u64| Bytes::from(format!("{no:04}").repeat(1_000));
+    let chains = (1..=count).map(|no| {
+        let mut chain = first.clone();
+        chain.shard = ShardId::new(no);
+        chain.range.start = if no == 1 { Bytes::new() } else { key(no) };
+        chain.range.end = (no < count).then(|| key(no + 1));
+        (chain.shard, chain)
+    });
+    config.chains = chains.collect();
+    let applied = MasterState::from_config(config).apply(&Command {
+        at: WallMs(1),
+        by: Controller::Operator,
+        cause: "a test".to_owned(),
+        change: Change::SplitShard {
+            shard,
+            epoch: first.epoch,
+            key: key(1),
+        },
+    });
+    assert!(
+        format!("{applied:?}").contains("at most 64 bytes"),
+        "{applied:?}"
+    );
 }
 
 /// The random input for one command: its kind and three parameters.

@@ -8,10 +8,10 @@
 use std::collections::BTreeMap;
 
 use catena_proto::config::{ChainConfig, ChainPhase, Member};
-use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::level::Level;
 use catena_proto::report::{
-    Deletion, ReplicaReport, ReplicaRole, is_disk_alarm, is_security_alarm,
+    Deletion, ReplicaReport, ReplicaRole, STATE_INCOMPLETE, is_disk_alarm, is_security_alarm,
 };
 use catena_proto::time::Mono;
 
@@ -41,10 +41,61 @@ pub(crate) enum KeepReason {
     Corrupt(NodeId),
     #[error("it has committed more than node {0}")]
     Ahead(NodeId),
+    #[error("it may have keys of shard {0}, which was split off and is short or unreachable")]
+    Descendant(ShardId),
 }
 
 /// Checks whether `node` may delete the replica that it reports as outside its chain.
 pub(crate) fn check(
+    desired: &MasterState,
+    observed: &Observed,
+    (node, replica): (NodeId, &ReplicaReport),
+    now: Mono,
+) -> Result<(), KeepReason> {
+    check_chain(desired, observed, (node, replica), now)?;
+    WeakDescendants::of(desired, observed, now).check(observed, node, replica.shard)
+}
+
+/// For each shard, the shards split off from it that are short or unreachable. A replica that missed
+/// the split still has their keys, and may be the last one that does.
+struct WeakDescendants(BTreeMap<ShardId, Vec<ShardId>>);
+
+impl WeakDescendants {
+    fn of(desired: &MasterState, observed: &Observed, now: Mono) -> Self {
+        let mut weak: BTreeMap<ShardId, Vec<ShardId>> = BTreeMap::new();
+        let Some(config) = desired.config() else {
+            return Self(weak);
+        };
+        for child in config.parents.keys() {
+            let in_sync = desired
+                .shard(*child)
+                .into_iter()
+                .flat_map(|it| it.in_sync());
+            let running = in_sync.filter(|node| observed.is_reporting(**node, now));
+            if running.count() < desired.replicas_wanted() {
+                for ancestor in config.ancestors(*child) {
+                    weak.entry(ancestor).or_default().push(*child);
+                }
+            }
+        }
+        Self(weak)
+    }
+
+    /// Checks that `node` has its own replica of each weak descendant of `shard`, so that its replica
+    /// of `shard` has none of their keys.
+    fn check(&self, observed: &Observed, node: NodeId, shard: ShardId) -> Result<(), KeepReason> {
+        let has_data = |shard| {
+            let replica = observed.node(node).and_then(|seen| seen.replica(shard));
+            replica.is_some_and(|it| it.last > Seq::ZERO && it.why != STATE_INCOMPLETE)
+        };
+        let mut weak = self.0.get(&shard).into_iter().flatten();
+        let missed = weak.find(|child| !has_data(**child));
+        missed.map_or(Ok(()), |child| Err(KeepReason::Descendant(*child)))
+    }
+}
+
+/// Checks that the chain of a removed replica can do without it.
+fn check_chain(
     desired: &MasterState,
     observed: &Observed,
     (node, replica): (NodeId, &ReplicaReport),
@@ -144,13 +195,15 @@ pub fn lacks_replica(
 
 /// Returns the removed replicas that may be deleted under rule M5.
 pub(crate) fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> Vec<Discrepancy> {
+    let weak = WeakDescendants::of(desired, observed, now);
     let mut found = Vec::new();
     for (node, seen) in observed.nodes() {
         if !seen.is_reporting(now) || seen.speaks.newest < Level::RELEASE_0_3 {
             continue;
         }
         let redundant = removed(observed, node)
-            .filter(|replica| check(desired, observed, (node, replica), now).is_ok());
+            .filter(|replica| check_chain(desired, observed, (node, replica), now).is_ok())
+            .filter(|replica| weak.check(observed, node, replica.shard).is_ok());
         found.extend(redundant.map(|replica| Discrepancy::RedundantReplica {
             shard: replica.shard,
             node,

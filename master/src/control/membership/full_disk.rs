@@ -75,7 +75,10 @@ impl Spares {
             return Remedy::Wait;
         }
         if chain.members.len() == 1 || others().any(|n| round.full.contains_key(&n)) {
-            let is_idle = !has_replacement && learners.is_empty() && record.moves().is_empty();
+            let is_idle = !has_replacement
+                && learners.is_empty()
+                && record.moves().is_empty()
+                && round.desired.pending_split(chain.shard).is_none();
             return if is_idle { Remedy::Move } else { Remedy::Wait };
         }
         if others().all(|n| round.is_healthy(n)) {

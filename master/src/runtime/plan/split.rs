@@ -12,6 +12,7 @@ use tonic::Status;
 use super::{HasPosition, Plan};
 use crate::control::{self, Observed};
 use crate::runtime::audit::OPERATOR_CAUSE;
+use crate::state::keep_together::shorten_cut;
 use crate::state::{Applied, Change, Command, Controller, MasterState, WallMs};
 
 /// The maximum number of samples in a request, which bounds the work of the leader task.
@@ -95,8 +96,7 @@ pub(crate) fn correct_child(response: &mut wire::SplitShardResponse, state: &Mas
     }
 }
 
-/// Returns the requested key. With samples, a key that divides a group is replaced by one that does
-/// not.
+/// Returns the requested key. With samples, it is moved out of a group and shortened.
 fn choose_key(
     state: &MasterState,
     chain: &ChainConfig,
@@ -108,7 +108,7 @@ fn choose_key(
             "`size_samples` must be at most {SIZE_SAMPLES_MAX} keys in ascending order"
         )));
     }
-    match groups.group_of(&request.key) {
+    let cut = match groups.group_of(&request.key) {
         Some(group) if !samples.is_empty() => {
             groups.median_cut(samples, &chain.range).ok_or_else(|| {
                 change_refused(format!(
@@ -117,8 +117,9 @@ fn choose_key(
                     chain.shard,
                     printable(&group.start)
                 ))
-            })
+            })?
         }
-        _ => Ok(request.key.clone()),
-    }
+        _ => request.key.clone(),
+    };
+    Ok(shorten_cut(cut, samples, groups))
 }

@@ -1,6 +1,5 @@
 //! `catena chain split`: chooses the key, splits the shard, and waits until both halves serve.
 
-use catena_client::Error;
 use catena_client::admin::{ChainSummary, ClusterView, Progress};
 use catena_proto::ids::ShardId;
 use catena_proto::load::SizeProfile;
@@ -89,27 +88,32 @@ impl Args {
         let mut chains = view.status().chains.into_iter();
         let chain = chains.find(|chain| chain.shard == shard);
         let chain = chain.ok_or_else(|| no_such_chain(&what))?;
-        let profile = measure(&view, &chain, global).await;
+        let profile = measure(&what, &view, &chain, global).await;
         let mut request = wire::SplitShardRequest {
             shard_id: shard,
             expected_epoch: self.flags.expect_epoch,
             dry_run: flags.dry_run,
             ..Default::default()
         };
-        match (at, &profile) {
-            (Some(key), _) => request.key = key,
-            (None, Ok(profile)) => {
+        let profile = match at {
+            // With a key, the sizes are only for display.
+            Some(key) => {
+                request.key = key;
+                profile.ok()
+            }
+            None => {
+                let profile = profile?;
                 request.key = profile.median().ok_or_else(|| too_few_keys(&what))?.clone();
                 request.size_samples = profile.samples.iter().map(|it| it.key.clone()).collect();
+                Some(profile)
             }
-            (None, Err(error)) => return Err(unmeasured(&what, error)),
-        }
+        };
         let masters = view.masters_client();
         let response = masters.split_shard(request, global.timeout).await;
         let response = response.map_err(|error| Failure::write(what.clone(), &error))?;
         let parent = response.parent.unwrap_or_default();
         let child = response.child.unwrap_or_default();
-        let (profile, key) = (profile.ok(), &child.start_key);
+        let key = &child.start_key;
         let below = profile.as_ref().map(|it| it.bytes_before(key));
         let above = profile.as_ref().zip(below);
         let mut line = SplitLine {
@@ -151,42 +155,36 @@ impl Args {
 
 /// Measures the shard on the first in-sync member that can, tail first, to spare the head.
 async fn measure(
+    what: &str,
     view: &ClusterView,
     chain: &ChainSummary,
     global: &Global,
-) -> Result<SizeProfile, Option<Error>> {
+) -> Result<SizeProfile, Failure> {
     let members = chain.members.iter().rev().filter(|it| it.is_in_sync());
     let (connector, shard) = (view.connector(), ShardId::new(chain.shard));
-    let mut last_error = None;
+    let why = "no member of the shard is in sync, so it cannot be measured";
+    let help = "`catena status` shows the state of the chain";
+    let mut failure = Failure::new(Exit::Unavailable, "not_ready", what, why, help);
     for node in members.filter_map(|member| view.nodes.get(&member.node)) {
         let pending =
             connector.sample_shard_at(&node.info.addr, view.cluster, shard, global.timeout);
-        match pending.await {
+        failure = match pending.await {
             Ok((measured, profile)) if measured.range.end == chain.end => return Ok(profile),
-            Ok(_) => {}
-            Err(error) => last_error = Some(error),
-        }
+            Ok(_) => {
+                let why = "the shard's range has just changed, by another split";
+                let help = "check `catena chain list`, and retry";
+                Failure::new(Exit::Failed, "refused", what, why, help)
+            }
+            Err(error) => Failure::read(format!("{what}: measuring the shard"), &error),
+        };
     }
-    Err(last_error)
+    Err(failure)
 }
 
 fn too_few_keys(what: &str) -> Failure {
     let why = "the shard has fewer than two keys, so it has no median";
     let help = "choose the split key with --at";
     Failure::new(Exit::Failed, "refused", what, why, help)
-}
-
-fn unmeasured(what: &str, error: &Option<Error>) -> Failure {
-    match error {
-        Some(error) => Failure::read(format!("{what}: measuring the shard"), error),
-        None => Failure::new(
-            Exit::Unavailable,
-            "unavailable",
-            what,
-            "no member of the shard is in sync, so it cannot be measured",
-            "`catena status` shows the state of the chain",
-        ),
-    }
 }
 
 fn show(
