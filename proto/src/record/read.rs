@@ -384,7 +384,7 @@ fn check_append(base_bytes: u64, suffix: &[u8]) -> Result<u32, RecordError> {
     }
 }
 
-const fn check_end(rest: &[u8]) -> Result<(), RecordError> {
+pub(super) const fn check_end(rest: &[u8]) -> Result<(), RecordError> {
     match rest {
         [] => Ok(()),
         _ => Err(RecordError::Malformed("trailing bytes")),
@@ -416,7 +416,7 @@ pub(crate) fn get_varint(from: &mut impl Buf) -> Result<u64, RecordError> {
 }
 
 #[inline(always)]
-fn get_bytes<'a>(from: &mut &'a [u8], max: usize) -> Result<&'a [u8], RecordError> {
+pub(super) fn get_bytes<'a>(from: &mut &'a [u8], max: usize) -> Result<&'a [u8], RecordError> {
     let bytes = usize::try_from(get_varint(from)?).unwrap_or(usize::MAX);
     if bytes > max {
         return Err(RecordError::TooLarge { bytes, max });

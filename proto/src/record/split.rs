@@ -1,14 +1,15 @@
 //! The split record (rule P3): the position in a shard's log at which a new shard takes over the
 //! upper part of its keys. It has no effects, and ends with the new shard's first chain config.
 
-use prost::Message;
+use bytes::Bytes;
 
-use super::read::{get_header, get_record, get_varint};
+use super::read::{check_end, get_bytes, get_header, get_record, get_varint};
 use super::{Effects, Group, GroupBuilder, Record, RecordError, SKIPS, SPLITS, SessionChange};
-use crate::config::ChainConfig;
-use crate::ids::LogTime;
+use super::{put_bytes, put_varint};
+use crate::config::{ChainConfig, ChainPhase, KeyRange, Member};
+use crate::ids::{DiskId, Epoch, LogTime, NodeId, ShardId};
+use crate::limits;
 use crate::op::Outcome;
-use crate::wire;
 
 impl GroupBuilder {
     /// Returns the split record for `child` as a group, and continues after it. Needs level 3.
@@ -24,8 +25,7 @@ impl GroupBuilder {
             effects: Effects::new(),
             session: SessionChange::None,
         };
-        let config = wire::ChainConfig::from(child).encode_to_vec();
-        self.push_with_flags(&record, SPLITS, &config);
+        self.push_with_flags(&record, SPLITS, &encode_child(child));
         self.finish_group()
     }
 }
@@ -58,19 +58,62 @@ impl Group {
         if effects > 0 || header.request.is_some() || header.session != SessionChange::None {
             return Err(RecordError::Malformed("a split with effects"));
         }
-        let config = wire::ChainConfig::decode(record).ok();
-        config
-            .and_then(|config| ChainConfig::try_from(config).ok())
-            .filter(|config| !config.range.start.is_empty())
-            .ok_or(RecordError::Malformed("a split with an invalid config"))
+        let child = decode_child(&mut record)?;
+        check_end(record)?;
+        match child.check().is_ok() && !child.range.start.is_empty() {
+            true => Ok(child),
+            false => Err(RecordError::Malformed("a split with an invalid config")),
+        }
     }
+}
+
+/// Encodes the config of a serving chain. An empty end stands for the end of the key space.
+fn encode_child(child: &ChainConfig) -> Vec<u8> {
+    let mut out = Vec::new();
+    for number in [child.shard.get(), child.epoch.get(), child.recovered.get()] {
+        put_varint(&mut out, number);
+    }
+    put_bytes(&mut out, &child.range.start);
+    put_bytes(&mut out, child.range.end.as_deref().unwrap_or_default());
+    put_varint(&mut out, child.members.len() as u64);
+    for member in &child.members {
+        put_varint(&mut out, member.node.get());
+        put_bytes(&mut out, &member.disk.to_bytes());
+        put_varint(&mut out, member.joined_epoch.get());
+    }
+    out
+}
+
+fn decode_child(from: &mut &[u8]) -> Result<ChainConfig, RecordError> {
+    let shard = ShardId::new(get_varint(from)?);
+    let epoch = Epoch::new(get_varint(from)?);
+    let recovered = Epoch::new(get_varint(from)?);
+    let start = Bytes::copy_from_slice(get_bytes(from, limits::KEY_BYTES_MAX)?);
+    let end = Bytes::copy_from_slice(get_bytes(from, limits::KEY_BYTES_MAX)?);
+    let end = Some(end).filter(|end| !end.is_empty());
+    let mut members = Vec::new();
+    for _ in 0..get_varint(from)? {
+        members.push(Member {
+            node: NodeId::new(get_varint(from)?),
+            disk: DiskId::from_slice(get_bytes(from, size_of::<DiskId>())?)
+                .map_err(|_| RecordError::Malformed("invalid disk ID"))?,
+            joined_epoch: Epoch::new(get_varint(from)?),
+        });
+    }
+    Ok(ChainConfig {
+        shard,
+        epoch,
+        range: KeyRange { start, end },
+        phase: ChainPhase::Serving,
+        recovered,
+        members,
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{ChainPhase, KeyRange, Member};
-    use crate::ids::{DiskId, Epoch, NodeId, Seq, ShardId};
+    use crate::ids::Seq;
     use crate::record::ORIGIN_NONE;
 
     fn split_record() -> (ChainConfig, Group) {
