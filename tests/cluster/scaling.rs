@@ -29,7 +29,8 @@ fn chains(cluster: &Cluster) -> Vec<BTreeSet<u64>> {
 fn a_large_shard_gets_advice_and_is_split_only_after_scaling_is_enabled() {
     let cluster = Cluster::start(&["--masters", "1"]);
     cluster.wait_healthy();
-    let contents = Contents::write(&cluster, "user/", 2_000);
+    // Long keys reach the smallest limit with few writes.
+    let contents = Contents::write(&cluster, &"user/".repeat(46), 220);
     let mut bytes = 0;
     wait_until("the shard is measured", || {
         let status = cluster.status().unwrap_or(Value::Null);

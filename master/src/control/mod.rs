@@ -9,6 +9,7 @@
 //! doubtful case raises a hold for operators instead of excluding a node.
 
 mod alarms;
+mod balance;
 mod discrepancy;
 mod forecast;
 pub mod limits;

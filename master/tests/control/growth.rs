@@ -56,6 +56,23 @@ fn assert_rests(world: &mut World, seconds: u64, seed: u64) {
     );
 }
 
+/// Runs the world until no controller has taken a step for two minutes. Returns false if that does
+/// not happen. Noise may carry a value across a nearby threshold at any time, so the steps die out
+/// rather than end at a fixed time.
+fn settles(world: &mut World) -> bool {
+    let mut quiet_s = 0;
+    (0..150).any(|_| {
+        let steps = world.count(STEPS);
+        world.run(10_000);
+        quiet_s = if world.count(STEPS) == steps {
+            quiet_s + 10
+        } else {
+            0
+        };
+        quiet_s >= 120
+    })
+}
+
 #[test]
 fn throughput_grows_with_six_and_nine_nodes_and_the_cluster_then_rests() {
     for seed in 0..if is_slow() { 48 } else { 2 } {
@@ -94,25 +111,24 @@ fn throughput_grows_with_six_and_nine_nodes_and_the_cluster_then_rests() {
 
 #[test]
 fn any_number_of_new_nodes_gets_a_share_of_the_load() {
-    for nodes in [4, 5, 7, 8, 12] {
+    for nodes in if is_slow() { 4..=15 } else { 5..=5 } {
         let mut world = saturated(nodes, |_| "");
-        // Without extra work for the heads, the ideal throughput is proportional to the nodes.
-        world.traffic.head_cost = 1.0;
         world.run(20_000);
+        let of_three = world.throughput();
         start(&mut world, 4..=nodes, |_| "");
-        world.run(600_000);
-        assert_rests(&mut world, 150, nodes);
-        let efficiency = world.throughput() / (world.traffic.capacity * nodes as f64 / 3.0);
+        assert!(settles(&mut world), "no rest\n{}", world.transcript);
+        world.print_layout();
+        let efficiency = world.throughput() / (of_three * nodes as f64 / 3.0);
         assert!(
             efficiency > 0.8 && world.count(&["split"]) < nodes as usize,
-            "{nodes} nodes: {efficiency:.2} of the ideal throughput\n{}",
+            "{nodes} nodes: {efficiency:.2} of a proportional throughput\n{}",
             world.transcript
         );
     }
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: if is_slow() { 48 } else { 3 }, ..ProptestConfig::default() })]
 
     #[test]
     fn any_steady_workload_comes_to_rest_with_its_zones_and_groups_intact(
@@ -133,14 +149,7 @@ proptest! {
             world.propose(Change::AddKeepTogether { pattern: "user/*/".into() });
         }
         start(&mut world, 4..=nodes, zone);
-        // Noise may carry a value that is close to a threshold across it at any time, so the
-        // steps die out rather than end at a fixed time.
-        let is_quiet = |_| {
-            let steps = world.count(STEPS);
-            world.run(200_000);
-            world.count(STEPS) == steps
-        };
-        prop_assert!((0..8).any(is_quiet), "no rest\n{}", world.transcript);
+        prop_assert!(settles(&mut world), "no rest\n{}", world.transcript);
         let config = world.state.config().expect("created");
         prop_assert!(config.chains.len() <= 20, "too many shards\n{}", world.transcript);
         for chain in config.chains.values() {

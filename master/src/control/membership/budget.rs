@@ -5,9 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use catena_proto::ids::{NodeId, ShardId};
 
+use crate::control::balance::{Balance, member_nodes};
 use crate::control::limits::{LEARNERS_PER_NODE_MAX, moves_max, transfers_max};
-use crate::control::placement::balance::Balance;
-use crate::control::placement::load::member_nodes;
 use crate::control::round::Round;
 
 /// The transfers in flight, including those started in this round, and the load of each node.

@@ -5,7 +5,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -47,6 +47,44 @@ impl Weight {
     }
 }
 
+/// The keys of a shard's recent requests.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RequestSamples {
+    by_age: VecDeque<Bytes>,
+    /// The keys in order. Most shards never need them, and a hot one does in every round.
+    sorted: OnceLock<Vec<Bytes>>,
+}
+
+impl RequestSamples {
+    /// Returns the keys, oldest first.
+    pub(crate) const fn by_age(&self) -> &VecDeque<Bytes> {
+        &self.by_age
+    }
+
+    pub(crate) fn sorted(&self) -> &[Bytes] {
+        self.sorted.get_or_init(|| {
+            let mut sorted: Vec<Bytes> = self.by_age.iter().cloned().collect();
+            sorted.sort_unstable();
+            sorted
+        })
+    }
+
+    fn add(&mut self, keys: impl IntoIterator<Item = Bytes>) {
+        self.by_age.extend(keys);
+        let surplus = self.by_age.len().saturating_sub(POOLED_SAMPLES_MAX);
+        self.by_age.drain(..surplus);
+        self.sorted.take();
+    }
+}
+
+impl FromIterator<Bytes> for RequestSamples {
+    fn from_iter<I: IntoIterator<Item = Bytes>>(keys: I) -> Self {
+        let mut samples = Self::default();
+        samples.add(keys);
+        samples
+    }
+}
+
 /// The history of one shard in its current key range.
 #[derive(Clone, Debug)]
 pub(crate) struct ShardHistory {
@@ -59,8 +97,7 @@ pub(crate) struct ShardHistory {
     pub(crate) weight: Weight,
     /// Sorted keys that divide the data into parts of equal size.
     pub(crate) size_samples: Vec<Bytes>,
-    /// The keys of recent requests, oldest first.
-    pub(crate) request_samples: VecDeque<Bytes>,
+    pub(crate) request_samples: RequestSamples,
     sized_at: Mono,
     sampled_at: Mono,
 }
@@ -74,7 +111,7 @@ impl ShardHistory {
             readings: 0,
             weight: Weight::default(),
             size_samples: Vec::new(),
-            request_samples: VecDeque::new(),
+            request_samples: RequestSamples::default(),
             sized_at: now,
             sampled_at: now,
         }
@@ -87,13 +124,13 @@ impl ShardHistory {
 
     /// Estimates the weight of the keys in `range` from the samples. Without any, it is half.
     pub(crate) fn weight_of(&self, range: &KeyRange) -> Weight {
-        let share = |keys: &mut dyn ExactSizeIterator<Item = &Bytes>| {
-            let all = keys.len();
-            let inside = keys.filter(|key| range.contains(key)).count();
-            (all > 0).then(|| inside as f64 / all as f64)
+        let share = |sorted: &[Bytes]| {
+            let rest = &sorted[sorted.partition_point(|key| *key < range.start)..];
+            let inside = rest.partition_point(|key| range.contains(key));
+            (!sorted.is_empty()).then(|| inside as f64 / sorted.len() as f64)
         };
-        let of_requests = share(&mut self.request_samples.iter());
-        let of_bytes = share(&mut self.size_samples.iter());
+        let of_requests = share(self.request_samples.sorted());
+        let of_bytes = share(&self.size_samples);
         let requests = of_requests.or(of_bytes).unwrap_or(0.5);
         Weight {
             bytes: self.weight.bytes * of_bytes.unwrap_or(requests),
@@ -104,7 +141,7 @@ impl ShardHistory {
 
     /// Starts the history of `chain`, which a split has made from this shard.
     fn part(&self, chain: &ChainConfig, now: Mono) -> Self {
-        let samples = self.request_samples.iter();
+        let samples = self.request_samples.by_age.iter();
         let inside = samples.filter(|key| chain.range.contains(key));
         Self {
             weight: self.weight_of(&chain.range),
@@ -139,9 +176,7 @@ impl ShardHistory {
             (self.size_samples, self.sized_at) = (by_size, now);
         }
         if !requested.is_empty() {
-            self.request_samples.extend(requested);
-            let surplus = (self.request_samples.len()).saturating_sub(POOLED_SAMPLES_MAX);
-            self.request_samples.drain(..surplus);
+            self.request_samples.add(requested);
             self.sampled_at = now;
         }
     }
@@ -224,12 +259,12 @@ impl LoadHistory {
     fn drop_samples(&mut self, now: Mono) {
         let sampled = self.shards.values_mut();
         let mut sampled: Vec<&mut ShardHistory> = sampled
-            .filter(|it| !(it.size_samples.is_empty() && it.request_samples.is_empty()))
+            .filter(|it| !(it.size_samples.is_empty() && it.request_samples.by_age.is_empty()))
             .collect();
         sampled.sort_by_key(|it| Reverse(it.weight.requests_per_s() as u64));
         for (rank, history) in sampled.iter_mut().enumerate() {
             if rank >= BUSIEST_SAMPLED_MAX || now.since(history.sampled_at) > SAMPLES_KEPT_FOR {
-                history.request_samples = VecDeque::new();
+                history.request_samples = RequestSamples::default();
             }
         }
         sampled.sort_by_key(|it| Reverse(it.weight.bytes as u64));

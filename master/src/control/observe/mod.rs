@@ -14,5 +14,5 @@ pub(super) mod slow;
 
 pub use self::ages::DiscrepancyAges;
 pub use self::held_configs::HeldConfigs;
-pub(super) use self::load_history::{ShardHistory, Weight};
+pub(super) use self::load_history::{RequestSamples, ShardHistory, Weight};
 pub use self::observed::{Observed, ObservedNode, PushRefusal, ReceivedReport, Subscription};

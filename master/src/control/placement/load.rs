@@ -11,9 +11,9 @@ use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig};
 use catena_proto::ids::NodeId;
 use catena_proto::time::Mono;
 
-use super::balance::Balance;
 use super::search::Search;
 use super::{all_in_sync_except, returning_nodes};
+use crate::control::balance::{Balance, member_nodes};
 use crate::control::discrepancy::{BalanceStep, Discrepancy, RebalanceStep};
 use crate::control::observe::{Observed, ObservedNode, ShardHistory};
 use crate::state::{MasterState, ShardRecord};
@@ -394,11 +394,6 @@ impl<'a> LoadModel<'a> {
         };
         (heads, passes(load(tail).tails, load(last).tails))
     }
-}
-
-/// Returns the members of a chain, head first.
-pub(crate) fn member_nodes(chain: &ChainConfig) -> Vec<NodeId> {
-    chain.members.iter().map(|m| m.node).collect()
 }
 
 /// A reordering of a chain. Those that need fewer rejoins sort first.

@@ -5,7 +5,6 @@
 //! budget. A move adds before it removes, so the chain never gets shorter than desired. Only a
 //! reordering shortens it, while a member rejoins as the tail (M1).
 
-pub(super) mod balance;
 pub(super) mod load;
 pub(super) mod search;
 

@@ -7,8 +7,8 @@
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::NodeId;
 
-use super::balance::{Balance, Gain, MARGIN};
-use super::load::{LoadModel, REORDER_LEN_MIN, TARGETS_MAX, member_nodes};
+use super::load::{LoadModel, REORDER_LEN_MIN, TARGETS_MAX};
+use crate::control::balance::{Balance, Gain, MARGIN, member_nodes};
 use crate::control::discrepancy::{BalanceStep, Measure, RebalanceStep};
 use crate::control::observe::Weight;
 

@@ -6,6 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use catena_proto::range::KeyRange;
 
+use crate::control::observe::RequestSamples;
 use crate::state::KeepTogether;
 
 /// The number of request samples that a split needs. Their median has a standard error of 3 %.
@@ -64,16 +65,16 @@ pub(super) fn by_size(
 }
 
 /// Returns the key that leaves `share` of the requests on one of its sides, or as close to that as
-/// possible. `requests` are oldest first.
+/// possible.
 pub(super) fn by_requests(
-    requests: &VecDeque<Bytes>,
+    requests: &RequestSamples,
     share: f64,
     range: &KeyRange,
     groups: &KeepTogether,
 ) -> Result<Bytes, Obstacle> {
     let sorted = sorted(requests).ok_or(Obstacle::NoSamples)?;
     let samples = Samples {
-        sorted: &sorted,
+        sorted,
         range,
         groups,
     };
@@ -83,26 +84,22 @@ pub(super) fn by_requests(
         count(REQUEST_SHARE_MIN),
     );
     let cut = cut.ok_or_else(|| samples.obstacle())?;
-    match is_steady(requests, &cut) {
+    match is_steady(requests.by_age(), &cut) {
         true => Ok(cut),
         false => Err(Obstacle::SequentialKeys),
     }
 }
 
 /// Returns the key that gets more than half of the requests, if there is one.
-pub(super) fn dominant_key(requests: &VecDeque<Bytes>) -> Option<Bytes> {
+pub(super) fn dominant_key(requests: &RequestSamples) -> Option<Bytes> {
     let sorted = sorted(requests)?;
     let median = &sorted[sorted.len() / 2];
-    (2 * run_of(&sorted, median).len() > sorted.len()).then(|| median.clone())
+    (2 * run_of(sorted, median).len() > sorted.len()).then(|| median.clone())
 }
 
 /// Returns the samples in order, if there are enough.
-fn sorted(requests: &VecDeque<Bytes>) -> Option<Vec<Bytes>> {
-    (requests.len() >= REQUEST_SAMPLES_MIN).then(|| {
-        let mut sorted: Vec<Bytes> = requests.iter().cloned().collect();
-        sorted.sort_unstable();
-        sorted
-    })
+fn sorted(requests: &RequestSamples) -> Option<&[Bytes]> {
+    (requests.by_age().len() >= REQUEST_SAMPLES_MIN).then(|| requests.sorted())
 }
 
 /// Returns the positions of the samples that equal `key`.

@@ -11,10 +11,10 @@ use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::range::KeyRange;
 
 use super::cut::{self, Obstacle};
+use crate::control::balance::{Balance, MARGIN, member_nodes, member_work};
 use crate::control::discrepancy::{Measure, SplitReason};
 use crate::control::observe::{Observed, ShardHistory, Weight};
-use crate::control::placement::balance::{Balance, MARGIN, member_work};
-use crate::control::placement::load::{LoadModel, member_nodes};
+use crate::control::placement::load::LoadModel;
 use crate::control::placement::search::{Search, best_by};
 use crate::state::MasterState;
 
@@ -184,9 +184,11 @@ impl Planner<'_> {
 
     /// Returns the share to split off a shard that gives each member `work`, to shed `surplus`.
     fn share(&self, work: f64, surplus: f64) -> f64 {
-        let parts = (work / self.average).round();
-        match parts > 2.0 {
-            // Halving reaches many parts in the fewest rounds.
+        let ratio = work / self.average;
+        let parts = ratio.round();
+        // Halving reaches many parts in the fewest rounds. It is also exact when the shard has about
+        // twice the average, where the measured surplus would add its noise.
+        match parts > 2.0 || (ratio - 2.0).abs() < 0.25 {
             true => (parts / 2.0).floor() / parts,
             false => (surplus / work).clamp(SHARE_MIN, 1.0 - SHARE_MIN),
         }

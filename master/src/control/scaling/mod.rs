@@ -14,7 +14,6 @@ use catena_proto::time::Mono;
 
 pub use self::cut::Obstacle;
 pub use self::findings::Finding;
-use super::check_split;
 use super::discrepancy::{Discrepancy, SplitReason};
 use super::limits::{
     HOT_SPLIT_AFTER, LARGE_SPLIT_AFTER, NODES_ARRIVE_WITHIN, REBALANCE_AFTER, SPLIT_BUDGETS,
@@ -26,6 +25,7 @@ use super::observe::history::{History, is_within};
 use super::placement::PLACEMENT;
 use super::placement::load::LoadModel;
 use super::round::Round;
+use super::split::check_split;
 use crate::state::{Change, MasterState, WallMs};
 
 /// Returns the shards that are too large or hot, whether or not the controller is on.

@@ -52,8 +52,10 @@ pub(super) fn add_findings(
         if !matches!(due, Discrepancy::SplitDue { shard, .. } if is_about(*shard)) {
             continue;
         }
-        let reason = delay(round, due).unwrap_or_else(|| "it is split next".to_owned());
-        let line = format!("{}: {reason}", with_age(round, due));
+        let line = match delay(round, due) {
+            Some(reason) => format!("{}: {reason}", with_age(round, due)),
+            None => with_age(round, due),
+        };
         explanation.waits_for.push(line);
         if let Err(used_up) = budget(round) {
             Explanation::add(&mut explanation.budgets, used_up);

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use catena_proto::config::ClusterConfig;
+use catena_proto::config::{ChainConfig, ClusterConfig};
 use catena_proto::ids::{NodeId, ShardId};
 
 use crate::control::observe::{Observed, ObservedNode, Weight};
@@ -70,6 +70,11 @@ impl Usage {
         self.member += sign * other.member;
         self.head += sign * other.head;
     }
+}
+
+/// Returns the members of a chain, head first.
+pub(crate) fn member_nodes(chain: &ChainConfig) -> Vec<NodeId> {
+    chain.members.iter().map(|m| m.node).collect()
 }
 
 /// Returns the work that a shard gives each of its members: every write, and a share of the reads.
