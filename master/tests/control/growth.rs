@@ -75,7 +75,8 @@ fn settles(world: &mut World) -> bool {
 
 #[test]
 fn throughput_grows_with_six_and_nine_nodes_and_the_cluster_then_rests() {
-    for seed in 0..if is_slow() { 48 } else { 2 } {
+    // With seed 28, the best move by gain alone leaves one member behind.
+    for seed in (0..48).filter(|seed| is_slow() || [1, 28].contains(seed)) {
         let zone: fn(u64) -> &'static str = match seed % 2 {
             0 => |_| "",
             _ => |node| ["a", "b", "c"][node as usize % 3],

@@ -15,6 +15,9 @@ use crate::control::observe::Weight;
 /// The number of most promising chains that are examined, so that the cost of a round does not grow
 /// with the cluster.
 const CHAINS_EXAMINED_MAX: usize = 128;
+/// The share of the best gain from which moving all members is preferred. A member that stays
+/// behind scatters the chains, and evening that out takes further splits.
+const WHOLE_CHAIN_GAIN_MIN: f64 = 0.75;
 /// The smallest gain that counts. The potential is never negative, so the steps are finite.
 const GAIN_MIN: f64 = 1e-9;
 
@@ -156,7 +159,11 @@ impl<'a> Search<'a> {
         });
         let several = (2..=members.len())
             .filter_map(|count| self.replace(&members, &busiest[..count], &targets, weight));
-        best_by(single.chain(several), |it| it.gain.beyond(margin))
+        let best = best_by(single.chain(several), |it| it.gain.beyond(margin))?;
+        let needed = WHOLE_CHAIN_GAIN_MIN * best.gain.beyond(margin);
+        let whole = self.replace(&members, &members, &targets, weight);
+        let whole = whole.filter(|it| it.gain.beyond(margin) >= needed);
+        Some(whole.unwrap_or(best))
     }
 
     /// Replaces each of `leaving` with the first of `targets` that shares no further zone.
