@@ -30,6 +30,10 @@ const ADDED_LATER: &[&str] = &[
     "Change::ChangeAccess",
     "Change::AdoptAccess",
     "Change::Audited",
+    "Change::SplitShard",
+    "Change::AdoptSplits",
+    "Change::AddKeepTogether",
+    "Change::RemoveKeepTogether",
     "Change::SetScaling",
     "Controller::Scaling",
 ];
