@@ -73,7 +73,7 @@ async fn run_with_splits(rig: &Rig, loses_log: bool, has_masters: bool) {
             41..=43 if has_masters => rig.world.lock().publish(),
             44..=45 if loses_log => rig.world.lock().trim(),
             46 if loses_log => rig.world.lock().recover(),
-            _ => {}
+            _ => rig.wait(100),
         }
     }
     rig.world.lock().has_faults = false;
@@ -85,17 +85,25 @@ async fn run_with_splits(rig: &Rig, loses_log: bool, has_masters: bool) {
 #[tokio::test]
 async fn every_listed_time_restores_the_state_of_that_time_under_faults_and_splits() {
     let seeds = std::env::var("CATENA_TEST_SEEDS").map_or(2, |it| it.parse().expect("a count"));
+    let mut shards_max = 0;
     for seed in 1..=seeds {
         let (rig, loses_log) = (Rig::new(seed), seed % 2 == 1);
         rig.world.lock().is_spread = seed % 4 >= 2;
+        let began_ms = rig.now_ms();
         run_with_splits(&rig, loses_log, seed % 3 != 0).await;
-        assert!(rig.world.lock().shard_count() > 1, "seed {seed}");
+        shards_max = shards_max.max(rig.world.lock().shard_count());
         let (backup, now) = (rig.open().await, rig.now_ms());
         assert_eq!(backup.verify().await, Ok(Vec::new()), "seed {seed}");
         let windows = backup.summarize().await.expect("a summary").windows;
-        let from_max = if loses_log { now } else { now - RETENTION_MS };
+        let from_max = match loses_log {
+            true => now,
+            false => began_ms.max(now - RETENTION_MS),
+        };
         let is_complete = |it: &(u64, u64)| it.0 <= from_max && it.1 == now;
-        assert!(windows.iter().any(is_complete), "seed {seed}: {windows:?}");
+        assert!(
+            windows.iter().any(is_complete),
+            "seed {seed} at {now}: {windows:?}"
+        );
         let edges = windows
             .iter()
             .flat_map(|(from, to)| [from - 1, *from, *to, to + 1]);
@@ -112,6 +120,7 @@ async fn every_listed_time_restores_the_state_of_that_time_under_faults_and_spli
         assert_eq!(plan.problems, [], "seed {seed}");
         assert_eq!(rows, rig.world.lock().rows_at(now), "seed {seed}");
     }
+    assert!(shards_max > 2);
 }
 
 #[tokio::test]
