@@ -81,7 +81,7 @@ pub enum Command {
     },
     /// An atomic batch.
     Batch(Batch),
-    /// Opens a session; its id is the record's `seq`.
+    /// Opens a session; the outcome names its ID.
     OpenSession,
     /// Closes a session and discards its results.
     CloseSession(SessionId),

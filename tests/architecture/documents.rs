@@ -10,7 +10,7 @@ const PROTOCOL: &str = "docs/internals/protocol.md";
 /// list all of them.
 const RULES: &[&str] = &[
     "C1", "C2", "C3", "C4", "C5", "C6", "L1", "L2", "L3", "L4", "L5", "S1", "S2", "R1", "R2", "R3",
-    "R4", "M1", "M2", "M3", "M4", "M5",
+    "R4", "M1", "M2", "M3", "M4", "M5", "P1", "P2", "P3", "P4", "P5", "P6",
 ];
 
 #[test]

@@ -51,7 +51,7 @@ pub(crate) trait Host {
             let Some(mut found) = recovered.remove(&shard) else {
                 continue;
             };
-            if found.fork.is_none() && found.has_history() {
+            if found.fork.is_none() && found.has_data() {
                 covering.retain(|it| covers(self, *it, &start));
                 ask_to_cede(self, &covering, &start, true);
             }

@@ -78,13 +78,18 @@ impl Recovered {
         chain.map(|chain| &chain.range.start)
     }
 
-    /// Returns true if the replica has had data. An ancestor that covers it and has not repeated
-    /// its fork must then cede, before this replica starts (P5).
+    /// Returns true if the disk shows that the replica has had data. An ancestor that covers it and
+    /// has not repeated its fork must then cede, before this replica starts (P5).
+    #[must_use]
+    pub fn has_data(&self) -> bool {
+        let is_new = self.meta.as_ref().is_none_or(|m| m.descends == AWAITS_FORK);
+        !is_new || self.log_end > Seq::ZERO || self.state != StateProgress::default()
+    }
+
+    /// Returns true if the replica has had data, or corruption may hide that.
     #[must_use]
     pub fn has_history(&self) -> bool {
-        let is_new = self.meta.as_ref().is_none_or(|m| m.descends == AWAITS_FORK);
-        let is_empty = self.log_end == Seq::ZERO && self.state == StateProgress::default();
-        !(is_new && is_empty && self.damage.is_none())
+        self.has_data() || self.damage.is_some()
     }
 
     /// Returns the fork if the replica has yet to start from it. Otherwise the fork only replaces

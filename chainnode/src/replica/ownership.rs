@@ -1,6 +1,6 @@
 //! Session ownership (rule E2): only the caller that opened a session can use or close it.
 //!
-//! Session ids are log positions, so they are easy to guess and are reused after a recovery.
+//! Session ids follow from log positions, so they are easy to guess and are reused after a recovery.
 //! Without this rule, one user could read the outcome in another's slot, or fill the slot, so that
 //! the other's write is acknowledged and never executed.
 //!

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use catena_proto::config::Role;
 use catena_proto::ids::{Origin, Seq};
 use catena_proto::level::Level;
 use catena_proto::message::OriginSpan;
@@ -210,7 +211,10 @@ impl Replica {
             out.events.push(Event::Damaged { what });
             self.lose_sync(out);
             // P5: the metadata that recorded a fork may be lost, and a fork must not happen twice.
-            self.cede_to_config(out);
+            // A solo member has the only copy, and commits nothing until an operator recovers it.
+            if self.role() != Some(Role::Solo) {
+                self.cede_to_config(out);
+            }
         }
         if self.has_mutant(Mutant::CommitIsDurableOnStart) {
             self.commit = self.log.last();
