@@ -64,7 +64,7 @@ impl Finding {
                 "a key cannot be split: spread its use over several keys".to_owned()
             }
             Err(Obstacle::KeepTogether(_)) => {
-                "a group is never split automatically: declare smaller ones with `catena chain keep-together`".to_owned()
+                "a group is never split automatically: declare smaller ones with `catena chain keep-together add PATTERN`".to_owned()
             }
             Err(Obstacle::SequentialKeys) => {
                 "start the keys with something that varies, such as a hash".to_owned()
