@@ -83,7 +83,7 @@ impl ShardPlan {
     }
 }
 
-/// What planning has read, by copy and its owner, so that the halves of a split need not read it
+/// Objects already read, by copy and its owner, so that the halves of a split need not read it
 /// again.
 #[derive(Default)]
 struct Checked {

@@ -1,4 +1,4 @@
-//! What a split means for the writers of a backup: a child is restorable before its first copy, and
+//! Splits, as the writers of a backup see them: a child is restorable before its first copy, and
 //! its parent keeps the objects that this takes.
 
 use std::collections::BTreeSet;

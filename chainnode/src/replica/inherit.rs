@@ -26,7 +26,7 @@ pub(super) const AWAITS_FORK: Epoch = Epoch::new(u64::MAX - 1);
 /// JavaScript number holds exactly.
 const SESSION_SHARD_SHIFT: u32 = 36;
 
-/// What a child inherits from its parent: the parent's state at the split record.
+/// The parent's state at the split record, which the child inherits.
 #[derive(Clone, Debug)]
 pub struct Fork {
     /// The child's config in the split record.

@@ -104,7 +104,7 @@ impl World {
             Apply::Wipe | Apply::Split { .. } => None,
         };
         let replaces = matches!(batch, Apply::Wipe | Apply::Page { .. });
-        // An empty child gets its log only by a fork or after a wipe, which both set its range anew.
+        // An empty child gets its log only by a fork or after a wipe, which both reset its range.
         let can_replay =
             |other, disk: &Disk| !self.is_split_off(other) || disk.durable() > Seq::ZERO;
         let conflicts = |other: &ShardId| {

@@ -1,4 +1,4 @@
-//! What clients see across a split: through the SDK, plain gRPC, Redis and the previous release.
+//! Clients across a split: the SDK, plain gRPC, Redis and the previous release.
 
 #![allow(
     clippy::unwrap_used,
