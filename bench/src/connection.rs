@@ -16,6 +16,15 @@ pub trait Connection: Clone + Send + 'static {
         value: Bytes,
     ) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
+    /// Writes a key that does not exist yet. A store that scans through an index updates it here.
+    fn insert(
+        &mut self,
+        key: Bytes,
+        value: Bytes,
+    ) -> impl Future<Output = Result<(), Self::Error>> + Send {
+        self.put(key, value)
+    }
+
     /// Reads a key, and discards the value.
     fn get(&mut self, key: Bytes) -> impl Future<Output = Result<(), Self::Error>> + Send;
 

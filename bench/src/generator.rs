@@ -9,48 +9,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use catena_proto::rng::{Rng, mix};
+use catena_proto::rng::mix;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use tokio::task::{JoinError, JoinSet};
 
 use crate::connection::Connection;
+use crate::inserts::Inserts;
 use crate::keys::Keys;
 use crate::meter::{Meter, OperationError, Totals, Window};
+use crate::operations::{Operation, Operations};
 use crate::process_stats::{CpuSample, CpuUsage};
 use crate::schedule::Schedule;
+use crate::workload::Workload;
 
 /// The number of concurrent writes during [`preload`].
 pub const PRELOAD_WORKERS: usize = 256;
-/// The number of rows that one operation of [`Workload::Scan`] reads.
-const SCAN_ROWS: u64 = 100;
 /// Redraw interval of the progress bar.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
-
-/// The kind of operations to generate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
-pub enum Workload {
-    /// Write a random key
-    Put,
-    /// Read a random key, linearizably
-    Get,
-    /// Half reads, half writes
-    Mix,
-    /// Read 100 rows, starting at a random key
-    Scan,
-}
-
-impl Workload {
-    /// Returns the name on the command line and in the result.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Put => "put",
-            Self::Get => "get",
-            Self::Mix => "mix",
-            Self::Scan => "scan",
-        }
-    }
-}
 
 /// The parameters of one measurement.
 #[derive(Clone, Debug)]
@@ -89,6 +64,8 @@ pub struct Measurement {
     pub cpu: CpuUsage,
     /// The successful operations in each second of the measurement.
     pub timeline: Vec<u64>,
+    /// The number of inserted keys that became readable, including those of the warm-up.
+    pub inserted: u64,
 }
 
 /// Runs `load`, with its workers spread round-robin over `connections`.
@@ -106,13 +83,16 @@ pub async fn measure<C: Connection>(
     let meter = Arc::new(Meter::new(Instant::now(), load.window));
     let schedule = load.rate.map(|rate| Schedule::start(rate, meter.clone()));
     let shared = Arc::new(load.clone());
+    let inserts = Arc::new(Inserts::after(load.keys.count()));
     let mut workers = JoinSet::new();
     for (index, connection) in (0..load.workers as u64).zip(connections.iter().cycle()) {
+        let seed = mix(mix(load.seed).wrapping_add(index));
         let worker = Worker {
             connection: connection.clone(),
             load: shared.clone(),
             meter: meter.clone(),
-            rng: Rng::new(mix(mix(load.seed).wrapping_add(index))),
+            inserts: inserts.clone(),
+            operations: Operations::new(load.workload, &load.keys, seed),
         };
         match &schedule {
             None => workers.spawn(worker.closed_loop()),
@@ -148,6 +128,7 @@ pub async fn measure<C: Connection>(
         elapsed: ended - started,
         cpu,
         timeline,
+        inserted: inserts.readable() - load.keys.count(),
     })
 }
 
@@ -166,7 +147,8 @@ struct Worker<C> {
     connection: C,
     load: Arc<Load>,
     meter: Arc<Meter>,
-    rng: Rng,
+    inserts: Arc<Inserts>,
+    operations: Operations,
 }
 
 impl<C: Connection> Worker<C> {
@@ -196,16 +178,21 @@ impl<C: Connection> Worker<C> {
     }
 
     async fn operation(&mut self) -> Result<(), OperationError> {
-        let keys = &self.load.keys;
-        let key = keys.key(keys.sample(&mut self.rng));
-        let result = match self.load.workload {
-            Workload::Get => self.connection.get(key).await,
-            Workload::Mix if self.rng.one_in(2) => self.connection.get(key).await,
-            Workload::Put | Workload::Mix => {
-                self.connection.put(key, self.load.value.clone()).await
+        let (connection, Load { keys, value, .. }) = (&mut self.connection, &*self.load);
+        let result = match self.operations.next(&self.inserts) {
+            Operation::Read(index) => connection.get(keys.key(index)).await,
+            Operation::Update(index) => connection.put(keys.key(index), value.clone()).await,
+            Operation::Insert(index) => {
+                let result = connection.insert(keys.key(index), value.clone()).await;
+                self.inserts.end(index, result.is_ok());
+                result
             }
             // Boxed, or every other operation's future would be as large as this one.
-            Workload::Scan => Box::pin(self.connection.scan(key, SCAN_ROWS)).await,
+            Operation::Scan { from, rows } => Box::pin(connection.scan(keys.key(from), rows)).await,
+            Operation::ReadModifyWrite(index) => match connection.get(keys.key(index)).await {
+                Ok(()) => connection.put(keys.key(index), value.clone()).await,
+                Err(error) => Err(error),
+            },
         };
         result.map_err(|error| OperationError {
             is_unknown: C::is_unknown(&error),

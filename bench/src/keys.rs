@@ -1,10 +1,12 @@
-//! Key names, key popularity and values of the load generator. Deterministic for a given seed.
+//! Key names and values of the load generator. Deterministic for a given seed.
 
 use bytes::Bytes;
 use catena_proto::rng::{Rng, mix};
 
 /// The prefix of all keys that are not spread.
 pub(crate) const PREFIX: &[u8] = b"bench/";
+/// The prefix of YCSB's keys, within [`PREFIX`].
+const HASHED_PREFIX: &[u8] = b"bench/user";
 
 /// The popularity distribution of keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -13,6 +15,32 @@ pub enum Distribution {
     Uniform,
     /// A few keys are hot (Zipfian with YCSB's constant, 0.99)
     Zipf,
+    /// The newest keys are hot. Only YCSB's workload D has it, so it is not a flag's value
+    #[value(skip)]
+    Latest,
+}
+
+impl Distribution {
+    /// Returns the name in the result.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Uniform => "uniform",
+            Self::Zipf => "zipf",
+            Self::Latest => "latest",
+        }
+    }
+}
+
+/// The form of a key's name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Naming {
+    /// `bench/` and the key's number.
+    Ordered,
+    /// `bench/user` and a hash of the number.
+    Hashed,
+    /// Only the hash.
+    Spread,
 }
 
 /// A key space and its popularity distribution.
@@ -20,8 +48,11 @@ pub enum Distribution {
 pub struct Keys {
     first: u64,
     count: u64,
-    spread: bool,
-    zipf: Option<Zipf>,
+    /// The number of key numbers that are skipped between the preloaded and the inserted keys.
+    insert_offset: u64,
+    prefix: &'static [u8],
+    naming: Naming,
+    distribution: Distribution,
 }
 
 impl Keys {
@@ -30,14 +61,43 @@ impl Keys {
     /// Keys are named `bench/0000000000` and up. With `spread` they are the 16 hex digits of a
     /// permutation of the key's number instead, so that equal hex ranges get equal shares.
     #[must_use]
-    pub fn new(count: u64, spread: bool, distribution: Distribution) -> Self {
-        let zipf = (distribution == Distribution::Zipf).then(|| Zipf::new(count));
+    pub const fn new(count: u64, spread: bool, distribution: Distribution) -> Self {
         Self {
             first: 0,
             count,
-            spread,
-            zipf,
+            insert_offset: 0,
+            prefix: b"",
+            naming: if spread {
+                Naming::Spread
+            } else {
+                Naming::Ordered
+            },
+            distribution,
         }
+    }
+
+    /// Names the keys by a hash of their number, as YCSB does, so that inserts land between the
+    /// existing keys. Spread keys already have such names.
+    pub(crate) fn hashed(mut self) -> Self {
+        if self.naming == Naming::Ordered {
+            self.naming = Naming::Hashed;
+        }
+        self
+    }
+
+    /// Puts `prefix` before every key.
+    #[must_use]
+    pub const fn under(mut self, prefix: &'static [u8]) -> Self {
+        self.prefix = prefix;
+        self
+    }
+
+    /// Skips `offset` numbers before the first inserted key, so that a second run on the same data
+    /// inserts new keys.
+    #[must_use]
+    pub const fn inserting_after(mut self, offset: u64) -> Self {
+        self.insert_offset = offset;
+        self
     }
 
     /// Numbers the keys from `first` instead of 0.
@@ -47,42 +107,45 @@ impl Keys {
         self
     }
 
-    /// Returns the number of keys.
-    pub(crate) const fn count(&self) -> u64 {
+    /// Returns the number of keys before any insert.
+    #[must_use]
+    pub const fn count(&self) -> u64 {
         self.count
     }
 
-    /// Returns the key with this index.
-    pub(crate) fn key(&self, index: u64) -> Bytes {
-        let number = self.first + index;
-        if self.spread {
-            let mut key = [0u8; 16];
-            digits(mix(number), 16, &mut key);
-            Bytes::copy_from_slice(&key)
-        } else {
-            let mut key = *b"bench/0000000000";
-            digits(number, 10, &mut key[PREFIX.len()..]);
-            Bytes::copy_from_slice(&key)
-        }
+    /// Returns the popularity distribution.
+    #[must_use]
+    pub const fn distribution(&self) -> Distribution {
+        self.distribution
     }
 
-    /// Returns the index of a random key.
-    pub(crate) fn sample(&self, rng: &mut Rng) -> u64 {
-        match &self.zipf {
-            None => rng.below(self.count),
-            // Scatter the popular keys, which would otherwise all be in the first shard.
-            Some(zipf) => mix(zipf.rank(rng)) % self.count,
-        }
+    /// Returns the key with this index. Inserted keys have the indexes from the count up.
+    #[must_use]
+    pub fn key(&self, index: u64) -> Bytes {
+        let skipped = if index < self.count {
+            0
+        } else {
+            self.insert_offset
+        };
+        let number = self.first + skipped + index;
+        let mut buffer = [0u8; 16];
+        let (stem, suffix) = match self.naming {
+            Naming::Ordered => (PREFIX, digits(number, 10, &mut buffer[..10])),
+            Naming::Hashed => (HASHED_PREFIX, digits(mix(number), 16, &mut buffer)),
+            Naming::Spread => (&b""[..], digits(mix(number), 16, &mut buffer)),
+        };
+        [self.prefix, stem, suffix].concat().into()
     }
 }
 
-/// Fills `out` with the low digits of `number`. `format!` would inflate the measured client CPU
-/// time.
-fn digits(mut number: u64, base: u64, out: &mut [u8]) {
+/// Fills `out` with the low digits of `number`, and returns it. `format!` would inflate the
+/// measured client CPU time.
+fn digits(mut number: u64, base: u64, out: &mut [u8]) -> &[u8] {
     for digit in out.iter_mut().rev() {
         *digit = b"0123456789abcdef"[usize::try_from(number % base).unwrap_or(0)];
         number /= base;
     }
+    out
 }
 
 /// Returns an incompressible value of `size` bytes.
@@ -95,46 +158,6 @@ pub fn random_value(size: usize, seed: u64) -> Bytes {
     }
     value.truncate(size);
     Bytes::from(value)
-}
-
-/// Samples ranks from a Zipf distribution in constant time, as YCSB does, after Gray et al.,
-/// "Quickly generating billion-record synthetic databases" (SIGMOD 1994).
-#[derive(Clone, Debug)]
-struct Zipf {
-    count: f64,
-    alpha: f64,
-    eta: f64,
-    zeta: f64,
-}
-
-impl Zipf {
-    const THETA: f64 = 0.99;
-
-    fn new(count: u64) -> Self {
-        let zeta_of = |n: u64| (1..=n).map(|i| (i as f64).powf(-Self::THETA)).sum::<f64>();
-        let zeta = zeta_of(count);
-        let count = count as f64;
-        Self {
-            count,
-            alpha: 1.0 / (1.0 - Self::THETA),
-            eta: (1.0 - (2.0 / count).powf(1.0 - Self::THETA)) / (1.0 - zeta_of(2) / zeta),
-            zeta,
-        }
-    }
-
-    /// Returns a random rank; 0 is the most frequent.
-    fn rank(&self, rng: &mut Rng) -> u64 {
-        // Uniform in [0, 1), from the 53 bits that an `f64` holds exactly.
-        let u = (rng.next_u64() >> 11) as f64 / (1u64 << 53) as f64;
-        let scaled = u * self.zeta;
-        if scaled < 1.0 || self.count < 2.0 {
-            return 0;
-        }
-        if scaled < 1.0 + 0.5f64.powf(Self::THETA) {
-            return 1;
-        }
-        (self.count * (self.eta * u - self.eta + 1.0).powf(self.alpha)) as u64
-    }
 }
 
 #[cfg(test)]
@@ -164,33 +187,17 @@ mod tests {
     }
 
     #[test]
-    fn zipf_prefers_few_keys_and_stays_in_bounds() {
-        for count in [1, 2, 3, 1_000] {
-            let zipf = Zipf::new(count);
-            let mut rng = Rng::new(7);
-            let ranks: Vec<u64> = (0..20_000).map(|_| zipf.rank(&mut rng)).collect();
-            assert!(ranks.iter().all(|rank| *rank < count.max(2)), "{count}");
-            if count == 1_000 {
-                let first = ranks.iter().filter(|rank| **rank == 0).count() as f64 / 20_000.0;
-                let expected = 1.0 / zipf.zeta;
-                assert!(
-                    (first / expected - 1.0).abs() < 0.1,
-                    "{first} instead of {expected}"
-                );
-            }
-        }
-    }
-
-    #[test]
-    fn the_same_seed_draws_the_same_keys() {
-        let keys = Keys::new(1_000, true, Distribution::Zipf);
-        let drawn = |seed| {
-            let mut rng = Rng::new(seed);
-            (0..50).map(|_| keys.sample(&mut rng)).collect::<Vec<_>>()
-        };
-        assert_eq!(drawn(1), drawn(1));
-        assert_ne!(drawn(1), drawn(2));
-        assert!(drawn(3).iter().all(|at| *at < 1_000));
+    fn names_have_the_documented_forms() {
+        let keys = Keys::new(10, false, Distribution::Uniform);
+        assert_eq!(keys.key(7), "bench/0000000007");
+        assert_eq!(keys.clone().hashed().key(0), "bench/usere220a8397b1dcdaf");
+        let spread = Keys::new(10, true, Distribution::Uniform);
+        assert_eq!(spread.hashed().key(0), "e220a8397b1dcdaf");
+        let moved = keys.under(b"p/").inserting_after(100);
+        assert_eq!(
+            [moved.key(9), moved.key(10)],
+            ["p/bench/0000000009", "p/bench/0000000110"]
+        );
     }
 
     #[test]

@@ -9,15 +9,18 @@
 
 mod connection;
 mod generator;
+mod inserts;
 mod keys;
 mod meter;
+mod operations;
 pub mod process_stats;
 mod schedule;
 pub mod sdk;
+mod workload;
+mod zipf;
 
 pub use connection::Connection;
-pub use generator::{
-    Load, Measurement, PRELOAD_WORKERS, Workload, measure, preload, show_progress,
-};
+pub use generator::{Load, Measurement, PRELOAD_WORKERS, measure, preload, show_progress};
 pub use keys::{Distribution, Keys, random_value};
 pub use meter::{Totals, Window};
+pub use workload::Workload;

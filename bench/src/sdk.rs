@@ -38,11 +38,13 @@ pub fn preload<'a>(
 pub async fn probe(mut client: Client, load: &Load) -> Result<(), Error> {
     let key = load.keys.key(0);
     match load.workload {
-        Workload::Put | Workload::Mix => {
+        Workload::Put | Workload::Mix | Workload::YcsbA | Workload::YcsbF => {
             Connection::put(&mut client, key, load.value.clone()).await
         }
-        Workload::Get => Connection::get(&mut client, key).await,
-        Workload::Scan => Connection::scan(&mut client, key, 1).await,
+        Workload::Get | Workload::YcsbB | Workload::YcsbC | Workload::YcsbD => {
+            Connection::get(&mut client, key).await
+        }
+        Workload::Scan | Workload::YcsbE => Connection::scan(&mut client, key, 1).await,
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use catena_bench::sdk::{measure, preload};
 use catena_bench::{
-    Distribution, Keys, Load, PRELOAD_WORKERS, Window, Workload, process_stats, random_value,
+    Distribution, Load, PRELOAD_WORKERS, Window, Workload, process_stats, random_value,
 };
 use catena_client::{Client, Options, ReadFrom};
 use catena_proto::limits;
@@ -33,6 +33,15 @@ The benchmark overwrites keys in the cluster: bench/NNNNNNNNNN, or 16 hex digits
 starts with one second of warm-up that is not counted. Progress goes to stderr, the result to
 stdout.
 
+The workloads ycsb-a to ycsb-f are YCSB's core workloads:
+  ycsb-a  50% reads, 50% updates       ycsb-d  95% reads of the latest keys, 5% inserts
+  ycsb-b  95% reads, 5% updates        ycsb-e  95% scans of 1 to 100 rows, 5% inserts
+  ycsb-c  only reads                   ycsb-f  50% reads, 50% read-modify-writes
+Their keys are bench/user and 16 hex digits, or only the digits with --spread. A key is read only
+after its insert is acknowledged. A read-modify-write is a get and a put, and counts as one
+operation. Unlike in YCSB, a record is one value of --value-size bytes instead of ten fields of 100
+bytes, so an update replaces all of it. Inserted keys remain, and the next run overwrites them.
+
 Server CPU and memory are measured for the cluster's processes on this machine, or for those given
 by --server-pids or --ready-file. They are null if there are none.
 
@@ -40,6 +49,8 @@ Examples:
   catena bench --workload put --clients 64
   catena bench --workload get --clients 256 --spread --distribution zipf
   catena bench --workload put --rate 5000 --seconds 30 --output json
+  catena bench --workload ycsb-a --value-size 1000
+  catena bench --workload ycsb-e --keys 1000000 --output json
   catena bench --clients 256 --own-connections
   catena bench --idle --seconds 30
   catena bench --gap --seconds 20           # kill a node meanwhile to measure failover")]
@@ -75,9 +86,9 @@ pub(crate) struct Args {
     /// Use keys with evenly distributed hex prefixes, to spread the load over all shards
     #[arg(long)]
     spread: bool,
-    /// Popularity distribution of the keys
-    #[arg(long, value_enum, default_value_t = Distribution::Uniform)]
-    distribution: Distribution,
+    /// Popularity distribution of the keys; not for ycsb-d [default: uniform, or zipf for YCSB]
+    #[arg(long, value_enum)]
+    distribution: Option<Distribution>,
     /// Run a single writer, and report the longest time without an acknowledged write
     #[arg(long, conflicts_with_all = ["rate", "pipeline", "workload", "clients"])]
     pub(super) gap: bool,
@@ -90,7 +101,7 @@ pub(crate) struct Args {
     /// Chain members to send reads to
     #[arg(long, value_enum, default_value_t = ReadTarget::Any, value_name = "MEMBER")]
     read_from: ReadTarget,
-    /// Do not write all keys before a get, mix or scan workload
+    /// Do not write all keys before a workload that reads
     #[arg(long)]
     no_preload: bool,
     /// Seed for the choice of keys and the value
@@ -141,7 +152,9 @@ impl Args {
     fn load(&self) -> Load {
         Load {
             workload: self.workload(),
-            keys: Keys::new(self.keys, self.spread, self.distribution),
+            keys: self
+                .workload()
+                .keys(self.keys, self.spread, self.distribution),
             value: random_value(self.value_size, self.seed),
             workers: if self.gap { 1 } else { self.in_flight() },
             rate: self.rate,
@@ -161,6 +174,13 @@ pub(crate) fn run(args: Args, global: &Global, output: &mut Output) -> Result<()
             format!("--value-size {}", args.value_size),
             format!("values are limited to {} bytes", limits::VALUE_BYTES_MAX),
             "choose a smaller size",
+        ));
+    }
+    if let (Workload::YcsbD, Some(distribution)) = (args.workload, args.distribution) {
+        return Err(Failure::usage(
+            format!("--distribution {}", distribution.name()),
+            "ycsb-d always reads the latest keys",
+            "omit --distribution, or use ycsb-b for 95% reads with this distribution",
         ));
     }
     if args.idle {
@@ -208,7 +228,7 @@ async fn run_load(args: &Args, global: &Global) -> Result<Report, Failure> {
         });
     }
     let memory = process_stats::largest_peak_memory_mib(&pids);
-    Ok(Report::new(args, &measurement, memory))
+    Ok(Report::new(args, &load, &measurement, memory))
 }
 
 async fn connect(args: &Args, global: &Global) -> Result<Client, Failure> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use catena_bench::Measurement;
+use catena_bench::{Load, Measurement};
 use serde::Serialize;
 
 use super::Args;
@@ -31,6 +31,10 @@ pub(crate) struct Report {
     keys: u64,
     seconds: f64,
     ops: u64,
+    distribution: &'static str,
+    /// The keys that the workload added, including during the warm-up.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    inserted: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     rate: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -43,6 +47,7 @@ impl Report {
     /// Builds the report from the flags and the measurement.
     pub(crate) fn new(
         args: &Args,
+        load: &Load,
         measurement: &Measurement,
         server_memory_peak_mib: Option<u64>,
     ) -> Self {
@@ -51,6 +56,7 @@ impl Report {
             elapsed,
             cpu,
             timeline,
+            inserted,
         } = measurement;
         let us = |quantile: f64| tenths(totals.latency_us(quantile));
         let per_op = |used: Option<Duration>| {
@@ -80,6 +86,8 @@ impl Report {
             keys: args.keys,
             seconds: hundredths(elapsed.as_secs_f64()),
             ops: totals.succeeded,
+            distribution: load.keys.distribution().name(),
+            inserted: load.workload.inserts().then_some(*inserted),
             rate: args.rate,
             first_error: totals.first_error.clone(),
             timeline: args.timeline.then(|| timeline.clone()),
@@ -105,6 +113,7 @@ impl Report {
                     self.clients, self.pipeline, self.connections_per_node
                 ),
             ),
+            row("keys", format!("{}, {}", self.keys, self.distribution)),
             row("throughput", format!("{:.0} ops/s", self.ops_per_s)),
             row("p50", format!("{} us", self.p50_us)),
             row("p99", format!("{} us", self.p99_us)),
@@ -117,6 +126,9 @@ impl Report {
             row("client CPU", cpu(self.client_cpu_us_per_op)),
             memory_row(self.server_memory_peak_mib),
         ];
+        if let Some(inserted) = self.inserted {
+            rows.push(row("inserted", format!("{inserted} keys")));
+        }
         if let Some(first) = &self.first_error {
             rows.push(row("first error", first.clone()));
         }

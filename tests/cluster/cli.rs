@@ -67,6 +67,13 @@ fn usage_errors_exit_with_status_2_a_message_and_help() {
             "--endpoints",
             DEAD_ENDPOINT,
         ],
+        &[
+            "bench",
+            "--workload=ycsb-d",
+            "--distribution=zipf",
+            "--endpoints",
+            DEAD_ENDPOINT,
+        ],
         &["dev", "--masters", "99"],
         &["chain", "remove-member", "1"],
         &[

@@ -337,6 +337,29 @@ fn bench_workloads(cluster: &Cluster) {
 }
 
 #[test]
+fn ycsb_e_preloads_scans_and_inserts_new_keys() {
+    let cluster = Cluster::start(&["--nodes", "1", "--masters", "0"]);
+    let load = [
+        "--workload=ycsb-e",
+        "--keys=50",
+        "--clients=4",
+        "--seconds=1",
+    ];
+    let result = cluster.json(&[&["bench"], &load[..]].concat());
+    assert_eq!(result["workload"], "ycsb-e");
+    assert_eq!(result["distribution"], "zipf");
+    assert_eq!(result["errors"], 0, "{result}");
+    let inserted = result["inserted"].as_u64().expect("a count");
+    assert!(inserted > 0, "{result}");
+    let rows = cluster
+        .run(&["scan", "--prefix", "bench/user", "--keys-only"])
+        .ended(0)
+        .text();
+    let stored = rows.matches("bench/user").count() as u64;
+    assert!(stored >= 50 + inserted, "{stored} keys after {result}");
+}
+
+#[test]
 fn a_count_of_one_key_is_singular() {
     let cluster = Cluster::start(&["--nodes", "1"]);
     let scratch = tempfile::tempdir().expect("a directory");
