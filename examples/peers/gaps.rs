@@ -1,16 +1,19 @@
 //! Failover time: the longest gap between acknowledged writes after one process is killed.
 
-use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_bench::{self as bench, Connection, Load, Window};
+use catena_bench::{self as bench, Connection, Load, Window, Workload};
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
 
 use crate::BoxError;
-use crate::etcd::Etcd;
-use crate::load::{AnyClient, Scenario, preload};
-use crate::servers::{Servers, System};
+use crate::args::{Args, Format};
+use crate::load::Scenario;
+use crate::preload::preload;
+use crate::systems::client::AnyClient;
+use crate::systems::servers::Servers;
+use crate::systems::{System, etcd};
 
 /// Concurrent writers. A gap is a period in which none of them gets an acknowledgement.
 const WRITERS: usize = 8;
@@ -21,32 +24,44 @@ const AFTER_KILL: Duration = Duration::from_secs(6);
 
 /// The process to kill.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Victim {
+enum Victim {
     /// The chain member at this position. In a new cluster, the chain is ordered by node ID.
     Member(usize),
     /// etcd's leader.
     Leader,
 }
 
-/// Starts `runs` clusters one after the other, kills one process in each, and returns the sorted
-/// gaps.
-pub(crate) async fn measure(
-    system: System,
-    binary: &Path,
-    port: u16,
-    victim: Victim,
-    runs: usize,
-) -> Result<Vec<Duration>, BoxError> {
-    let mut gaps = Vec::new();
-    for run in 0..runs {
-        // A port that was just in use may not be free yet.
-        let port = port + 20 * u16::try_from(run)?;
-        let servers = Servers::start(system, binary, port)?;
-        crate::preload_when_ready(&servers, 1_000).await?;
-        gaps.push(gap_after_kill(&servers, victim).await?);
+/// Kills each kind of victim in `runs` new clusters, and prints the gaps.
+pub(crate) async fn print(args: &Args, runs: usize) -> Result<(), BoxError> {
+    let mut table = String::from("| killed | longest gap, ms: median (min–max) |\n|---|--:|");
+    let mut cases = Vec::new();
+    for (what, system, victim) in [
+        ("Catena's head", System::Catena, Victim::Member(0)),
+        ("Catena's middle member", System::Catena, Victim::Member(1)),
+        ("Catena's tail", System::Catena, Victim::Member(2)),
+        ("etcd's leader", System::Etcd, Victim::Leader),
+    ] {
+        let Some(binary) = args.binary(system) else {
+            continue;
+        };
+        let mut gaps_ms = Vec::new();
+        for run in 1..=runs {
+            let servers = Servers::start(system, binary, &[]).await?;
+            let gap_ms = gap_after_kill(&servers, victim).await?.as_millis();
+            eprintln!("{run}/{runs}  {what}: {gap_ms} ms");
+            gaps_ms.push(u64::try_from(gap_ms)?);
+        }
+        gaps_ms.sort_unstable();
+        let ms = |at: usize| gaps_ms.get(at).copied().unwrap_or(0);
+        let (min, median, max) = (ms(0), ms(runs / 2), ms(runs.saturating_sub(1)));
+        table += &format!("\n| {what} | {median} ({min}–{max}) |");
+        cases.push(json!({"killed": what, "gaps_ms": gaps_ms}));
     }
-    gaps.sort_unstable();
-    Ok(gaps)
+    match args.output {
+        Format::Markdown => println!("{table}"),
+        Format::Json => println!("{:#}", Value::from(cases)),
+    }
+    Ok(())
 }
 
 /// A client whose writes time out after [`WRITE_TIMEOUT`].
@@ -70,10 +85,11 @@ impl Connection for WithTimeout {
 }
 
 async fn gap_after_kill(servers: &Servers, victim: Victim) -> Result<Duration, BoxError> {
-    preload(servers, 1_000).await?;
+    let keys = |count| Workload::Put.keys(count, false, None);
+    preload(servers, &keys(1_000), false).await?;
     let pid = match victim {
         Victim::Member(position) => servers.pids[position],
-        Victim::Leader => etcd_leader(servers).await?,
+        Victim::Leader => servers.pids[etcd::leader(&servers.endpoints).await?],
     };
     let pid = Pid::from_raw(pid.try_into()?).ok_or("invalid PID")?;
     let load = Load {
@@ -81,7 +97,13 @@ async fn gap_after_kill(servers: &Servers, victim: Victim) -> Result<Duration, B
         warm_up: Duration::ZERO,
         window: Window::Completed,
         error_backoff: Duration::from_millis(5),
-        ..Scenario::puts(WRITERS, WRITERS as u64, BEFORE_KILL + AFTER_KILL).load()
+        workers: WRITERS,
+        ..Scenario::new(
+            Workload::Put,
+            keys(WRITERS as u64),
+            BEFORE_KILL + AFTER_KILL,
+        )
+        .load()
     };
     let clients = [WithTimeout(AnyClient::connect(servers, 1).await?)];
     let kill = async {
@@ -91,17 +113,4 @@ async fn gap_after_kill(servers: &Servers, victim: Victim) -> Result<Duration, B
     let (result, killed) = tokio::join!(bench::measure(&clients, &load, &[]), kill);
     killed.map_err(|why| format!("cannot kill process {}: {why}", pid.as_raw_pid()))?;
     Ok(result?.totals.longest_gap)
-}
-
-/// Returns the PID of etcd's leader.
-async fn etcd_leader(servers: &Servers) -> Result<u32, BoxError> {
-    for (endpoint, pid) in servers.endpoints.iter().zip(&servers.pids) {
-        if Etcd::new(std::slice::from_ref(endpoint))?
-            .is_leader()
-            .await?
-        {
-            return Ok(*pid);
-        }
-    }
-    Err("etcd has no leader".into())
 }

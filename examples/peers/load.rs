@@ -1,63 +1,83 @@
-//! Connections to each system, and one measurement with the load generator of `catena bench`.
+//! One measurement with the load generator of `catena bench`.
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use catena_bench::{
-    self as bench, Connection, Distribution, Keys, Load, Window, Workload, random_value,
-};
-use catena_client::{Client, Options};
-use redis::aio::MultiplexedConnection;
+use catena_bench::{self as bench, Keys, Load, Window, Workload, random_value};
+use futures::future::join_all;
+use serde::Serialize;
 
 use crate::BoxError;
-use crate::etcd::Etcd;
-use crate::servers::{Servers, System};
+use crate::systems::System;
+use crate::systems::client::AnyClient;
+use crate::systems::servers::Servers;
 
-/// See [`Load::warm_up`].
-const WARM_UP: Duration = Duration::from_millis(1_500);
-/// Timeout of Redis's `WAIT`, after which it returns even if the replicas lack the write.
-const REDIS_WAIT_MS: u32 = 2_000;
+/// The size of a value, unless a scenario is about larger ones.
+pub(crate) const VALUE_BYTES: usize = 100;
+/// The number of clients, unless a scenario is about another number.
+const CLIENTS: usize = 256;
+/// The number of connections to each server that clients share.
+const SHARED_CONNECTIONS: usize = 8;
+/// See [`Load::warm_up`]. It only has to open connections and sessions: the groups fill the caches.
+const WARM_UP: Duration = Duration::from_millis(500);
+
+/// The way in which the clients reach the servers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Connections {
+    /// All clients share a few connections to each server.
+    Shared,
+    /// Each client has its own, like a separate program.
+    Separate,
+    /// Each client has its own connection to one server, with Redis's protocol.
+    Resp,
+}
 
 /// The parameters of one measurement.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Scenario {
     pub(crate) workload: Workload,
+    pub(crate) keys: Keys,
     pub(crate) clients: usize,
-    /// Connections that the clients share (per node for Catena); 0 gives each client its own.
-    pub(crate) connections: usize,
+    pub(crate) connections: Connections,
     pub(crate) value_bytes: usize,
-    pub(crate) keys: u64,
-    /// The number of the first key. Large values use separate keys, so that no read returns one.
-    pub(crate) first_key: u64,
+    pub(crate) warm_up: Duration,
     pub(crate) duration: Duration,
     /// Operations per second for an open loop.
     pub(crate) rate: Option<f64>,
+    /// The seed of the choice of keys. With a repeated one, a run finds its keys in the caches.
+    pub(crate) seed: u64,
 }
 
 impl Scenario {
-    /// Returns a closed loop that writes 100-byte values over 8 shared connections.
-    pub(crate) const fn puts(clients: usize, keys: u64, duration: Duration) -> Self {
+    /// Returns a closed loop of 256 clients on shared connections, with 100-byte values.
+    pub(crate) const fn new(workload: Workload, keys: Keys, duration: Duration) -> Self {
         Self {
-            workload: Workload::Put,
-            clients,
-            connections: 8,
-            value_bytes: 100,
+            workload,
             keys,
-            first_key: 0,
+            clients: CLIENTS,
+            connections: Connections::Shared,
+            value_bytes: VALUE_BYTES,
+            warm_up: WARM_UP,
             duration,
             rate: None,
+            seed: 0,
         }
+    }
+
+    /// Doubles the warm-up, for a scenario that opens hundreds of connections or many sessions.
+    pub(crate) fn with_long_warm_up(mut self) -> Self {
+        self.warm_up = 2 * WARM_UP;
+        self
     }
 
     pub(crate) fn load(&self) -> Load {
         Load {
             workload: self.workload,
-            keys: Keys::new(self.keys, false, Distribution::Uniform).starting_at(self.first_key),
+            keys: self.keys.clone(),
             value: random_value(self.value_bytes, 1),
             workers: self.clients,
             rate: self.rate.map(|rate| (rate as u64).max(1)),
-            seed: 1,
-            warm_up: WARM_UP,
+            seed: self.seed,
+            warm_up: self.warm_up,
             duration: self.duration,
             // Some systems take seconds for a large write; the slowest must not be left out.
             window: Window::Started,
@@ -67,140 +87,59 @@ impl Scenario {
 }
 
 /// The result of one measurement. CPU times are per operation.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(crate) struct Sample {
     pub(crate) per_second: f64,
     pub(crate) p50_us: f64,
     pub(crate) p99_us: f64,
-    pub(crate) server_cpu_us: f64,
-    pub(crate) client_cpu_us: f64,
+    pub(crate) server_cpu_us: Option<f64>,
+    pub(crate) client_cpu_us: Option<f64>,
     pub(crate) errors: u64,
 }
 
-/// A client of one of the systems.
-#[derive(Clone)]
-pub(crate) enum AnyClient {
-    Catena(Client),
-    Etcd(Etcd),
-    Redis(MultiplexedConnection),
-}
-
-impl AnyClient {
-    pub(crate) async fn connect(servers: &Servers, connections: usize) -> Result<Self, BoxError> {
-        Ok(match servers.system {
-            System::Catena => {
-                let options = Options {
-                    connections_per_node: connections,
-                    ..Options::default()
-                };
-                Self::Catena(Client::connect(servers.endpoints.clone(), options).await?)
-            }
-            System::Etcd => Self::Etcd(Etcd::new(&servers.endpoints)?),
-            System::Redis => {
-                let client = redis::Client::open(servers.endpoints[0].as_str())?;
-                Self::Redis(client.get_multiplexed_async_connection().await?)
-            }
-        })
-    }
-}
-
-impl Connection for AnyClient {
-    type Error = BoxError;
-
-    async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), BoxError> {
-        match self {
-            Self::Catena(client) => drop(Client::put(client, key, value).await?),
-            Self::Etcd(client) => client.put(key, value).await?,
-            Self::Redis(connection) => {
-                let mut pipeline = redis::pipe();
-                pipeline.cmd("SET").arg(&key[..]).arg(&value[..]).ignore();
-                pipeline.cmd("WAIT").arg(2).arg(REDIS_WAIT_MS);
-                let (replicas,): (u32,) = pipeline.query_async(connection).await?;
-                if replicas < 2 {
-                    return Err(format!("only {replicas} replicas acknowledged the write").into());
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Fails if the key is missing, since every key was preloaded.
-    async fn get(&mut self, key: Bytes) -> Result<(), BoxError> {
-        let exists = match self {
-            Self::Catena(client) => Client::get(client, key).await?.is_some(),
-            Self::Etcd(client) => client.get(key).await?,
-            Self::Redis(connection) => {
-                let mut get = redis::cmd("GET");
-                let value: Option<Vec<u8>> = get.arg(&key[..]).query_async(connection).await?;
-                value.is_some()
-            }
-        };
-        match exists {
-            true => Ok(()),
-            false => Err("a preloaded key is missing".into()),
-        }
-    }
-
-    async fn scan(&mut self, _: Bytes, _: u64) -> Result<(), BoxError> {
-        Err("scans are not part of the comparison".into())
-    }
+/// Divides CPU time among `operations`, in microseconds.
+pub(crate) fn us_per_operation(cpu: Option<Duration>, operations: u64) -> Option<f64> {
+    cpu.map(|cpu| cpu.as_secs_f64() * 1e6 / operations.max(1) as f64)
 }
 
 /// Opens the connections of a scenario. Redis's `WAIT` blocks its whole connection, so each Redis
 /// writer gets its own.
 async fn connect(servers: &Servers, scenario: &Scenario) -> Result<Vec<AnyClient>, BoxError> {
-    let is_redis_put = (servers.system, scenario.workload) == (System::Redis, Workload::Put);
-    let shared = scenario.connections.min(scenario.clients);
+    let shared = SHARED_CONNECTIONS.min(scenario.clients);
     let (count, connections_each) = match servers.system {
-        _ if scenario.connections == 0 || is_redis_put => (scenario.clients, 1),
+        _ if scenario.connections != Connections::Shared => (scenario.clients, 1),
+        System::Redis if scenario.workload != Workload::Get => (scenario.clients, 1),
         // One SDK client holds all connections.
         System::Catena => (1, shared),
-        System::Etcd | System::Redis => (shared, 1),
+        System::Etcd | System::Redis | System::Kvrocks => (shared, 1),
     };
     let mut clients = Vec::with_capacity(count);
     for _ in 0..count {
-        clients.push(AnyClient::connect(servers, connections_each).await?);
+        clients.push(match scenario.connections {
+            Connections::Resp => AnyClient::connect_resp(servers).await?,
+            _ => AnyClient::connect(servers, connections_each).await?,
+        });
     }
     Ok(clients)
 }
 
-async fn close(clients: Vec<AnyClient>) {
-    for client in clients {
-        if let AnyClient::Catena(client) = client {
-            client.close().await;
-        }
-    }
-}
-
-/// Writes a 100-byte value to each of the first `keys` keys.
-pub(crate) async fn preload(servers: &Servers, keys: u64) -> Result<(), BoxError> {
-    let scenario = Scenario::puts(bench::PRELOAD_WORKERS, keys, Duration::ZERO);
-    let (clients, load) = (connect(servers, &scenario).await?, scenario.load());
-    bench::preload(&clients, &load.keys, &load.value).await??;
-    close(clients).await;
-    Ok(())
-}
-
 /// Runs a scenario once.
-pub(crate) async fn measure(servers: &Servers, scenario: Scenario) -> Result<Sample, BoxError> {
-    let clients = connect(servers, &scenario).await?;
+pub(crate) async fn measure(servers: &Servers, scenario: &Scenario) -> Result<Sample, BoxError> {
+    let clients = connect(servers, scenario).await?;
     let result = bench::measure(&clients, &scenario.load(), &servers.pids).await?;
-    close(clients).await;
+    join_all(clients.into_iter().map(AnyClient::close)).await;
     let totals = &result.totals;
     let errors = totals.errors + totals.unknown;
     if let Some(why) = &totals.first_error {
         let system = servers.system.name();
         eprintln!("{system}: {errors} errors after the warm-up; first error: {why}");
     }
-    let per_operation = |cpu: Option<Duration>| {
-        cpu.unwrap_or_default().as_secs_f64() * 1e6 / totals.succeeded.max(1) as f64
-    };
     Ok(Sample {
         per_second: totals.succeeded as f64 / result.elapsed.as_secs_f64(),
         p50_us: totals.latency_us(0.5),
         p99_us: totals.latency_us(0.99),
-        server_cpu_us: per_operation(result.cpu.servers),
-        client_cpu_us: per_operation(result.cpu.client),
+        server_cpu_us: us_per_operation(result.cpu.servers, totals.succeeded),
+        client_cpu_us: us_per_operation(result.cpu.client, totals.succeeded),
         errors,
     })
 }

@@ -1,0 +1,124 @@
+//! The groups `large` and `kvrocks`, which share one cluster with many keys.
+//!
+//! All gets come before the puts, so that both groups read the data as it was loaded.
+
+use std::time::Duration;
+
+use catena_bench::{Distribution, Keys, Workload};
+
+use super::Run;
+use crate::BoxError;
+use crate::args::Group;
+use crate::load::{Connections, Scenario};
+use crate::report::loads;
+use crate::systems::System;
+use crate::systems::servers::Servers;
+
+/// The prefix of the rows of Redis's database 0. Rows that the SDK loads under it are also the
+/// listener's keys.
+const LISTENER_PREFIX: &[u8] = b"resp/0/";
+/// Time of uniform gets per key that fills a system's caches after the load: 20 s for ten million.
+const CACHE_FILL_PER_KEY: Duration = Duration::from_micros(2);
+/// The longest wait for one system's compaction before the other is measured.
+const SETTLE_LIMIT: Duration = Duration::from_secs(3);
+
+fn rows(count: u64, distribution: Distribution) -> Keys {
+    Keys::new(count, false, distribution).under(LISTENER_PREFIX)
+}
+
+pub(super) async fn measure(run: &mut Run<'_>) -> Result<(), BoxError> {
+    let args = run.args;
+    let Some(catena) = args.binary(System::Catena) else {
+        return Ok(());
+    };
+    let kvrocks = args
+        .binary(System::Kvrocks)
+        .filter(|_| args.includes(Group::Kvrocks));
+    if kvrocks.is_none() && !args.includes(Group::Large) {
+        return Ok(());
+    }
+    let large = Servers::start(System::Catena, catena, &[]).await?;
+    fill(run, &large, rows(args.large_keys, Distribution::Uniform)).await?;
+    if args.includes(Group::Large) {
+        let small = Servers::start(System::Catena, catena, &[]).await?;
+        fill(run, &small, rows(args.keys, Distribution::Uniform)).await?;
+        against_small(run, &large, &small).await?;
+    }
+    if let Some(binary) = kvrocks {
+        let kvrocks = Servers::start(System::Kvrocks, binary, &[]).await?;
+        let keys = Keys::new(args.large_keys, false, Distribution::Uniform);
+        fill(run, &kvrocks, keys.clone()).await?;
+        against_kvrocks(run, &large, &kvrocks, &keys).await?;
+    }
+    Ok(())
+}
+
+/// Loads the keys, and fills the caches.
+async fn fill(run: &mut Run<'_>, servers: &Servers, keys: Keys) -> Result<(), BoxError> {
+    run.preload(servers, &keys, false).await?;
+    let duration = CACHE_FILL_PER_KEY
+        .mul_f64(keys.count() as f64)
+        .max(run.args.seconds);
+    run.progress(&format!("filling the caches for {duration:.0?}"));
+    run.sample(servers, &Scenario::new(Workload::Get, keys, duration))
+        .await?;
+    Ok(())
+}
+
+async fn against_small(
+    run: &mut Run<'_>,
+    large: &Servers,
+    small: &Servers,
+) -> Result<(), BoxError> {
+    let args = run.args;
+    let gets =
+        |count, distribution| Scenario::new(Workload::Get, rows(count, distribution), args.seconds);
+    let uniform = [
+        (
+            loads::SMALL_UNIFORM,
+            small,
+            gets(args.keys, Distribution::Uniform),
+        ),
+        (
+            loads::LARGE_UNIFORM,
+            large,
+            gets(args.large_keys, Distribution::Uniform),
+        ),
+    ];
+    run.rounds(&uniform, Duration::ZERO).await?;
+    // Uniform gets evict the hot keys, so the distributions do not alternate.
+    let zipf = [
+        (
+            loads::SMALL_ZIPF,
+            small,
+            gets(args.keys, Distribution::Zipf),
+        ),
+        (
+            loads::LARGE_ZIPF,
+            large,
+            gets(args.large_keys, Distribution::Zipf),
+        ),
+    ];
+    run.sample(large, &zipf[1].2).await?;
+    run.rounds(&zipf, Duration::ZERO).await
+}
+
+async fn against_kvrocks(
+    run: &mut Run<'_>,
+    catena: &Servers,
+    kvrocks: &Servers,
+    keys: &Keys,
+) -> Result<(), BoxError> {
+    for (name, workload) in [
+        (loads::LISTENER_GET, Workload::Get),
+        (loads::LISTENER_PUT, Workload::Put),
+    ] {
+        let scenario = Scenario {
+            connections: Connections::Resp,
+            ..Scenario::new(workload, keys.clone(), run.args.seconds)
+        };
+        let steps = [(name, catena, scenario.clone()), (name, kvrocks, scenario)];
+        run.rounds(&steps, SETTLE_LIMIT).await?;
+    }
+    Ok(())
+}
