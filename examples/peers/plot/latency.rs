@@ -15,7 +15,9 @@ const AREA: [f64; 4] = [70.0, 740.0, 40.0, 370.0];
 /// Draws each system's p50 as a solid line and its p99 as a dashed one.
 pub(crate) fn svg(points: &[Point], workload: Workload) -> Option<String> {
     let [left, right, top, bottom] = AREA;
-    let points: Vec<&Point> = points.iter().filter(|p| p.workload == workload).collect();
+    // A system that fell far behind its open loop has completed none of the counted operations.
+    let is_shown = |p: &&Point| p.workload == workload && p.sample.per_second > 0.0;
+    let points: Vec<&Point> = points.iter().filter(is_shown).collect();
     points.first()?;
     let latencies = points
         .iter()
