@@ -237,3 +237,38 @@ fn the_engine_allocates_per_batch_and_once_per_read() {
         "a thousand reads: {counted:?}"
     );
 }
+
+#[test]
+fn small_rows_that_fit_a_third_of_the_budget_are_read_without_the_disk() {
+    const BUDGET_BYTES: u64 = 1 << 30;
+    /// The shares are those of a real budget, scaled down to keep the test short.
+    const SCALE: u64 = 64;
+    let full = EngineOptions::for_budget(BUDGET_BYTES);
+    let options = EngineOptions {
+        cache_bytes: full.cache_bytes / SCALE,
+        row_cache_bytes: full.row_cache_bytes / SCALE,
+        ..full
+    };
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let engine = engine::open::open(EngineKind::Fjall, dir.path(), options).expect("it opens");
+    let count = BUDGET_BYTES / SCALE / 3 / (16 + VALUE_BYTES as u64);
+    let keys: Vec<Bytes> = (0..count).map(|at| format!("{at:016}").into()).collect();
+    let change = |key: &Bytes| RowChange {
+        key: key.clone(),
+        row: Some(StoredRow {
+            value: Bytes::from_static(&[b'x'; VALUE_BYTES]),
+            version: Seq::new(1),
+            expires: None,
+        }),
+        seq: Seq::new(1),
+    };
+    let batch = Batch {
+        rows: keys.iter().map(change).collect(),
+        ..Batch::default()
+    };
+    engine.apply(SHARD, batch).expect("the batch is applied");
+    engine.flush().expect("the state is flushed");
+    let misses = keys.iter().filter(|key| engine.get_cached(key).is_none());
+    let misses = misses.count();
+    assert!(misses < keys.len() / 50, "{misses} of {count} rows");
+}

@@ -95,7 +95,7 @@ impl FromStr for EngineKind {
 pub struct EngineOptions {
     /// Size of the block cache, in bytes.
     pub cache_bytes: u64,
-    /// Size of the row cache, in bytes.
+    /// Size of the row cache, in bytes. The filters and indexes of a large state take a part of it.
     pub row_cache_bytes: u64,
     /// Size of the memtable at which it is flushed, in bytes. No batches are applied during a
     /// flush.
@@ -109,20 +109,19 @@ impl EngineOptions {
         /// Memory set aside for the program itself, connections, and records that are not applied
         /// yet.
         const OTHER_BYTES_MIN: u64 = 48 << 20;
-        /// Upper limit of the row cache, whose index (an eighth of its size) is initialized at
-        /// startup.
-        const ROW_CACHE_BYTES_MAX: u64 = 1 << 30;
+        /// The block cache gets half of the caches' memory up to this amount, and a tenth if that
+        /// is more. It serves scans, and reads that the row cache has missed.
+        const BLOCK_SHARE_BYTES: u64 = 128 << 20;
         let eighth = budget_bytes / 8;
         let write_buffer_bytes = (eighth / 2).min(WRITE_BUFFER_BYTES_DEFAULT);
-        let row_cache_bytes = (eighth / 2)
-            .max(eighth.min(ROW_CACHE_BYTES_DEFAULT))
-            .min(ROW_CACHE_BYTES_MAX);
         // A snapshot can keep the previous memtable alive.
-        let taken = OTHER_BYTES_MIN + eighth + row_cache_bytes + 2 * write_buffer_bytes;
+        let taken = OTHER_BYTES_MIN + eighth + 2 * write_buffer_bytes;
+        let caches = budget_bytes.saturating_sub(taken);
+        let block_share = (caches / 2).min(BLOCK_SHARE_BYTES).max(caches / 10);
         Self {
             // The rest covers the cache's bookkeeping and the allocator's fragmentation.
-            cache_bytes: budget_bytes.saturating_sub(taken) / 4 * 3,
-            row_cache_bytes,
+            cache_bytes: block_share / 4 * 3,
+            row_cache_bytes: caches - block_share,
             write_buffer_bytes,
         }
     }
@@ -344,9 +343,9 @@ mod tests {
         for budget in (27..44).map(|bits| 1_u64 << bits) {
             let options = EngineOptions::for_budget(budget);
             let total = options.cache_bytes + options.row_cache_bytes + options.write_buffer_bytes;
-            assert!((budget / 4..budget / 4 * 3).contains(&total), "{options:?}");
-            assert!(options.cache_bytes > previous, "{options:?}");
-            previous = options.cache_bytes;
+            assert!((budget / 4..budget / 8 * 7).contains(&total), "{options:?}");
+            assert!(options.row_cache_bytes > previous, "{options:?}");
+            previous = options.row_cache_bytes;
         }
     }
 

@@ -119,6 +119,16 @@ pub(super) trait Reads {
     ) -> Result<Option<Bytes>, EngineError> {
         self.walk(space, span, reverse, visit).map(|()| None)
     }
+
+    /// Returns false only if `span` has neither entries nor tombstones. Reads at most one of them.
+    fn may_have(&self, space: Space, span: Span<'_>) -> bool {
+        let mut is_empty = true;
+        let stopped = self.walk_step(space, span, false, 1, &mut |_, _| {
+            is_empty = false;
+            Ok(ControlFlow::Break(()))
+        });
+        !(is_empty && matches!(stopped, Ok(None)))
+    }
 }
 
 /// An ordered key-value store with two key spaces.
@@ -185,6 +195,12 @@ pub(super) trait Store: Send + Sync {
     /// Never waits for the disk.
     fn sampled_rows(&self, _span: Span<'_>) -> Vec<(Bytes, u64)> {
         Vec::new()
+    }
+
+    /// Returns the memory that the store holds beyond its block cache and memtable, and that the
+    /// row cache must therefore leave unused.
+    fn borrowed_bytes(&self) -> u64 {
+        0
     }
 
     /// See [`super::Engine::disk_usage`].

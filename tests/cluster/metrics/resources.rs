@@ -56,9 +56,9 @@ fn flushes_compactions_and_cache_hits_are_counted() {
     assert!(increase("catena_compaction_seconds_total") > 0.0);
     assert_eq!(after.get("catena_write_stall_seconds_total"), 0.0);
 
-    // The large values do not fit the row cache, and have left the memtable.
+    // The large values have left the memtable, and only a read adds one to the row cache.
     assert_eq!(read_three_times(&cluster, "small"), [3.0, 0.0]);
-    assert_eq!(read_three_times(&cluster, "a/1"), [0.0, 3.0]);
+    assert_eq!(read_three_times(&cluster, "a/1"), [2.0, 1.0]);
 }
 
 fn unix_seconds() -> f64 {

@@ -160,14 +160,7 @@ impl Store for LsmStore {
     /// ranges without reading them.
     fn remove_ranges(&self, ranges: &[(Space, Span<'_>)]) -> Result<(), EngineError> {
         let snapshot = self.snapshot();
-        let has_entries = |(space, span): &(Space, Span<'_>)| {
-            let mut is_empty = true;
-            let stopped = snapshot.walk_step(*space, *span, false, 1, &mut |_, _| {
-                is_empty = false;
-                Ok(ControlFlow::Break(()))
-            });
-            !(is_empty && matches!(stopped, Ok(None)))
-        };
+        let has_entries = |(space, span): &(Space, Span<'_>)| snapshot.may_have(*space, *span);
         // A new replica starts with a wipe, which should not cost a flush.
         if !ranges.iter().any(has_entries) {
             return Ok(());
@@ -196,6 +189,10 @@ impl Store for LsmStore {
 
     fn sampled_rows(&self, span: Span<'_>) -> Vec<(Bytes, u64)> {
         self.sample.rows(span)
+    }
+
+    fn borrowed_bytes(&self) -> u64 {
+        self.storage.dir.borrowed_bytes()
     }
 
     fn disk_usage(&self) -> DiskUsage {

@@ -22,7 +22,7 @@ use lsm_tree::{AbstractTree, AnyIngestion, AnyTree, Cache, Config, Guard};
 use lsm_tree::{SeqNo, SequenceNumberCounter, Slice};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::super::open;
+use super::super::{EngineOptions, open};
 use super::error::Error;
 use super::keys::{KeySpan, SAMPLE};
 
@@ -38,10 +38,12 @@ const BLOCK_KEYS_MIN: u64 = 16;
 /// Divisor of a table's target size. A table below that size also takes the byte sample's entries;
 /// a larger one ends before them.
 const BEFORE_SAMPLE_DIVISOR: u64 = 8;
-/// Divisor of the cache size that gives the memory for pinned (unpartitioned) filters and indexes,
-/// which save a point read two cache lookups for each run. Further tables get partitioned ones,
-/// which live in the block cache.
+/// Divisor of the block cache's size that gives its memory for pinned (unpartitioned) filters and
+/// indexes, which save a point read two cache lookups for each run.
 const PINNED_DIVISOR: u64 = 8;
+/// Divisor of the row cache's size that gives the memory which further ones may borrow from it.
+/// Beyond that, tables get partitioned filters and indexes, which live in the block cache.
+const BORROWED_DIVISOR: u64 = 3;
 /// Largest value, in bytes, that a read copies out of its block. Up to this size a copy costs no
 /// more than a reference to the block.
 const COPIED_BYTES_MAX: usize = 1024;
@@ -80,18 +82,28 @@ pub(super) struct TableDir {
     /// Memory of the open tables' filters and indexes outside the cache, and its limit.
     pinned_bytes: Arc<AtomicU64>,
     pinned_bytes_max: u64,
+    /// The part of that memory which comes from the block cache.
+    own_pinned_bytes: u64,
 }
 
 impl TableDir {
-    pub(super) fn new(path: &Path, cache_bytes: u64) -> Self {
-        let pinned_bytes_max = cache_bytes / PINNED_DIVISOR;
+    pub(super) fn new(path: &Path, options: EngineOptions) -> Self {
+        let own_pinned_bytes = options.cache_bytes / PINNED_DIVISOR;
+        let cache_bytes = options.cache_bytes - own_pinned_bytes;
         Self {
             path: path.to_owned(),
-            cache: Arc::new(Cache::with_capacity_bytes(cache_bytes - pinned_bytes_max)),
+            cache: Arc::new(Cache::with_capacity_bytes(cache_bytes)),
             no_cache: Arc::new(Cache::with_capacity_bytes(0)),
             pinned_bytes: Arc::default(),
-            pinned_bytes_max,
+            pinned_bytes_max: own_pinned_bytes + options.row_cache_bytes / BORROWED_DIVISOR,
+            own_pinned_bytes,
         }
+    }
+
+    /// Returns the memory that pinned filters and indexes take from the row cache.
+    pub(super) fn borrowed_bytes(&self) -> u64 {
+        let pinned = self.pinned_bytes.load(Ordering::Relaxed);
+        pinned.saturating_sub(self.own_pinned_bytes)
     }
 
     fn may_pin(&self) -> bool {

@@ -87,7 +87,7 @@ impl Storage {
             }
             TryLockError::Error(why) => Error::Disk(why),
         })?;
-        let dir = TableDir::new(path, options.cache_bytes);
+        let dir = TableDir::new(path, options);
         let manifest = Manifest::open(&dir)?;
         let sample = ByteSample::load(manifest.version())?;
         let state = State {

@@ -170,6 +170,10 @@ impl Store for SledStore {
         self.stores.durable.sampled_rows(span)
     }
 
+    fn borrowed_bytes(&self) -> u64 {
+        self.stores.durable.borrowed_bytes()
+    }
+
     fn disk_usage(&self) -> DiskUsage {
         let (durable, mirror) = (self.stores.durable.disk_usage(), self.stores.mirror_usage());
         DiskUsage {

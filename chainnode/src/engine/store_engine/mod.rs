@@ -63,12 +63,20 @@ impl<S: Store> StoreEngine<S> {
             watched_key: Mutex::new(None),
             handovers: Mutex::default(),
         };
+        engine.resize_cache();
         engine.check_format()?;
         engine.load_handovers()?;
         for (shard, range) in engine.unfinished_wipes()? {
             engine.finish_wipe(shard, &range)?;
         }
         Ok(engine)
+    }
+
+    /// Fits the row cache into the memory that the store leaves.
+    fn resize_cache(&self) {
+        if let Some(cache) = &self.cache {
+            cache.lend(self.store.borrowed_bytes());
+        }
     }
 
     fn check_format(&self) -> Result<(), EngineError> {
@@ -125,13 +133,15 @@ impl<S: Store> StoreEngine<S> {
     fn finish_wipe(&self, shard: ShardId, range: &KeyRange) -> Result<(), EngineError> {
         let sessions = prefix_range(&meta::sessions_prefix(shard));
         let due = prefix_range(&meta::expiry_prefix(shard));
+        // Every new replica starts with a wipe, which should not cost the others their cached rows.
+        let has_rows = self.store.snapshot().may_have(Space::Rows, span_of(range));
         let removed = self.store.remove_ranges(&[
             (Space::Meta, span_of(&sessions)),
             (Space::Meta, span_of(&due)),
             (Space::Rows, span_of(range)),
         ]);
         // Also after a failure, which may have removed some rows.
-        if let Some(cache) = &self.cache {
+        if let Some(cache) = self.cache.as_ref().filter(|_| has_rows) {
             cache.clear();
         }
         removed?;
@@ -200,6 +210,7 @@ impl<S: Store> StoreEngine<S> {
             .lock()
             .take_if(|key| rows().chain(unknown()).any(|other| other == key));
         changes.commit_to(&self.store)?;
+        self.resize_cache();
         match &self.cache {
             // A merge may have skipped rows, so its keys are invalidated instead.
             Some(cache) if !batch.merge => cache.update(&batch.rows),

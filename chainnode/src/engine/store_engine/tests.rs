@@ -377,3 +377,53 @@ fn an_unsupported_key_is_an_error_instead_of_a_panic() {
         assert_eq!(view.progress(SHARD).expect("progress"), Progress::default());
     });
 }
+
+fn batch_of(rows: Vec<RowChange>) -> Batch {
+    Batch {
+        rows,
+        ..Batch::default()
+    }
+}
+
+#[test]
+fn only_a_wipe_that_removes_rows_empties_the_row_cache() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let store = fjall_at(dir.path(), EngineOptions::default());
+    let engine = StoreEngine::open(store, Some(RowCache::new(1 << 20))).expect("it opens");
+    engine
+        .apply(SHARD, batch_of(vec![put("a", 1)]))
+        .expect("applied");
+    engine.flush().expect("flushed");
+    for (start, is_cached) in [("m", true), ("", false)] {
+        let (start, end) = (start.into(), None);
+        let wiped = engine.wipe(SHARD, &KeyRange { start, end }, Progress::default());
+        wiped.expect("wiped");
+        assert_eq!(engine.get_cached(b"a").is_some(), is_cached);
+    }
+}
+
+#[test]
+fn pinned_filters_and_indexes_take_their_memory_from_the_row_cache() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let options = EngineOptions {
+        cache_bytes: 0,
+        row_cache_bytes: 64 << 10,
+        ..EngineOptions::default()
+    };
+    let cache = Some(RowCache::new(options.row_cache_bytes));
+    let engine = StoreEngine::open(fjall_at(dir.path(), options), cache).expect("it opens");
+    let row = |no: u32| RowChange {
+        key: Bytes::copy_from_slice(&no.to_be_bytes()),
+        ..put("", 1)
+    };
+    // The filter of these rows is larger than the whole cache.
+    engine
+        .apply(SHARD, batch_of((0..50_000).map(row).collect()))
+        .expect("applied");
+    engine.flush().expect("flushed");
+    for is_cached in [true, false] {
+        assert!(engine.get(&row(7).key).expect("a read").is_some());
+        assert_eq!(engine.get_cached(&row(7).key).is_some(), is_cached);
+        engine.apply(SHARD, Batch::default()).expect("applied");
+    }
+}
