@@ -297,7 +297,7 @@ impl ClientContext {
             weight,
             deadline: until,
         };
-        let pipe = node.pipe(&self.topology.env().runtime);
+        let pipe = node.pipe(&self.topology.env().io);
         pipe.call(request).inspect(|result| {
             if let Err(AttemptError::NotSent(_)) = result {
                 node.want();

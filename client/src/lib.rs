@@ -75,6 +75,7 @@ mod connector;
 mod context;
 mod error;
 mod execute;
+mod io_task;
 mod limits;
 mod lock;
 mod node;
@@ -104,7 +105,7 @@ pub use client::Client;
 #[doc(hidden)]
 pub use compat::root::*;
 #[doc(hidden)]
-pub use connector::Transport;
+pub use connector::{ByteStream, Transport};
 pub use connector::{Channel, Connector, ConnectorBuilder};
 pub use error::{Cause, Error, SecurityFailure};
 pub use lock::{Election, Holder, Leadership, Lock, LockLoss, LockRequest, Observer};

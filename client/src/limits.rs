@@ -66,7 +66,7 @@ pub(crate) const RELOAD_TIMEOUT: Duration = Duration::from_millis(250);
 pub(crate) const TLS_READ_BUFFER_BYTES: usize = 32 << 10;
 /// Idle time before TCP keepalive probes, which cover connections without a call.
 pub(crate) const TCP_KEEPALIVE: Duration = Duration::from_secs(10);
-/// Interval of HTTP/2 keepalive pings.
+/// Silence after which a connection sends a keepalive ping.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without a ping response after which a connection is closed. A busy machine can stall for a
 /// second.
@@ -93,7 +93,7 @@ pub(crate) const REFRESH_CHAINS: usize = 256;
 /// Maximum number of keys waiting for a route refresh. Further keys are dropped, and their requests
 /// ask again.
 pub(crate) const REFRESH_KEYS_MAX: usize = 64;
-/// Interval at which requests are checked for expired deadlines. It replaces a timer per request.
+/// Minimum interval between checks for expired deadlines, which replace a timer per request.
 pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_millis(20);
 /// Retries allowed per thousand first attempts. A tenth keeps retries from sustaining an overload.
 pub(crate) const RETRIES_PER_MILLE: u64 = 100;

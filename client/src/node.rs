@@ -3,7 +3,7 @@
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: spawns a task per connection"
+    reason = "runtime: spawns background tasks"
 )]
 
 use std::sync::Arc;
@@ -16,10 +16,11 @@ use catena_proto::rng;
 use catena_proto::wire::kv_client::KvClient;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinHandle;
 
 use crate::connector::Dialer;
+use crate::io_task::{IoTask, Job};
 use crate::limits::UNARY_IN_FLIGHT_MAX;
 use crate::pipe::{Dial, Pipe, keep_connected};
 use crate::routing::balancer::Rotation;
@@ -48,6 +49,9 @@ pub(crate) struct Environment {
     pub(crate) connector: Connector,
     pub(crate) cluster: ClusterId,
     pub(crate) runtime: Handle,
+    pub(crate) io: IoTask,
+    /// Wakes the timer that fails requests at their deadline.
+    pub(crate) sweep: Arc<Notify>,
     pub(crate) changed: Arc<watch::Sender<u64>>,
     pub(crate) seeds: Seeds,
 }
@@ -79,12 +83,12 @@ pub(crate) struct Node {
     pub(crate) unary_permits: Semaphore,
 }
 
-/// A pipe and the task that keeps it connected, which starts on first use.
+/// A pipe and the job that keeps it connected, which starts on first use.
 #[derive(Debug)]
 struct Connection {
     pipe: Arc<Pipe>,
     dial: Dial,
-    task: Mutex<Option<Task>>,
+    job: Mutex<Option<Job>>,
 }
 
 impl Node {
@@ -92,14 +96,14 @@ impl Node {
     pub(crate) fn new(info: NodeInfo, env: &Environment) -> Result<Self, Error> {
         let dialer = Dialer::new(&env.connector, &info.addr)?;
         let connection = |_| Connection {
-            pipe: Arc::new(Pipe::new(&env.options)),
+            pipe: Arc::new(Pipe::new(&env.options, Arc::clone(&env.sweep))),
             dial: Dial {
                 dialer: dialer.clone(),
                 cluster: env.cluster,
                 changed: Arc::clone(&env.changed),
                 seed: env.seeds.next(),
             },
-            task: Mutex::new(None),
+            job: Mutex::new(None),
         };
         let connections = (0..env.options.connections_per_node)
             .map(connection)
@@ -126,17 +130,18 @@ impl Node {
     }
 
     /// Returns the pipe for the next request, and starts connecting it if necessary.
-    pub(crate) fn pipe(&self, runtime: &Handle) -> &Pipe {
+    pub(crate) fn pipe(&self, io: &IoTask) -> &Pipe {
         let is_batching = |connection: &Connection| connection.pipe.is_batching();
         let connection =
             &self.connections[self
                 .rotation
                 .next(&self.connections, is_batching, |last| last + 1)];
         if !connection.pipe.is_started() {
-            let mut task = connection.task.lock();
-            if task.is_none() {
+            let mut job = connection.job.lock();
+            if job.is_none() {
                 let work = keep_connected(Arc::clone(&connection.pipe), connection.dial.clone());
-                *task = Some(Task::spawn(runtime, work));
+                let pipe = Arc::clone(&connection.pipe);
+                *job = Some(io.run(work, move || pipe.is_busy()));
                 connection.pipe.set_started();
             }
         }

@@ -6,6 +6,7 @@
 //! nested message, a string or a byte string.
 
 mod frame;
+mod socket;
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -17,9 +18,10 @@ use prost::{Message, Name};
 use prost_types::FileDescriptorSet;
 use prost_types::field_descriptor_proto::Type;
 use tonic::Status;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 pub use self::frame::{Frame, FrameCodec, PIPE_PATH};
+pub use self::socket::{ALPN_PIPE, PIPE_GREETING, PIPE_MESSAGE_BYTES_MAX, PipeMessage, PipeSocket};
 use crate::errors::{Reason, Refusal};
 use crate::limits::{LINK_FRAME_PARTS_MAX, NODE_FRAME_PARTS_MAX, REQUEST_PARTS_MAX};
 use crate::wire;
@@ -27,6 +29,12 @@ use crate::wire;
 /// Messages up to this many bytes skip the check of their part count, because they decode to a few
 /// MiB at most.
 const SMALL_BYTES: usize = 32 << 10;
+
+/// Returns the settings of a call's buffers, which grow to the size of a message. tonic's initial
+/// 8 KiB would take the allocator's slow path twice per call.
+fn small_buffers() -> BufferSettings {
+    BufferSettings::new(256, SMALL_BYTES)
+}
 
 /// The codec of every generated service: prost's, with a limit on the parts of a request.
 #[derive(Clone, Debug)]
@@ -79,6 +87,10 @@ impl<T: Message> Encoder for PlainEncoder<T> {
         }
         Ok(())
     }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        small_buffers()
+    }
 }
 
 /// The decoder of [`BoundedCodec`].
@@ -96,6 +108,10 @@ impl<U: Message + Name + Default> Decoder for BoundedDecoder<U> {
         message
             .map(Some)
             .map_err(|why| Status::internal(why.to_string()))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        small_buffers()
     }
 }
 

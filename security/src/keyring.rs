@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_proto::access::{AccessVersion, Identity};
+use catena_proto::codec::ALPN_PIPE;
 use catena_proto::ids::ClusterId;
 use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
@@ -57,6 +58,7 @@ pub(crate) struct Keyring {
     pub(crate) accept_resp: Arc<ServerConfig>,
     pub(crate) dial_grpc: Arc<ClientConfig>,
     pub(crate) dial_link: Arc<ClientConfig>,
+    pub(crate) dial_pipe: Arc<ClientConfig>,
 }
 
 impl Keyring {
@@ -128,17 +130,18 @@ impl Keyring {
             config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
             Arc::new(config)
         };
-        let dial = |protocol: &[u8]| {
+        let dial = |protocols: &[&[u8]]| {
             let mut config = dial.clone();
-            config.alpn_protocols = vec![protocol.to_vec()];
+            config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
             Arc::new(config)
         };
         Ok(Self {
-            accept_grpc: accept(&[ALPN_GRPC, ALPN_LINK]),
+            accept_grpc: accept(&[ALPN_PIPE, ALPN_GRPC, ALPN_LINK]),
             accept_http: accept(&[ALPN_HTTP]),
             accept_resp: accept(&[]),
-            dial_grpc: dial(ALPN_GRPC),
-            dial_link: dial(ALPN_LINK),
+            dial_grpc: dial(&[ALPN_GRPC]),
+            dial_link: dial(&[ALPN_LINK]),
+            dial_pipe: dial(&[ALPN_PIPE, ALPN_GRPC]),
             pem,
             trust,
             own,

@@ -158,6 +158,8 @@ fn tune_allocator() {
         // Each arena keeps what its threads have freed. With the default of eight arenas per core,
         // and large buffers inside them, a node that stores large values exceeds its memory budget.
         ("glibc.malloc.arena_max", cores.max(2)),
+        // A batch of unary calls frees hundreds of equal blocks, and the default keeps only seven.
+        ("glibc.malloc.tcache_count", 64),
         ("glibc.malloc.mmap_threshold", 512 << 10),
         ("glibc.malloc.trim_threshold", 8 << 20),
     ];

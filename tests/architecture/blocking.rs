@@ -65,13 +65,16 @@ const MAY_BLOCK: &[(&str, &str)] = &[
 /// Files, or functions of files, whose tasks serve one request or connection.
 const MAY_SPAWN: &[&str] = &[
     "chainnode/src/runtime/node/services.rs:serve_grpc",
+    "chainnode/src/runtime/server/forward_pipes.rs",
     "chainnode/src/runtime/server/scans.rs",
     "chainnode/src/runtime/server/watch.rs",
     "client/src/connector/reload.rs",
+    "client/src/io_task.rs",
     "daemon/src/essential.rs",
     "master/src/runtime/admin/mod.rs",
     "master/src/runtime/subscriptions/mod.rs",
     "resp/src/store/lanes.rs",
+    "transport/src/grpc.rs",
     "transport/src/resp/mod.rs",
 ];
 

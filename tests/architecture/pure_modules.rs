@@ -81,6 +81,11 @@ pub(crate) const EXEMPTIONS: &[Exemption] = &[
         reason: "it is the gRPC codec for the wire types",
     },
     Exemption {
+        prefix: "proto/src/codec/socket",
+        may_use: &["tokio::io", "std::io"],
+        reason: "it frames the messages of a pipe on a byte stream that its caller supplies",
+    },
+    Exemption {
         prefix: "proto/src/error",
         may_use: &[
             "crate::wire",

@@ -1,5 +1,6 @@
 //! Per-node cost of a thousand puts, counted rather than timed: fsyncs, and writes to files and
-//! sockets. Batching must amortize both across clients, within a shard and across shards.
+//! sockets. Batching must amortize both across clients, within a shard and across shards. Also the
+//! SDK's cost of one get.
 
 use std::collections::BTreeMap;
 
@@ -90,6 +91,37 @@ fn clients_of_many_shards_share_syncs_and_writes() {
             writes: 520.0,
         },
     );
+}
+
+/// A pipe over HTTP/2 takes three tasks, and allocates several more times for each frame.
+#[test]
+fn a_quiet_client_has_one_task_for_all_its_pipes_and_a_lone_get_allocates_little() {
+    const GETS: u64 = 600;
+    let cluster = Cluster::start(&[]);
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_all().build().expect("a runtime");
+    let endpoints = vec![cluster.node(1).addr.clone()];
+    let client = runtime.block_on(catena_client::Client::connect(
+        endpoints,
+        Default::default(),
+    ));
+    let (client, tasks) = (
+        client.expect("connected"),
+        runtime.metrics().num_alive_tasks(),
+    );
+    runtime.block_on(client.put("key", "value")).expect("a put");
+    let gets = || {
+        runtime.block_on(async {
+            for _ in 0..GETS {
+                assert!(client.get("key").await.expect("a get").is_some());
+            }
+        });
+    };
+    // This visits every member.
+    gets();
+    let each = allocation_counter::measure(gets).count_total / GETS;
+    let added = runtime.metrics().num_alive_tasks().saturating_sub(tasks);
+    assert!(each <= 2 && added == 0, "{each} allocations, {added} tasks");
 }
 
 #[test]

@@ -144,7 +144,7 @@ impl Admission {
         }
     }
 
-    fn admit(
+    pub(crate) fn admit(
         self: &Arc<Self>,
         connection: Option<&ConnectionInfo>,
         callers: Callers,
@@ -193,7 +193,7 @@ impl Admission {
 }
 
 /// A call in flight.
-struct Call {
+pub(crate) struct Call {
     admission: Arc<Admission>,
     activity: Option<Arc<Activity>>,
     callers: Callers,

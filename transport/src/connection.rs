@@ -70,6 +70,14 @@ impl ConnectionInfo {
     }
 }
 
+/// What a connection to the gRPC port speaks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Protocol {
+    Http,
+    Link,
+    Pipe,
+}
+
 /// An accepted connection. A writer must flush; see [`Stream`].
 #[derive(Debug)]
 pub struct Connection {
@@ -78,7 +86,7 @@ pub struct Connection {
     port: Port,
     presented: Presented,
     state: Arc<Mutex<Authentication>>,
-    is_link: bool,
+    protocol: Protocol,
     /// True if the connection counts toward the metric of plaintext connections.
     is_counted: bool,
 }
@@ -89,7 +97,7 @@ impl Connection {
         security: Security,
         port: Port,
         presented: Presented,
-        is_link: bool,
+        protocol: Protocol,
     ) -> Self {
         if security.is_trusted(&presented) {
             stream.socket_mut().mark_authenticated();
@@ -104,7 +112,7 @@ impl Connection {
             port,
             presented,
             state: Arc::default(),
-            is_link,
+            protocol,
             is_counted,
         };
         if let Presented::Certificate(_) = connection.presented {
@@ -134,7 +142,17 @@ impl Connection {
     /// Returns true if the connection carries the link protocol between nodes, and not HTTP/2.
     #[must_use]
     pub const fn is_link(&self) -> bool {
-        self.is_link
+        matches!(self.protocol, Protocol::Link)
+    }
+
+    /// Returns true if the connection carries one pipe, and not HTTP/2.
+    #[must_use]
+    pub const fn is_pipe(&self) -> bool {
+        matches!(self.protocol, Protocol::Pipe)
+    }
+
+    pub(crate) const fn security(&self) -> &Security {
+        &self.security
     }
 
     /// Checks that a link comes from a node, as the server does for a `Chain.Link` call.

@@ -1,12 +1,17 @@
 //! Connections on which a node sends requests of its own making for a user, to any node.
 
+use std::io;
+use std::time::Duration;
+
 use catena_proto::access::{FORWARDED_FOR_HEADER, Identity};
+use catena_proto::codec::ALPN_PIPE;
 use catena_security::{Peer, Security};
 use futures::future::BoxFuture;
+use tokio::net::TcpStream;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
 use tonic::transport::{Channel, Endpoint, Error};
 
-use crate::dial;
+use crate::{Stream, dial};
 
 /// A node acting for one caller. It shows the node's certificate and names the caller, as a
 /// forwarded call does, so the receiver checks that caller's grants.
@@ -39,6 +44,19 @@ impl Delegate {
     pub fn connect(&self, endpoint: &Endpoint) -> BoxFuture<'static, Result<Channel, Error>> {
         let (endpoint, security) = (endpoint.clone(), self.security.clone());
         Box::pin(async move { dial::connect(&endpoint, &security, Peer::AnyNode).await })
+    }
+
+    /// Opens a connection to `addr` (`host:port`) for a pipe without HTTP/2.
+    #[inline(never)]
+    pub fn connect_pipe(
+        &self,
+        addr: &str,
+        timeout: Duration,
+    ) -> BoxFuture<'static, io::Result<Stream<TcpStream>>> {
+        let (addr, security) = (addr.to_owned(), self.security.clone());
+        Box::pin(async move {
+            dial::connect_socket(&addr, &security, Peer::AnyNode, ALPN_PIPE, timeout).await
+        })
     }
 
     /// Names the caller in the headers of a call.

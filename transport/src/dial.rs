@@ -39,11 +39,22 @@ pub async fn connect_link(
     peer: Peer,
     connect_timeout: Duration,
 ) -> io::Result<Stream<TcpStream>> {
+    connect_socket(addr, security, peer, ALPN_LINK, connect_timeout).await
+}
+
+/// Like [`connect_link`], for the protocol `alpn`.
+pub(crate) async fn connect_socket(
+    addr: &str,
+    security: &Security,
+    peer: Peer,
+    alpn: &[u8],
+    connect_timeout: Duration,
+) -> io::Result<Stream<TcpStream>> {
     let socket = timeout(connect_timeout, dns::connect_tcp(addr))
         .await
         .map_err(silent)??;
     socket.set_nodelay(true)?;
-    let securing = Box::pin(secure(socket, security, peer, ALPN_LINK));
+    let securing = Box::pin(secure(socket, security, peer, alpn));
     timeout(HANDSHAKE_TIMEOUT, securing).await.map_err(silent)?
 }
 

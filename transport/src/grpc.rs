@@ -1,35 +1,39 @@
 //! The gRPC server. Every request passes the access check of its route before it reaches a service,
 //! and every response stream ends when its caller is revoked.
 
-use std::convert::Infallible;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::access::{self, Rule};
-use catena_proto::errors::Refusal;
 use catena_proto::wire;
 use catena_security::{AuthService, Caller, Security, TlsMode};
-use futures::future::{self, BoxFuture, Either};
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use http_body::Frame;
-use tonic::Status;
+use tokio::sync::watch;
 use tonic::body::Body;
-use tonic::codegen::{Service, http};
-use tonic::service::Routes;
-use tonic::transport::{Error, Server};
+use tonic::codegen::http;
+use tonic::transport::server::Connected;
+use tonic::{Status, TimeoutExpired};
 
 use crate::connection::{Connection, ConnectionInfo};
+use crate::http2::{Http2Settings, Responding, serve_connection};
+use crate::revocation::Revocation;
+use crate::routes::{Routes, fail};
 
-/// Serves `routes`, `Auth` and reflection on the connections of `incoming`, until `stop` resolves.
+/// Serves `routes`, `Auth` and reflection on the connections of `incoming`, until `stop` resolves
+/// and the calls in flight have ended.
 pub fn serve(
-    server: Server,
+    settings: Http2Settings,
     routes: Routes,
     security: Security,
     incoming: BoxStream<'static, Connection>,
     stop: BoxFuture<'static, ()>,
-) -> BoxFuture<'static, Result<(), Error>> {
+) -> BoxFuture<'static, ()> {
     let auth = wire::auth_server::AuthServer::new(AuthService(security.clone()));
     let mut routes = routes.add_service(auth);
     match (reflection().build_v1(), reflection().build_v1alpha()) {
@@ -38,9 +42,39 @@ pub fn serve(
             tracing::warn!(%why, "cannot start gRPC reflection; continuing without it");
         }
     }
-    let routes = routes.prepare();
-    let incoming = incoming.map(Ok::<_, std::io::Error>);
-    Box::pin(server.serve_with_incoming_shutdown(Gate { routes, security }, incoming, stop))
+    let gate = Arc::new(Gate { routes, security });
+    Box::pin(async move {
+        let (stopping, mut incoming) = (watch::Sender::new(()), incoming.take_until(stop));
+        while let Some(connection) = incoming.next().await {
+            let (gate, info) = (Arc::clone(&gate), connection.connect_info());
+            let mut stopping = stopping.subscribe();
+            tokio::spawn(async move {
+                let call = move |request| gate.call(&info, request);
+                serve_connection(connection, settings, call, stopping.changed().map(drop)).await;
+            });
+        }
+        drop(incoming);
+        stopping.send_replace(());
+        stopping.closed().await;
+    })
+}
+
+/// Returns the timeout of a call, from its `grpc-timeout` header.
+#[must_use]
+pub fn call_timeout(headers: &http::HeaderMap) -> Option<Duration> {
+    let text = headers.get("grpc-timeout")?.to_str().ok()?;
+    let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let number: u64 = number.parse().ok()?;
+    let nanos = match unit {
+        "H" => 3_600_000_000_000,
+        "M" => 60_000_000_000,
+        "S" => 1_000_000_000,
+        "m" => 1_000_000,
+        "u" => 1_000,
+        "n" => 1,
+        _ => return None,
+    };
+    Some(Duration::from_nanos(number.saturating_mul(nanos)))
 }
 
 /// Returns a builder for either version of reflection. Many clients know only v1alpha, and tools
@@ -54,7 +88,6 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
         .register_encoded_file_descriptor_set(tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET)
 }
 
-#[derive(Clone, Debug)]
 struct Gate {
     routes: Routes,
     security: Security,
@@ -65,6 +98,7 @@ impl Gate {
     /// a revocation must end.
     fn admit(
         &self,
+        connection: &ConnectionInfo,
         request: &mut http::Request<Body>,
         revision: u64,
     ) -> Result<Option<Caller>, Status> {
@@ -72,13 +106,12 @@ impl Gate {
         let Some(route) = access::grpc_route(request.uri().path()) else {
             return Err(Status::unimplemented("there is no such method"));
         };
-        let connection = request.extensions().get::<ConnectionInfo>();
-        let connection = connection.ok_or_else(|| Status::internal("unknown connection"))?;
         let admitted = connection.admit(&self.security, route.rule, request.headers());
         let caller = admitted.map_err(|refusal| refusal.to_status())?;
         // No service needs the token, so none can log it.
         request.headers_mut().remove(access::AUTHORIZATION_HEADER);
         request.extensions_mut().insert(caller.clone());
+        request.extensions_mut().insert(connection.clone());
         // A data request is authorized again after parsing, and peers are cut off when revoked.
         if has_tls
             && matches!(
@@ -97,45 +130,36 @@ impl Gate {
         }
         Ok((has_tls && route.is_stream && route.rule != Rule::Open).then_some(caller))
     }
-}
 
-type Response = Result<http::Response<Body>, Infallible>;
-
-impl Service<http::Request<Body>> for Gate {
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future =
-        Either<<Routes as Service<http::Request<Body>>>::Future, BoxFuture<'static, Response>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Service::<http::Request<Body>>::poll_ready(&mut self.routes, context)
-    }
-
-    fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
+    fn call(&self, connection: &ConnectionInfo, mut request: http::Request<Body>) -> Responding {
         // Read before the check, so that a change during the check is not missed.
         let revision = self.security.revision();
-        let caller = match self.admit(&mut request, revision) {
-            Ok(None) => return self.routes.call(request).left_future(),
-            Ok(Some(caller)) => caller,
-            Err(status) => return future::ready(Ok(status.into_http())).boxed().right_future(),
+        let revocation = match self.admit(connection, &mut request, revision) {
+            Ok(caller) => caller.map(|caller| {
+                let is_pipe = request.uri().path() == catena_proto::codec::PIPE_PATH;
+                Revocation::new(&self.security, revision, caller, is_pipe)
+            }),
+            Err(status) => return fail(status),
         };
-        let is_pipe = request.uri().path() == catena_proto::codec::PIPE_PATH;
-        let security = self.security.clone();
+        let timeout = call_timeout(request.headers());
+        let mut response = self.routes.call(request);
+        if let Some(timeout) = timeout {
+            let expired = |_| Ok(Status::from_error(TimeoutExpired(()).into()).into_http());
+            let limited = tokio::time::timeout(timeout, response);
+            response = limited.map(move |it| it.unwrap_or_else(expired)).boxed();
+        }
+        let Some(revocation) = revocation else {
+            return response;
+        };
         let revocable = move |body: Body| match http_body::Body::is_end_stream(&body) {
             // An error response, whose status is in its headers.
             true => body,
             false => Body::new(RevocableBody {
                 body: Some(body),
-                changes: changes(&security),
-                security,
-                revision,
-                caller,
-                is_pipe,
+                revocation,
             }),
         };
-        let response = self.routes.call(request);
-        let response = response.map(|response| Ok(response?.map(revocable)));
-        response.boxed().right_future()
+        response.map(|it| Ok(it?.map(revocable))).boxed()
     }
 }
 
@@ -165,41 +189,11 @@ impl http_body::Body for RecheckedRequest {
     }
 }
 
-/// Returns a stream that yields after each change of the table, the deny file or the certificates.
-pub(crate) fn changes(security: &Security) -> BoxStream<'static, ()> {
-    let next = |mut changes: tokio::sync::watch::Receiver<()>| async move {
-        changes.changed().await.ok().map(|()| ((), changes))
-    };
-    futures::stream::unfold(security.changes(), next)
-        .fuse()
-        .boxed()
-}
-
 /// A response stream that ends with a refusal once its caller has lost the right to it.
 struct RevocableBody {
     /// `None` after the refusal.
     body: Option<Body>,
-    security: Security,
-    /// Only wakes an idle stream; `revision` decides.
-    changes: BoxStream<'static, ()>,
-    /// The revision of the last check.
-    revision: u64,
-    caller: Caller,
-    is_pipe: bool,
-}
-
-impl RevocableBody {
-    fn recheck(&mut self) -> Result<(), Refusal> {
-        let revision = self.security.revision();
-        if std::mem::replace(&mut self.revision, revision) == revision {
-            return Ok(());
-        }
-        self.caller.recheck().map_err(|mut refusal| {
-            // The writes in flight on a pipe were authorized, and may still commit.
-            refusal.indefinite = self.is_pipe;
-            refusal
-        })
-    }
+    revocation: Revocation,
 }
 
 impl http_body::Body for RevocableBody {
@@ -211,23 +205,16 @@ impl http_body::Body for RevocableBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
-        loop {
-            if this.body.is_some()
-                && let Err(refusal) = this.recheck()
-            {
-                this.body = None;
-                let mut trailers = http::HeaderMap::new();
-                let encoded = refusal.to_status().add_header(&mut trailers);
-                return Poll::Ready(Some(encoded.map(|()| Frame::trailers(trailers))));
-            }
-            let Some(body) = &mut this.body else {
-                return Poll::Ready(None);
-            };
-            let polled = Pin::new(body).poll_frame(context);
-            if polled.is_ready() || this.changes.poll_next_unpin(context) != Poll::Ready(Some(())) {
-                return polled;
-            }
-        }
+        let Some(body) = &mut this.body else {
+            return Poll::Ready(None);
+        };
+        let Err(refusal) = this.revocation.check(context) else {
+            return Pin::new(body).poll_frame(context);
+        };
+        this.body = None;
+        let mut trailers = http::HeaderMap::new();
+        let encoded = refusal.to_status().add_header(&mut trailers);
+        Poll::Ready(Some(encoded.map(|()| Frame::trailers(trailers))))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -4,11 +4,12 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use catena_proto::codec::{ALPN_PIPE, PIPE_GREETING};
 use catena_security::{ALPN_LINK, Port, Presented, Security, TlsMode};
 use tokio::runtime::{Builder, Runtime};
 use tokio_rustls::TlsAcceptor;
 
-use crate::connection::Connection;
+use crate::connection::{Connection, Protocol};
 use crate::socket::Socket;
 use crate::stream::{Stream, buffered};
 
@@ -55,13 +56,17 @@ impl Handshakes {
         let (first, socket) = socket.peek().await?;
         let (security, port) = (self.security.clone(), self.port);
         let Some(config) = security.acceptor(port).filter(|_| first == TLS_FIRST_BYTE) else {
-            let (stream, is_link) = (Stream::plain(socket), first == LINK_FIRST_BYTE);
+            let protocol = match first {
+                LINK_FIRST_BYTE => Protocol::Link,
+                _ if first == PIPE_GREETING[0] => Protocol::Pipe,
+                _ => Protocol::Http,
+            };
             return Some(Connection::new(
-                stream,
+                Stream::plain(socket),
                 security,
                 port,
                 Presented::Plaintext,
-                is_link,
+                protocol,
             ));
         };
         let handshake = accept_tls(config.into(), socket, from, security, port);
@@ -92,7 +97,11 @@ async fn accept_tls(
         .map_err(|why| security.record_handshake_failure(from, why))
         .ok()?;
     let session = stream.get_ref().1;
-    let is_link = session.alpn_protocol() == Some(ALPN_LINK);
+    let protocol = match session.alpn_protocol() {
+        Some(ALPN_LINK) => Protocol::Link,
+        Some(ALPN_PIPE) => Protocol::Pipe,
+        _ => Protocol::Http,
+    };
     let presented = security.identify(session.peer_certificates());
     let peer = match &presented {
         Presented::Certificate(holder) if holder.identity.is_process() => {
@@ -103,5 +112,5 @@ async fn accept_tls(
         _ => None,
     };
     let stream = Stream::tls(stream.into(), peer);
-    Some(Connection::new(stream, security, port, presented, is_link))
+    Some(Connection::new(stream, security, port, presented, protocol))
 }

@@ -1,4 +1,4 @@
-//! gRPC clients and servers that detect dead connections with keepalive pings.
+//! gRPC clients that detect dead connections with keepalive pings.
 //!
 //! A connection whose other end lost power, or whose route drops packets, neither delivers nor
 //! closes. HTTP/2 pings detect that end to end, also through a proxy. A ping is sent only after
@@ -6,11 +6,7 @@
 
 use std::time::Duration;
 
-use tonic::transport::{Endpoint, Error, Server};
-
-/// Silence after which a server pings a client, and the time that the client has to respond. Nodes
-/// report every second, so a master pings no node that is alive.
-const SERVER_PING: Duration = Duration::from_secs(10);
+use tonic::transport::{Endpoint, Error};
 
 /// Timeouts of an outgoing connection.
 #[derive(Clone, Copy, Debug)]
@@ -35,12 +31,4 @@ pub fn endpoint(addr: &str, keepalive: Keepalive) -> Result<Endpoint, Error> {
         .http2_keep_alive_interval(keepalive.interval)
         .keep_alive_timeout(keepalive.timeout)
         .keep_alive_while_idle(true))
-}
-
-/// Returns a server builder that closes the connections of dead clients.
-#[must_use]
-pub fn server() -> Server {
-    Server::builder()
-        .http2_keepalive_interval(Some(SERVER_PING))
-        .http2_keepalive_timeout(Some(SERVER_PING))
 }

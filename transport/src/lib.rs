@@ -4,7 +4,7 @@
 //! ```text
 //! listener ─▶ pool (a permit per socket) ─▶ handshake ─▶ connection
 //!          ─▶ grpc or http (access check per call) ─▶ admission (limits per call) ─▶ service
-//!          ─▶ resp (access check per connection) ─▶ service
+//!          ─▶ pipe or resp (access check per connection) ─▶ service
 //! ```
 //!
 //! This crate knows nothing about what the services do.
@@ -22,10 +22,14 @@ mod dns;
 mod grpc;
 mod handshake;
 mod http;
+mod http2;
 mod keepalive;
 mod listener;
+mod pipe;
 mod pool;
 mod resp;
+mod revocation;
+mod routes;
 mod socket;
 mod stream;
 
@@ -34,11 +38,14 @@ pub use self::connection::Connection;
 pub use self::delegate::Delegate;
 pub use self::dial::{connect, connect_failure, connect_link, lazy_channel, root_cause};
 pub use self::dns::connect_tcp;
-pub use self::grpc::serve;
+pub use self::grpc::{call_timeout, serve};
 pub use self::handshake::LINK_FIRST_BYTE;
 pub use self::http::serve_http;
-pub use self::keepalive::{Keepalive, endpoint, server};
+pub use self::http2::Http2Settings;
+pub use self::keepalive::{Keepalive, endpoint};
 pub use self::listener::{Listener, bind};
+pub use self::pipe::{PIPE_CLOSE_TIMEOUT, PipeHandler, PipeRequests, serve_pipe};
 pub use self::pool::{Pool, open_files_max};
 pub use self::resp::{Login, RespConnection, RespLimits, RespService, serve_resp};
+pub use self::routes::Routes;
 pub use self::stream::Stream;

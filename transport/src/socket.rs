@@ -18,7 +18,7 @@ use tokio::time::{Instant, Sleep};
 use crate::pool::Slot;
 
 /// Time limit for the HTTP/2 preface. After the preface, the server's pings take over.
-const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Length of the HTTP/2 preface and the first frame header.
 const OPENING_BYTES: usize = 24 + 9;
 /// Idle time after which an overflow connection is closed, and the retry delay of its refusals.

@@ -6,6 +6,7 @@
 )]
 
 mod cluster;
+mod costs;
 
 use catena_chainnode::engine::EngineKind;
 use catena_proto::call::CallResponse;

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use catena_proto::access::AUTHORIZATION_HEADER;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -49,15 +48,10 @@ impl Channel {
         self,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, transport::Error> {
-        if let Some(transport) = &self.0.dialer.connector.transport {
-            transport.authenticate(request.headers_mut());
-        }
+        let connector = &self.0.dialer.connector;
+        connector.authenticate(request.headers_mut()).await;
         let mut config = None;
-        if let Some(secure) = &self.0.dialer.connector.secure {
-            if let Some(token) = &secure.token {
-                let token = token.current(RELOAD_INTERVAL).await;
-                request.headers_mut().insert(AUTHORIZATION_HEADER, token);
-            }
+        if let Some(secure) = &connector.secure {
             // The handshake reports a configuration that cannot be loaded.
             config = secure.tls.config(RELOAD_INTERVAL).await.ok();
         }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use catena_proto::codec::ALPN_PIPE;
 use futures::future::BoxFuture;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
@@ -19,10 +20,11 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tonic::codegen::http::HeaderMap;
 use tonic::codegen::{Service, StdError};
 use tonic::transport::{self, Endpoint, Uri};
 
-use super::{Channel, Connector, Secure, tls, without_scheme};
+use super::{ByteStream, Channel, Connector, Secure, tls, without_scheme};
 use crate::limits::{
     CONNECT_TIMEOUT, PROBE_INTERVAL, PROBE_TIMEOUT, REFUSED_RECONNECT_DELAY, TCP_KEEPALIVE,
     TLS_READ_BUFFER_BYTES,
@@ -40,6 +42,15 @@ pub(crate) struct Dialer {
     /// Shared by all clones. A channel connects once per call while it is down, which would
     /// otherwise cost the server a handshake per call.
     failed: Arc<Mutex<Option<FailedHandshake>>>,
+}
+
+/// A new connection for a pipe without HTTP/2.
+pub(crate) struct DialedSocket {
+    pub(crate) stream: Box<dyn ByteStream>,
+    /// The credentials.
+    pub(crate) headers: HeaderMap,
+    /// True if the TLS handshake has shown that the other end speaks the protocol.
+    pub(crate) is_negotiated: bool,
 }
 
 #[derive(Debug)]
@@ -118,6 +129,33 @@ impl Dialer {
         Ok(Channel::new(self.clone(), transport))
     }
 
+    /// Connects for a pipe without HTTP/2. Returns `None` if the TLS handshake has chosen HTTP/2.
+    pub(crate) async fn dial_socket(&self) -> Result<Option<DialedSocket>, StdError> {
+        let (uri, mut is_negotiated) = (self.endpoint.uri().clone(), false);
+        let timeout = self.connector.with_handshake(CONNECT_TIMEOUT);
+        let late = |_| std::io::Error::from(std::io::ErrorKind::TimedOut);
+        let stream: Box<dyn ByteStream> = match (&self.connector.transport, self.handshaker()) {
+            (Some(custom), _) => custom.connect_pipe(self.addr(), timeout).await?,
+            (None, Some(tls)) => {
+                let connecting = tokio::time::timeout(timeout, tls.handshake(uri, Some(ALPN_PIPE)));
+                let stream = connecting.await.map_err(late)??.into_inner();
+                is_negotiated = stream.get_ref().1.alpn_protocol() == Some(ALPN_PIPE);
+                if !is_negotiated {
+                    return Ok(None);
+                }
+                Box::new(stream)
+            }
+            (None, None) => Box::new(tcp_connector().call(uri).await?.into_inner()),
+        };
+        let mut headers = HeaderMap::new();
+        self.connector.authenticate(&mut headers).await;
+        Ok(Some(DialedSocket {
+            stream,
+            headers,
+            is_negotiated,
+        }))
+    }
+
     pub(super) fn lazy_transport(&self) -> transport::Channel {
         match (&self.connector.transport, self.handshaker()) {
             (Some(custom), _) => custom.lazy_channel(&self.endpoint),
@@ -128,18 +166,22 @@ impl Dialer {
 
     fn handshaker(&self) -> Option<Handshaker> {
         let secure = Arc::clone(self.connector.secure.as_ref()?);
-        let mut tcp = HttpConnector::new();
-        tcp.set_nodelay(true);
-        tcp.set_keepalive(Some(TCP_KEEPALIVE));
-        // The connector divides this timeout among the addresses of a name.
-        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
         let failed = Arc::clone(&self.failed);
         Some(Handshaker {
-            tcp,
+            tcp: tcp_connector(),
             secure,
             failed,
         })
     }
+}
+
+fn tcp_connector() -> HttpConnector {
+    let mut tcp = HttpConnector::new();
+    tcp.set_nodelay(true);
+    tcp.set_keepalive(Some(TCP_KEEPALIVE));
+    // The connector divides this timeout among the addresses of a name.
+    tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+    tcp
 }
 
 /// The tonic connector for TLS.
@@ -153,7 +195,8 @@ struct Handshaker {
 type Stream = TokioIo<TlsStream<BufReader<TcpStream>>>;
 
 impl Handshaker {
-    async fn handshake(mut self, uri: Uri) -> Result<Stream, StdError> {
+    /// Connects, and offers the protocol `preferred` besides HTTP/2.
+    async fn handshake(mut self, uri: Uri, preferred: Option<&[u8]>) -> Result<Stream, StdError> {
         let config = self.secure.tls.config(Duration::ZERO).await;
         let config = config.map_err(|why| SecurityFailure::UntrustedServer.message(why))?;
         if let Some(token) = &self.secure.token {
@@ -173,7 +216,12 @@ impl Handshaker {
             })?;
         let socket = self.tcp.call(uri).await?.into_inner();
         let socket = BufReader::with_capacity(TLS_READ_BUFFER_BYTES, socket);
-        let connecting = TlsConnector::from(Arc::clone(&config)).connect(name, socket);
+        let mut offered = Arc::clone(&config);
+        if let Some(preferred) = preferred {
+            let protocols = &mut Arc::make_mut(&mut offered).alpn_protocols;
+            protocols.insert(0, preferred.to_vec());
+        }
+        let connecting = TlsConnector::from(offered).connect(name, socket);
         connecting.await.map(TokioIo::new).map_err(|error| {
             let why = tls::explain(&error);
             if SecurityFailure::of_message(&why).is_some() {
@@ -195,6 +243,6 @@ impl Service<Uri> for Handshaker {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        Box::pin(self.clone().handshake(uri))
+        Box::pin(self.clone().handshake(uri, None))
     }
 }

@@ -11,17 +11,18 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use catena_proto::access::AUTHORIZATION_HEADER;
 use rustls::pki_types::ServerName;
-use tonic::codegen::http::HeaderValue;
+use tonic::codegen::http::{HeaderMap, HeaderValue};
 
 pub use self::builder::ConnectorBuilder;
 pub use self::channel::Channel;
-pub(crate) use self::dial::Dialer;
+pub(crate) use self::dial::{DialedSocket, Dialer};
 use self::reload::Reloading;
 use self::tls::Tls;
-pub use self::transport::Transport;
+pub use self::transport::{ByteStream, Transport};
 use crate::Error;
-use crate::limits::HANDSHAKE_TIMEOUT;
+use crate::limits::{HANDSHAKE_TIMEOUT, RELOAD_INTERVAL};
 
 /// The TLS settings and credentials with which to connect. The default is plaintext, without
 /// credentials.
@@ -97,6 +98,16 @@ impl Connector {
         match self.is_tls() {
             true => timeout.saturating_add(HANDSHAKE_TIMEOUT),
             false => timeout,
+        }
+    }
+
+    /// Adds the current credentials to the headers of a call.
+    async fn authenticate(&self, headers: &mut HeaderMap) {
+        if let Some(transport) = &self.transport {
+            transport.authenticate(headers);
+        }
+        if let Some(token) = self.secure.as_ref().and_then(|it| it.token.as_ref()) {
+            headers.insert(AUTHORIZATION_HEADER, token.current(RELOAD_INTERVAL).await);
         }
     }
 

@@ -1,13 +1,21 @@
 //! The hook with which a node runs clients over its own certificates. It is not part of the API.
 
+use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::codegen::http::HeaderMap;
 use tonic::transport::{Channel, Endpoint, Error};
 
 use super::Connector;
 use crate::{Client, Options};
+
+/// A connection, with or without TLS.
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
 /// A way to connect to nodes and to authenticate calls.
 pub trait Transport: Send + Sync {
@@ -16,6 +24,13 @@ pub trait Transport: Send + Sync {
 
     /// Connects, and returns the channel.
     fn connect(&self, endpoint: &Endpoint) -> BoxFuture<'static, Result<Channel, Error>>;
+
+    /// Connects to `addr` (`host:port`) for a pipe without HTTP/2.
+    fn connect_pipe(
+        &self,
+        addr: &str,
+        timeout: Duration,
+    ) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>>;
 
     /// Adds the credentials to the headers of a call.
     fn authenticate(&self, headers: &mut HeaderMap);

@@ -1,4 +1,6 @@
 //! The connection task of a pipe: connects, receives responses, and reconnects with backoff.
+//!
+//! A pipe is a socket of its own (`socket`), or a gRPC call if the other end offers nothing else.
 
 #![allow(clippy::disallowed_methods, reason = "runtime: reconnect backoff")]
 
@@ -11,12 +13,15 @@ use catena_proto::codec::{FrameCodec, PIPE_PATH};
 use catena_proto::errors::Refusal;
 use catena_proto::ids::ClusterId;
 use catena_proto::limits;
+use futures::TryFutureExt;
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tonic::client::Grpc;
+use tonic::codegen::StdError;
 use tonic::codegen::http::uri::PathAndQuery;
 
-use super::Pipe;
 use super::frames::Frames;
+use super::{Pipe, socket};
 use crate::SecurityFailure;
 use crate::connector::Dialer;
 use crate::error::located;
@@ -34,6 +39,14 @@ pub(crate) struct Dial {
     pub(crate) changed: Arc<watch::Sender<u64>>,
     /// The seed for backoff jitter.
     pub(crate) seed: u64,
+}
+
+impl Dial {
+    /// Lets `pipe` accept requests. Only a response proves that the node's process is alive.
+    pub(super) fn opened(&self, pipe: &Pipe) {
+        pipe.open();
+        self.changed.send_modify(|count| *count += 1);
+    }
 }
 
 /// Ends a pipe's outgoing stream when it is dropped. The transport polls that stream in a task of
@@ -57,9 +70,11 @@ pub(crate) async fn keep_connected(pipe: Arc<Pipe>, dial: Dial) {
         .with_jitter()
         .with_jitter_seed(dial.seed);
     let mut delays = backoff.build();
+    let (mut tries_socket, mut has_greeted) = (true, false);
     loop {
         pipe.wanted.store(false, Ordering::Relaxed);
-        let end = run(&pipe, &dial).await;
+        let end = run(&pipe, &dial, tries_socket.then_some(&mut has_greeted)).await;
+        tries_socket = has_greeted || !matches!(end, ConnectionEnd::Unanswered(_));
         tracing::debug!(node = dial.dialer.addr(), ?end, "connection lost");
         if let ConnectionEnd::Disconnected(_) = end {
             delays = backoff.build();
@@ -77,7 +92,9 @@ pub(crate) async fn keep_connected(pipe: Arc<Pipe>, dial: Dial) {
                 tokio::time::sleep(REFUSED_RECONNECT_DELAY).await;
                 pipe.reject(&reconnecting(&why));
             }
-            ConnectionEnd::ConnectFailed(why) | ConnectionEnd::Disconnected(why) => {
+            ConnectionEnd::ConnectFailed(why)
+            | ConnectionEnd::Unanswered(why)
+            | ConnectionEnd::Disconnected(why) => {
                 pipe.disconnect(&why.as_str().into(), &reconnecting(&why));
                 tokio::time::sleep(delays.next().unwrap_or(RECONNECT_MAX)).await;
             }
@@ -91,11 +108,14 @@ pub(crate) async fn keep_connected(pipe: Arc<Pipe>, dial: Dial) {
 
 /// The reason why a connection attempt ended.
 #[derive(Debug)]
-enum ConnectionEnd {
+pub(super) enum ConnectionEnd {
     /// TLS failed, or the node refused the caller before it read any request.
     Refused(String),
     /// The connection could not be established.
     ConnectFailed(String),
+    /// The greeting got no response. Unless the address has ever returned one, that may be a
+    /// proxy's doing, and the next attempt uses gRPC.
+    Unanswered(String),
     /// The connection was established and then broke.
     Disconnected(String),
 }
@@ -107,11 +127,38 @@ impl ConnectionEnd {
             None => Self::ConnectFailed(why),
         }
     }
+
+    /// Classifies the refusal of a new pipe, which `message` describes.
+    pub(super) fn of_refusal(addr: &str, refusal: &Refusal, message: &str) -> Self {
+        match refusal.indefinite {
+            true => Self::ConnectFailed(located(addr, message)),
+            false => Self::before_any_effect(located(addr, message)),
+        }
+    }
 }
 
-async fn run(pipe: &Arc<Pipe>, dial: &Dial) -> ConnectionEnd {
+/// Serves one connection. Without `has_greeted`, it uses gRPC at once.
+async fn run(pipe: &Arc<Pipe>, dial: &Dial, has_greeted: Option<&mut bool>) -> ConnectionEnd {
+    if let Some(has_greeted) = has_greeted {
+        let end = match connect(pipe, dial, Box::pin(dial.dialer.dial_socket())).await {
+            Ok(Some(dialed)) => socket::run(pipe, dial, dialed, has_greeted).await,
+            Ok(None) => None,
+            Err(end) => Some(end),
+        };
+        if let Some(end) = end {
+            return end;
+        }
+    }
+    Box::pin(run_grpc(pipe, dial)).await
+}
+
+/// Waits for a new connection.
+async fn connect<T>(
+    pipe: &Pipe,
+    dial: &Dial,
+    mut dialing: BoxFuture<'_, Result<T, StdError>>,
+) -> Result<T, ConnectionEnd> {
     let addr = dial.dialer.addr();
-    let mut dialing = std::pin::pin!(dial.dialer.dial());
     let dialed = tokio::select! {
         biased;
         dialed = &mut dialing => dialed,
@@ -122,11 +169,14 @@ async fn run(pipe: &Arc<Pipe>, dial: &Dial) -> ConnectionEnd {
             dialing.await
         }
     };
-    let channel = match dialed {
+    dialed.map_err(|why| ConnectionEnd::before_any_effect(located(addr, &root_cause(&*why))))
+}
+
+async fn run_grpc(pipe: &Arc<Pipe>, dial: &Dial) -> ConnectionEnd {
+    let addr = dial.dialer.addr();
+    let channel = match connect(pipe, dial, Box::pin(dial.dialer.dial().err_into())).await {
         Ok(channel) => channel,
-        Err(error) => {
-            return ConnectionEnd::before_any_effect(located(addr, &root_cause(&error)));
-        }
+        Err(end) => return end,
     };
     let mut client = Grpc::new(channel).max_decoding_message_size(limits::UNARY_BYTES_MAX);
     if let Err(error) = client.ready().await {
@@ -137,23 +187,16 @@ async fn run(pipe: &Arc<Pipe>, dial: &Dial) -> ConnectionEnd {
     let mut responses = match client.streaming(frames, path, FrameCodec).await {
         Ok(response) => response.into_inner(),
         Err(status) => {
-            let why = located(addr, &status_message(&status));
-            return match Refusal::from_status(&status).indefinite {
-                true => ConnectionEnd::ConnectFailed(why),
-                false => ConnectionEnd::before_any_effect(why),
-            };
+            let refusal = Refusal::from_status(&status);
+            return ConnectionEnd::of_refusal(addr, &refusal, &status_message(&status));
         }
     };
-    // Only the response headers prove that the process behind the socket is alive.
-    pipe.open();
-    dial.changed.send_modify(|count| *count += 1);
+    dial.opened(pipe);
     let mut woken: Vec<Waker> = Vec::new();
     loop {
         match responses.message().await {
             Ok(Some(frame)) => {
-                let read = pipe.in_flight.lock().complete(&frame, &mut woken);
-                woken.drain(..).for_each(Waker::wake);
-                if let Err(why) = read {
+                if let Err(why) = pipe.complete(&frame, &mut woken) {
                     return ConnectionEnd::Disconnected(format!("{addr}: {why}"));
                 }
             }

@@ -65,9 +65,10 @@ impl Stream for Frames {
         }
         let mut in_flight = this.pipe.in_flight.lock();
         // Yield once, so that runnable tasks can add their requests to this frame.
-        if !this.yielded && in_flight.has_queued() {
+        if !this.yielded && in_flight.expects_more() {
             drop(in_flight);
             this.yielded = true;
+            this.pipe.busy.store(true, Ordering::Relaxed);
             context.waker().wake_by_ref();
             return Poll::Pending;
         }

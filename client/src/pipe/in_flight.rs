@@ -106,6 +106,10 @@ pub(crate) struct InFlight {
     submitted: u64,
     /// The number of cells in the `Waiting` state.
     outstanding: usize,
+    /// True if the last frame had several requests.
+    was_batch: bool,
+    /// The time by which [`Self::expire`] will be called again; `None` before the first call.
+    next_expiry: Option<Instant>,
 }
 
 impl InFlight {
@@ -122,6 +126,8 @@ impl InFlight {
             queue_bytes_max,
             submitted: 0,
             outstanding: 0,
+            was_batch: false,
+            next_expiry: None,
         }
     }
 
@@ -224,6 +230,9 @@ impl InFlight {
         if connection != self.connection {
             return Poll::Ready(None);
         }
+        if !self.queue.is_empty() {
+            self.was_batch = self.queue.len() > 1;
+        }
         let frame = self.queue.pack(open_for, |id| {
             let cell = Ticket::of(id).cell(&mut self.cells)?;
             let State::Waiting { sent, deadline, .. } = &mut cell.state else {
@@ -249,9 +258,9 @@ impl InFlight {
         self.connection
     }
 
-    /// Returns true if any request is waiting to be sent.
-    pub(crate) fn has_queued(&self) -> bool {
-        !self.queue.is_empty()
+    /// Returns true if a request is waiting to be sent, and others are likely to follow at once.
+    pub(crate) fn expects_more(&self) -> bool {
+        !self.queue.is_empty() && (self.was_batch || self.cells.len() - self.vacant.len() > 1)
     }
 
     /// Returns true if further requests should join the queued frame instead of using another
@@ -322,15 +331,32 @@ impl InFlight {
         self.phase = Phase::Open;
     }
 
-    /// Fails the requests whose deadline has passed.
-    pub(crate) fn expire(&mut self, now: Instant, woken: &mut Vec<Waker>) {
-        if self.outstanding == 0 {
-            return;
+    /// Returns true if a new request's deadline comes before the next call of [`Self::expire`],
+    /// which the caller must then bring forward.
+    pub(crate) fn needs_earlier_expiry(&mut self, deadline: Instant) -> bool {
+        let is_earlier = self.next_expiry.is_none_or(|next| deadline < next);
+        if is_earlier {
+            self.next_expiry = Some(deadline);
         }
+        is_earlier
+    }
+
+    /// Fails the requests whose deadline has passed. Returns the time of the next call: the
+    /// earliest deadline that remains, and at most `latest`.
+    pub(crate) fn expire(
+        &mut self,
+        now: Instant,
+        latest: Instant,
+        woken: &mut Vec<Waker>,
+    ) -> Instant {
+        let mut next = latest;
         for cell in &mut self.cells {
-            if let State::Waiting { sent, deadline, .. } = cell.state
-                && deadline <= now
-            {
+            let State::Waiting { sent, deadline, .. } = cell.state else {
+                continue;
+            };
+            if deadline > now {
+                next = next.min(deadline);
+            } else {
                 let failure = if sent {
                     AttemptError::Silent
                 } else {
@@ -339,6 +365,7 @@ impl InFlight {
                 finish(cell, &mut self.outstanding, Err(failure), woken);
             }
         }
+        *self.next_expiry.insert(next)
     }
 
     /// Returns the number of requests that are waiting for a response.
@@ -522,15 +549,32 @@ mod tests {
         assert_eq!(frame.len(), 1);
         assert_eq!(frame[0].timeout, Some(Duration::from_millis(90)));
         let now = fixture.start + Duration::from_millis(10);
-        fixture.in_flight.expire(now, &mut Vec::new());
+        fixture.in_flight.expire(now, now, &mut Vec::new());
         assert!(matches!(
             fixture.result(late),
             Some(Err(AttemptError::NotSent(_)))
         ));
         assert_eq!(fixture.result(good), None);
         let now = fixture.start + Duration::from_millis(100);
-        fixture.in_flight.expire(now, &mut Vec::new());
+        fixture.in_flight.expire(now, now, &mut Vec::new());
         assert_eq!(fixture.result(good), Some(Err(AttemptError::Silent)));
+    }
+
+    #[test]
+    fn only_a_deadline_before_the_next_expiry_brings_it_forward() {
+        let mut fixture = Fixture::new(8);
+        let start = fixture.start;
+        let at = |ms| start + Duration::from_millis(ms);
+        assert!(fixture.in_flight.needs_earlier_expiry(at(300)));
+        fixture.submit(1, 300).expect("room");
+        let in_flight = &mut fixture.in_flight;
+        assert_eq!(in_flight.expire(at(20), at(1020), &mut Vec::new()), at(300));
+        assert_eq!(
+            in_flight.expire(at(300), at(1300), &mut Vec::new()),
+            at(1300)
+        );
+        let needs = [1400, 500, 600].map(|ms| in_flight.needs_earlier_expiry(at(ms)));
+        assert_eq!(needs, [false, true, false]);
     }
 
     #[test]
@@ -547,7 +591,7 @@ mod tests {
         fixture.response(sent[1].id, 3);
         assert_eq!(fixture.in_flight.outstanding(), 2);
         let now = fixture.start + Duration::from_millis(10);
-        fixture.in_flight.expire(now, &mut Vec::new());
+        fixture.in_flight.expire(now, now, &mut Vec::new());
         assert_eq!(fixture.in_flight.outstanding(), 1);
         fixture.in_flight.disconnect(
             &AttemptError::Lost("reset".into()),

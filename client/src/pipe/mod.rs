@@ -7,6 +7,7 @@
 mod connection;
 mod frames;
 mod in_flight;
+mod socket;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -14,7 +15,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 
+use bytes::Bytes;
 use catena_proto::call::CallResponse;
+use catena_proto::conversion::ParseError;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -35,15 +38,19 @@ pub(crate) struct Pipe {
     down: AtomicBool,
     /// True if an unsent frame has capacity for more requests.
     batching: AtomicBool,
+    /// True once requests have been sent in batches.
+    busy: AtomicBool,
     /// True once the connection task has been spawned.
     started: AtomicBool,
     /// True if a request has needed this pipe since the last connection attempt.
     wanted: AtomicBool,
     wakeup: Notify,
+    /// Asks the client's timer to call [`Self::expire`] sooner than it has planned.
+    sweep: Arc<Notify>,
 }
 
 impl Pipe {
-    pub(crate) fn new(options: &Options) -> Self {
+    pub(crate) fn new(options: &Options, sweep: Arc<Notify>) -> Self {
         Self {
             in_flight: Mutex::new(InFlight::new(
                 options.in_flight_max,
@@ -51,9 +58,11 @@ impl Pipe {
             )),
             down: AtomicBool::new(false),
             batching: AtomicBool::new(false),
+            busy: AtomicBool::new(false),
             started: AtomicBool::new(false),
             wanted: AtomicBool::new(false),
             wakeup: Notify::new(),
+            sweep,
         }
     }
 
@@ -75,6 +84,11 @@ impl Pipe {
         self.batching.load(Ordering::Relaxed) && !self.is_down()
     }
 
+    /// Returns true if the pipe has ever had several requests to send at once.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.busy.load(Ordering::Relaxed)
+    }
+
     /// Returns true if the connection task has been spawned.
     pub(crate) fn is_started(&self) -> bool {
         self.started.load(Ordering::Relaxed)
@@ -92,9 +106,10 @@ impl Pipe {
         }
     }
 
-    /// Fails the requests whose deadline has passed.
-    pub(crate) fn expire(&self, now: Instant) {
-        self.update(|in_flight, woken| in_flight.expire(now, woken));
+    /// Fails the requests whose deadline has passed. Returns the time of the next call, at most
+    /// `latest`.
+    pub(crate) fn expire(&self, now: Instant, latest: Instant) -> Instant {
+        self.update(|in_flight, woken| in_flight.expire(now, latest, woken))
     }
 
     /// Returns the number of requests that are waiting for a response.
@@ -127,11 +142,19 @@ impl Pipe {
         self.down.store(false, Ordering::Relaxed);
     }
 
+    /// Completes the requests that a frame responds to. `woken` is only a reusable buffer.
+    fn complete(&self, frame: &Bytes, woken: &mut Vec<Waker>) -> Result<(), ParseError> {
+        let read = self.in_flight.lock().complete(frame, woken);
+        woken.drain(..).for_each(Waker::wake);
+        read
+    }
+
     /// Applies `change` under the lock, and wakes callers after releasing it to avoid contention.
-    fn update(&self, change: impl FnOnce(&mut InFlight, &mut Vec<Waker>)) {
+    fn update<T>(&self, change: impl FnOnce(&mut InFlight, &mut Vec<Waker>) -> T) -> T {
         let mut woken = Vec::new();
-        change(&mut self.in_flight.lock(), &mut woken);
+        let result = change(&mut self.in_flight.lock(), &mut woken);
         woken.into_iter().for_each(Waker::wake);
+        result
     }
 }
 
@@ -168,7 +191,11 @@ impl Future for Call<'_> {
                     .batching
                     .store(in_flight.frame_has_room(), Ordering::Relaxed);
                 let writer = in_flight.take_writer();
+                let needs_sweep = in_flight.needs_earlier_expiry(request.deadline);
                 drop(in_flight);
+                if needs_sweep {
+                    this.pipe.sweep.notify_one();
+                }
                 this.stage = Stage::Waiting(ticket);
                 if let Some(writer) = writer {
                     writer.wake();

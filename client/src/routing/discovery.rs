@@ -21,7 +21,10 @@ use tonic::Code;
 use crate::admin::ProcessStatus;
 use crate::context::ClientContext;
 use crate::error::located;
-use crate::limits::{CONNECT_TIMEOUT, PAUSE_MAX, REFRESH_INTERVAL, SOURCES_MAX, SWEEP_INTERVAL};
+use crate::io_task::{IoTask, Job};
+use crate::limits::{
+    CONNECT_TIMEOUT, PAUSE_MAX, READ_ATTEMPT_TIMEOUT, REFRESH_INTERVAL, SOURCES_MAX, SWEEP_INTERVAL,
+};
 use crate::node::{Environment, Seeds, Task};
 use crate::plan::refusals::is_conclusive;
 use crate::routing::refresh::{Refresher, fetch_routes, first_page_request, refusal_of};
@@ -32,7 +35,7 @@ use crate::{Cause, Channel, Connector, Error, Options, SecurityFailure};
 #[derive(Debug)]
 pub(crate) struct ClientInner {
     pub(crate) shared: Arc<ClientContext>,
-    _tasks: [Task; 2],
+    _tasks: (Task, Job),
 }
 
 /// Discovers the cluster from any of the endpoints and starts the background tasks.
@@ -69,6 +72,8 @@ pub(crate) async fn connect(
         connector,
         cluster: page.cluster,
         runtime: Handle::current(),
+        sweep: Arc::default(),
+        io: IoTask::spawn(&Handle::current()),
         changed: Arc::new(watch::Sender::new(0)),
         seeds: Seeds::new(seed),
     };
@@ -79,10 +84,10 @@ pub(crate) async fn connect(
     ));
     shared.topology.learn(&page.chains, &page.nodes);
     let refresh = Task::spawn(&runtime, Refresher::serve(Arc::clone(&shared)));
-    let sweep = Task::spawn(&runtime, sweep(Arc::clone(&shared)));
+    let sweep = (shared.topology.env().io).run(sweep(Arc::clone(&shared)), || false);
     Ok(ClientInner {
         shared,
-        _tasks: [refresh, sweep],
+        _tasks: (refresh, sweep),
     })
 }
 
@@ -214,11 +219,14 @@ async fn fetch_first_page(channel: Channel, header: Header) -> Result<RoutesPage
     }
 }
 
-/// Periodically fails requests that are past their deadline. Runs until aborted.
+/// Fails requests that are past their deadline. Runs until aborted.
 async fn sweep(shared: Arc<ClientContext>) {
     loop {
+        let now = Instant::now();
+        // A new request's first attempt normally lasts at least this long.
+        let next = shared.topology.expire(now, now + READ_ATTEMPT_TIMEOUT);
         tokio::time::sleep(SWEEP_INTERVAL).await;
-        shared.topology.expire(Instant::now());
+        drop(tokio::time::timeout_at(next, shared.topology.env().sweep.notified()).await);
     }
 }
 

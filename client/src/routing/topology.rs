@@ -303,11 +303,14 @@ impl Topology {
         pipes.map(Pipe::submitted).sum()
     }
 
-    /// Fails the requests whose deadline has passed.
-    pub(crate) fn expire(&self, now: Instant) {
+    /// Fails the requests whose deadline has passed. Returns the time of the next call, at most
+    /// `latest`.
+    pub(crate) fn expire(&self, now: Instant, latest: Instant) -> Instant {
         let map = self.map.read();
         let pipes = map.nodes.values().flat_map(|node| node.pipes());
-        pipes.for_each(|pipe| pipe.expire(now));
+        pipes
+            .map(|pipe| pipe.expire(now, latest))
+            .fold(latest, Instant::min)
     }
 
     /// Returns all chains.

@@ -44,11 +44,10 @@ use catena_proto::{snapshot, wire};
 use catena_security::{Port, Security, TlsMode, exchange};
 use catena_snapshots::directory_of;
 use catena_snapshots::{SnapshotStore, StoreError};
-use catena_transport::{Admission, Callers, Listener, Pool};
+use catena_transport::{Admission, Callers, Http2Settings, Listener, Pool, Routes};
 use futures::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
-use tonic::service::Routes;
 
 use self::access::{AccessService, SyncService};
 use self::admin::AdminService;
@@ -187,7 +186,7 @@ pub struct RunningMaster {
     pub addr: SocketAddr,
     /// The HTTP address.
     pub http: SocketAddr,
-    server: tokio::task::JoinHandle<Result<(), tonic::transport::Error>>,
+    server: tokio::task::JoinHandle<()>,
     leader: tokio::task::JoinHandle<()>,
 }
 
@@ -422,7 +421,7 @@ async fn serve(
     health: Health,
     inbox: mpsc::Sender<LeaderEvent>,
     speaks: ProtocolRange,
-) -> Result<(), tonic::transport::Error> {
+) {
     let control = ControlService::new(Arc::clone(&context), inbox.clone(), speaks);
     let control = wire::control_server::ControlServer::new(control)
         .max_encoding_message_size(catena_proto::limits::CONFIG_BYTES_MAX)
@@ -452,7 +451,8 @@ async fn serve(
         .max_decoding_message_size(exchange::FRAME_BYTES_MAX);
     // A node's exchange shares the connection of its subscription, so the two are counted apart.
     let exchanges = Admission::new(format!("master {}", context.me), || {});
-    let routes = Routes::new(health.grpc_service())
+    let routes = Routes::default()
+        .add_service(health.grpc_service())
         .add_service(admission.guard(control, nodes))
         .add_service(admission.guard(admin, Callers::Clients))
         .add_service(admission.guard(shards, Callers::Clients))
@@ -461,9 +461,9 @@ async fn serve(
         .add_service(admission.guard(scaling, Callers::Clients))
         .add_service(admission.guard(discovery, Callers::Clients))
         .add_service(admission.guard(raft, Callers::Peers));
-    let (server, security) = (catena_transport::server(), context.security.clone());
+    let (settings, security) = (Http2Settings::default(), context.security.clone());
     let stop = Box::pin(context.stopped());
-    catena_transport::serve(server, routes, security, listener.incoming(), stop).await
+    catena_transport::serve(settings, routes, security, listener.incoming(), stop).await;
 }
 
 impl RunningMaster {

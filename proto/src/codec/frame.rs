@@ -77,7 +77,7 @@ impl Frame {
         self.large.clear();
     }
 
-    fn write_to(&self, out: &mut impl BufMut) {
+    pub(super) fn write_to(&self, out: &mut impl BufMut) {
         self.slices().for_each(|slice| out.put_slice(slice));
     }
 

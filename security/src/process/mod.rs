@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
 
 use catena_proto::access::{AccessTable, Digest, Identity};
+use catena_proto::codec::ALPN_PIPE;
 use catena_proto::errors::Refusal;
 use catena_proto::ids::ClusterId;
 use parking_lot::{Mutex, RwLock};
@@ -180,12 +181,13 @@ impl Security {
     }
 
     /// Returns the TLS configuration and server name for a connection to a peer, or `None` if this
-    /// process connects in plaintext. `alpn` is `ALPN_GRPC` or `ALPN_LINK`.
+    /// process connects in plaintext. `alpn` is `ALPN_GRPC`, `ALPN_LINK` or `ALPN_PIPE`.
     #[must_use]
     pub fn connector(&self, alpn: &[u8]) -> Option<(Arc<ClientConfig>, ServerName<'static>)> {
         let keyring = self.keyring().filter(|_| self.dials_tls())?;
         let config = match alpn {
             ALPN_LINK => &keyring.dial_link,
+            ALPN_PIPE => &keyring.dial_pipe,
             _ => &keyring.dial_grpc,
         };
         let name = ServerName::try_from(PEER_SERVER_NAME).expect("a valid DNS name");

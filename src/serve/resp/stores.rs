@@ -5,16 +5,18 @@
 //! and no token is kept. It learns its routes from this node, and never contacts a master.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_client::{Client, Connector, Options, Transport};
+use catena_client::{ByteStream, Client, Connector, Options, Transport};
 use catena_proto::access::Identity;
 use catena_proto::ids::ClusterId;
 use catena_resp::Store;
 use catena_security::Security;
 use catena_transport::Delegate;
+use futures::TryFutureExt;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -191,6 +193,18 @@ impl Transport for NodeTransport {
 
     fn connect(&self, endpoint: &Endpoint) -> BoxFuture<'static, Result<Channel, Error>> {
         self.0.connect(endpoint)
+    }
+
+    fn connect_pipe(
+        &self,
+        addr: &str,
+        timeout: Duration,
+    ) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>> {
+        Box::pin(
+            self.0
+                .connect_pipe(addr, timeout)
+                .map_ok(|stream| Box::new(stream) as _),
+        )
     }
 
     fn authenticate(&self, headers: &mut HeaderMap) {

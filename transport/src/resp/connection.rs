@@ -11,7 +11,7 @@ use futures::stream::BoxStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::connection::Connection;
-use crate::grpc::changes;
+use crate::revocation::changes;
 
 /// An admitted connection of a Redis client. A writer must flush.
 pub struct RespConnection {

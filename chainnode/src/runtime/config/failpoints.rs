@@ -53,7 +53,7 @@ impl Slowdown {
     /// Sleeps for [`Self::delay`].
     pub(crate) async fn apply(&self) {
         if let Some(delay) = self.delay() {
-            self.lifecycle.sleep(delay).await;
+            Box::pin(self.lifecycle.sleep(delay)).await;
         }
     }
 }

@@ -161,7 +161,7 @@ pub struct RunningNode {
     pub http: SocketAddr,
     stop: watch::Sender<bool>,
     threads: Vec<std::thread::JoinHandle<()>>,
-    server: tokio::task::JoinHandle<Result<(), tonic::transport::Error>>,
+    server: tokio::task::JoinHandle<()>,
     /// A channel that closes when the node's threads and tasks have ended and the data directory is
     /// unlocked.
     gone: mpsc::Receiver<std::convert::Infallible>,

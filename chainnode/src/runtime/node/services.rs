@@ -5,11 +5,10 @@ use std::sync::Arc;
 use catena_daemon::health::Health;
 use catena_proto::errors::Reason;
 use catena_proto::{limits, wire};
-use catena_transport::{Admission, Callers};
+use catena_transport::{Admission, Callers, Http2Settings, Routes};
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tonic::service::Routes;
 
 use super::StartError;
 use super::components::Components;
@@ -27,6 +26,7 @@ use crate::runtime::server::kv::KvService;
 use crate::runtime::server::listener;
 use crate::runtime::server::measured::Measured;
 use crate::runtime::server::pipe::PipeService;
+use crate::runtime::server::small_calls::SmallCalls;
 
 /// The HTTP/2 frame size. Each HTTP/2 frame is one socket write, so a pipe frame or a typical link
 /// frame should fit into one.
@@ -93,7 +93,7 @@ pub(super) fn serve_grpc(
     socket: TcpListener,
     health: Health,
     stop: watch::Receiver<bool>,
-) -> impl Future<Output = Result<(), tonic::transport::Error>> + Send + use<> {
+) -> impl Future<Output = ()> + Send + use<> {
     let metrics = Arc::clone(&parts.metrics);
     let admission = Admission::new(format!("node {}", parts.identity.node), move || {
         metrics.record_refusal(Reason::Overloaded.as_str());
@@ -101,16 +101,14 @@ pub(super) fn serve_grpc(
     let ctx = parts.server_context();
     let pipe = PipeService(Arc::clone(&ctx));
     let forwarder = Forwarder::new(
-        parts.identity.node,
+        parts.identity,
         parts.security.clone(),
         Arc::clone(&parts.topology),
     );
     let kv = KvService { ctx, forwarder };
     let restore = wire::restore_server::RestoreServer::new(kv.clone())
         .max_decoding_message_size(limits::UNARY_BYTES_MAX);
-    let kv = wire::kv_server::KvServer::new(kv)
-        .max_decoding_message_size(limits::UNARY_BYTES_MAX)
-        .max_encoding_message_size(limits::UNARY_BYTES_MAX);
+    let kv = SmallCalls(Arc::new(kv));
     let links = ChainService::new(
         parts.peer_context(),
         configs,
@@ -142,28 +140,38 @@ pub(super) fn serve_grpc(
         metrics: Arc::clone(&parts.metrics),
     });
     let admin = wire::admin_server::AdminServer::new(AdminService { ctx, masters });
-    let server = catena_transport::server()
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES)
-        .max_frame_size(HTTP2_FRAME_BYTES)
-        .max_concurrent_streams(STREAMS_MAX);
+    let settings = Http2Settings {
+        window_bytes: Some(WINDOW_BYTES),
+        frame_bytes: Some(HTTP2_FRAME_BYTES),
+        streams_max: Some(STREAMS_MAX),
+    };
     let requests = || Arc::clone(&parts.metrics.requests);
-    let routes = Routes::new(health.grpc_service())
+    let routes = Routes::default()
         .add_service(Measured(admission.guard(kv, Callers::Clients), requests()))
         .add_service(Measured(
             admission.guard(restore, Callers::Clients),
             requests(),
         ))
-        .add_service(Measured(admission.guard(pipe, Callers::Pipes), requests()))
+        .add_service(Measured(
+            admission.guard(pipe.clone(), Callers::Pipes),
+            requests(),
+        ))
+        .add_service(health.grpc_service())
         .add_service(admission.guard(chain, Callers::Peers))
         .add_service(admission.guard(access, Callers::Peers))
         .add_service(admission.guard(maintenance, Callers::Operators))
         .add_service(admission.guard(admin, Callers::Operators));
     let incoming = listener::grpc(socket, &parts.security, move |connection| {
-        tokio::spawn(links.clone().link_on_tcp(connection));
+        match connection.is_link() {
+            true => tokio::spawn(links.clone().link_on_tcp(connection)),
+            false => tokio::spawn(
+                pipe.clone()
+                    .serve_socket(connection, Arc::clone(&admission)),
+            ),
+        };
     });
     let stop = Box::pin(stopped(stop));
-    catena_transport::serve(server, routes, parts.security.clone(), incoming, stop)
+    catena_transport::serve(settings, routes, parts.security.clone(), incoming, stop)
 }
 
 /// Resolves when `stop` is set.

@@ -130,7 +130,8 @@ impl ReadPath {
             attempt = match attempt {
                 (Lookup::Found(row), _) => return Ok((row, source)),
                 (Lookup::Wait(seq), view) => {
-                    let committed = self.wait_for_commit(shard, view, seq, deadline).await?;
+                    let committed =
+                        Box::pin(self.wait_for_commit(shard, view, seq, deadline)).await?;
                     waited_for = committed.then_some(seq);
                     self.try_read(shard, key, waited_for, Source::Memory)?
                 }
@@ -139,7 +140,7 @@ impl ReadPath {
                     let (shard, key) = (Arc::clone(shard), key.clone());
                     let read =
                         move |reads: &Self| reads.try_read(&shard, &key, waited_for, Source::Disk);
-                    self.in_pool(Lane::Point, deadline, read).await?
+                    Box::pin(self.in_pool(Lane::Point, deadline, read)).await?
                 }
             };
         }

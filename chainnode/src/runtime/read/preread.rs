@@ -69,7 +69,7 @@ pub(crate) async fn preread(
         Err(PrereadError::Miss) => {
             let command = command.clone();
             let read = move |reads: &ReadPath| preread_from_disk(reads, shard, &command);
-            reads.in_pool(Lane::Point, deadline, read).await
+            Box::pin(reads.in_pool(Lane::Point, deadline, read)).await
         }
     }
 }

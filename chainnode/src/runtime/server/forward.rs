@@ -1,5 +1,7 @@
 //! Forwarding of unary calls by one hop to the responsible node, for clients that know only one
 //! address. A forwarded call names its caller, whose rights the receiver checks again.
+//!
+//! Small gets and writes travel in batches where they can: see `forward_pipes`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,13 +9,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::call::{
-    BatchCall, CloseSessionCall, GetCall, GetResponse, Header, OpenSessionCall, RoutesCall,
-    RoutesPage, ScanCall, WriteCall,
+    BatchCall, CallResponse, CloseSessionCall, GetCall, GetResponse, Header, OpenSessionCall,
+    RoutesCall, RoutesPage, ScanCall, WriteCall, WriteResponse,
 };
 use catena_proto::config::ChainConfig;
+use catena_proto::conversion::frames::{CallBodyRef, Route};
 use catena_proto::conversion::write::UnaryWrite;
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::ids::NodeId;
+use catena_proto::ids::{ClusterId, NodeId};
+use catena_proto::op::{Command, Expect, RequestId, WriteOp};
 use catena_proto::{limits, wire};
 use catena_security::Security;
 use catena_transport::connect_failure;
@@ -22,13 +26,18 @@ use tokio::sync::mpsc;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::forward_pipes::{ForwardPipes, PipeCall};
 use super::requester::Requester;
 use super::scans::send_page;
 use crate::runtime::base::grpc;
+use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::state::topology::Topology;
 
 /// Timeout of a request for a peer's routes, after which the next peer is asked.
 const ROUTES_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The largest command that is forwarded on a pipe, in bytes. Batching saves little beyond it.
+const PIPED_BYTES_MAX: usize = 32 << 10;
 
 type Client = wire::kv_client::KvClient<Channel>;
 
@@ -36,9 +45,11 @@ type Client = wire::kv_client::KvClient<Channel>;
 #[derive(Clone)]
 pub(crate) struct Forwarder {
     node: NodeId,
+    cluster: ClusterId,
     security: Security,
     topology: Arc<Topology>,
     channels: Arc<Mutex<BTreeMap<ChannelKey, Channel>>>,
+    pipes: ForwardPipes,
 }
 
 /// The node, its address and the purpose of a connection.
@@ -54,12 +65,14 @@ enum Purpose {
 }
 
 impl Forwarder {
-    pub(crate) fn new(node: NodeId, security: Security, topology: Arc<Topology>) -> Self {
+    pub(crate) fn new(identity: NodeIdentity, security: Security, topology: Arc<Topology>) -> Self {
         Self {
-            node,
+            node: identity.node,
+            cluster: identity.cluster,
             security,
             topology,
             channels: Arc::default(),
+            pipes: ForwardPipes::default(),
         }
     }
 
@@ -73,6 +86,12 @@ impl Forwarder {
     }
 
     fn client_for(&self, node: NodeId, purpose: Purpose) -> Result<Client, Status> {
+        Ok(Client::new(self.channel(node, purpose)?)
+            .max_decoding_message_size(limits::UNARY_BYTES_MAX)
+            .max_encoding_message_size(limits::UNARY_BYTES_MAX))
+    }
+
+    fn channel(&self, node: NodeId, purpose: Purpose) -> Result<Channel, Status> {
         let info = self
             .topology
             .config()
@@ -87,7 +106,7 @@ impl Forwarder {
         // Drop connections to a node's former address.
         channels.retain(|(known, addr, _), _| *known != node || *addr == info.addr);
         let key = (node, info.addr, purpose);
-        let channel = match channels.get(&key) {
+        Ok(match channels.get(&key) {
             Some(channel) => channel.clone(),
             None => {
                 let endpoint = grpc::endpoint(&key.1)
@@ -102,10 +121,81 @@ impl Forwarder {
                 channels.insert(key, lazy.clone());
                 lazy
             }
+        })
+    }
+
+    /// Sends a call for `chain` on a pipe. Returns `None` if it should be a unary call instead.
+    async fn piped(
+        &self,
+        to: NodeId,
+        chain: &ChainConfig,
+        body: CallBodyRef<'_>,
+        by: &Requester,
+    ) -> Option<CallResponse> {
+        let (shard, epoch) = (chain.shard, chain.epoch);
+        let config = self.topology.config();
+        let call = PipeCall {
+            to: config.nodes.get(&to)?,
+            cluster: self.cluster,
+            route: Route { shard, epoch },
+            body,
+            by,
         };
-        Ok(Client::new(channel)
-            .max_decoding_message_size(limits::UNARY_BYTES_MAX)
-            .max_encoding_message_size(limits::UNARY_BYTES_MAX))
+        let connect = || self.channel(to, Purpose::Calls).ok();
+        self.pipes.call(call, connect).await
+    }
+
+    /// Forwards a write or a batch to the head on a pipe. Returns `None` if that has had no effect,
+    /// and [`Self::write`] or [`Self::batch`] should forward it.
+    pub(crate) async fn piped_command(
+        &self,
+        to: NodeId,
+        chain: &ChainConfig,
+        command: Command,
+        request: Option<RequestId>,
+        by: &Requester,
+    ) -> Option<Result<wire::WriteResponse, Status>> {
+        if !fits_pipe(&command) {
+            return None;
+        }
+        let body = CallBodyRef::Command(&command, request.as_ref());
+        let refusal = match self.piped(to, chain, body, by).await? {
+            CallResponse::Outcome(outcome) => {
+                let response = WriteResponse {
+                    shard: chain.shard,
+                    outcome,
+                    found: None,
+                };
+                return Some(Ok(response.into()));
+            }
+            CallResponse::Refused(refusal) => refusal,
+            CallResponse::Row { .. } | CallResponse::Absent { .. } => {
+                Refusal::interrupted("it returned a row for a write")
+            }
+        };
+        Some(Err(self.relay_refusal(to, refusal)))
+    }
+
+    /// Like [`Self::piped_command`], for [`Self::get`].
+    pub(crate) async fn piped_get(
+        &self,
+        to: NodeId,
+        chain: &ChainConfig,
+        call: &GetCall,
+        by: &Requester,
+    ) -> Option<Result<GetResponse, Status>> {
+        let body = CallBodyRef::Get(&call.key, call.stale.as_ref());
+        let (row, freshness) = match self.piped(to, chain, body, by).await? {
+            CallResponse::Row { row, freshness } => (Some(row), freshness),
+            CallResponse::Absent { freshness } => (None, freshness),
+            CallResponse::Refused(refusal) => return Some(Err(self.relay_refusal(to, refusal))),
+            CallResponse::Outcome(_) => return None,
+        };
+        Some(Ok(GetResponse {
+            shard: chain.shard,
+            row,
+            freshness,
+        }))
     }
 
     /// Forwards a write to the head. If the response is lost the outcome is unknown, so the write
@@ -153,7 +243,11 @@ impl Forwarder {
                 format!("node {me} cannot connect to node {to}: {why}; nothing was sent, retry");
             return Refusal::new(Reason::NotReady, why).to_status();
         }
-        let (me, refusal) = (self.node, Refusal::from_status(&status));
+        self.relay_refusal(to, Refusal::from_status(&status))
+    }
+
+    fn relay_refusal(&self, to: NodeId, refusal: Refusal) -> Status {
+        let me = self.node;
         let (reason, source) = match refusal.reason {
             // This is about the connection between the nodes. The client can try another node.
             Reason::TlsRequired => (
@@ -290,4 +384,29 @@ impl Forwarder {
             .map_err(|status| self.relay_access_error(to, status))?
             .into_inner())
     }
+}
+
+/// Returns true if a command and its response are small enough for a pipe.
+fn fits_pipe(command: &Command) -> bool {
+    /// An upper bound on the encoding of one part of a batch, without its key and value.
+    const PART_BYTES_MAX: usize = 64;
+    let bytes = match command {
+        Command::Write { key, op } => {
+            key.len()
+                + match op {
+                    WriteOp::Put { value } | WriteOp::Append { suffix: value } => value.len(),
+                    WriteOp::Cas {
+                        expect: Expect::Value(old),
+                        value,
+                    } => old.len() + value.len(),
+                    WriteOp::Cas { value, .. } => value.len(),
+                    WriteOp::Delete | WriteOp::Incr { .. } => 0,
+                }
+        }
+        Command::Batch(batch) if batch.reads.is_empty() => {
+            batch.bytes() + batch.count() * PART_BYTES_MAX
+        }
+        _ => return false,
+    };
+    bytes <= PIPED_BYTES_MAX
 }

@@ -1,6 +1,8 @@
 //! The unary `Kv` service, with which a client in any language needs only one node's address.
 //!
 //! Requests that this node cannot serve are forwarded by one hop.
+//!
+//! A call's future is copied several times, and allocated. Rare paths are boxed to keep it small.
 
 use std::sync::Arc;
 
@@ -160,25 +162,23 @@ impl KvService {
         }
     }
 
-    async fn write(&self, call: WriteCall, by: &Requester) -> Result<wire::WriteResponse, Status> {
-        self.check(call.header.cluster)?;
-        let attempt = |chain| self.write_in(chain, call.clone(), by);
-        self.routed(&call.key, by, attempt).await
-    }
-
     async fn write_in(
         &self,
         chain: ChainConfig,
-        call: WriteCall,
+        call: &WriteCall,
         by: &Requester,
     ) -> Result<wire::WriteResponse, Status> {
+        let (key, op) = (call.key.clone(), call.op.clone());
+        let command = Command::Write { key, op };
         match self.route_to_head(&chain, call.header.forwarded)? {
-            Ok(shard) => {
-                let WriteCall { key, op, .. } = call;
-                let command = Command::Write { key, op };
-                self.decide(shard, call.request, command, by).await
+            Ok(shard) => self.decide(shard, call.request, command, by).await,
+            Err(head) => {
+                let piped = (self.forwarder).piped_command(head, &chain, command, call.request, by);
+                match Box::pin(piped).await {
+                    Some(response) => response,
+                    None => Box::pin(self.forwarder.write(head, call.clone(), by)).await,
+                }
             }
-            Err(head) => self.forwarder.write(head, call, by).await,
         }
     }
 
@@ -212,7 +212,17 @@ impl KvService {
                 let why = "batches that read, or have an `else`, need catena 0.2 on every node and master";
                 Err(Refusal::new(Reason::NotReady, why).to_status())
             }
-            Err(head) => self.forwarder.batch(head, call, by).await,
+            Err(head) => {
+                let command = Command::Batch(call.batch.clone());
+                match self
+                    .forwarder
+                    .piped_command(head, &chain, command, call.request, by)
+                    .await
+                {
+                    Some(response) => response,
+                    None => Box::pin(self.forwarder.batch(head, call, by)).await,
+                }
+            }
         }
     }
 
@@ -237,23 +247,33 @@ impl KvService {
     }
 
     /// Parses and authorizes a write, then executes it here or forwards it to the head.
-    async fn parsed_write<T>(
+    fn parsed_write<T>(
         &self,
         session: Option<wire::SessionRef>,
         request: Request<T>,
-    ) -> Result<Response<wire::WriteResponse>, Status>
+    ) -> impl Future<Output = Result<Response<wire::WriteResponse>, Status>>
     where
         WriteOrBatch: TryFrom<T, Error = ParseError>,
     {
-        let by = &Requester::of(&request);
-        let call = WriteOrBatch::try_from(request.into_inner()).map_err(invalid)?;
-        by.authorize_write(&call)?;
-        self.check_session_shard(session, &call, by).await?;
-        let response = match call {
-            WriteOrBatch::Write(call) => self.write(call, by).await,
-            WriteOrBatch::Batch(call) => self.write_batch(call, by).await,
-        };
-        response.map(Response::new)
+        // Outside the future, which would otherwise keep room for the request.
+        let by = Requester::of(&request);
+        let call = WriteOrBatch::try_from(request.into_inner()).map_err(invalid);
+        async move {
+            let (by, call) = (&by, call.as_ref().map_err(Status::clone)?);
+            by.authorize_write(call)?;
+            if session.is_some() {
+                Box::pin(self.check_session_shard(session, call, by)).await?;
+            }
+            let response = match call {
+                WriteOrBatch::Write(call) => {
+                    self.check(call.header.cluster)?;
+                    let attempt = |chain| self.write_in(chain, call, by);
+                    self.routed(&call.key, by, attempt).await
+                }
+                WriteOrBatch::Batch(call) => Box::pin(self.write_batch(call.clone(), by)).await,
+            };
+            response.map(Response::new)
+        }
     }
 
     /// Returns the local replica if this node is a member of the chain.
@@ -276,14 +296,14 @@ impl KvService {
 
     async fn get_one(&self, call: GetCall, by: &Requester) -> Result<GetResponse, Status> {
         self.check(call.header.cluster)?;
-        let attempt = |chain| self.get_in(chain, call.clone(), by);
+        let attempt = |chain| self.get_in(chain, &call, by);
         self.routed(&call.key, by, attempt).await
     }
 
     async fn get_in(
         &self,
         chain: ChainConfig,
-        call: GetCall,
+        call: &GetCall,
         by: &Requester,
     ) -> Result<GetResponse, Status> {
         let refused = match self.local(&chain) {
@@ -297,7 +317,7 @@ impl KvService {
                             bound,
                             by.deadline,
                         );
-                        let read = read.await;
+                        let read = Box::pin(read).await;
                         // The read may have waited for a write that followed a revocation.
                         if self.ctx.security.auth() == AuthMode::Enforce {
                             by.caller.authorize(Action::Get(&call.key))?;
@@ -329,7 +349,10 @@ impl KvService {
             .read_fallback(&chain)
             .filter(|_| elsewhere && !call.header.forwarded)
         {
-            Some(node) => self.forwarder.get(node, call, by).await,
+            Some(node) => match Box::pin(self.forwarder.piped_get(node, &chain, call, by)).await {
+                Some(response) => response,
+                None => Box::pin(self.forwarder.get(node, call.clone(), by)).await,
+            },
             None => Err(refused.to_status()),
         }
     }

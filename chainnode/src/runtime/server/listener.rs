@@ -15,11 +15,11 @@ use crate::runtime::peer::tcp::GREETING;
 
 const _: () = assert!(GREETING[0] == LINK_FIRST_BYTE);
 
-/// Returns the incoming gRPC connections. Peer links without HTTP/2 are passed to `links` instead.
+/// Returns the incoming gRPC connections. Links and pipes without HTTP/2 go to `others` instead.
 pub(crate) fn grpc(
     listener: TcpListener,
     security: &Security,
-    links: impl Fn(Connection) + Send + 'static,
+    others: impl Fn(Connection) + Send + 'static,
 ) -> BoxStream<'static, Connection> {
     let files = open_files_max();
     let clients = (files / 2).min(CONNECTIONS_PER_NODE_MAX);
@@ -29,8 +29,8 @@ pub(crate) fn grpc(
         .with_overflow(overflow)
         .incoming()
         .filter_map(move |connection| {
-            std::future::ready(if connection.is_link() {
-                links(connection);
+            std::future::ready(if connection.is_link() || connection.is_pipe() {
+                others(connection);
                 None
             } else {
                 Some(connection)

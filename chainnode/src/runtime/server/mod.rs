@@ -7,6 +7,7 @@
 //! logged. Functions below the handlers check no rights.
 
 pub(crate) mod forward;
+mod forward_pipes;
 pub(crate) mod kv;
 pub(crate) mod listener;
 pub(crate) mod measured;
@@ -17,6 +18,7 @@ mod response_size;
 mod restore;
 pub(crate) mod scans;
 mod sessions;
+pub(crate) mod small_calls;
 pub(crate) mod watch;
 
 use std::sync::Arc;

@@ -1,7 +1,5 @@
 //! The caller and the deadline of a `Kv` call, which stay with it when it is forwarded.
 
-use std::time::Duration;
-
 use catena_proto::access::{Action, SessionOwner};
 use catena_proto::conversion::write::WriteOrBatch;
 use catena_proto::errors::Refusal;
@@ -58,23 +56,6 @@ impl Requester {
 
 /// Returns the deadline of a call, from its `grpc-timeout` header.
 fn deadline<T>(request: &Request<T>) -> Mono {
-    let text = request
-        .metadata()
-        .get("grpc-timeout")
-        .and_then(|v| v.to_str().ok());
-    let parsed = text.and_then(|text| {
-        let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-        let number: u64 = number.parse().ok()?;
-        let nanos = match unit {
-            "H" => 3_600_000_000_000,
-            "M" => 60_000_000_000,
-            "S" => 1_000_000_000,
-            "m" => 1_000_000,
-            "u" => 1_000,
-            "n" => 1,
-            _ => return None,
-        };
-        Some(Duration::from_nanos(number.saturating_mul(nanos)))
-    });
+    let parsed = catena_transport::call_timeout(request.metadata().as_ref());
     clock::now().plus(parsed.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX))
 }

@@ -1,11 +1,15 @@
 //! Shutdown and failure signals that every long-lived task and thread watches.
 
 use std::convert::Infallible;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use catena_proto::time::Mono;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
 use super::replies::ReplyRouter;
@@ -86,5 +90,39 @@ impl Lifecycle {
     pub(crate) fn fail(&self, why: Fatal) {
         self.close();
         self.fatal.send_replace(Some(why));
+    }
+}
+
+/// Like [`Lifecycle::closed`], for a task that is polled for every request. A poll takes no lock.
+pub(crate) struct Closed {
+    lifecycle: Arc<Lifecycle>,
+    closed: BoxFuture<'static, ()>,
+    /// The waker that `closed` has.
+    registered: Option<Waker>,
+}
+
+impl Closed {
+    pub(crate) fn new(lifecycle: &Arc<Lifecycle>) -> Self {
+        Self {
+            lifecycle: Arc::clone(lifecycle),
+            // Without a budget, the one poll that must register the waker would not.
+            closed: tokio::task::unconstrained(lifecycle.closed()).boxed(),
+            registered: None,
+        }
+    }
+}
+
+impl Future for Closed {
+    type Output = ();
+
+    /// May be called again after it is ready.
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        if self.lifecycle.is_stopping() {
+            return Poll::Ready(());
+        } else if (self.registered.as_ref()).is_some_and(|it| it.will_wake(context.waker())) {
+            return Poll::Pending;
+        }
+        self.registered = Some(context.waker().clone());
+        self.closed.poll_unpin(context)
     }
 }

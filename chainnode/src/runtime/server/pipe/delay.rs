@@ -1,41 +1,48 @@
-//! The failpoint that delays the frames of a pipe. It never triggers outside `testing` builds.
+//! The frame of a pipe that has arrived and is not processed yet. A failpoint can delay it, though
+//! never outside `testing` builds.
 
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use catena_proto::time::Mono;
+use catena_transport::PipeRequests;
+use futures::FutureExt;
 use futures::future::BoxFuture;
-use futures::{FutureExt, StreamExt};
-use tonic::Streaming;
 
 use crate::runtime::base::clock;
 use crate::runtime::config::failpoints::Slowdown;
 
-/// A frame that is being delayed, with its arrival time and its timer.
+/// The next frame.
 #[derive(Default)]
-pub(crate) struct FrameDelay(Option<(Mono, Bytes, BoxFuture<'static, ()>)>);
+pub(crate) struct FrameDelay {
+    /// The frame with its arrival time, or `Some(None)` at the end of the requests.
+    next: Option<Option<(Mono, Bytes)>>,
+    timer: Option<BoxFuture<'static, ()>>,
+}
 
 impl FrameDelay {
-    /// Polls for the next frame and its arrival time. Returns `None` at the end of the stream.
-    pub(crate) fn poll_next(
+    /// Polls until [`Self::take`] has a result.
+    pub(crate) fn poll(
         &mut self,
         slowdown: &Slowdown,
-        inbound: &mut Streaming<Bytes>,
+        requests: &mut PipeRequests<'_>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<(Mono, Bytes)>> {
-        if self.0.is_none() {
-            let Some(Ok(frame)) = ready!(inbound.poll_next_unpin(context)) else {
-                return Poll::Ready(None);
-            };
-            let now = clock::now();
-            let Some(span) = slowdown.delay() else {
-                return Poll::Ready(Some((now, frame)));
-            };
-            self.0 = Some((now, frame, tokio::time::sleep(span).boxed()));
+    ) -> Poll<()> {
+        if self.next.is_none() {
+            let frame = ready!(requests(context));
+            let delay = frame.as_ref().and_then(|_| slowdown.delay());
+            self.timer = delay.map(|span| tokio::time::sleep(span).boxed());
+            self.next = Some(frame.map(|frame| (clock::now(), frame)));
         }
-        if let Some((_, _, over)) = &mut self.0 {
-            ready!(over.poll_unpin(context));
+        if let Some(timer) = &mut self.timer {
+            ready!(timer.poll_unpin(context));
+            self.timer = None;
         }
-        Poll::Ready(self.0.take().map(|(arrived, frame, _)| (arrived, frame)))
+        Poll::Ready(())
+    }
+
+    /// Returns the frame and its arrival time, or `None` at the end of the requests.
+    pub(crate) fn take(&mut self) -> Option<(Mono, Bytes)> {
+        self.next.take()?
     }
 }

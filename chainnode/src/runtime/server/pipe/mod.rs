@@ -16,7 +16,6 @@ mod service;
 mod tally;
 
 use std::collections::VecDeque;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -33,10 +32,10 @@ use catena_proto::limits;
 use catena_proto::op::{Command, RequestId};
 use catena_proto::time::Mono;
 use catena_security::Caller;
+use catena_transport::{PipeHandler, PipeRequests};
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt, Stream};
-use tonic::{Status, Streaming};
 
 use self::delay::FrameDelay;
 use self::held::HeldWrites;
@@ -51,6 +50,7 @@ use crate::runtime::base::inbox::Full;
 use crate::runtime::base::limits::{PIPE_IN_FLIGHT_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX};
 use crate::runtime::base::requests::Op;
 use crate::runtime::read::preread::{PrereadError, preread_from_memory};
+use crate::runtime::state::lifecycle::Closed;
 use crate::runtime::state::misrouted::{check_cluster_id, check_protocol_range};
 use crate::runtime::state::replies::ReplyQueue;
 use crate::runtime::state::work::{Work, request_bytes};
@@ -106,16 +106,16 @@ struct Write {
     deadline: Mono,
 }
 
-/// One pipe, implemented as the stream of its response frames.
-pub(crate) struct Connection {
+/// One pipe.
+struct Connection {
     ctx: Arc<ServerContext>,
     caller: Caller,
     /// The owner of the sessions that the caller opens and uses.
     owner: Option<SessionOwner>,
     number: u64,
     queue: Arc<ReplyQueue>,
-    /// The request stream; `None` once it has ended.
-    inbound: Option<Streaming<Bytes>>,
+    /// False once the requests have ended.
+    is_receiving: bool,
     frame_delay: FrameDelay,
     queue_delay: QueueDelay,
     pending: PendingWrites,
@@ -133,8 +133,7 @@ pub(crate) struct Connection {
     ended: Option<Refusal>,
     /// True after the first frame, which carries the client's protocol versions.
     opened: bool,
-    closed: BoxFuture<'static, ()>,
-    closing: bool,
+    closed: Closed,
 }
 
 impl Drop for Connection {
@@ -143,60 +142,42 @@ impl Drop for Connection {
     }
 }
 
-impl Stream for Connection {
-    type Item = Result<Frame, Status>;
-
-    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let this = self.get_mut();
-        this.closing = this.closing || this.closed.poll_unpin(context).is_ready();
-        this.take_replies(context);
-        if this.closing {
+impl PipeHandler for Connection {
+    fn poll_response(
+        &mut self,
+        requests: &mut PipeRequests<'_>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame, Refusal>>> {
+        let is_closing = self.closed.poll_unpin(context).is_ready();
+        let was_writing = !self.pending.is_empty();
+        if was_writing {
+            self.take_replies(context);
+        }
+        if is_closing {
             // Send the last responses: a dropped one would leave its write's outcome unknown.
-            let last = (!this.responses.queue.is_empty()).then(|| Ok(this.pack()));
+            let last = (!self.responses.queue.is_empty()).then(|| Ok(self.pack()));
             return Poll::Ready(last);
         }
-        this.poll_commit_waits(context);
-        this.resume_reads();
-        let mut frames = 0;
-        while frames < FRAMES_AT_ONCE && this.has_room() {
-            let Some(inbound) = &mut this.inbound else {
-                break;
-            };
-            match this
-                .frame_delay
-                .poll_next(&this.ctx.slowdown, inbound, context)
-            {
-                Poll::Pending => break,
-                Poll::Ready(Some((now, frame))) => {
-                    frames += 1;
-                    match this.on_frame(now, &frame) {
-                        // The driver is waiting for this worker, and further reads would delay it.
-                        Ok(Wrote(true)) => frames = FRAMES_AT_ONCE,
-                        Ok(Wrote(false)) => {}
-                        Err(why) => {
-                            this.ctx.metrics.requests.record_error(Op::Pipe, why.reason);
-                            (this.inbound, this.ended) = (None, Some(why));
-                        }
-                    }
-                }
-                // Requests in flight still get their responses.
-                Poll::Ready(None) => this.inbound = None,
-            }
+        self.poll_commit_waits(context);
+        self.resume_reads();
+        let has_unread = self.read_frames(requests, context);
+        if !was_writing && !self.pending.is_empty() {
+            self.take_replies(context);
         }
-        let was_full = this.misses.is_full();
-        this.poll_misses(context);
+        let was_full = self.misses.is_full();
+        self.poll_misses(context);
         // Poll the reads that have just started to wait, to register their wakers.
-        this.poll_commit_waits(context);
-        if !this.responses.queue.is_empty() {
-            return Poll::Ready(Some(Ok(this.pack())));
+        self.poll_commit_waits(context);
+        if !self.responses.queue.is_empty() {
+            return Poll::Ready(Some(Ok(self.pack())));
         }
         let is_reading =
-            !(this.reads.is_empty() && this.commit_waits.is_empty() && this.misses.is_empty());
-        if this.inbound.is_none() && this.pending.is_empty() && !is_reading {
-            return Poll::Ready(this.ended.take().map(|why| Err(why.to_status())));
+            !(self.reads.is_empty() && self.commit_waits.is_empty() && self.misses.is_empty());
+        if !self.is_receiving && self.pending.is_empty() && !is_reading {
+            return Poll::Ready(self.ended.take().map(Err));
         }
-        let has_room_again = was_full && !this.misses.is_full();
-        if frames == FRAMES_AT_ONCE || !this.reads.is_empty() || has_room_again {
+        let has_room_again = was_full && !self.misses.is_full();
+        if has_unread || !self.reads.is_empty() || has_room_again {
             context.waker().wake_by_ref();
         }
         Poll::Pending
@@ -207,17 +188,17 @@ impl Stream for Connection {
 struct Wrote(bool);
 
 impl Connection {
-    fn new(ctx: Arc<ServerContext>, caller: Caller, inbound: Streaming<Bytes>) -> Self {
+    fn new(ctx: Arc<ServerContext>, caller: Caller, is_forwarded: bool) -> Self {
         let (number, queue) = ctx.replies.connect();
         Self {
-            closed: ctx.lifecycle.closed().boxed(),
-            tally: Tally::new(Arc::clone(&ctx.metrics.requests)),
+            closed: Closed::new(&ctx.lifecycle),
+            tally: Tally::new((!is_forwarded).then(|| Arc::clone(&ctx.metrics.requests))),
             ctx,
             owner: caller.session_owner(),
             caller,
             number,
             queue,
-            inbound: Some(inbound),
+            is_receiving: true,
             frame_delay: FrameDelay::default(),
             queue_delay: QueueDelay::default(),
             reads: Vec::new(),
@@ -229,8 +210,33 @@ impl Connection {
             held: HeldWrites::default(),
             ended: None,
             opened: false,
-            closing: false,
         }
+    }
+
+    /// Processes a few frames. Returns true if it has left one that is ready.
+    fn read_frames(&mut self, requests: &mut PipeRequests<'_>, context: &mut Context<'_>) -> bool {
+        let mut frames = 0;
+        while self.is_receiving && self.has_room() {
+            let arrived = self.frame_delay.poll(&self.ctx.slowdown, requests, context);
+            if arrived.is_pending() || frames == FRAMES_AT_ONCE {
+                return arrived.is_ready();
+            }
+            // Requests in flight still get their responses after the end.
+            let Some((now, frame)) = self.frame_delay.take() else {
+                self.is_receiving = false;
+                break;
+            };
+            match self.on_frame(now, &frame) {
+                // The driver is waiting for this worker, and further reads would delay it.
+                Ok(Wrote(true)) => frames = FRAMES_AT_ONCE,
+                Ok(Wrote(false)) => frames += 1,
+                Err(why) => {
+                    self.ctx.metrics.requests.record_error(Op::Pipe, why.reason);
+                    (self.is_receiving, self.ended) = (false, Some(why));
+                }
+            }
+        }
+        false
     }
 
     fn on_frame(&mut self, now: Mono, frame: &Bytes) -> Result<Wrote, Refusal> {
@@ -352,8 +358,10 @@ impl Connection {
 
     /// Returns true if another frame may be read.
     fn has_room(&self) -> bool {
+        // Responses without a value count too, or a stream of them would queue without a bound.
+        let overhead = self.responses.queue.len() * RESPONSE_OVERHEAD_BYTES;
         self.reads.is_empty()
-            && self.responses.bytes < limits::PIPE_RESPONSES_BYTES_MAX
+            && self.responses.bytes + overhead < limits::PIPE_RESPONSES_BYTES_MAX
             && !self.misses.is_full()
     }
 

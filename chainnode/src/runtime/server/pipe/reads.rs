@@ -78,7 +78,9 @@ impl Connection {
     /// Requeues the reads that have finished waiting for a commit, or refuses them if the wait
     /// failed.
     pub(super) fn poll_commit_waits(&mut self, context: &mut Context<'_>) {
-        while let Poll::Ready(Some((get, waited))) = self.commit_waits.poll_next_unpin(context) {
+        while !self.commit_waits.is_empty()
+            && let Poll::Ready(Some((get, waited))) = self.commit_waits.poll_next_unpin(context)
+        {
             match waited {
                 Ok(()) => self.reads.push(get),
                 Err(refusal) => self.refuse(get.call, refusal),

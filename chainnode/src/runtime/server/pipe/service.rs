@@ -1,30 +1,54 @@
-//! The `KvStream` service, as tonic would generate it but with frames of plain bytes.
+//! The `KvStream` service, as tonic would generate it but with frames of plain bytes, and the
+//! same pipe on a socket of its own.
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use catena_proto::codec::{Frame, FrameCodec, PIPE_PATH};
-use catena_proto::{limits, wire};
+use catena_proto::codec::{Frame, FrameCodec, PIPE_MESSAGE_BYTES_MAX, PIPE_PATH};
+use catena_proto::wire;
 use catena_security::Caller;
-use futures::FutureExt;
+use catena_transport::{Admission, PIPE_CLOSE_TIMEOUT, PipeHandler, serve_pipe};
 use futures::future::BoxFuture;
+use futures::{FutureExt, Stream, StreamExt};
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::server::{Grpc, NamedService, StreamingService};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Connection;
+use crate::runtime::base::requests::Op;
 use crate::runtime::server::ServerContext;
-
-/// The gRPC message limit: twice the frame limit, because senders only estimate a frame's size.
-const MESSAGE_BYTES_MAX: usize = 2 * limits::PIPE_FRAME_BYTES_MAX;
+use crate::runtime::server::measured::is_forwarded;
+use crate::runtime::state::lifecycle::Closed;
 
 /// The `KvStream` service.
 #[derive(Clone)]
 pub(crate) struct PipeService(pub(crate) Arc<ServerContext>);
+
+impl PipeService {
+    /// Serves a pipe without HTTP/2, until it ends or the node stops.
+    pub(crate) async fn serve_socket(
+        self,
+        socket: catena_transport::Connection,
+        admission: Arc<Admission>,
+    ) {
+        let ctx = &self.0;
+        let open = |caller| Connection::new(Arc::clone(ctx), caller, false);
+        let refused = |reason| ctx.metrics.requests.record_error(Op::Pipe, reason);
+        // The pipe ends by itself when the node stops, unless its client does not read.
+        let stopped = Closed::new(&ctx.lifecycle);
+        let overdue = stopped.then(|()| tokio::time::sleep(PIPE_CLOSE_TIMEOUT));
+        tokio::select! {
+            biased;
+            () = serve_pipe(socket, &admission, open, refused) => {}
+            () = overdue => {}
+        }
+    }
+}
 
 impl NamedService for PipeService {
     const NAME: &'static str = wire::kv_stream_server::SERVICE_NAME;
@@ -46,8 +70,8 @@ impl Service<http::Request<Body>> for PipeService {
         }
         let pipe = Pipe(Arc::clone(&self.0));
         let mut grpc = Grpc::new(FrameCodec)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+            .max_decoding_message_size(PIPE_MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(PIPE_MESSAGE_BYTES_MAX);
         async move { Ok(grpc.streaming(pipe, request).await) }.boxed()
     }
 }
@@ -57,12 +81,34 @@ struct Pipe(Arc<ServerContext>);
 
 impl StreamingService<Bytes> for Pipe {
     type Response = Frame;
-    type ResponseStream = Connection;
-    type Future = Ready<Result<Response<Connection>, Status>>;
+    type ResponseStream = Responses;
+    type Future = Ready<Result<Response<Responses>, Status>>;
 
     fn call(&mut self, request: Request<Streaming<Bytes>>) -> Self::Future {
-        let caller = Caller::of(&request);
-        let connection = Connection::new(Arc::clone(&self.0), caller, request.into_inner());
-        ready(Ok(Response::new(connection)))
+        let (caller, is_forwarded) = (Caller::of(&request), is_forwarded(request.metadata()));
+        ready(Ok(Response::new(Responses {
+            connection: Connection::new(Arc::clone(&self.0), caller, is_forwarded),
+            requests: request.into_inner(),
+        })))
+    }
+}
+
+/// The response stream of a `Pipe` call.
+struct Responses {
+    connection: Connection,
+    requests: Streaming<Bytes>,
+}
+
+impl Stream for Responses {
+    type Item = Result<Frame, Status>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let this = self.get_mut();
+        let mut requests = |context: &mut Context<'_>| {
+            let frame = this.requests.poll_next_unpin(context);
+            frame.map(|frame| frame?.ok())
+        };
+        let response = this.connection.poll_response(&mut requests, context);
+        response.map_err(|why| why.to_status())
     }
 }

@@ -19,20 +19,21 @@ pub(crate) struct Ticket {
 
 /// The calls of one pipe that the metrics do not include yet.
 pub(super) struct Tally {
-    requests: Arc<RequestMetrics>,
+    /// `None` if the calls are forwarded, because the node that forwards them counts them.
+    requests: Option<Arc<RequestMetrics>>,
     /// Calls without a response, by operation.
     open: [u64; Op::COUNT],
-    /// Successes that are not recorded yet, by operation: their arrival time and number. Calls of
-    /// one frame have the same latency, and so cost one update of the shared counters.
-    unrecorded: [(Mono, u64); Op::COUNT],
+    /// Successes that are not recorded yet: their operation, arrival time and number. Calls of one
+    /// frame have the same latency, and so cost one update of the shared counters per operation.
+    unrecorded: Vec<(Op, Mono, u64)>,
 }
 
 impl Tally {
-    pub(super) const fn new(requests: Arc<RequestMetrics>) -> Self {
+    pub(super) fn new(requests: Option<Arc<RequestMetrics>>) -> Self {
         Self {
             requests,
             open: [0; Op::COUNT],
-            unrecorded: [(Mono::ZERO, 0); Op::COUNT],
+            unrecorded: Vec::with_capacity(4),
         }
     }
 
@@ -43,29 +44,30 @@ impl Tally {
 
     /// Counts a response that is sent at `now`. [`Self::record`] must follow, with the same time.
     pub(super) fn finish(&mut self, call: Ticket, response: &CallResponse, now: Mono) {
+        let Some(requests) = &self.requests else {
+            return;
+        };
         let open = &mut self.open[call.op as usize];
         *open = open.saturating_sub(1);
         if let CallResponse::Refused(refusal) = response {
-            return self.requests.record_error(call.op, refusal.reason);
+            return requests.record_error(call.op, refusal.reason);
         }
-        if self.unrecorded[call.op as usize].0 != call.since {
-            self.record_op(call.op, now);
+        match self.unrecorded.iter_mut().find(|(op, ..)| *op == call.op) {
+            None => self.unrecorded.push((call.op, call.since, 1)),
+            Some((_, since, count)) if *since == call.since => *count += 1,
+            Some((op, since, count)) => {
+                requests.record_successes(*op, *count, now.since(*since));
+                (*since, *count) = (call.since, 1);
+            }
         }
-        let (since, count) = &mut self.unrecorded[call.op as usize];
-        (*since, *count) = (call.since, *count + 1);
     }
 
     /// Adds the finished calls to the metrics.
     pub(super) fn record(&mut self, now: Mono) {
-        Op::ALL.iter().for_each(|op| self.record_op(*op, now));
-    }
-
-    #[inline]
-    fn record_op(&mut self, op: Op, now: Mono) {
-        let (since, count) = &mut self.unrecorded[op as usize];
-        if *count > 0 {
-            let count = std::mem::take(count);
-            self.requests.record_successes(op, count, now.since(*since));
+        if let Some(requests) = &self.requests {
+            for (op, since, count) in self.unrecorded.drain(..) {
+                requests.record_successes(op, count, now.since(since));
+            }
         }
     }
 }
@@ -73,8 +75,10 @@ impl Tally {
 impl Drop for Tally {
     fn drop(&mut self) {
         for (op, open) in Op::ALL.iter().zip(self.open) {
-            if open > 0 {
-                self.requests.record_cancelled(*op, open);
+            if open > 0
+                && let Some(requests) = &self.requests
+            {
+                requests.record_cancelled(*op, open);
             }
         }
     }
@@ -90,7 +94,7 @@ mod tests {
     #[test]
     fn each_call_has_the_latency_of_its_frame_and_allocates_nothing() {
         let requests = Arc::new(RequestMetrics::default());
-        let mut tally = Tally::new(Arc::clone(&requests));
+        let mut tally = Tally::new(Some(Arc::clone(&requests)));
         let at = |seconds: u64| Mono::from_nanos(seconds * 1_000_000_000);
         let done = CallResponse::Outcome(Outcome::SessionClosed);
         let cost = allocation_counter::measure(|| {
