@@ -98,7 +98,7 @@ fn a_request_allocates_a_bounded_number_of_times_however_it_arrives() {
         (
             "unary get",
             per_request(|addr| runtime().block_on(unary_calls(addr, false)), head),
-            33,
+            31,
         ),
         (
             "lone get",

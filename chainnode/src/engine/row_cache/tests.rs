@@ -188,18 +188,21 @@ fn memory_grows_with_the_rows_and_the_index_loses_few_while_it_doubles() {
     let cache = RowCache::new(1 << 30);
     assert!(bytes_of(&cache) < 2 << 20);
     let version = |at: u32| u64::from(at) + 1;
-    // A change during a read must be noticed although the key has moved to another bucket.
-    for key in [[1], [2], [3], [4], [5], [6]] {
-        read_while(&cache, &key, row(1), || {
-            cache.invalidate(&key);
-            let first = u32::from(key[0] - 1) * 25_000;
-            for at in first..first + 25_000 {
-                write(&cache, &at.to_le_bytes(), row(version(at)));
-            }
-        });
-        assert!(!holds(&cache, &key));
+    for at in 0..150_000_u32 {
+        write(&cache, &at.to_le_bytes(), row(version(at)));
     }
     let is_held = |at: &u32| cache.get(&at.to_le_bytes(), || Err(())) == Ok(row(version(*at)));
     assert!((0..150_000).filter(is_held).count() > 149_000);
     assert!(cache.rows.read().index.bytes() >= 8 << 20);
+}
+
+#[test]
+fn a_change_still_counts_after_its_bucket_has_split() {
+    let (mut index, hasher) = (Index::new(1 << 30), RandomState::default());
+    let hashes = |count: u32| (0..count).map(|at| Hash::new(hasher.hash_one(at)));
+    hashes(100).for_each(|hash| index.count_change(hash));
+    let bytes = index.bytes();
+    hashes(50_000).for_each(|hash| index.insert(hash, 1));
+    assert!(index.bytes() > bytes);
+    assert!(hashes(100).all(|hash| index.changes(hash) > 0));
 }
