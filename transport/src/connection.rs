@@ -70,7 +70,7 @@ impl ConnectionInfo {
     }
 }
 
-/// What a connection to the gRPC port speaks.
+/// The protocol of a connection to the gRPC port.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Protocol {
     Http,

@@ -42,7 +42,7 @@ const PING: u8 = 3;
 const PONG: u8 = 4;
 const ERROR: u8 = 5;
 
-/// What a [`PipeSocket`] receives.
+/// A message that a [`PipeSocket`] has received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PipeMessage {
     /// The other end speaks this protocol. It comes first, and once.
