@@ -4,8 +4,8 @@ FROM rust:1.95.0-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
-    cargo build --locked --profile dist --no-default-features \
-    && install target/dist/catena /usr/local/bin/catena
+    cargo build --locked --release --no-default-features \
+    && install target/release/catena /usr/local/bin/catena
 
 FROM debian:bookworm-slim
 # Buckets need the CA certificates, and the health check needs curl.

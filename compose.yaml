@@ -56,6 +56,8 @@ services:
       CATENA_CA_FILE: /srv/catena/catena-cluster/certs/ca.pem
       CATENA_CERT_FILE: /srv/catena/catena-cluster/certs/admin-root.pem
       CATENA_KEY_FILE: /srv/catena/catena-cluster/certs/admin-root.key
+      # For a restore and an export. The files have no names, and go with the process.
+      TMPDIR: /srv/catena
     volumes:
       - cluster:/srv/catena
       - backup:/var/backups/catena

@@ -63,7 +63,7 @@ class Cluster:
 
     def __init__(self, catena, cleanup):
         if not os.access(catena, os.X_OK):
-            fail(f"{catena} is not an executable: build it with `cargo build --profile dist`")
+            fail(f"{catena} is not an executable: build it with `cargo build --release`")
         self.catena, self.cleanup = os.path.abspath(catena), cleanup
         self.dir = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
         # The caller's variables could point the commands at another cluster.

@@ -163,6 +163,7 @@ async fn open_loop(client: Client, rate: u64, served: Arc<Throughput>, stop: Arc
 }
 
 #[test]
+#[ignore = "slow"]
 fn throughput_recovers_after_a_stall_under_load() {
     let stall = Duration::from_secs(env_or("CATENA_TEST_STALL", 3));
     let load = env_or("CATENA_TEST_LOAD", 30);
@@ -261,6 +262,7 @@ fn copied(cluster: &Cluster, id: u64) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn state_is_copied_under_load_at_little_cost_to_writes() {
     let measured = std::env::var_os("CATENA_TEST_COPIED_ROWS").is_some();
     let rows = env_or("CATENA_TEST_COPIED_ROWS", 24_000).to_string();

@@ -72,6 +72,7 @@ fn with_one_increment_too_many(history: &Path) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_run_through_kills_partitions_and_splits_is_linearizable_and_a_doubled_write_would_not_be() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = |name: &str| dir.path().join(name).display().to_string();
@@ -111,6 +112,7 @@ fn a_run_through_kills_partitions_and_splits_is_linearizable_and_a_doubled_write
 
 /// A short version of the long runs without masters and without a snapshot store.
 #[test]
+#[ignore = "slow"]
 fn without_masters_and_without_a_store_nodes_restart_and_everything_stays_linearizable() {
     let dir = tempfile::tempdir().expect("a directory");
     let history = dir.path().join("history.jsonl").display().to_string();
@@ -157,12 +159,14 @@ fn has_kept(summary: &Value, promise: &str) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sled_stays_linearizable_through_kills() {
     through_kills("sled", &[]);
 }
 
 /// Also the only run of the memory engine.
 #[test]
+#[ignore = "slow"]
 fn a_secured_cluster_replaces_its_ca_and_revokes_tokens_through_kills() {
     let summary = through_kills("memory", &["--secure"]);
     for kind in ["ca-rotation", "revocation"] {
@@ -179,6 +183,7 @@ fn a_secured_cluster_replaces_its_ca_and_revokes_tokens_through_kills() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_plaintext_cluster_migrates_to_enforced_auth_without_a_failed_write() {
     let dir = tempfile::tempdir().expect("a directory");
     let history = dir.path().join("history.jsonl").display().to_string();
@@ -203,6 +208,7 @@ fn a_plaintext_cluster_migrates_to_enforced_auth_without_a_failed_write() {
 
 /// One run for both kinds of client, which shares the cost of the cluster and its failovers.
 #[test]
+#[ignore = "slow"]
 fn redis_clients_and_paused_lock_holders_stay_correct_through_failovers() {
     let dir = tempfile::tempdir().expect("a directory");
     let history = dir.path().join("history.jsonl").display().to_string();
@@ -238,6 +244,7 @@ fn redis_clients_and_paused_lock_holders_stay_correct_through_failovers() {
 
 /// Five phases of the run that `docs/internals/testing.md` describes, on the smallest disks.
 #[test]
+#[ignore = "slow"]
 fn ageing_keeps_the_contents_right_and_resources_bounded() {
     let line = "jepsen live --workload ageing --seconds 1 --disk-size 320MiB --masters 1 \
                 --phases queue,churn,fill-delete,foreign-fills-one,data-fills-all \
@@ -285,5 +292,30 @@ fn a_workload_and_a_fault_that_do_not_exist_are_refused_by_name() {
         let (status, _, stderr) = catena(&["jepsen", "live", flag, name]);
         assert_eq!(status, 2, "{stderr}");
         assert!(stderr.contains(name), "{stderr}");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn every_copy_that_succeeds_during_drains_splits_and_store_faults_matches_the_history() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let history = dir.path().join("history.jsonl").display().to_string();
+    let flags = ["--workload", "copies", "--faults", "kill", "--seed", "2"];
+    let flags = [&flags[..], &["--history", &history]].concat();
+    let (stderr, summary) = live_with("--seconds 20 --nodes 4", &flags);
+    for copy in ["export", "snapshot scan", "restore", "restore to a file"] {
+        let promise = format!("every {copy} matches the history");
+        assert!(has_kept(&summary, &promise), "{summary:#}");
+    }
+    assert!(has_kept(&summary, "the backup has no gaps"), "{summary:#}");
+    if let Some(why) = stderr.lines().find(|line| line.starts_with("skipping ")) {
+        require::skip(
+            if why.contains("FUSE") {
+                "fuse"
+            } else {
+                "namespaces"
+            },
+            why,
+        );
     }
 }

@@ -11,12 +11,13 @@ use catena_proto::op::{Expect, Outcome, WriteOp};
 use catena_proto::wire;
 use futures::{StreamExt, TryStreamExt};
 
+use crate::audit::OperationRecord;
 use crate::batch::Batch;
 use crate::context::ClientContext;
 use crate::limits::CONCURRENT_READS_MAX;
 use crate::plan::retry::Kind;
 use crate::request::{Consistency, ScanRange, at_least_spans_shards};
-use crate::response::{Counter, Deleted, Location, Swap, Value, Written};
+use crate::response::{Counter, Deleted, Location, ScanRow, Swap, Value, Written};
 use crate::routing::discovery::{self, ClientInner};
 use crate::scan::Scan;
 use crate::watch::{Watch, WatchRange};
@@ -232,7 +233,8 @@ impl Client {
     /// Deletes all keys in a range and returns their number.
     ///
     /// This is not atomic: it scans the range and deletes in batches, so keys that are written
-    /// concurrently may survive.
+    /// concurrently may survive. The cluster records the time, the caller and the count, which
+    /// `catena events` shows.
     ///
     /// # Errors
     /// See [`Error`]. Once a key has been deleted, every error is [`Error::Unknown`], because
@@ -253,11 +255,33 @@ impl Client {
     pub async fn delete_range_with_progress(
         &self,
         range: ScanRange,
+        progress: impl FnMut(u64),
+    ) -> Result<u64, Error> {
+        let keys = KeyRange {
+            start: range.start.clone(),
+            end: range.end.clone(),
+        };
+        let mut scan = self.scan(range.keys_only());
+        let page = scan.next_page().await?;
+        let Some(first) = page.iter().flatten().next() else {
+            return Ok(0);
+        };
+        let mut record = OperationRecord::begin_delete(self, keys, first.key.clone()).await;
+        let deleted = self.delete_pages(page, scan, &mut record, progress).await;
+        record.end(deleted.is_ok()).await;
+        deleted
+    }
+
+    /// Deletes the keys of `page`, and of the rest of `scan`.
+    async fn delete_pages(
+        &self,
+        mut page: Option<Vec<ScanRow>>,
+        mut scan: Scan,
+        record: &mut OperationRecord<'_>,
         mut progress: impl FnMut(u64),
     ) -> Result<u64, Error> {
         let mut deleted = 0;
-        let mut scan = self.scan(range.keys_only());
-        while let Some(rows) = scan.next_page().await? {
+        while let Some(rows) = page {
             // A page lies in one shard, unless that has been split since it was read.
             let mut batches: Vec<_> = rows.chunks(BATCH_OPS_MAX).rev().collect();
             while let Some(rows) = batches.pop() {
@@ -274,7 +298,9 @@ impl Client {
                 };
                 deleted += rows.len() as u64;
                 progress(deleted);
+                record.progress(deleted).await;
             }
+            page = scan.next_page().await?;
         }
         Ok(deleted)
     }

@@ -1,6 +1,6 @@
 //! Deprecated names that catena 0.2 exported. Each forwards to its replacement.
 //!
-//! `docs/guide/rust-client.md` lists them. New code must not use them.
+//! New code must not use them.
 //!
 //! Enums and tuple structs are re-exports, which cannot be deprecated, because a type alias would
 //! break `use Enum::*` and constructors.
@@ -156,3 +156,8 @@ impl Cursor {
         self.mark_compacted(member, oldest, members)
     }
 }
+
+// Catena 0.2 had these automatically. The connector that hides them now only caches credentials,
+// which a panic cannot leave half changed.
+impl std::panic::UnwindSafe for crate::Masters {}
+impl std::panic::RefUnwindSafe for crate::Masters {}

@@ -84,6 +84,13 @@ impl Operation {
         }
     }
 
+    /// Like [`Self::attempt_deadline`], for an attempt that a slow link or disk may prolong. It may
+    /// take as long as all earlier ones together, so that one is eventually long enough.
+    pub(crate) fn patient_deadline(&self, now: Instant) -> Instant {
+        let doubled = now + now.saturating_duration_since(self.began);
+        self.attempt_deadline(now).max(doubled.min(self.deadline()))
+    }
+
     /// Returns the current time. The first attempt reuses the start time, because a clock call
     /// would add a tenth to the cost of a `get`.
     pub(crate) fn now(&self) -> Instant {

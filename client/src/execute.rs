@@ -5,6 +5,7 @@
     reason = "runtime: reads the clock once per attempt"
 )]
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -15,12 +16,13 @@ use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use catena_proto::op::{Command, Expect, Outcome, WriteOp};
-use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, poll_fn};
 use tokio::time::Instant;
 
 use crate::context::{ClientContext, Operation, Step, Target};
-use crate::limits::{CLOSE_TIMEOUT, PIPE_REQUEST_BYTES_MAX, REQUEST_OVERHEAD_BYTES_MAX};
+use crate::limits::{
+    CLOSE_TIMEOUT, LATE_AFTER, PIPE_REQUEST_BYTES_MAX, REQUEST_OVERHEAD_BYTES_MAX,
+};
 use crate::node::Node;
 use crate::pipe::Request;
 use crate::plan::retry::{AttemptError, Kind};
@@ -55,11 +57,13 @@ impl ClientContext {
                     .await?;
                 continue;
             };
-            let until = op.attempt_deadline(now);
+            let until = op.patient_deadline(now);
             let stale = self.topology.stale(chain, consistency);
             let mut shard = chain.shard;
             let result = if unary {
-                let read = Box::pin(self.get_unary(node, &key, stale, until)).await;
+                let read =
+                    Box::pin(self.get_unary(chain, node, &key, stale, (until, op.deadline())))
+                        .await;
                 read.map(|(response, served_by)| {
                     shard = served_by;
                     response
@@ -67,7 +71,7 @@ impl ClientContext {
             } else {
                 let body = CallBodyRef::Get(&key, stale.as_ref());
                 let weight = key.len() + REQUEST_OVERHEAD_BYTES_MAX;
-                self.pipe_call(chain, node, body, weight, until).await
+                self.pipe_call(chain, node, body, weight, now..until).await
             };
             let failure = match result {
                 Ok(CallResponse::Row { freshness, .. } | CallResponse::Absent { freshness })
@@ -154,12 +158,15 @@ impl ClientContext {
                 now = Instant::now();
             }
             let request = request_id.as_ref().map(|request_id| request_id.request);
-            let until = op.attempt_deadline(now);
             let result = if unary || !chain.is_head(node.id()) {
-                Box::pin(self.write_unary(node, command.clone(), request, until)).await
+                let until = op.patient_deadline(now);
+                let attempt =
+                    Box::pin(self.write_unary(chain, node, command.clone(), request, until));
+                Box::pin(self.unless_removed(chain, node, attempt)).await
             } else {
+                let until = op.attempt_deadline(now);
                 let body = CallBodyRef::Command(command, request.as_ref());
-                let response = self.pipe_call(chain, node, body, weight, until).await;
+                let response = self.pipe_call(chain, node, body, weight, now..until).await;
                 response.and_then(|response| written(chain.shard, response))
             };
             let failure = match result {
@@ -238,9 +245,10 @@ impl ClientContext {
                 continue;
             };
             let body = CallBodyRef::Command(&Command::OpenSession, None);
-            let until = op.attempt_deadline(Instant::now());
+            let now = Instant::now();
+            let until = op.attempt_deadline(now);
             let result = if chain.is_head(node.id()) {
-                self.pipe_call(chain, node, body, REQUEST_OVERHEAD_BYTES_MAX, until)
+                self.pipe_call(chain, node, body, REQUEST_OVERHEAD_BYTES_MAX, now..until)
                     .await
             } else {
                 Box::pin(self.open_session_unary(chain, node, until)).await
@@ -263,14 +271,15 @@ impl ClientContext {
 
     /// Closes all open sessions, on a best-effort basis with a short timeout.
     pub(crate) async fn close_sessions(&self) {
-        let until = Instant::now() + CLOSE_TIMEOUT;
+        let now = Instant::now();
+        let until = now + CLOSE_TIMEOUT;
         let chains = self.topology.chains();
         let closing = chains.iter().filter_map(|chain| {
             let command = Command::CloseSession(chain.sessions.session()?);
             let node = chain.head()?;
             Some(async move {
                 let body = CallBodyRef::Command(&command, None);
-                self.pipe_call(chain, node, body, REQUEST_OVERHEAD_BYTES_MAX, until)
+                self.pipe_call(chain, node, body, REQUEST_OVERHEAD_BYTES_MAX, now..until)
                     .await
             })
         });
@@ -278,14 +287,14 @@ impl ClientContext {
         futures::future::join_all(closing).await;
     }
 
-    /// Sends one attempt on the node's pipe.
+    /// Sends one attempt on the node's pipe. `span` is the time from now to its deadline.
     fn pipe_call<'a>(
-        &self,
-        chain: &ChainHandle,
+        &'a self,
+        chain: &'a ChainHandle,
         node: &'a Node,
         body: CallBodyRef<'a>,
         weight: usize,
-        until: Instant,
+        span: Range<Instant>,
     ) -> impl Future<Output = Result<CallResponse, AttemptError>> + use<'a> {
         let route = Route {
             shard: chain.shard,
@@ -295,14 +304,20 @@ impl ClientContext {
             route,
             body,
             weight,
-            deadline: until,
+            late_at: span.start + LATE_AFTER,
+            deadline: span.end,
         };
-        let pipe = node.pipe(&self.topology.env().io);
-        pipe.call(request).inspect(|result| {
+        let mut call = node.pipe(&self.topology.env().io).call(request);
+        async move {
+            let result = match poll_fn(|context| call.poll_until_late(context)).await {
+                Some(result) => result,
+                None => Box::pin(self.finish_late(chain, node, call)).await,
+            };
             if let Err(AttemptError::NotSent(_)) = result {
                 node.want();
             }
-        })
+            result
+        }
     }
 
     /// Handles an attempt for which no node is known: refreshes the route and backs off.

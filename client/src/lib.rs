@@ -67,6 +67,7 @@
 //! | Administration | [`Masters`], [`status_at`], [`compact_at`] |
 
 pub mod admin;
+mod audit;
 mod batch;
 mod builder;
 mod client;

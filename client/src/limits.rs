@@ -24,12 +24,20 @@ pub(crate) const STAY_MS: u64 = 2;
 /// Granularity, in requests, at which the load balancer compares the backlogs of members. A few
 /// requests in flight, such as writes at the head, are therefore ignored.
 pub(crate) const BACKLOG_STEP: usize = 32;
-/// Timeout of one read attempt, after which another member is tried. A frozen node may never
-/// respond.
+/// Time without progress after which a read tries another member. A frozen node may never respond.
 pub(crate) const READ_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of one write attempt, after which it is resent to the current head with the same request
 /// ID.
 pub(crate) const WRITE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after which an attempt is late, and the client asks other nodes whether its node has been
+/// removed. The masters remove a silent node soon after this time.
+pub(crate) const LATE_AFTER: Duration = Duration::from_millis(700);
+/// Interval between those requests. It bounds the delay that a client adds to such a failover.
+pub(crate) const LATE_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+/// Time after which a node with late responses is taken to be overloaded, since the masters would
+/// have removed a faulty one. Each further request for routes then waits for the pause first.
+pub(crate) const LATE_REFRESH_FAST_FOR: Duration = Duration::from_secs(4);
+pub(crate) const LATE_REFRESH_PAUSE: Duration = Duration::from_secs(1);
 /// Maximum concurrent unary calls per node, because each may hold a few MiB. Further calls wait.
 pub(crate) const UNARY_IN_FLIGHT_MAX: usize = 64;
 /// Time that `Client::close` waits for sessions to close. They also expire when idle.
@@ -49,6 +57,9 @@ pub(crate) const RECONNECT_MIN: Duration = Duration::from_millis(20);
 pub(crate) const RECONNECT_MAX: Duration = Duration::from_secs(1);
 /// Timeout for establishing a connection.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The wait of one connection attempt for a name lookup, which continues for the next attempt. It
+/// ends before the shortest attempt does, so that the error names the lookup.
+pub(crate) const LOOKUP_WAIT: Duration = Duration::from_millis(750);
 /// Additional time for a TLS handshake, which takes more round trips and may wait in a busy
 /// server's queue.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -84,8 +95,10 @@ pub(crate) const AVOID_DURATION: Duration = Duration::from_millis(200);
 pub(crate) const MASTER_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum interval between route refreshes, so that a burst of failures causes one request.
 pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_millis(50);
-/// Timeout of a route request to one node, after which the next node is tried.
-pub(crate) const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time for a route request to one node, after which the next node is asked too.
+pub(crate) const REFRESH_NEXT_AFTER: Duration = Duration::from_millis(250);
+/// Timeout of a route request. It allows a new TLS connection over a slow network.
+pub(crate) const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of addresses used for discovery: the endpoints and the nodes that masters list.
 pub(crate) const SOURCES_MAX: usize = 64;
 /// Number of chains requested per page of routes.

@@ -6,8 +6,9 @@
     reason = "runtime: spawns background tasks"
 )]
 
+use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use catena_proto::config::NodeInfo;
 use catena_proto::ids::{ClusterId, NodeId};
@@ -81,6 +82,19 @@ pub(crate) struct Node {
     watches: Channel,
     /// Limits concurrent unary calls.
     pub(crate) unary_permits: Semaphore,
+    /// The number of attempts whose response is late.
+    late: AtomicUsize,
+    /// Held by the one of them that has the routes refreshed: the last period of such refreshes.
+    pub(crate) refreshing: tokio::sync::Mutex<Option<Range<tokio::time::Instant>>>,
+}
+
+/// A guard that counts one late attempt.
+pub(crate) struct LateAttempt<'a>(&'a AtomicUsize);
+
+impl Drop for LateAttempt<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 /// A pipe and the job that keeps it connected, which starts on first use.
@@ -121,6 +135,8 @@ impl Node {
                 })
                 .lazy(),
             unary_permits: Semaphore::new(UNARY_IN_FLIGHT_MAX),
+            late: AtomicUsize::new(0),
+            refreshing: tokio::sync::Mutex::default(),
         })
     }
 
@@ -160,6 +176,18 @@ impl Node {
         self.connections
             .iter()
             .any(|connection| connection.pipe.is_started() && !connection.pipe.is_down())
+    }
+
+    /// Counts an attempt as late until the guard is dropped.
+    pub(crate) fn mark_late(&self) -> LateAttempt<'_> {
+        self.late.fetch_add(1, Ordering::Relaxed);
+        LateAttempt(&self.late)
+    }
+
+    /// Returns a key that sorts connected nodes first, and those that are late or down last.
+    pub(crate) fn rank(&self) -> (bool, bool, bool) {
+        let is_late = self.late.load(Ordering::Relaxed) > 0;
+        (self.is_down(), is_late, !self.is_up())
     }
 
     /// Requests that broken pipes be reconnected.

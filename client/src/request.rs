@@ -18,6 +18,9 @@ pub enum Consistency {
         lag_ms_max: Option<u64>,
     },
     /// Read-your-writes and monotonic reads, per client and shard. Needs no lease.
+    ///
+    /// After `catena chain recover`, that holds for the writes that remain and for all later ones.
+    /// A client that has seen lost writes needs a lease until the shard has passed their position.
     Seen,
     /// The read reflects all writes to the key's shard up to this version, which may come from
     /// another client. Needs no lease.
@@ -129,11 +132,30 @@ impl ScanRange {
     }
 
     /// Reads all rows of each shard from one point-in-time snapshot. Different shards have
-    /// different snapshots. Use it only for ascending scans without a limit.
+    /// different snapshots. It cannot be combined with [`ScanRange::reversed`].
     ///
-    /// If the node that holds a snapshot fails, the scan returns
-    /// [`Cause::Interrupted`](crate::Cause::Interrupted). Continuing it then restarts that shard
-    /// from its first row, so discard the rows already received from the shard.
+    /// If a snapshot is lost, the scan returns [`Cause::Interrupted`](crate::Cause::Interrupted).
+    /// Discard the rows of the shard that the last row came from: continuing the scan restarts that
+    /// shard. A snapshot scan returns this cause in no other case. After any other error, keep all
+    /// rows, and continue or give up.
+    ///
+    /// ```no_run
+    /// # use catena_client::{Cause, Client, Error, ScanRange, ScanRow};
+    /// # async fn read(client: Client) -> Result<Vec<ScanRow>, Error> {
+    /// let (mut scan, mut rows) = (client.scan(ScanRange::all().snapshot()), Vec::new());
+    /// loop {
+    ///     match scan.next_page().await {
+    ///         Ok(Some(page)) => rows.extend(page),
+    ///         Ok(None) => return Ok(rows),
+    ///         Err(Error::Failed(Cause::Interrupted(_))) => {
+    ///             let lost = rows.last().map(|row| row.shard);
+    ///             rows.retain(|row| Some(row.shard) != lost);
+    ///         }
+    ///         Err(error) => return Err(error),
+    ///     }
+    /// }
+    /// # }
+    /// ```
     #[must_use]
     pub fn snapshot(mut self) -> Self {
         self.one_moment = true;

@@ -15,13 +15,14 @@ use futures::Stream;
 use tokio::time::Instant;
 use tonic::Streaming;
 
+use crate::connector::Progress;
 use crate::context::{ClientContext, Operation, Target};
 use crate::node::Node;
 use crate::plan::retry::{AttemptError, Kind};
 use crate::request::{ScanRange, at_least_spans_shards};
 use crate::response::ScanRow;
 use crate::routing::topology::ChainHandle;
-use crate::unary::from_status;
+use crate::unary::{from_status, routed};
 use crate::{Cause, Client, Consistency, Error};
 
 /// A running scan, from [`Client::scan`].
@@ -37,11 +38,27 @@ pub struct Scan {
     remaining: Option<KeyRange>,
     current: Option<ShardScan>,
     rows: VecDeque<ScanRow>,
-    /// The shard of the last page, and the key from which the scan began to return its rows. During
-    /// a split, a stream can have several shards, and a shard several streams.
-    last_shard: Option<(ShardId, Bytes)>,
+    /// The shard of the last row returned; `None` once its snapshot is lost.
+    last_shard: Option<ShardStart>,
+    /// A shard whose snapshot is lost, until the caller has received [`Cause::Interrupted`] for it.
+    unreported_loss: Option<ShardId>,
+    /// A shard that restarts at its own first key, until its route has supplied that key.
+    unrouted_restart: Option<ShardId>,
     /// True until the first page has arrived.
     is_fresh: bool,
+    progress: Progress,
+}
+
+/// The state of a scan before the first row of a shard, to which it returns if the shard's snapshot
+/// is lost. During a split, a stream can have several shards, and a shard several streams.
+#[derive(Debug)]
+struct ShardStart {
+    shard: ShardId,
+    key: Bytes,
+    limit: Option<u64>,
+    /// True if the shard began in the middle of a stream. Then `key` follows the last row of the
+    /// previous shard and may still belong to that shard, which must not be read a second time.
+    is_mid_stream: bool,
 }
 
 /// The open scan stream of one shard.
@@ -76,7 +93,10 @@ impl Scan {
             current: None,
             rows: VecDeque::new(),
             last_shard: None,
+            unreported_loss: None,
+            unrouted_restart: None,
             is_fresh: true,
+            progress: Progress::default(),
         }
     }
 
@@ -103,6 +123,15 @@ impl Scan {
         Ok(self.rows.pop_front())
     }
 
+    /// Returns the keys that the scan has not fetched yet, or `None` if it has fetched all.
+    ///
+    /// After [`Scan::next_page`], every key of the requested range outside of this one has been
+    /// returned. The range grows only when a [snapshot](ScanRange::snapshot) is lost.
+    #[must_use]
+    pub const fn remaining(&self) -> Option<&KeyRange> {
+        self.remaining.as_ref()
+    }
+
     /// Converts the scan to a stream of rows that ends after the first error.
     pub fn into_stream(self) -> impl Stream<Item = Result<ScanRow, Error>> {
         futures::stream::try_unfold(self, |mut scan| async move {
@@ -111,70 +140,99 @@ impl Scan {
     }
 
     /// Fetches the next page into `rows`. Returns false at the end. Each page has the full timeout.
+    ///
+    /// Callers of a snapshot scan discard the rows of a shard on [`Cause::Interrupted`], so it is
+    /// returned exactly once for each restart of a shard, and for nothing else.
     async fn fetch(&mut self) -> Result<bool, Error> {
+        if let Some(shard) = self.unreported_loss.take() {
+            return Err(snapshot_lost(shard));
+        }
         let client = self.client.clone();
         let shared = client.shared();
         let mut op = shared.begin(Kind::Repeatable);
-        while let Some(remaining) = self.remaining.clone() {
+        loop {
+            self.skip_to_restarted_shard(shared);
+            let Some(remaining) = self.remaining.clone() else {
+                return Ok(false);
+            };
             let mut opened_at = None;
-            match self
-                .read_page(shared, &remaining, &op, &mut opened_at)
-                .await
-            {
-                Ok(PageResult::Page(page)) if page.rows.is_empty() => {}
+            let failure = match (self.read_page(shared, &remaining, &op, &mut opened_at)).await {
+                Ok(PageResult::Page(page)) if page.rows.is_empty() => continue,
                 Ok(PageResult::Page(page)) => {
-                    if let Some(current) = &mut self.current {
-                        current.started = true;
-                    }
-                    if self.last_shard.as_ref().is_none_or(|it| it.0 != page.shard) {
-                        self.last_shard = Some((page.shard, remaining.start.clone()));
-                    }
-                    self.is_fresh = false;
-                    self.take(page);
+                    self.take(page, &remaining);
                     return Ok(true);
                 }
-                Ok(PageResult::ShardDone) => self.finish_shard(&remaining),
-                Err(failure) => {
-                    let current = self.current.take();
-                    let is_lost =
-                        self.request.one_moment && current.as_ref().is_some_and(|it| it.started);
-                    if let Some((shard, start)) = self.last_shard.take_if(|_| is_lost) {
-                        self.remaining = Some(KeyRange {
-                            start,
-                            end: remaining.end.clone(),
-                        });
-                        // An invalid request would fail again, so it is reported as invalid.
-                        if !matches!(&failure, AttemptError::Refused(why) if why.reason == Reason::Invalid)
-                        {
-                            if let Some((_, why)) = failure.security() {
-                                return Err(Error::Failed(Cause::Refused(why.to_string())));
-                            }
-                            return Err(Error::Failed(Cause::Interrupted(format!(
-                                "the snapshot of shard {shard} was lost with its node: the \
-                                 scan restarts that shard"
-                            ))));
-                        }
-                    }
-                    let chain = current.as_ref().map(|current| Arc::clone(&current.chain));
-                    let chain = chain.or_else(|| self.next_chain(shared, &remaining));
-                    if chain.is_none() && self.request.reverse {
-                        // An exclusive end key cannot be used to request its chain, so load the
-                        // whole range.
-                        shared.learn_routes(&remaining, op.deadline()).await?;
-                    }
-                    let target = Target {
-                        key: &remaining.start,
-                        chain: chain.as_deref(),
-                        node: current
-                            .as_ref()
-                            .map(|current| current.node.id())
-                            .or(opened_at),
-                    };
-                    Box::pin(shared.recover(&mut op, failure, target)).await?;
+                Ok(PageResult::ShardDone) => {
+                    self.finish_shard(&remaining);
+                    continue;
                 }
+                Err(failure) => failure,
+            };
+            let is_lost = self.holds_snapshot();
+            let current = self.current.take();
+            let chain = current.as_ref().map(|current| Arc::clone(&current.chain));
+            let chain = chain.or_else(|| self.next_chain(shared, &remaining));
+            let target = Target {
+                key: &remaining.start,
+                chain: chain.as_deref(),
+                node: current.map(|current| current.node.id()).or(opened_at),
+            };
+            if let Some(start) = self.last_shard.take_if(|_| is_lost) {
+                // With old routes, the next stream would reach the same failure.
+                if !shared.learn(&failure, target) {
+                    shared.refresher.want(&start.key);
+                }
+                return Err(self.restart_shard(start, &failure));
+            }
+            if chain.is_none() && self.request.reverse {
+                // An exclusive end key cannot be used to request its chain, so load the whole range.
+                shared.learn_routes(&remaining, op.deadline()).await?;
+            }
+            match Box::pin(shared.recover(&mut op, failure, target)).await {
+                Ok(_) => {}
+                Err(Error::Failed(Cause::Interrupted(why))) if self.request.one_moment => {
+                    return Err(Error::Failed(Cause::Unreachable(why)));
+                }
+                Err(error) => return Err(error),
             }
         }
-        Ok(false)
+    }
+
+    /// Returns true if rows have been returned from a snapshot that ends with the open stream.
+    fn holds_snapshot(&self) -> bool {
+        self.request.one_moment && self.current.as_ref().is_some_and(|scan| scan.started)
+    }
+
+    /// Returns to the start of the shard whose snapshot `failure` has ended, and returns the error.
+    fn restart_shard(&mut self, start: ShardStart, failure: &AttemptError) -> Error {
+        self.remaining = Some(KeyRange {
+            start: start.key,
+            end: self.request.end.clone(),
+        });
+        self.request.limit = start.limit;
+        self.unrouted_restart = Some(start.shard).filter(|_| start.is_mid_stream);
+        // These failures would repeat, so the caller learns of them first.
+        let cause = match (failure.security(), failure) {
+            (Some((_, why)), _) => Cause::Refused(why.to_string()),
+            (None, AttemptError::Refused(why)) if why.reason == Reason::Invalid => {
+                Cause::Invalid(why.message.clone())
+            }
+            _ => return snapshot_lost(start.shard),
+        };
+        self.unreported_loss = Some(start.shard);
+        Error::Failed(cause)
+    }
+
+    /// Advances to the first key of a restarted shard once its route is known. That key never
+    /// changes, and the lost stream has shown that there are no further rows before it.
+    fn skip_to_restarted_shard(&mut self, shared: &ClientContext) {
+        if let Some(shard) = self.unrouted_restart
+            && let Some(chain) = shared.topology.chain_of(shard)
+            && let Some(remaining) = &mut self.remaining
+        {
+            remaining.start = (&remaining.start).max(&chain.range.start).clone();
+            self.unrouted_restart = None;
+        }
     }
 
     async fn read_page(
@@ -184,7 +242,16 @@ impl Scan {
         op: &Operation,
         opened_at: &mut Option<NodeId>,
     ) -> Result<PageResult, AttemptError> {
-        let until = op.attempt_deadline(Instant::now());
+        if let Some(shard) = self.unrouted_restart {
+            let why = format!("the range of shard {shard} is not known yet");
+            return Err(AttemptError::NotSent(why.into()));
+        }
+        // No other member can continue a snapshot, so a slow page is no reason to abandon it.
+        let until = if self.holds_snapshot() {
+            op.deadline()
+        } else {
+            op.patient_deadline(Instant::now())
+        };
         let wait = async {
             let current = match &mut self.current {
                 Some(current) => current,
@@ -193,7 +260,17 @@ impl Scan {
                     if self.is_fresh {
                         check_one_shard(shared, &self.request, remaining)?;
                     }
-                    none.insert(open(shared, &self.request, remaining, op, opened_at).await?)
+                    none.insert(
+                        open(
+                            shared,
+                            &self.request,
+                            remaining,
+                            op,
+                            &self.progress,
+                            opened_at,
+                        )
+                        .await?,
+                    )
                 }
             };
             let page = current.pages.message().await;
@@ -213,19 +290,33 @@ impl Scan {
             shared.observe(&current.chain, page.shard, newest);
             Ok(PageResult::Page(page))
         };
-        match tokio::time::timeout_at(until, wait).await {
-            Ok(result) => result,
-            Err(_) => Err(AttemptError::Silent),
-        }
+        let mut wait = Box::pin(wait);
+        let result = self
+            .progress
+            .wait(until, op.deadline(), wait.as_mut())
+            .await;
+        result.unwrap_or(Err(AttemptError::Silent))
     }
 
     fn next_chain(&self, shared: &ClientContext, remaining: &KeyRange) -> Option<Arc<ChainHandle>> {
         next_chain(shared, remaining, self.request.reverse)
     }
 
-    /// Buffers a page's rows and advances the remaining range past them.
-    fn take(&mut self, page: ScanPage) {
+    /// Buffers the rows of the first page of `range`, and advances the remaining range past them.
+    fn take(&mut self, page: ScanPage, range: &KeyRange) {
         let shard = page.shard;
+        if (self.last_shard.as_ref()).is_none_or(|last| last.shard != shard) {
+            self.last_shard = Some(ShardStart {
+                shard,
+                key: range.start.clone(),
+                limit: self.request.limit,
+                is_mid_stream: self.holds_snapshot(),
+            });
+        }
+        if let Some(current) = &mut self.current {
+            current.started = true;
+        }
+        self.is_fresh = false;
         let is_stale = self.request.consistency != Consistency::Linearizable;
         let freshness = is_stale.then_some(page.freshness);
         self.rows.extend(page.rows.into_iter().map(|row| ScanRow {
@@ -280,6 +371,12 @@ impl Scan {
     }
 }
 
+fn snapshot_lost(shard: ShardId) -> Error {
+    Error::Failed(Cause::Interrupted(format!(
+        "the snapshot of shard {shard} was lost with its node: the scan restarts that shard"
+    )))
+}
+
 fn next_chain(
     shared: &ClientContext,
     remaining: &KeyRange,
@@ -315,6 +412,7 @@ async fn open(
     request: &ScanRange,
     remaining: &KeyRange,
     op: &Operation,
+    progress: &Progress,
     opened_at: &mut Option<NodeId>,
 ) -> Result<ShardScan, AttemptError> {
     let unknown =
@@ -338,11 +436,9 @@ async fn open(
         one_moment: request.one_moment,
     };
     let needs_0_2 = call.one_moment || call.stale.is_some_and(|bound| bound.seen > Seq::ZERO);
-    let response = node
-        .kv()
-        .scan(wire::ScanRequest::from(call))
-        .await
-        .map_err(|status| from_status(&node, &status));
+    let request = routed(tonic::Request::new(wire::ScanRequest::from(call)), &chain);
+    let response = node.kv().scan(progress.track(request)).await;
+    let response = response.map_err(|status| from_status(&node, &status));
     match response {
         Ok(response) => Ok(ShardScan {
             node,

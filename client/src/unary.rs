@@ -4,7 +4,8 @@
 
 use bytes::Bytes;
 use catena_proto::call::{
-    BatchCall, CallResponse, GetCall, GetResponse, StaleBound, WriteCall, WriteResponse,
+    BatchCall, CallResponse, GetCall, GetResponse, ROUTE_EPOCH_METADATA, StaleBound, WriteCall,
+    WriteResponse,
 };
 use catena_proto::conversion::write::UnaryWrite;
 use catena_proto::errors::{Reason, Refusal};
@@ -13,6 +14,7 @@ use catena_proto::op::{Command, Outcome, RequestId};
 use catena_proto::wire;
 use tokio::time::Instant;
 
+use crate::connector::Progress;
 use crate::context::ClientContext;
 use crate::error::located;
 use crate::node::Node;
@@ -22,21 +24,25 @@ use crate::routing::topology::ChainHandle;
 
 impl ClientContext {
     /// Sends one attempt of a read whose response is too large for the pipe. Also returns the shard
-    /// that served it.
+    /// that served it. The response must begin by `until`, and end by `limit`.
     pub(crate) async fn get_unary(
         &self,
+        chain: &ChainHandle,
         node: &Node,
         key: &Bytes,
         stale: Option<StaleBound>,
-        until: Instant,
+        (until, limit): (Instant, Instant),
     ) -> Result<(CallResponse, ShardId), AttemptError> {
         let request = wire::GetRequest::from(GetCall {
             header: self.header(),
             key: key.clone(),
             stale,
         });
-        let mut kv = node.kv();
-        let response = unary_call(node, until, kv.get(timed(request, until))).await?;
+        let (mut kv, progress) = (node.kv(), Progress::default());
+        let call = kv.get(progress.track(routed(timed(request, until), chain)));
+        let mut call = Box::pin(unary_call(node, limit, call));
+        let response = progress.wait(until, limit, call.as_mut()).await;
+        let response = response.ok_or(AttemptError::Silent)??;
         let response = GetResponse::try_from(response).map_err(parse_failure)?;
         let freshness = response.freshness;
         let read = match response.row {
@@ -68,6 +74,7 @@ impl ClientContext {
     /// may be too large for the pipe.
     pub(crate) async fn write_unary(
         &self,
+        chain: &ChainHandle,
         node: &Node,
         command: Command,
         request: Option<RequestId>,
@@ -88,7 +95,8 @@ impl ClientContext {
                     request,
                     batch,
                 });
-                let response = unary_call(node, until, kv.batch(timed(call, until))).await?;
+                let response =
+                    unary_call(node, until, kv.batch(routed(timed(call, until), chain))).await?;
                 return outcome(response);
             }
             Command::OpenSession | Command::CloseSession(_) => {
@@ -101,15 +109,26 @@ impl ClientContext {
             }
         };
         let response = match UnaryWrite::from(call) {
-            UnaryWrite::Put(w) => unary_call(node, until, kv.put(timed(w, until))).await,
-            UnaryWrite::Delete(w) => unary_call(node, until, kv.delete(timed(w, until))).await,
+            UnaryWrite::Put(w) => {
+                unary_call(node, until, kv.put(routed(timed(w, until), chain))).await
+            }
+            UnaryWrite::Delete(w) => {
+                unary_call(node, until, kv.delete(routed(timed(w, until), chain))).await
+            }
             UnaryWrite::CompareAndSwap(w) => {
-                unary_call(node, until, kv.compare_and_swap(timed(w, until))).await
+                unary_call(
+                    node,
+                    until,
+                    kv.compare_and_swap(routed(timed(w, until), chain)),
+                )
+                .await
             }
             UnaryWrite::Increment(w) => {
-                unary_call(node, until, kv.increment(timed(w, until))).await
+                unary_call(node, until, kv.increment(routed(timed(w, until), chain))).await
             }
-            UnaryWrite::Append(w) => unary_call(node, until, kv.append(timed(w, until))).await,
+            UnaryWrite::Append(w) => {
+                unary_call(node, until, kv.append(routed(timed(w, until), chain))).await
+            }
         };
         outcome(response?)
     }
@@ -154,6 +173,14 @@ pub(crate) fn from_status(node: &Node, status: &tonic::Status) -> AttemptError {
 pub(crate) fn timed<T>(message: T, until: Instant) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(until.saturating_duration_since(Instant::now()));
+    request
+}
+
+/// Names the epoch of the request's route, so that the client hears of a recovery before it gets a
+/// position from after it.
+pub(crate) fn routed<T>(mut request: tonic::Request<T>, chain: &ChainHandle) -> tonic::Request<T> {
+    let epoch = chain.epoch.get().into();
+    request.metadata_mut().insert(ROUTE_EPOCH_METADATA, epoch);
     request
 }
 

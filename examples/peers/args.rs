@@ -15,13 +15,13 @@ Starts each system on loopback in a temporary directory. Rows that need a binary
 skipped. Progress goes to stderr, the result to stdout.
 
 Examples:
-  cargo build --profile dist --bins --example peers
-  target/dist/examples/peers --catena target/dist/catena --etcd etcd --redis redis-server \\
+  cargo build --release --bins --example peers
+  target/release/examples/peers --catena target/release/catena --etcd etcd --redis redis-server \\
       --kvrocks kvrocks --h2load h2load --out docs/performance
-  target/dist/examples/peers --catena target/dist/catena --redis redis-server --only clients
-  target/dist/examples/peers --catena target/dist/catena --only large --large-keys 3000000")]
+  target/release/examples/peers --catena target/release/catena --redis redis-server --only clients
+  target/release/examples/peers --catena target/release/catena --only large --large-keys 3000000")]
 pub(crate) struct Args {
-    /// The `catena` binary, built with `--profile dist`
+    /// The `catena` binary, built with `--release`
     #[arg(long)]
     catena: Option<PathBuf>,
     /// The `etcd` binary
@@ -123,7 +123,7 @@ impl Args {
     /// Treats a peer's binary that does not exist as omitted, and reports the omitted ones.
     pub(crate) fn drop_missing_binaries(&mut self) -> Result<(), BoxError> {
         if let Some(path) = self.catena.as_deref().filter(|path| !exists(path)) {
-            let help = "build it with `cargo build --profile dist`";
+            let help = "build it with `cargo build --release`";
             return Err(format!("--catena {} does not exist: {help}", path.display()).into());
         }
         for (flag, binary) in [

@@ -27,6 +27,7 @@ fn scripts() -> impl Iterator<Item = String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_order_of_evictions_lost_responses_and_failover_breaks_exactly_once() {
     for script in scripts() {
         let violation = Trace::from_script(&script).first_violation(None);

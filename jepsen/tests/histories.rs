@@ -1,4 +1,5 @@
-//! Tests the checker against recorded histories with known verdicts (see `histories/NOTICE.md`).
+//! Tests the checker against histories with known verdicts: small ones in `histories/`, and the
+//! recorded ones of other projects in the directory that `CATENA_HISTORIES` names.
 #![allow(
     clippy::disallowed_methods,
     reason = "the test reads the recorded files"
@@ -11,17 +12,29 @@ use catena_jepsen::check::report::{Report, Verdict};
 use catena_jepsen::check::specification::{CheckResult, Specification};
 use catena_jepsen::check::{Options, check_history, parse, run_file};
 
+#[path = "../../tests/harness/require.rs"]
+mod require;
+
 /// All recorded histories together need about a thousandth of this.
 const STEPS_MAX: u64 = 1_000_000;
 
-fn dir(name: &str) -> PathBuf {
+fn own(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/histories")
-        .join(name)
+        .join(file)
+}
+
+/// Returns a directory of recorded histories, or skips the test.
+fn recorded(name: &str) -> Option<PathBuf> {
+    let root = std::env::var_os("CATENA_HISTORIES");
+    if root.is_none() {
+        require::skip("histories", "CATENA_HISTORIES names no directory");
+    }
+    Some(Path::new(&root?).join(name))
 }
 
 fn check(path: &Path, model: Model) -> Report {
-    let text = std::fs::read_to_string(path).expect("the history is in the repository");
+    let text = std::fs::read_to_string(path).expect("the history is readable");
     let mut options = Options::default();
     options.limits.steps_max = STEPS_MAX;
     let result = run_file(&text, Specification::Keys(model), &options);
@@ -51,8 +64,25 @@ fn assert_verdict(path: &Path, model: Model, verdict: Verdict) {
 }
 
 #[test]
+fn each_format_is_read() {
+    use Verdict::{Linearizable, NotLinearizable};
+    for (file, model, verdict) in [
+        ("register-ok.log", Model::Register, Linearizable),
+        ("register-ok.log", Model::Catena, Linearizable),
+        ("register-bad.log", Model::Register, NotLinearizable),
+        ("register-bad.log", Model::Catena, NotLinearizable),
+        ("map-ok.edn", Model::KvAppend, Linearizable),
+        ("map-bad.edn", Model::KvAppend, NotLinearizable),
+    ] {
+        assert_verdict(&own(file), model, verdict);
+    }
+}
+
+#[test]
 fn etcd_registers_get_their_known_verdicts() {
-    let dir = dir("jepsen-etcd");
+    let Some(dir) = recorded("jepsen-etcd") else {
+        return;
+    };
     let verdicts = std::fs::read_to_string(dir.join("VERDICTS.tsv")).expect("the table");
     let mut checked = 0;
     for line in verdicts.lines() {
@@ -67,45 +97,48 @@ fn etcd_registers_get_their_known_verdicts() {
         assert_verdict(&dir.join(file), Model::Catena, verdict);
         checked += 1;
     }
-    assert_eq!(checked, 52);
+    assert!(checked >= 52, "only {checked} histories are listed");
 }
 
 #[test]
 fn string_maps_get_their_known_verdicts() {
+    let Some(dir) = recorded("kv") else {
+        return;
+    };
     for (file, verdict) in [
         ("c01-ok.txt", Verdict::Linearizable),
         ("c01-bad.txt", Verdict::NotLinearizable),
         ("c10-ok.txt", Verdict::Linearizable),
         ("c10-bad.txt", Verdict::NotLinearizable),
     ] {
-        assert_verdict(&dir("kv").join(file), Model::KvAppend, verdict);
+        assert_verdict(&dir.join(file), Model::KvAppend, verdict);
     }
 }
 
 #[test]
 fn a_violation_is_reported_as_a_minimal_counterexample() {
-    let report = check(&dir("kv").join("c01-bad.txt"), Model::KvAppend);
+    let report = check(&own("map-bad.edn"), Model::KvAppend);
     let expected = r#"not linearizable
-  model kv-append, 8 keys, 38 operations ok, 0 failed, 0 unknown
+  model kv-append, 2 keys, 5 operations ok, 0 failed, 0 unknown
 
-key "7": these 2 of 5 operations contradict each other, whatever the others did
+key "a": these 2 of 3 operations contradict each other, whatever the others did
 
-  p0  append "x 0 0 y"  ok         ├─┤          (does not help, even later or never)
-  p0  append "x 0 3 y"  ok             ├─┤
-  p0  get               "x 0 0 y"          ├─┤  <- cannot be explained: the key could only hold "x 0 0 yx 0 3 y"
+  p0  append "red,"    ok      ├─┤          (does not help, even later or never)
+  p1  append "green,"  ok          ├─┤
+  p0  get              "red,"          ├─┤  <- cannot be explained: the key could only hold "red,green,"
 "#;
     assert_eq!(report.to_text(), expected);
     let json = report.to_json();
     assert_eq!(json["verdict"], "not linearizable");
-    assert_eq!(json["violations"][0]["key"], "7");
+    assert_eq!(json["violations"][0]["key"], "a");
     assert_eq!(json["violations"][0]["window"][2]["role"], "unexplained");
-    assert_eq!(json["violations"][0]["could_hold"][0], "x 0 0 yx 0 3 y");
+    assert_eq!(json["violations"][0]["could_hold"][0], "red,green,");
 }
 
 #[test]
 fn an_operation_that_the_model_lacks_is_an_error() {
-    let path = dir("kv").join("c01-ok.txt");
-    let text = std::fs::read_to_string(path).expect("the history is in the repository");
+    let path = own("map-bad.edn");
+    let text = std::fs::read_to_string(path).expect("the history is readable");
     let error = run_file(
         &text,
         Specification::Keys(Model::Register),
@@ -142,6 +175,6 @@ fn the_documented_example_is_read_as_documented() {
 
 #[test]
 fn the_documented_report_is_what_the_checker_prints() {
-    let report = check(&dir("jepsen-etcd").join("etcd_036.log"), Model::Register);
+    let report = check(&own("register-bad.log"), Model::Register);
     assert_eq!(documented("text", "not linearizable"), report.to_text());
 }

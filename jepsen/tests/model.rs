@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 
 use catena_chainnode::sim;
 use catena_jepsen::model::{
-    Bounds, Limits, Mutation, Rules, Scenario, check, format_steps, scenario, script, split,
+    Bounds, Limits, Mutation, Rules, Scenario, check, format_steps, recovery, scenario, script,
+    split,
 };
 use catena_proto::rng::Rng;
 use stateright::Model;
@@ -21,6 +22,7 @@ const LIMITS: Limits = Limits {
 };
 
 #[test]
+#[ignore = "slow"]
 fn the_rules_hold_in_every_scenario() {
     for scenario in Scenario::ALL {
         let report = check(scenario.bounds, None, LIMITS);
@@ -44,6 +46,7 @@ fn the_tiny_bounds_are_searched_completely() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_mutation_is_caught_in_its_scenario() {
     for mutation in Mutation::ALL {
         let report = check(scenario(*mutation), Some(*mutation), Limits::default());
@@ -150,4 +153,33 @@ fn every_mutation_of_a_split_is_caught_and_every_property_catches_one() {
         violated,
         rules.properties().iter().map(|p| p.name).collect()
     );
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_rules_of_recoveries_after_a_split_hold_in_every_scenario() {
+    let runs_all = std::env::var_os("CATENA_TEST_SLOW").is_some();
+    let scenarios = recovery::Scenario::ALL.iter();
+    for scenario in scenarios.filter(|scenario| runs_all || !scenario.is_slow) {
+        let report = recovery::check(scenario.bounds, None, Limits::default());
+        assert!(report.complete, "{}: {report}", scenario.name);
+    }
+}
+
+#[test]
+fn every_mutation_of_a_recovery_is_caught_and_every_property_catches_one() {
+    let mut violated = BTreeSet::new();
+    for &mutation in recovery::Mutation::ALL {
+        let name = mutation.name();
+        let scenario = recovery::Scenario::named(mutation.scenario()).expect("a scenario");
+        let report = recovery::check(scenario.bounds, Some(mutation), Limits::default());
+        assert!(report.broken.is_some(), "{name} was not caught: {report}");
+        violated.extend(report.broken.map(|(property, _)| property));
+    }
+    let rules = recovery::Rules {
+        bounds: recovery::Scenario::ALL[0].bounds,
+        mutation: None,
+    };
+    let properties = rules.properties();
+    assert_eq!(violated, properties.iter().map(|p| p.name).collect());
 }

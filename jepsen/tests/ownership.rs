@@ -34,6 +34,7 @@ fn mutant() -> Option<AnyMutant> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_order_of_foreign_requests_restarts_and_failover_gives_a_session_away() {
     for script in scripts() {
         let violation = Trace::from_script(&script).first_violation(None);

@@ -45,6 +45,7 @@ fn assert_passes(seeds: Range<u64>, setup: &Setup) -> Summary {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_same_seed_gives_the_same_run() {
     for config_source in [ConfigSource::Alone, ConfigSource::Masters] {
         for seed in 0..4 {
@@ -58,12 +59,24 @@ fn the_same_seed_gives_the_same_run() {
 }
 
 #[test]
+fn the_first_seeds_pass() {
+    for config_source in [ConfigSource::Alone, ConfigSource::Masters] {
+        let summary = assert_passes(0..16, &setup(config_source, 1_200));
+        assert!(summary.committed > 100, "{}", summary.to_text());
+    }
+}
+
+#[test]
+#[ignore = "slow"]
 fn seeds_without_masters_pass() {
     let summary = assert_passes(0..540, &setup(ConfigSource::Alone, 2_000));
     assert!(
         summary.committed > 10_000
             && summary.epochs > 1_000
             && summary.faults[&Fault::ShardSplit] > 100
+            && [Fault::StaleRecovery, Fault::LostSplit, Fault::LostState]
+                .iter()
+                .all(|kind| summary.faults[kind] > 20)
             && summary.shards > summary.seeds * 3 / 2,
         "{}",
         summary.to_text()
@@ -71,16 +84,28 @@ fn seeds_without_masters_pass() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn seeds_with_masters_pass() {
     let summary = assert_passes(0..360, &setup(ConfigSource::Masters, 1_200));
     assert!(
-        summary.committed > 5_000 && summary.epochs > 1_500,
+        summary.committed > 5_000
+            && summary.epochs > 1_500
+            && [
+                Fault::SilentMember,
+                Fault::HungMember,
+                Fault::SilentHost,
+                Fault::HungHostDisk,
+                Fault::SlowMasterDisk
+            ]
+            .iter()
+            .all(|kind| summary.faults[kind] > 10),
         "{}",
         summary.to_text()
     );
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_the_selected_faults_are_injected() {
     let faults = Faults::only([Fault::Crash, Fault::Pause]);
     let setup = Setup {

@@ -377,7 +377,7 @@ fn clocks() -> [i64; 3] {
 
 #[test]
 #[ignore = "a helper process of the next test"]
-fn print_clocks() {
+fn helper_prints_clocks() {
     loop {
         let [wall, monotonic, boot] = clocks();
         println!("clocks {wall} {monotonic} {boot}");
@@ -386,6 +386,7 @@ fn print_clocks() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_the_wall_clock_jumps() {
     inside("only_the_wall_clock_jumps", async |testbed| {
         let testbed = match testbed.with_clocks() {
@@ -396,7 +397,12 @@ fn only_the_wall_clock_jumps() {
         let log = dir.path().join("log");
         let program = std::env::current_exe().expect("this program");
         let program = program.display().to_string();
-        let words = ["print_clocks", "--exact", "--ignored", "--nocapture"];
+        let words = [
+            "helper_prints_clocks",
+            "--exact",
+            "--ignored",
+            "--nocapture",
+        ];
         let cmd = std::iter::once(program).chain(words.map(String::from));
         let launch = Launch {
             cmd: cmd.collect(),
@@ -428,8 +434,8 @@ fn only_the_wall_clock_jumps() {
 
 #[test]
 #[ignore = "a helper process that the next test kills"]
-fn run_a_testbed_until_stopped() {
-    let name = "run_a_testbed_until_stopped";
+fn helper_runs_a_testbed_until_stopped() {
+    let name = "helper_runs_a_testbed_until_stopped";
     let again = [name, "--exact", "--include-ignored", "--nocapture"].map(Into::into);
     match enter_with(again, Stdio::inherit()).expect("entered") {
         Entered::Outside(_) => {}
@@ -488,7 +494,7 @@ fn a_testbed_leaves_nothing_behind_however_its_harness_exits() {
         }
         let mut harness = harness
             .args([
-                "run_a_testbed_until_stopped",
+                "helper_runs_a_testbed_until_stopped",
                 "--exact",
                 "--ignored",
                 "--nocapture",

@@ -295,6 +295,12 @@ pub struct ClusterConfig {
     /// The shards that were created by a split.
     #[prost(message, repeated, tag = "10")]
     pub parents: ::prost::alloc::vec::Vec<ShardParent>,
+    /// Absent below level 4.
+    #[prost(message, optional, tag = "11")]
+    pub split_policy: ::core::option::Option<SplitPolicy>,
+    /// The lowest chain epoch of the latest thaw that an operator forced. 0 below level 4.
+    #[prost(uint64, tag = "12")]
+    pub forced_thaw_epoch: u64,
 }
 impl ::prost::Name for ClusterConfig {
     const NAME: &'static str = "ClusterConfig";
@@ -304,6 +310,35 @@ impl ::prost::Name for ClusterConfig {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.ClusterConfig".into()
+    }
+}
+/// The operator's rules for splitting shards. Nodes hold them only to back them up.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SplitPolicy {
+    /// The keep-together patterns, in ascending order.
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub keep_together: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// True if an operator has paused the scaling controller.
+    #[prost(bool, tag = "2")]
+    pub paused: bool,
+    /// The remaining fields are those of `ScalingPolicy`.
+    #[prost(bool, tag = "3")]
+    pub enabled: bool,
+    #[prost(uint64, tag = "4")]
+    pub shard_bytes_max: u64,
+    #[prost(uint64, tag = "5")]
+    pub hot_requests_per_s: u64,
+    #[prost(uint64, tag = "6")]
+    pub hot_excess_percent: u64,
+}
+impl ::prost::Name for SplitPolicy {
+    const NAME: &'static str = "SplitPolicy";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SplitPolicy".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SplitPolicy".into()
     }
 }
 /// Names the shard from which another one was split off.
@@ -327,7 +362,7 @@ impl ::prost::Name for ShardParent {
 /// One change to the cluster configuration. A node accepts or rejects each item independently.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DeltaItem {
-    #[prost(oneof = "delta_item::Item", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "delta_item::Item", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub item: ::core::option::Option<delta_item::Item>,
 }
 /// Nested message and enum types in `DeltaItem`.
@@ -359,6 +394,12 @@ pub mod delta_item {
         /// Records that a shard was created by a split.
         #[prost(message, tag = "9")]
         Parent(super::ShardParent),
+        /// Sent only at level 4.
+        #[prost(message, tag = "10")]
+        SplitPolicy(super::SplitPolicy),
+        /// Sent only at level 4.
+        #[prost(uint64, tag = "11")]
+        ForcedThawEpoch(u64),
     }
 }
 impl ::prost::Name for DeltaItem {
@@ -2587,7 +2628,8 @@ pub struct Request {
     /// The shard that holds the key, according to the client's routes.
     #[prost(uint64, tag = "2")]
     pub shard_id: u64,
-    /// The chain epoch of the route that the client used; 0 if unknown.
+    /// The chain epoch of the route that the client used; 0 if unknown. A route from before the chain's
+    /// `recovered_epoch` is refused with WRONG_CHAIN.
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
     /// Time left until the client's deadline, in milliseconds. 0 selects the default of 5 seconds.
@@ -5873,6 +5915,9 @@ pub struct NodeStatusResponse {
     /// Absent before catena 0.3.
     #[prost(message, optional, tag = "13")]
     pub usage: ::core::option::Option<NodeUsage>,
+    /// Absent before catena 0.4.
+    #[prost(message, optional, tag = "14")]
+    pub backup: ::core::option::Option<NodeBackup>,
 }
 impl ::prost::Name for NodeStatusResponse {
     const NAME: &'static str = "NodeStatusResponse";
@@ -5882,6 +5927,54 @@ impl ::prost::Name for NodeStatusResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.NodeStatusResponse".into()
+    }
+}
+/// The state of a node's continuous backup.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeBackup {
+    /// The node's `backup_store`, without credentials; empty if it has none.
+    #[prost(string, tag = "1")]
+    pub store: ::prost::alloc::string::String,
+    /// The shards that the node backs up, and those that it has seen no other member back up.
+    #[prost(message, repeated, tag = "2")]
+    pub shards: ::prost::alloc::vec::Vec<ShardBackup>,
+    /// The node's latest failure to use the store; empty if it works.
+    #[prost(string, tag = "3")]
+    pub failure: ::prost::alloc::string::String,
+}
+impl ::prost::Name for NodeBackup {
+    const NAME: &'static str = "NodeBackup";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.NodeBackup".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.NodeBackup".into()
+    }
+}
+/// The state of one shard's backup.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardBackup {
+    #[prost(uint64, tag = "1")]
+    pub shard_id: u64,
+    /// The latest Unix time to which the shard can be restored; 0 if there is none.
+    #[prost(uint64, tag = "2")]
+    pub restorable_until_ms: u64,
+    /// The time since then, or else since the node's backup began.
+    #[prost(uint64, tag = "3")]
+    pub age_ms: u64,
+    /// The reason why the backup is older than `backup_max_age`; empty if it is not.
+    #[prost(string, tag = "4")]
+    pub stale_why: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ShardBackup {
+    const NAME: &'static str = "ShardBackup";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ShardBackup".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ShardBackup".into()
     }
 }
 /// The requests that a node has served since its start, and its use of the disk.
@@ -6201,7 +6294,8 @@ impl ::prost::Name for MasterStatusResponse {
 pub struct NodeView {
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
-    /// "up", "suspect", "excluded", "draining", "drained" or "down".
+    /// "up", "suspect", "excluded", "draining", "drained" or "down"; "unknown" while a new leader has
+    /// had no report from the node.
     #[prost(string, tag = "2")]
     pub state: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
@@ -9625,6 +9719,9 @@ pub struct Report {
     /// Absent before catena 0.3.
     #[prost(message, optional, tag = "13")]
     pub load: ::core::option::Option<NodeLoad>,
+    /// Absent before catena 0.4.
+    #[prost(message, optional, tag = "14")]
+    pub health: ::core::option::Option<NodeHealth>,
 }
 impl ::prost::Name for Report {
     const NAME: &'static str = "Report";
@@ -9634,6 +9731,35 @@ impl ::prost::Name for Report {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.Report".into()
+    }
+}
+/// A node's own measurements of its disk and its load.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeHealth {
+    /// The median duration of the last five fsyncs, in microseconds.
+    #[prost(uint64, tag = "1")]
+    pub disk_latency_us: u64,
+    /// The duration so far of the disk call in progress, if it is long.
+    #[prost(uint64, tag = "2")]
+    pub disk_stall_ms: u64,
+    /// The duration of a long disk call that has just ended.
+    #[prost(uint64, tag = "3")]
+    pub last_stall_ms: u64,
+    /// True if the node's tasks have recently waited long for the CPU.
+    #[prost(bool, tag = "4")]
+    pub is_overloaded: bool,
+    /// True if its links carry enough data for their round-trip time to include queuing.
+    #[prost(bool, tag = "5")]
+    pub has_bulk_traffic: bool,
+}
+impl ::prost::Name for NodeHealth {
+    const NAME: &'static str = "NodeHealth";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.NodeHealth".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.NodeHealth".into()
     }
 }
 /// A node's disk space, and the size and request rates of its replicas.
@@ -9760,6 +9886,13 @@ pub struct ReplicaReport {
     /// was established.
     #[prost(bool, tag = "14")]
     pub copying: bool,
+    /// The first key whose row the replica has. Present only if those keys are not the ones of its
+    /// config: because it has missed a split, or because restored masters have lost one.
+    #[prost(bytes = "bytes", optional, tag = "15")]
+    pub data_start_key: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The end of those keys, exclusive. Absent means the end of the key space.
+    #[prost(bytes = "bytes", optional, tag = "16")]
+    pub data_end_key: ::core::option::Option<::prost::bytes::Bytes>,
 }
 impl ::prost::Name for ReplicaReport {
     const NAME: &'static str = "ReplicaReport";
@@ -12827,6 +12960,751 @@ pub mod access_sync_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "catena.v1.AccessSync";
     impl<T> tonic::server::NamedService for AccessSyncServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordOperationRequest {
+    /// The expected cluster, 16 bytes. Optional.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// A random number that is the same in all calls for one operation.
+    #[prost(fixed64, tag = "2")]
+    pub id: u64,
+    #[prost(enumeration = "OperationKind", tag = "3")]
+    pub kind: i32,
+    /// The first key of the range, inclusive.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub start_key: ::prost::bytes::Bytes,
+    /// The end of the range, exclusive. Absent means the end of the key space.
+    #[prost(bytes = "bytes", optional, tag = "5")]
+    pub end_key: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The number of keys that were deleted or restored so far.
+    #[prost(uint64, tag = "6")]
+    pub keys: u64,
+    /// The time since the operation began.
+    #[prost(uint64, tag = "7")]
+    pub elapsed_ms: u64,
+    /// True if the operation has succeeded.
+    #[prost(bool, tag = "8")]
+    pub complete: bool,
+    /// True if the operation has succeeded or failed.
+    #[prost(bool, tag = "9")]
+    pub ended: bool,
+    /// For a restore, the backup and the time that it restores; at most 256 bytes.
+    #[prost(string, tag = "10")]
+    pub source: ::prost::alloc::string::String,
+    /// For a range delete, the first key that it deletes. Empty means `start_key`.
+    #[prost(bytes = "bytes", tag = "11")]
+    pub first_key: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for RecordOperationRequest {
+    const NAME: &'static str = "RecordOperationRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.RecordOperationRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.RecordOperationRequest".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordOperationResponse {}
+impl ::prost::Name for RecordOperationResponse {
+    const NAME: &'static str = "RecordOperationResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.RecordOperationResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.RecordOperationResponse".into()
+    }
+}
+/// An operation as a node has recorded it. Backups store this message.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordedOperation {
+    /// The fields that `RecordOperationRequest` has too are described there.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    #[prost(enumeration = "OperationKind", tag = "2")]
+    pub kind: i32,
+    /// The range as text, such as `prefix user/`.
+    #[prost(string, tag = "3")]
+    pub range: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub keys: u64,
+    /// A Unix time just before the first change, by the node's clock.
+    #[prost(uint64, tag = "5")]
+    pub started_ms: u64,
+    /// The Unix time of the latest call.
+    #[prost(uint64, tag = "6")]
+    pub updated_ms: u64,
+    #[prost(bool, tag = "7")]
+    pub complete: bool,
+    #[prost(string, tag = "8")]
+    pub source: ::prost::alloc::string::String,
+    /// The authenticated caller, such as `user/alice`; empty if anonymous.
+    #[prost(string, tag = "9")]
+    pub actor: ::prost::alloc::string::String,
+}
+impl ::prost::Name for RecordedOperation {
+    const NAME: &'static str = "RecordedOperation";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.RecordedOperation".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.RecordedOperation".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AppendOperationRequest {
+    /// The expected cluster, 16 bytes. Optional.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "2")]
+    pub operation: ::core::option::Option<RecordedOperation>,
+}
+impl ::prost::Name for AppendOperationRequest {
+    const NAME: &'static str = "AppendOperationRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.AppendOperationRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.AppendOperationRequest".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AppendOperationResponse {}
+impl ::prost::Name for AppendOperationResponse {
+    const NAME: &'static str = "AppendOperationResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.AppendOperationResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.AppendOperationResponse".into()
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum OperationKind {
+    Unspecified = 0,
+    DeleteRange = 1,
+    Restore = 2,
+}
+impl OperationKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "OPERATION_KIND_UNSPECIFIED",
+            Self::DeleteRange => "OPERATION_KIND_DELETE_RANGE",
+            Self::Restore => "OPERATION_KIND_RESTORE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "OPERATION_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "OPERATION_KIND_DELETE_RANGE" => Some(Self::DeleteRange),
+            "OPERATION_KIND_RESTORE" => Some(Self::Restore),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+pub mod audit_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Served by nodes, and needs no master. Nodes before 0.4 return UNIMPLEMENTED.
+    #[derive(Debug, Clone)]
+    pub struct AuditClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> AuditClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> AuditClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            AuditClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Records an operation that the caller carries out in many requests. Call it before the first
+        /// change, every few seconds, and at the end. `Kv.DeleteRange` records itself.
+        ///
+        /// A range delete needs grants to read the range and to write `first_key`. A restore needs an admin.
+        pub async fn record_operation(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecordOperationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecordOperationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Audit/RecordOperation",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Audit", "RecordOperation"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod audit_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with AuditServer.
+    #[async_trait]
+    pub trait Audit: std::marker::Send + std::marker::Sync + 'static {
+        /// Records an operation that the caller carries out in many requests. Call it before the first
+        /// change, every few seconds, and at the end. `Kv.DeleteRange` records itself.
+        ///
+        /// A range delete needs grants to read the range and to write `first_key`. A restore needs an admin.
+        async fn record_operation(
+            &self,
+            request: tonic::Request<super::RecordOperationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecordOperationResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Served by nodes, and needs no master. Nodes before 0.4 return UNIMPLEMENTED.
+    #[derive(Debug)]
+    pub struct AuditServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> AuditServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for AuditServer<T>
+    where
+        T: Audit,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Audit/RecordOperation" => {
+                    #[allow(non_camel_case_types)]
+                    struct RecordOperationSvc<T: Audit>(pub Arc<T>);
+                    impl<
+                        T: Audit,
+                    > tonic::server::UnaryService<super::RecordOperationRequest>
+                    for RecordOperationSvc<T> {
+                        type Response = super::RecordOperationResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RecordOperationRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Audit>::record_operation(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RecordOperationSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for AuditServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Audit";
+    impl<T> tonic::server::NamedService for AuditServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod audit_log_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Served by the leader of the masters, to nodes. Masters before 0.4 return UNIMPLEMENTED.
+    #[derive(Debug, Clone)]
+    pub struct AuditLogClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> AuditLogClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> AuditLogClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            AuditLogClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Adds an operation to the event log. RESOURCE_EXHAUSTED means that it was left out, because the
+        /// cluster has recently recorded too many of its size.
+        pub async fn append_operation(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AppendOperationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AppendOperationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.AuditLog/AppendOperation",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.AuditLog", "AppendOperation"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod audit_log_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with AuditLogServer.
+    #[async_trait]
+    pub trait AuditLog: std::marker::Send + std::marker::Sync + 'static {
+        /// Adds an operation to the event log. RESOURCE_EXHAUSTED means that it was left out, because the
+        /// cluster has recently recorded too many of its size.
+        async fn append_operation(
+            &self,
+            request: tonic::Request<super::AppendOperationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AppendOperationResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Served by the leader of the masters, to nodes. Masters before 0.4 return UNIMPLEMENTED.
+    #[derive(Debug)]
+    pub struct AuditLogServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> AuditLogServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for AuditLogServer<T>
+    where
+        T: AuditLog,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.AuditLog/AppendOperation" => {
+                    #[allow(non_camel_case_types)]
+                    struct AppendOperationSvc<T: AuditLog>(pub Arc<T>);
+                    impl<
+                        T: AuditLog,
+                    > tonic::server::UnaryService<super::AppendOperationRequest>
+                    for AppendOperationSvc<T> {
+                        type Response = super::AppendOperationResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AppendOperationRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AuditLog>::append_operation(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AppendOperationSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for AuditLogServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.AuditLog";
+    impl<T> tonic::server::NamedService for AuditLogServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -16,6 +16,10 @@ use crate::op::{Command, Found, Outcome, RequestId, Row, WriteOp};
 #[doc(hidden)]
 pub use crate::compat::call::*;
 
+/// The gRPC metadata key with which a unary call or a scan names the chain epoch of its route, in
+/// decimal. It has the effect of [`Call::epoch`].
+pub const ROUTE_EPOCH_METADATA: &str = "catena-route-epoch";
+
 /// The ID of a request on one pipe, chosen by the client and echoed in the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CallId(u64);
@@ -66,7 +70,8 @@ pub struct Call {
     pub id: CallId,
     /// The shard that holds the key, according to the client's routes.
     pub shard: ShardId,
-    /// The chain epoch of the client's route, if known.
+    /// The chain epoch of the client's route, if known. A node refuses a route from before the
+    /// shard's latest recovery, and returns the current one.
     pub epoch: Option<Epoch>,
     /// The time left until the client's deadline. `None` selects the node's default.
     pub timeout: Option<Duration>,

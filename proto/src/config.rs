@@ -14,9 +14,12 @@ pub use crate::masters::MasterInfo;
 pub use crate::range::{KeyRange, key_after};
 pub use crate::settings::Settings;
 use crate::shared_map::SharedMap;
+use crate::split_policy::SplitPolicy;
 
+mod delta;
 mod error;
 
+pub use delta::{Delta, DeltaItem};
 pub use error::ConfigError;
 
 /// A member of a chain: a node with a specific disk, for one membership period (rule C4).
@@ -131,6 +134,15 @@ impl ChainConfig {
         self.members
             .first()
             .filter(|_| self.recovered == self.epoch)
+    }
+
+    /// Returns true if `other` is the child of a split that restored masters have lost (rule P9).
+    /// Every other child has a higher epoch than all configs that include its first key.
+    #[must_use]
+    pub fn supersedes(&self, other: &Self) -> bool {
+        self.shard != other.shard
+            && self.epoch > other.epoch
+            && self.range.contains(&other.range.start)
     }
 
     /// Returns the first member, which accepts writes.
@@ -269,47 +281,17 @@ pub struct ClusterConfig {
     /// For each shard that a split created, the shard that it was split off from.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub parents: SharedMap<ShardId, ShardId>,
+    /// The rules for splitting shards; `None` below level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub split_policy: Option<SplitPolicy>,
+    /// The lowest chain epoch of the latest thaw that an operator forced; zero if there was none,
+    /// and below level 4. Such a thaw can lose writes and splits that only absent nodes have.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub forced_thaw: Epoch,
 }
 
-/// One change within a [`Delta`]. Each item is accepted or rejected independently.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum DeltaItem {
-    /// A chain's new configuration; applied only if its epoch is higher (C1).
-    Chain(ChainConfig),
-    /// A node registered, or changed its address or disk.
-    Node(NodeInfo),
-    /// A node was removed permanently.
-    NodeForgotten(NodeId),
-    /// The complete list of one shard's learners.
-    Learners(ShardId, Vec<Learner>),
-    /// A new version of the cluster settings.
-    Settings(Settings),
-    /// The complete list of masters.
-    Masters(Vec<MasterInfo>),
-    /// The settings being rolled out and the nodes that use them; `None` when the rollout ends.
-    Candidate(Option<Candidate>),
-    /// Every process in the cluster supports this protocol level.
-    Level(Level),
-    /// A split created a shard. Sent only at level 3.
-    Parent {
-        /// The new shard, which took the upper part of the range.
-        child: ShardId,
-        /// The shard that was split.
-        parent: ShardId,
-    },
-}
-
-/// The changes from one version of the cluster configuration to a later one.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Delta {
-    /// The cluster's ID.
-    pub cluster: ClusterId,
-    /// The version that the delta applies to.
-    pub base: ConfigPosition,
-    /// The resulting version.
-    pub to: ConfigPosition,
-    /// The changes, with chains before settings.
-    pub items: Vec<DeltaItem>,
+fn is_zero(epoch: &Epoch) -> bool {
+    *epoch == Epoch::ZERO
 }
 
 /// The result of comparing a valid, newly received configuration with the current one.
@@ -364,6 +346,8 @@ impl ClusterConfig {
             candidate: None,
             level: Level::default(),
             parents: SharedMap::new(),
+            split_policy: None,
+            forced_thaw: Epoch::ZERO,
         }
     }
 
@@ -436,133 +420,6 @@ impl ClusterConfig {
         self.settings.check()?;
         let candidate = self.candidate.as_ref();
         candidate.map_or(Ok(()), |candidate| candidate.settings.check())
-    }
-
-    /// Applies one item.
-    ///
-    /// # Errors
-    /// The item is rejected and the configuration is unchanged.
-    pub fn apply_item(&mut self, item: &DeltaItem) -> Result<Acceptance, ConfigError> {
-        match item {
-            DeltaItem::Chain(chain) => {
-                let found = accept_chain(self.chains.get(&chain.shard), chain)?;
-                if found == Acceptance::Newer {
-                    self.chains.insert(chain.shard, chain.clone());
-                }
-                return Ok(found);
-            }
-            DeltaItem::Node(info) => {
-                if self.nodes.get(&info.node) == Some(info) {
-                    return Ok(Acceptance::Same);
-                }
-                self.nodes.insert(info.node, info.clone());
-            }
-            DeltaItem::NodeForgotten(node) => {
-                if self.nodes.remove(node).is_none() {
-                    return Ok(Acceptance::Same);
-                }
-            }
-            DeltaItem::Learners(shard, learners) => {
-                self.learners.retain(|l| l.shard != *shard);
-                self.learners
-                    .extend(learners.iter().filter(|l| l.shard == *shard));
-                self.learners.sort();
-            }
-            DeltaItem::Settings(settings) => {
-                settings.check()?;
-                self.settings = settings.clone();
-            }
-            DeltaItem::Masters(masters) => self.masters.clone_from(masters),
-            DeltaItem::Candidate(candidate) => {
-                if let Some(candidate) = candidate {
-                    candidate.settings.check()?;
-                }
-                self.candidate.clone_from(candidate);
-            }
-            DeltaItem::Level(level) if *level <= self.level => return Ok(Acceptance::Same),
-            DeltaItem::Level(level) => self.level = *level,
-            DeltaItem::Parent { child, parent } => {
-                if self.parents.insert(*child, *parent) == Some(*parent) {
-                    return Ok(Acceptance::Same);
-                }
-            }
-        }
-        Ok(Acceptance::Newer)
-    }
-
-    /// Applies a delta and returns a result for each item. A rejected item does not affect the
-    /// others.
-    ///
-    /// # Errors
-    /// The whole delta is rejected if it belongs to another cluster or its base is not this
-    /// version.
-    pub fn apply(
-        &mut self,
-        delta: &Delta,
-    ) -> Result<Vec<Result<Acceptance, ConfigError>>, ConfigError> {
-        self.check_cluster(delta.cluster)?;
-        if delta.base != self.position || delta.to < delta.base {
-            return Err(ConfigError::WrongBase {
-                base: delta.base.version,
-                ours: self.position.version,
-            });
-        }
-        let verdicts = delta
-            .items
-            .iter()
-            .map(|item| self.apply_item(item))
-            .collect();
-        self.position = delta.to;
-        Ok(verdicts)
-    }
-
-    /// Returns the delta from `self` to `later`, with chains before settings.
-    #[must_use]
-    pub fn delta_to(&self, later: &Self) -> Delta {
-        let mut items = Vec::new();
-        for (node, info) in &later.nodes {
-            if self.nodes.get(node) != Some(info) {
-                items.push(DeltaItem::Node(info.clone()));
-            }
-        }
-        for (shard, chain) in &later.chains {
-            if self.chains.get(shard) != Some(chain) {
-                items.push(DeltaItem::Chain(chain.clone()));
-            }
-        }
-        for (&child, &parent) in &later.parents {
-            if self.parents.get(&child) != Some(&parent) {
-                items.push(DeltaItem::Parent { child, parent });
-            }
-        }
-        for shard in later.chains.keys().chain(self.chains.keys()) {
-            let (before, after) = (self.learners_of(*shard), later.learners_of(*shard));
-            let item = || DeltaItem::Learners(*shard, after.to_vec());
-            if before != after && !items.contains(&item()) {
-                items.push(item());
-            }
-        }
-        for node in self.nodes.keys().filter(|n| !later.nodes.contains_key(n)) {
-            items.push(DeltaItem::NodeForgotten(*node));
-        }
-        if self.settings != later.settings {
-            items.push(DeltaItem::Settings(later.settings.clone()));
-        }
-        if self.masters != later.masters {
-            items.push(DeltaItem::Masters(later.masters.clone()));
-        }
-        if self.candidate != later.candidate {
-            items.push(DeltaItem::Candidate(later.candidate.clone()));
-        }
-        if self.level != later.level {
-            items.push(DeltaItem::Level(later.level));
-        }
-        Delta {
-            cluster: self.cluster,
-            base: self.position,
-            to: later.position,
-            items,
-        }
     }
 
     /// Checks that `theirs` is this cluster.

@@ -29,12 +29,14 @@ impl Level {
     pub const RELEASE_0_2: Self = Self(2);
     /// The level of catena 0.3.
     pub const RELEASE_0_3: Self = Self(3);
+    /// The level of catena 0.4.
+    pub const RELEASE_0_4: Self = Self(4);
 
     /// The oldest level that this build supports. An upgrade from the previous release is always
     /// possible.
     pub const OLDEST: Self = Self::RELEASE_0_1;
     /// The newest level that this build supports.
-    pub const NEWEST: Self = Self::RELEASE_0_3;
+    pub const NEWEST: Self = Self::RELEASE_0_4;
 
     /// Wraps a raw number. Zero, the value of an absent wire field, means the first level.
     #[must_use]
@@ -99,6 +101,16 @@ pub const LEVELS: &[(Level, &[&str])] = &[
              in its metadata, and session IDs that differ from their record's position",
             "`SplitShard`, `AdoptSplits`, `AddKeepTogether` and `RemoveKeepTogether` in the masters' \
              log, and pending splits, patterns and skipped shard IDs in their state",
+        ],
+    ),
+    (
+        Level::RELEASE_0_4,
+        &[
+            "the split policy in the cluster config, so that backups and snapshots have it",
+            "the epoch of a forced thaw in the cluster config, and `AdoptForcedThaw` in the masters' log",
+            "backup checkpoints in place of segments, for records that only advance log time",
+            "runs of forks in a replica's metadata",
+            "`AdoptSplits` in the log of masters that are not frozen, for a recovery after a forced thaw",
         ],
     ),
 ];

@@ -4,6 +4,8 @@
 //! between the two.
 
 pub mod access;
+#[doc(hidden)]
+pub mod audit;
 pub mod batch;
 pub mod call;
 pub mod candidate;
@@ -30,6 +32,7 @@ pub mod rng;
 pub mod settings;
 pub mod shared_map;
 pub mod snapshot;
+pub mod split_policy;
 pub mod stats;
 pub mod time;
 pub mod watch;

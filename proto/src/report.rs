@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::config::{ClusterConfig, ConfigPosition, Role};
+use crate::config::{ClusterConfig, ConfigPosition, KeyRange, Role};
 use crate::ids::{
     ClusterId, DiskId, Epoch, Generation, Incarnation, MasterId, NodeId, Seq, SettingsVersion,
     ShardId,
@@ -24,6 +24,9 @@ pub const DISK_FULL: &str = "DISK_FULL";
 pub const DISK_LOW: &str = "DISK_LOW";
 /// Name of the alarm of a node whose backup of a shard is too old.
 pub const BACKUP_STALE: &str = "BACKUP_STALE";
+/// Name of the alarm of a node that has found an object or a part of the log missing from the
+/// backup, so that some past times cannot be restored.
+pub const BACKUP_GAP: &str = "BACKUP_GAP";
 /// Name of the alarm of a process with a certificate that expires soon or has expired.
 pub const CERT_EXPIRING: &str = "CERT_EXPIRING";
 /// Name of the alarm of a process whose certificate files have become unusable.
@@ -142,6 +145,9 @@ pub struct ReplicaReport {
     pub copying: bool,
     /// The condition that the replica is waiting for; empty if none.
     pub why: String,
+    /// The keys whose rows the replica has, if they are not those of its config: because it has
+    /// missed a split (rule P8), or because restored masters have lost one (rule P9).
+    pub data_range: Option<KeyRange>,
 }
 
 /// The latencies of a peer, as measured by its neighbor in a chain.
@@ -164,6 +170,59 @@ pub struct LinkReport {
     pub silent: Option<Duration>,
     /// The peer's measured latencies.
     pub pace: PeerLatency,
+}
+
+impl LinkReport {
+    /// Returns the silence after which a link is lost, given the setting `link_silence_ms`.
+    #[must_use]
+    pub const fn lost_after(link_silence: Duration) -> Duration {
+        link_silence.saturating_mul(2)
+    }
+
+    /// Returns true if the link has been silent for so long that the peer has probably failed. A
+    /// node reports at once when this changes.
+    #[must_use]
+    pub fn is_lost(&self, link_silence: Duration) -> bool {
+        !self.alive && self.silent >= Some(Self::lost_after(link_silence))
+    }
+}
+
+/// A node's own measurements of its disk and its load.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NodeHealth {
+    /// The median duration of the last five fsyncs.
+    pub disk_latency: Duration,
+    /// The duration so far of the disk call in progress, if it is long.
+    pub disk_stall: Duration,
+    /// The duration of a long disk call that has just ended.
+    pub last_stall: Duration,
+    /// True if the node's tasks have recently waited long for the CPU.
+    pub is_overloaded: bool,
+    /// True if its links carry enough data for their round-trip time to include queuing.
+    pub has_bulk_traffic: bool,
+}
+
+impl NodeHealth {
+    /// Returns the longest recent wait for the disk.
+    #[must_use]
+    pub fn disk_wait(&self) -> Duration {
+        self.disk_latency.max(self.disk_stall).max(self.last_stall)
+    }
+
+    /// Returns the part whose change a node reports at once: overload, and the first half seconds of
+    /// a stall.
+    #[must_use]
+    pub fn urgent_part(&self) -> Self {
+        const STEP: Duration = Duration::from_millis(500);
+        let steps = (1..=3).rev().map(|count| STEP * count);
+        Self {
+            disk_stall: { steps }
+                .find(|step| self.disk_stall >= *step)
+                .unwrap_or_default(),
+            is_overloaded: self.is_overloaded,
+            ..Self::default()
+        }
+    }
 }
 
 /// The settings that a node uses, and any problems with them.
@@ -206,6 +265,8 @@ pub struct Report {
     pub leaving: bool,
     /// The disk space, and the size and request rates of the replicas.
     pub load: NodeLoad,
+    /// The node's own measurements; `None` before catena 0.4.
+    pub health: Option<NodeHealth>,
 }
 
 /// A delta item that a node rejected.

@@ -14,8 +14,8 @@ use std::path::Path;
 
 use prost::Message;
 
-const FILES: [&str; 8] = [
-    "config", "chain", "kv", "admin", "control", "raft", "access", "scaling",
+const FILES: [&str; 9] = [
+    "config", "chain", "kv", "admin", "control", "raft", "access", "scaling", "audit",
 ];
 
 /// Rare and large variants. Unboxed, they would enlarge every request and response of a pipe.

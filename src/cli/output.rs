@@ -14,8 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::cli::exit::{Exit, Failure};
 
-/// The `help:` line of a command that needs confirmation but cannot prompt for it.
-pub(crate) const CONFIRM_HELP: &str = "review the change with --dry-run, then pass --yes";
+/// The `help:` line of a command that needs confirmation but cannot prompt for it. It must not
+/// name the flag that skips the confirmation, which would then be pasted without the review.
+pub(crate) const CONFIRM_HELP: &str =
+    "review the change with --dry-run, then run it at a terminal; see --help for scripts";
 
 /// The output format of results and errors.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -225,8 +227,8 @@ pub(crate) fn confirm(what: &str, risk: &str) -> Result<(), Failure> {
         return Err(Failure::usage(
             what,
             format!(
-                "{} This needs confirmation, but stdin is not a terminal",
-                risk.trim_end()
+                "{}. This needs confirmation, but stdin is not a terminal",
+                risk.trim_end().trim_end_matches('.')
             ),
             CONFIRM_HELP,
         ));
@@ -242,7 +244,7 @@ pub(crate) fn confirm(what: &str, risk: &str) -> Result<(), Failure> {
         "not_confirmed",
         what,
         "not confirmed; nothing was changed",
-        "type `yes` in full, or pass --yes",
+        "to continue, run it again and type `yes` in full",
     ))
 }
 

@@ -18,7 +18,7 @@ pub(crate) fn run_single_threaded<T>(
     run(&mut Builder::new_current_thread(), work)
 }
 
-/// Runs a server, a local cluster or a benchmark with one worker per core, less one.
+/// Runs a server, a local cluster, a benchmark or a restore with one worker per core, less one.
 ///
 /// A node has further threads outside Tokio. On two cores, a second worker that wakes up to look
 /// for work accounts for a third of a single reader's latency.

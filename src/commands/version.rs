@@ -48,5 +48,11 @@ pub(crate) fn run(output: &mut Output) -> Result<(), Failure> {
     output.line(format!("catena {}", version.version).as_bytes())?;
     output.line(format!("features: {features}").as_bytes())?;
     output.line(format!("profile:  {}", version.profile).as_bytes())?;
-    output.line(format!("engines:  {}", version.engines.join(", ")).as_bytes())
+    output.line(
+        format!(
+            "engines:  {}",
+            EngineKind::ALL.map(EngineKind::name).join(", ")
+        )
+        .as_bytes(),
+    )
 }

@@ -65,7 +65,8 @@ pub(super) fn add_to_nodes(cluster: &ClusterFile, args: &[String], processes: &m
     }
 }
 
-fn program() -> Result<String, Failure> {
+/// Returns the path of this executable.
+pub(crate) fn program() -> Result<String, Failure> {
     let program = std::env::current_exe().map_err(|why| {
         Failure::local(
             "locating the catena executable",

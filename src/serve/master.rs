@@ -1,7 +1,7 @@
 //! The master process: startup, shutdown, and the exit status of each fatal error.
 
 use catena_master::raft::Fatal;
-use catena_master::runtime::{Master, MasterConfig, MasterOptions};
+use catena_master::runtime::{Master, MasterConfig, MasterOptions, StartError};
 use catena_platform::service::Stage;
 use catena_proto::access::Identity;
 use catena_security::Security;
@@ -9,7 +9,7 @@ use catena_security::Security;
 use super::config::master::MasterStartup;
 use super::service_manager::notify;
 use super::signals::StopSignals;
-use super::start_failure::start_failure;
+use super::start_failure::{start_failure, unassigned};
 use crate::cli::exit::{DaemonExit, Failure};
 
 /// Runs the master until a signal stops it or it fails.
@@ -42,7 +42,7 @@ pub(crate) async fn run(start: MasterStartup, security: Security) -> Result<(), 
     options.security = security;
     let starting = Master::start_with(config, options);
     let master = tokio::select! {
-        started = starting => started.map_err(|why| start_failure(&what, why.exit_status(), &why))?,
+        started = starting => started.map_err(|why| failed_to_start(&what, &why))?,
         () = stop.next() => return Ok(()),
     };
     tracing::info!(addr = %master.addr, http = %master.http, "{what} is listening");
@@ -93,4 +93,13 @@ fn fatal_failure(what: &str, why: Fatal) -> Failure {
         ),
     };
     Failure::daemon(exit, code, what, why.to_string(), help)
+}
+
+fn failed_to_start(what: &str, error: &StartError) -> Failure {
+    if let StartError::Listen { addr, why } = error
+        && let Some(failure) = unassigned(*addr, why)
+    {
+        return failure;
+    }
+    start_failure(what, error.exit_status(), error)
 }

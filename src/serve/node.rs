@@ -1,6 +1,6 @@
 //! The node process: startup, graceful shutdown, and the exit status of each fatal error.
 
-use catena_chainnode::runtime::{Fatal, Node, NodeConfig, NodeOptions, RunningNode};
+use catena_chainnode::runtime::{Fatal, Node, NodeConfig, NodeOptions, RunningNode, StartError};
 use catena_platform::service::Stage;
 use catena_proto::access::Identity;
 use catena_security::Security;
@@ -10,7 +10,7 @@ use super::config::node::NodeStartup;
 use super::resp::{BoundListener, RunningListener};
 use super::service_manager::notify;
 use super::signals::StopSignals;
-use super::start_failure::{DUPLICATE_HELP, start_failure};
+use super::start_failure::{DUPLICATE_HELP, start_failure, unassigned};
 use super::umask::PrivateUmask;
 use crate::cli::exit::{DaemonExit, Failure};
 
@@ -56,10 +56,10 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     };
     let starting = Node::start_with(config, options);
     let node = tokio::select! {
-        started = starting => started.map_err(|why| start_failure(&what, why.exit_status(), &why))?,
+        started = starting => started.map_err(|why| failed_to_start(&what, &why))?,
         () = stop.next() => return Ok(()),
     };
-    let resp = resp.map(BoundListener::start);
+    let resp = resp.map(|bound| bound.start(node.is_cut_off()));
     tracing::info!(addr = %node.addr, http = %node.http, "{what} is listening");
     notify(
         Stage::Ready,
@@ -123,4 +123,13 @@ fn fatal_failure(what: &str, node: &RunningNode, why: Fatal) -> Failure {
              and restart it",
         ),
     }
+}
+
+fn failed_to_start(what: &str, error: &StartError) -> Failure {
+    if let StartError::Listen { addr, why } = error
+        && let Some(failure) = unassigned(*addr, why)
+    {
+        return failure;
+    }
+    start_failure(what, error.exit_status(), error)
 }

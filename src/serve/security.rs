@@ -7,6 +7,7 @@ use catena_proto::access::Identity;
 use catena_security::{AuthMode, Security, SecurityConfig, TlsFiles, TlsMode, read_certificates};
 
 use super::config::common::{CommonConfig, bad_config};
+use super::start_failure::not_yet;
 use crate::cli::exit::Failure;
 
 /// Loads the certificates of the process `me`, which clients reach at `advertise`, and logs its
@@ -19,6 +20,13 @@ pub(super) fn load(
     let config = &common.security;
     let what = format!("loading the certificates of {me}");
     let security = Security::load(config.clone(), common.cluster, me).map_err(|why| {
+        if why.is_too_early() {
+            return not_yet(
+                what,
+                why.to_string(),
+                "set the clock, or replace the certificate",
+            );
+        }
         let help = "`catena cert show FILE` describes a certificate, and `catena cert` creates one";
         bad_config(what, why.to_string(), help)
     })?;

@@ -12,13 +12,13 @@ use crate::{assert_none, repository};
 const CHECKED: &[&str] = &[
     "chainnode/src/runtime",
     "client/src",
-    "console/src",
-    "daemon/src",
+    "crates/console/src",
+    "crates/daemon/src",
     "master/src",
-    "resp/src",
-    "snapshots/src",
-    "security/src",
-    "transport/src",
+    "crates/resp/src",
+    "crates/snapshots/src",
+    "crates/security/src",
+    "crates/transport/src",
 ];
 
 /// Path prefixes of blocking functions.
@@ -56,26 +56,26 @@ const MAY_BLOCK: &[(&str, &str)] = &[
     ("chainnode/src/runtime/node/startup.rs", "lock_data_dir"),
     ("master/src/runtime/mod.rs", "boot"),
     // This block runs on a thread of `isolation`.
-    ("snapshots/src/address.rs", "run"),
+    ("crates/snapshots/src/address.rs", "run"),
     // Fault injection in testing builds.
     ("chainnode/src/runtime/config/settings.rs", "watch"),
-    ("daemon/src/failpoints.rs", "routes"),
+    ("crates/daemon/src/failpoints.rs", "routes"),
 ];
 
 /// Files, or functions of files, whose tasks serve one request or connection.
 const MAY_SPAWN: &[&str] = &[
     "chainnode/src/runtime/node/services.rs:serve_grpc",
-    "chainnode/src/runtime/server/forward_pipes.rs",
-    "chainnode/src/runtime/server/scans.rs",
+    "chainnode/src/runtime/server/forward/pipes.rs",
+    "chainnode/src/runtime/server/unary/scans.rs",
     "chainnode/src/runtime/server/watch.rs",
     "client/src/connector/reload.rs",
     "client/src/io_task.rs",
-    "daemon/src/essential.rs",
+    "crates/daemon/src/essential.rs",
     "master/src/runtime/admin/mod.rs",
     "master/src/runtime/subscriptions/mod.rs",
-    "resp/src/store/lanes.rs",
-    "transport/src/grpc.rs",
-    "transport/src/resp/mod.rs",
+    "crates/resp/src/store/lanes.rs",
+    "crates/transport/src/grpc.rs",
+    "crates/transport/src/resp/mod.rs",
 ];
 
 /// A function and its file. Imports are resolved in the paths of its calls.
@@ -216,11 +216,12 @@ fn async_code_does_not_block() {
 fn daemons_do_not_print() {
     let printing = ["print!", "println!", "eprint!", "eprintln!", "dbg!"];
     let printing = [&printing[..], &["std::io::stdout", "std::io::stderr"]].concat();
-    let directories = CHECKED
-        .iter()
-        .chain(&["chainnode/src/engine", "wal/src", "src/serve"]);
+    let directories =
+        CHECKED
+            .iter()
+            .chain(&["chainnode/src/engine", "crates/wal/src", "src/serve"]);
     let all: Vec<_> = directories.flat_map(|it| read_crate(it)).collect();
-    let violations = calls_of(&all, &printing, &["daemon/src/stderr.rs"]);
+    let violations = calls_of(&all, &printing, &["crates/daemon/src/stderr.rs"]);
     assert_none("This can block or panic; use `tracing`:", &violations);
 }
 

@@ -8,18 +8,22 @@ use crate::{assert_none, repository, sdk};
 
 /// Each package, its directory, and the workspace packages that it may depend on.
 const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
-    ("catena-input", "input", &[]),
+    ("catena-input", "crates/input", &[]),
     ("catena-proto", "proto", &[]),
-    ("catena-platform", "platform", &[]),
-    ("catena-wal", "wal", &["catena-platform", "catena-proto"]),
+    ("catena-platform", "crates/platform", &[]),
+    (
+        "catena-wal",
+        "crates/wal",
+        &["catena-platform", "catena-proto"],
+    ),
     (
         "catena-security",
-        "security",
+        "crates/security",
         &["catena-input", "catena-proto"],
     ),
     (
         "catena-daemon",
-        "daemon",
+        "crates/daemon",
         &[
             "catena-platform",
             "catena-proto",
@@ -29,18 +33,18 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
     ),
     (
         "catena-snapshots",
-        "snapshots",
+        "crates/snapshots",
         &["catena-proto", "catena-security"],
     ),
     (
         "catena-backup",
-        "backup",
+        "crates/backup",
         &["catena-proto", "catena-snapshots"],
     ),
     (
         "catena-transport",
-        "transport",
-        &["catena-proto", "catena-security"],
+        "crates/transport",
+        &["catena-input", "catena-proto", "catena-security"],
     ),
     (
         "catena-master",
@@ -89,7 +93,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
     ),
     (
         "catena-console",
-        "console",
+        "crates/console",
         &[
             "catena-proto",
             "catena-security",
@@ -98,7 +102,11 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
             "catena-client",
         ],
     ),
-    ("catena-resp", "resp", &["catena-proto", "catena-client"]),
+    (
+        "catena-resp",
+        "crates/resp",
+        &["catena-proto", "catena-client"],
+    ),
     (
         "catena-bench",
         "bench",

@@ -141,8 +141,8 @@ fn a_missing_rule_and_an_empty_cell_are_detected() {
 
 #[test]
 fn named_sources_are_read_without_their_items() {
-    let page = "see `wal/src/cut.rs::Cut`, `a/b.rs:12`, `Seq`, `x/*.rs` and `target/`";
-    assert_eq!(sources_named_in(page), ["wal/src/cut.rs", "a/b.rs"]);
+    let page = "see `crates/wal/src/cut.rs::Cut`, `a/b.rs:12`, `Seq`, `x/*.rs` and `target/`";
+    assert_eq!(sources_named_in(page), ["crates/wal/src/cut.rs", "a/b.rs"]);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Links and paths in the manual and in comments lead to files and headings that exist.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use crate::{assert_none, repository};
@@ -18,10 +19,9 @@ fn source_directories() -> Vec<String> {
         .as_array()
         .expect("members");
     let members = members.iter().filter_map(toml::Value::as_str);
-    members
-        .chain(["src", "tests", "examples"])
-        .map(str::to_owned)
-        .collect()
+    let tops = members.filter_map(|member| member.split('/').next());
+    let tops: BTreeSet<&str> = tops.chain(["src", "tests"]).collect();
+    tops.into_iter().map(str::to_owned).collect()
 }
 
 /// Returns the lines of a page that are outside code blocks.

@@ -17,7 +17,6 @@ mod dependencies;
 mod documents;
 mod links;
 mod platform;
-mod profiles;
 mod pure_modules;
 mod purity;
 mod repository;

@@ -4,7 +4,7 @@ use crate::source::Source;
 use crate::{assert_none, repository};
 
 /// The code that may be specific to Linux.
-const EXEMPT: &[&str] = &["platform/", "jepsen/", "src/commands/jepsen/"];
+const EXEMPT: &[&str] = &["crates/platform/", "jepsen/", "src/commands/jepsen/"];
 /// Path prefixes that lead to system calls of one platform.
 const SYSTEM_PATHS: &[&str] = &["libc::", "nix::", "rustix::", "std::os::linux"];
 /// The items of `rustix` that macOS has too.
@@ -54,7 +54,7 @@ fn linux_only_calls_are_in_the_platform_crate() {
         }
     }
     assert_none(
-        "Move these to platform/, or add to PORTABLE an item of rustix that macOS has:",
+        "Move these to crates/platform, or add to PORTABLE an item of rustix that macOS has:",
         &violations,
     );
 }

@@ -5,7 +5,7 @@
 /// `state_machine.rs`.
 pub(crate) const PURE: &[&str] = &[
     "proto/src/",
-    "wal/src/",
+    "crates/wal/src/",
     "chainnode/src/control",
     "chainnode/src/node_log",
     "chainnode/src/repair",
@@ -104,22 +104,27 @@ pub(crate) const EXEMPTIONS: &[Exemption] = &[
         reason: "a master's refusals are gRPC statuses with details, which tonic keeps in a `HashMap`",
     },
     Exemption {
+        prefix: "proto/src/audit",
+        may_use: &["crate::wire"],
+        reason: "a recorded operation is only passed on and shown, and no rule depends on it",
+    },
+    Exemption {
         prefix: "proto/src/snapshot",
         may_use: &["crate::wire", "crate::conversion", "prost"],
         reason: "a snapshot is a wire message in an envelope with a checksum",
     },
     Exemption {
-        prefix: "wal/src/disk/mod.rs",
+        prefix: "crates/wal/src/disk/mod.rs",
         may_use: &["crate::disk::real"],
         reason: "it re-exports the real disk and does not use it",
     },
     Exemption {
-        prefix: "wal/src/compat.rs",
+        prefix: "crates/wal/src/compat.rs",
         may_use: &["crate::RealDisk"],
         reason: "it keeps a released method name of the real disk",
     },
     Exemption {
-        prefix: "wal/src/lib.rs",
+        prefix: "crates/wal/src/lib.rs",
         may_use: &["self::disk::RealDisk"],
         reason: "it re-exports the real disk and does not use it",
     },
@@ -134,7 +139,7 @@ pub(crate) const EXEMPTIONS: &[Exemption] = &[
         reason: "simulated clients use the SDK's pure retry and routing logic",
     },
     Exemption {
-        prefix: "wal/src/disk/real",
+        prefix: "crates/wal/src/disk/real",
         may_use: &["*"],
         reason: "it is the real disk; the rest of the log also runs on the simulated one",
     },
@@ -151,6 +156,7 @@ pub(crate) const PURE_CRATES: &[&str] = &[
     "crc32fast",
     "foldhash",
     "rpds",
+    "archery",
     "serde",
     "serde_json",
     "smallvec",

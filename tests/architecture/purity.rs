@@ -88,7 +88,7 @@ fn exports_of(krate: &str) -> Exports {
 }
 
 fn crate_of(path: &str) -> &str {
-    path.split('/').next().unwrap_or(path)
+    path.split_once("/src").map_or(path, |(dir, _)| dir)
 }
 
 fn is_pure(path: &str) -> bool {
@@ -282,7 +282,7 @@ fn each_kind_of_impurity_is_found() {
         "#![allow(clippy::disallowed_methods, reason = \"no\")]",
         "#[cfg(any(test, feature = \"testing\"))] fn f() { std::env::var(\"X\") }",
     ] {
-        let found = violations_of("chainnode/src/replica/log.rs", impure);
+        let found = violations_of("chainnode/src/replica/io.rs", impure);
         assert!(!found.is_empty(), "not found: {impure}");
     }
 }
@@ -302,7 +302,7 @@ fn pure_code_is_accepted() {
         "#[cfg(test)] mod tests { use std::fs; use tokio::time; async fn f() {} }",
         "// std::fs::read",
     ] {
-        let found = violations_of("chainnode/src/replica/log.rs", pure);
+        let found = violations_of("chainnode/src/replica/io.rs", pure);
         assert!(found.is_empty(), "{pure}: {found:?}");
     }
 }
@@ -314,6 +314,12 @@ fn exemptions_allow_only_the_listed_paths() {
     assert!(!violations_of(conversion, "use std::fs;").is_empty());
     assert!(!violations_of("proto/src/config.rs", "use crate::wire;").is_empty());
     assert!(!violations_of("proto/src/config.rs", "use tonic::Status;").is_empty());
-    assert!(!violations_of("wal/src/segment.rs", "use crate::disk::real::Folder;").is_empty());
-    assert!(!is_pure("wal/src/disk/real/mod.rs"));
+    assert!(
+        !violations_of(
+            "crates/wal/src/segment.rs",
+            "use crate::disk::real::Folder;"
+        )
+        .is_empty()
+    );
+    assert!(!is_pure("crates/wal/src/disk/real/mod.rs"));
 }

@@ -38,11 +38,14 @@ fn the_sdk_has_no_server_dependency() {
 #[test]
 fn only_the_root_package_has_a_binary() {
     let mut others = Vec::new();
-    for entry in std::fs::read_dir(repository::root()).expect("the root is readable") {
-        let name = entry.expect("an entry").file_name();
-        let dir = name.to_string_lossy();
+    let list = |parent: &'static str| {
+        let entries = std::fs::read_dir(repository::root().join(parent)).expect("readable");
+        let names = entries.map(|entry| entry.expect("an entry").file_name());
+        names.map(move |name| format!("{parent}{}", name.to_string_lossy()))
+    };
+    for dir in list("").chain(list("crates/")) {
         let path = format!("{dir}/Cargo.toml");
-        let has = |file: &str| repository::root().join(&*dir).join(file).exists();
+        let has = |file: &str| repository::root().join(&dir).join(file).exists();
         if !dir.starts_with('.') && has("Cargo.toml") {
             let is_declared = repository::manifest(&path).contains_key("bin");
             others.extend((is_declared || has("src/main.rs") || has("src/bin")).then_some(path));

@@ -40,7 +40,7 @@ fn wait_in_engine(cluster: &Cluster, runtime: &Runtime, client: &Client) {
 
 #[test]
 fn leases_writes_and_cached_reads_continue_while_engine_reads_are_blocked() {
-    let cluster = Cluster::start(&["--engine", "fjall"]);
+    let cluster = Cluster::start(&["--engine", "lsm"]);
     let (head, tail) = (cluster.with_role(1, "head"), cluster.with_role(1, "tail"));
     let runtime = Runtime::new().expect("a runtime");
     let options = Options {

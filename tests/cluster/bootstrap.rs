@@ -80,6 +80,7 @@ impl Site {
 const LAYOUT: &str = "bootstrap = true\nreplicas = 2\nshards = 4\n";
 
 #[test]
+#[ignore = "slow"]
 fn masters_that_disagree_name_the_option_and_create_nothing() {
     let mut site = Site::new(1);
     let settings = harness::write(site.dir.path(), "settings.toml", "lease_ms = 800");

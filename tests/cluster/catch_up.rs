@@ -63,6 +63,7 @@ fn a_returning_member_copies_only_what_it_missed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_state_transfer_is_rate_limited_and_resumes_after_a_crash_of_either_side() {
     const VALUES: u64 = 36;
     const STATE_BYTES: u64 = VALUES * 4 * MIB;

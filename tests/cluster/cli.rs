@@ -122,6 +122,7 @@ fn usage_errors_exit_with_status_2_a_message_and_help() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_unreachable_endpoint_exits_with_status_5_and_is_retryable() {
     let cases: &[&[&str]] = &[
         &["get", "k"],

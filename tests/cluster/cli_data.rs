@@ -6,6 +6,7 @@ use crate::harness::{Cluster, finish, wait_until};
 
 /// The steps share one cluster, because starting one takes longer than all of these commands.
 #[test]
+#[ignore = "slow"]
 fn the_data_commands_behave_as_documented() {
     let cluster = Cluster::start(&["--shards", "2"]);
     single_keys(&cluster);
@@ -337,6 +338,7 @@ fn bench_workloads(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ycsb_e_preloads_scans_and_inserts_new_keys() {
     let cluster = Cluster::start(&["--nodes", "1", "--masters", "0"]);
     let load = [

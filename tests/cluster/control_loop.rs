@@ -24,6 +24,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_that_cannot_persist_configs_is_removed_and_returns_when_it_can() {
     let cluster = Cluster::start_with_masters(&[]);
     cluster.wait_healthy();
@@ -55,6 +56,7 @@ fn a_member_that_cannot_persist_configs_is_removed_and_returns_when_it_can() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn masters_on_old_directories_catch_up_with_the_nodes_and_fail_over() {
     let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "4"]);
     cluster.wait_healthy();

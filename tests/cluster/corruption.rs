@@ -5,6 +5,8 @@
 //! the node runs: they are never served, are detected by reads and by the continuous scrub, and are
 //! repaired from a peer.
 
+use std::path::PathBuf;
+
 use crate::harness::contents::Contents;
 use crate::harness::segments::Segment;
 use crate::harness::{Cluster, post, wait_until};
@@ -43,6 +45,7 @@ fn restart_and_verify(cluster: &mut Cluster, id: u64, contents: &Contents) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn garbage_after_the_last_frame_is_truncated_on_every_member() {
     let mut cluster = Cluster::start(&[]);
     let contents = Contents::write(&cluster, "d/", KEYS);
@@ -62,6 +65,7 @@ fn garbage_after_the_last_frame_is_truncated_on_every_member() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_torn_last_frame_is_truncated_and_resent_by_the_predecessor() {
     for role in ["middle", "tail"] {
         let (mut cluster, contents, id) = with_killed(role);
@@ -79,6 +83,7 @@ fn a_torn_last_frame_is_truncated_and_resent_by_the_predecessor() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_flipped_byte_in_a_log_is_reported_and_repaired_by_the_predecessor() {
     for role in ["middle", "tail"] {
         let (mut cluster, contents, id) = with_killed(role);
@@ -98,6 +103,7 @@ fn a_flipped_byte_in_a_log_is_reported_and_repaired_by_the_predecessor() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_head_with_a_corrupt_log_serves_nothing_and_status_gives_the_reason() {
     let (mut cluster, _, head) = with_killed("head");
     flip_log_byte(&cluster, head);
@@ -162,6 +168,7 @@ fn wait_applied(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_corrupt_row_is_never_served_and_is_repaired_from_a_peer() {
     // Each role waits for two passes of the scrub, 5 s apart, so they run side by side.
     std::thread::scope(|scope| {
@@ -201,6 +208,7 @@ fn corrupt_rows_are_repaired(role: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_row_that_differs_from_two_peers_is_overwritten() {
     let cluster = Cluster::start(&[]);
     let contents = Contents::write(&cluster, "d/", KEYS);
@@ -225,6 +233,7 @@ fn a_row_that_differs_from_two_peers_is_overwritten() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_valid_rows_that_differ_raise_an_alarm_and_are_not_repaired() {
     let cluster = Cluster::start(&["--nodes", "2", "--replicas", "2"]);
     Contents::write(&cluster, "d/", 20);
@@ -251,6 +260,7 @@ fn two_valid_rows_that_differ_raise_an_alarm_and_are_not_repaired() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_with_a_corrupt_table_rebuilds_its_state_without_a_supervisor() {
     let mut cluster = Cluster::start_with_masters(&[]);
     cluster.wait_healthy();
@@ -279,5 +289,60 @@ fn a_node_with_a_corrupt_table_rebuilds_its_state_without_a_supervisor() {
     cluster.wait_logged(id, "so that the next start rebuilds it");
     cluster.wait_logged(id, "quarantined it; rebuilding");
     cluster.wait_healthy();
+    contents.check(&cluster);
+}
+
+/// Returns the directory of a node's largest table.
+fn largest_table(cluster: &Cluster, id: u64) -> PathBuf {
+    let tables = std::fs::read_dir(cluster.node(id).dir.join("state/lsm")).expect("a state");
+    let bytes = |table: &PathBuf| {
+        table
+            .join("tables/0")
+            .metadata()
+            .map_or(0, |file| file.len())
+    };
+    let tables = tables.map(|table| table.expect("an entry").path());
+    tables.max_by_key(bytes).expect("a table")
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_head_that_loses_a_file_of_a_table_rebuilds_its_state_and_replicates_no_wrong_value() {
+    let mut cluster = Cluster::start_with_masters(&[]);
+    cluster.wait_healthy();
+    let contents = Contents::write(&cluster, "d/", KEYS);
+    cluster.run(&["put", "counter", "100"]).ended(0);
+    wait_applied(&cluster);
+    let id = cluster.with_role(1, "head");
+    cluster.run(&["node", "compact", &id.to_string()]).ended(0);
+    std::fs::remove_file(largest_table(&cluster, id).join("current")).expect("removed");
+    cluster.wait_logged(id, "quarantined it; rebuilding");
+    cluster.wait_healthy();
+    assert_eq!(cluster.json(&["incr", "counter"])["value"], "101");
+    contents.check(&cluster);
+    // The loss of the whole state while the node is down.
+    cluster.stop_node(id);
+    std::fs::remove_dir_all(cluster.node(id).dir.join("state")).expect("removed");
+    cluster.restart(id);
+    cluster.wait_healthy();
+    contents.check(&cluster);
+}
+
+#[test]
+fn a_sole_member_that_loses_a_table_raises_an_alarm_and_still_serves_its_rows() {
+    let cluster = Cluster::start(&["--nodes", "1", "--replicas", "1"]);
+    let contents = Contents::write(&cluster, "d/", KEYS);
+    wait_applied(&cluster);
+    cluster.run(&["node", "compact", "1"]).ended(0);
+    std::fs::remove_dir_all(largest_table(&cluster, 1)).expect("removed");
+    let compacted = cluster.run(&["node", "compact", "1"]);
+    assert_ne!(compacted.status, 0, "{compacted:?}");
+    wait_until("status has the alarm", || {
+        let status = cluster.status().unwrap_or_default();
+        let alarms = status["alarms"].as_array().cloned().unwrap_or_default();
+        alarms
+            .iter()
+            .any(|alarm| alarm["name"] == "STATE_UNREADABLE")
+    });
     contents.check(&cluster);
 }

@@ -72,6 +72,7 @@ fn assert_cost(shards: &str, baseline: IoCounts) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clients_of_one_shard_share_syncs_and_writes() {
     assert_cost(
         "1",
@@ -83,6 +84,7 @@ fn clients_of_one_shard_share_syncs_and_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clients_of_many_shards_share_syncs_and_writes() {
     assert_cost(
         "16",
@@ -125,6 +127,7 @@ fn a_quiet_client_has_one_task_for_all_its_pipes_and_a_lone_get_allocates_little
 }
 
 #[test]
+#[ignore = "slow"]
 fn bench_measures_an_idle_cluster_and_separate_connections() {
     let cluster = Cluster::start(&[]);
     let idle = cluster.json(&["bench", "--idle", "--seconds", "1"]);

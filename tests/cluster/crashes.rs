@@ -29,6 +29,7 @@ fn killing_each_role_under_load_loses_and_duplicates_no_write() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_nodes_crash_under_load_and_restart_in_every_order() {
     let mut cluster = Cluster::start(&[]);
     let load = Load::start(&cluster.ready().endpoints);

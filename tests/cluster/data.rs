@@ -172,6 +172,7 @@ fn a_watch_returns_previous_values() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_append_to_a_large_value_logs_only_the_delta() {
     let cluster = cluster();
     let long = "x".repeat(1 << 20);
@@ -194,6 +195,7 @@ fn an_append_to_a_large_value_logs_only_the_delta() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_export_imports_into_another_cluster_unless_it_is_corrupt() {
     let from = cluster();
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -227,6 +229,7 @@ fn an_export_imports_into_another_cluster_unless_it_is_corrupt() {
 
 /// sled has no snapshots, so the export reads the engine's durable store.
 #[test]
+#[ignore = "slow"]
 fn an_export_from_sled_is_a_consistent_snapshot_under_writes() {
     const ROWS: usize = 16;
     let cluster = Cluster::start(&["--nodes", "2", "--engine", "sled"]);

@@ -37,6 +37,7 @@ fn wait_deleted(cluster: &Cluster, node: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_drained_node_deletes_its_replica_and_rejoins_with_the_right_contents() {
     let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "4"]);
     cluster.wait_healthy();
@@ -51,7 +52,10 @@ fn a_drained_node_deletes_its_replica_and_rejoins_with_the_right_contents() {
     let refused = cluster
         .run(&["chain", "recover", "1", &name, "--yes"])
         .ended(1);
-    assert!(refused.stderr.contains("has no replica"), "{refused:?}");
+    assert!(
+        refused.stderr.contains("has no data of shard 1"),
+        "{refused:?}"
+    );
     cluster.stop_node(node);
     assert_eq!(stored(&cluster.node(node).dir), (0, 0));
     cluster.restart(node);

@@ -92,6 +92,7 @@ fn a_cluster_with_three_masters_is_ready_in_seconds_and_lists_them() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn masters_persist_in_the_directory() {
     let scratch = tempfile::tempdir().expect("a directory");
     let settings = harness::write(scratch.path(), "settings.toml", "lease_ms = 800\n");
@@ -122,6 +123,7 @@ fn masters_persist_in_the_directory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn with_supervise_a_master_that_dies_is_started_again() {
     let cluster = Cluster::start_with_masters(&["--supervise"]);
     let old = cluster.ready().masters[0].pid;
@@ -134,6 +136,7 @@ fn with_supervise_a_master_that_dies_is_started_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_child_outlives_dev_after_any_signal() {
     for with in [Signal::INT, Signal::TERM, Signal::KILL] {
         let flags = &["--nodes", "2", "--engine", "memory"];
@@ -159,6 +162,7 @@ fn no_child_outlives_dev_after_any_signal() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_persists_in_its_directory_across_a_stop_and_a_kill() {
     let scratch = tempfile::tempdir().expect("a directory");
     let dir = scratch.path().join("cluster").display().to_string();
@@ -210,6 +214,7 @@ fn a_cluster_persists_in_its_directory_across_a_stop_and_a_kill() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn interrupted_cluster_creation_is_completed_by_the_next_start() {
     for masters in ["0", "3"] {
         interrupted(masters);
@@ -259,6 +264,7 @@ fn a_dead_node_is_reported_and_its_recorded_command_restarts_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn with_supervise_a_node_that_dies_is_started_again() {
     let cluster = Cluster::start(&["--supervise"]);
     cluster.json(&["put", "k", "1"]);

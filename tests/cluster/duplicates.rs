@@ -99,6 +99,7 @@ impl Drop for Duplicate {
 }
 
 #[test]
+#[ignore = "slow"]
 fn copies_of_running_members_exit_and_writes_continue_with_and_without_masters() {
     for masters in ["0", "1"] {
         let cluster = Cluster::start(&["--masters", masters]);
@@ -136,6 +137,7 @@ fn a_copy_of_a_solo_member_waits_for_its_paused_original_and_exits() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_paused_tail_that_its_copy_has_replaced_serves_nothing_stale_and_exits() {
     let mut cluster = Cluster::start(&[]);
     let id = cluster.with_role(1, "tail");
@@ -147,6 +149,14 @@ fn a_paused_tail_that_its_copy_has_replaced_serves_nothing_stale_and_exits() {
     signal(cluster.pid(id), Signal::STOP);
     let mut copy = Duplicate::start(cluster.node(id));
     copy.put("new");
+    // That write needs only its predecessor. Another peer could still prefer the original.
+    for peer in (1..=3).filter(|peer| *peer != id) {
+        let addr = &cluster.node(peer).addr;
+        let args = ["status", "--timeout", "1s", "--endpoints", addr];
+        wait_until("the peer knows the new address", || {
+            run(&args).text().contains(&copy.addr)
+        });
+    }
     signal(cluster.pid(id), Signal::CONT);
     let addr = &cluster.node(id).addr;
     let read = run(&["get", "k", "--timeout", "1s", "--endpoints", addr]);
@@ -157,6 +167,7 @@ fn a_paused_tail_that_its_copy_has_replaced_serves_nothing_stale_and_exits() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_original_that_restarts_after_a_move_exits_without_fencing_the_copy() {
     let solo = ["--nodes", "1", "--replicas", "1"];
     let solo_with_master = [&solo[..], &["--masters", "1"]].concat();
@@ -185,6 +196,7 @@ fn an_original_that_restarts_after_a_move_exits_without_fencing_the_copy() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_copy_of_a_running_master_exits_and_a_stopped_master_can_move() {
     let mut cluster = Cluster::start_with_masters(&["--engine", "memory"]);
     let leader = cluster.leader();

@@ -9,6 +9,7 @@ use crate::harness::{Cluster, finish, wait_until};
 const KEYS: usize = 100;
 
 #[test]
+#[ignore = "slow"]
 fn a_second_process_on_a_directory_exits_with_status_5_and_the_first_keeps_serving() {
     let cluster = Cluster::start(&["--engine", "memory"]);
     let second = finish(&mut cluster.restart_command(2), b"").ended(5);
@@ -42,6 +43,7 @@ fn a_directory_of_another_cluster_or_node_is_refused_with_status_3_and_unchanged
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_of_another_cluster_that_connects_is_refused_and_both_keep_their_data() {
     let (mut ours, mut theirs) = (Cluster::start(&[]), Cluster::start(&[]));
     let (our_data, their_data) = (
@@ -72,6 +74,7 @@ fn a_node_of_another_cluster_that_connects_is_refused_and_both_keep_their_data()
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_wiped_directory_counts_as_a_new_disk_and_never_serves() {
     let mut cluster = Cluster::start(&[]);
     let contents = Contents::write(&cluster, "kept/", KEYS);

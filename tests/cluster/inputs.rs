@@ -28,6 +28,7 @@ fn message(finished: &Finished) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rows_pass_through_pipes_and_a_partial_change_has_status_6() {
     let mut cluster = Cluster::start(&["--nodes", "2", "--replicas", "1", "--split-keys", "m"]);
     let csv = b"key;value\r\na;old\r\nz;\"x;y\"\r\na;1\r\n";
@@ -133,6 +134,7 @@ fn start_node_in(working: &Path, home: &Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_tilde_is_the_home_directory_unless_data_lies_under_a_literal_one() {
     let new_directory = || tempfile::tempdir().expect("a directory");
     let (working, home, other_home) = (new_directory(), new_directory(), new_directory());

@@ -36,6 +36,7 @@ fn wait_live(http: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn daemons_serve_count_lost_lines_and_stop_whatever_state_stderr_is_in() {
     let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "1"]);
     let (_unread, full) = full_pipe();
@@ -74,6 +75,7 @@ fn daemons_serve_count_lost_lines_and_stop_whatever_state_stderr_is_in() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_panic_in_an_essential_task_stops_the_daemon_and_flushes_its_log() {
     let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "1"]);
     cluster.kill(1);

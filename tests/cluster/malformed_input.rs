@@ -234,6 +234,7 @@ fn assert_serving(cluster: &Cluster, contents: &Contents) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn malformed_bytes_on_both_ports_cause_at_most_an_error() {
     const SEED: u64 = 0x0ca7_e4a5;
     let cluster = Cluster::start(&[]);
@@ -335,6 +336,7 @@ fn a_batch_of_empty_changes_is_refused_with_bounded_memory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stalled_connections_do_not_block_other_clients() {
     let cluster = Cluster::start(&[]);
     let contents = Contents::write(&cluster, "h/", 100);

@@ -8,6 +8,7 @@ use crate::harness::{self, Cluster};
 const PROGRESS_WRITES: u64 = 30;
 
 #[test]
+#[ignore = "slow"]
 fn all_masters_are_replaced_under_load_and_nodes_find_the_new_ones() {
     let mut cluster = Cluster::start_with_masters(&[]);
     cluster.wait_healthy();

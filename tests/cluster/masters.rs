@@ -81,6 +81,7 @@ fn has_event(events: &[Value], action: &str, node: u64) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_dead_member_in_any_role_is_excluded_and_rejoins() {
     let mut cluster = Cluster::start(&["--masters", "3"]);
     wait_in_sync(&cluster, 1, 3);
@@ -116,6 +117,7 @@ fn a_dead_member_in_any_role_is_excluded_and_rejoins() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_paused_tail_is_replaced_and_serves_no_stale_read_when_it_resumes() {
     let cluster = Cluster::start(&["--masters", "3"]);
     wait_in_sync(&cluster, 1, 3);
@@ -180,6 +182,7 @@ fn a_paused_tail_is_replaced_and_serves_no_stale_read_when_it_resumes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_cluster_serves_without_masters_even_after_all_nodes_restart() {
     let mut cluster = Cluster::start(&["--masters", "3"]);
     wait_in_sync(&cluster, 1, 3);
@@ -217,6 +220,7 @@ fn the_cluster_serves_without_masters_even_after_all_nodes_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn planned_removal_and_addition_under_load() {
     let cluster = Cluster::start(&["--masters", "3"]);
     wait_in_sync(&cluster, 1, 3);
@@ -245,6 +249,7 @@ fn planned_removal_and_addition_under_load() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_reconfiguration_survives_its_leader_and_needs_a_majority() {
     let mut cluster = Cluster::start(&["--masters", "3"]);
     wait_in_sync(&cluster, 1, 3);
@@ -293,6 +298,7 @@ fn a_reconfiguration_survives_its_leader_and_needs_a_majority() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_operator_change_is_atomic_when_the_leader_dies() {
     let mut cluster = Cluster::start(&["--masters", "3"]);
     wait_in_sync(&cluster, 1, 3);
@@ -352,6 +358,7 @@ fn an_operator_change_is_atomic_when_the_leader_dies() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_leader_partitioned_from_all_nodes_excludes_none_and_raises_an_alarm() {
     let cluster = Cluster::start(&["--masters", "3"]);
     wait_in_sync(&cluster, 1, 3);
@@ -377,6 +384,7 @@ fn a_leader_partitioned_from_all_nodes_excludes_none_and_raises_an_alarm() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_refuses_configs_is_excluded_and_rejoins() {
     let cluster = Cluster::start(&["--masters", "3", "--nodes", "4"]);
     wait_in_sync(&cluster, 1, 3);
@@ -434,6 +442,7 @@ fn a_node_that_refuses_configs_is_excluded_and_rejoins() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stale_last_in_sync_member_is_kept_and_raises_an_alarm() {
     let cluster = Cluster::start(&["--masters", "3", "--nodes", "2", "--replicas", "1"]);
     wait_in_sync(&cluster, 1, 1);
@@ -494,6 +503,7 @@ fn a_second_process_with_the_same_node_id_is_refused_and_changes_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_operator_recovers_a_chain_from_the_one_member_that_is_left() {
     let mut cluster = Cluster::start(&["--masters", "3"]);
     wait_in_sync(&cluster, 1, 3);

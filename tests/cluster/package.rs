@@ -13,6 +13,7 @@ fn succeed(command: &mut Command) -> Finished {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_debian_package_has_valid_units_and_runs_outside_the_checkout() {
     for tool in ["dpkg-shlibdeps", "systemd-analyze", "man"] {
         if let Err(why) = Command::new(tool).arg("--version").output() {

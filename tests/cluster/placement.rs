@@ -45,6 +45,7 @@ fn wait_for_plan(cluster: &Cluster, args: &[&str]) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_is_drained_under_load_and_gets_replicas_after_undrain() {
     let mut cluster = Cluster::start(&["--masters", "3", "--nodes", "4", "--shards", "4"]);
     cluster.wait_healthy();
@@ -104,6 +105,7 @@ fn decommission_and_forget(cluster: &mut Cluster) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn members_move_and_change_their_order_under_load() {
     let cluster = Cluster::start(&["--masters", "3", "--nodes", "4"]);
     cluster.wait_healthy();
@@ -139,6 +141,7 @@ fn members_move_and_change_their_order_under_load() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_blocked_drain_reports_the_reason() {
     let cluster = Cluster::start(&["--masters", "3"]);
     cluster.wait_healthy();

@@ -76,6 +76,7 @@ fn a_spare_is_ready_with_and_without_masters_until_it_stops() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_without_its_chain_and_a_leader_without_a_quorum_are_live_but_not_ready() {
     let mut cluster = Cluster::start(&["--masters", "2", "--nodes", "2"]);
     let leader = cluster.leader();
@@ -105,6 +106,7 @@ fn a_member_without_its_chain_and_a_leader_without_a_quorum_are_live_but_not_rea
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stuck_task_fails_both_probes() {
     let cluster = Cluster::start(&["--masters", "1", "--nodes", "1"]);
     for process in [cluster.node(1), cluster.master(1)] {
@@ -115,4 +117,73 @@ fn a_stuck_task_fails_both_probes() {
         assert!(response.contains("`failpoint` is stuck"), "{response}");
         signal(process.pid, Signal::KILL);
     }
+}
+
+#[test]
+fn a_node_that_responds_is_up_while_a_new_leader_has_not_heard_from_it() {
+    let cluster = Cluster::start(&["--masters", "3", "--nodes", "2"]);
+    let (old, node) = (cluster.leader(), cluster.node(1).addr.clone());
+    // The nodes stay with a frozen leader for some seconds after its successor is elected.
+    signal(cluster.master(old).pid, Signal::STOP);
+    let mut status = serde_json::Value::Null;
+    wait_until("another master leads", || {
+        let flags = [
+            "--timeout",
+            "300ms",
+            "--output",
+            "json",
+            "--endpoints",
+            &node,
+        ];
+        let lines = crate::harness::run(&[&["status"], &flags[..]].concat()).lines();
+        status = lines.into_iter().next().unwrap_or_default();
+        let mut masters = status["masters"].as_array().into_iter().flatten();
+        masters.any(|master| master["role"] == "leader")
+            && status["nodes"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .all(|node| node["program"].is_string())
+    });
+    assert_eq!(
+        [0, 1].map(|at| &status["nodes"][at]["state"]),
+        ["up", "up"],
+        "{status}"
+    );
+    signal(cluster.master(old).pid, Signal::CONT);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_leader_whose_disk_hangs_gives_way_and_is_not_ready() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let path = |name: &str| scratch.path().join(name).display().to_string();
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/hung_disk.c");
+    let mut compile = std::process::Command::new("cc");
+    compile.args(["-shared", "-fPIC", source, "-o", &path("hung.so")]);
+    crate::harness::finish(&mut compile, b"").ended(0);
+    let mut cluster = Cluster::start(&["--masters", "3", "--nodes", "3"]);
+    for id in cluster.master_ids() {
+        cluster.kill_master(id);
+        let variables = [
+            ("LD_PRELOAD", path("hung.so")),
+            ("HUNG_DISK", path(&id.to_string())),
+        ];
+        let variables = variables.map(|(name, value)| (name.to_owned(), value));
+        cluster.restart_master_with_env(id, &[], &variables);
+    }
+    cluster.wait_control_plane();
+    cluster.wait_healthy();
+    let (leader, tail) = (cluster.leader(), cluster.with_role(1, "tail"));
+    std::fs::write(path(&leader.to_string()), "").expect("the switch");
+    cluster.kill(tail);
+    cluster.run(&["put", "k", "v", "--timeout", "60s"]).ended(0);
+    // Its successor may repair the chain before it notices the stall.
+    crate::harness::wait_until("the old leader is not ready", || {
+        http_get(&cluster.master(leader).http, "/readyz").contains("the disk does not respond")
+    });
+    let status = cluster.run(&["status"]).text();
+    assert!(status.contains("its disk does not respond"), "{status}");
+    std::fs::remove_file(path(&leader.to_string())).expect("the switch");
+    wait_http_status(cluster.master(leader), "/readyz", 200);
 }

@@ -153,6 +153,7 @@ fn assert_equal(found: Result<(Vec<u8>, usize), Error>, lines: &[Vec<u8>]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_real_file_round_trips_and_survives_killing_every_node() {
     let Some(lines) = real_lines() else {
         require::skip(

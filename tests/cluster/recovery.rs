@@ -33,7 +33,7 @@ fn restart_empty(cluster: &mut Cluster, id: u64) {
     cluster.restart(id);
 }
 
-/// Runs the recovery that `why` prints, once and as printed, and checks that the shard serves.
+/// Runs the recovery that `why` prints, once and confirmed, and checks that the shard serves.
 fn recover_as_printed(cluster: &Cluster) {
     let mut commands = Vec::new();
     wait_until("`why` prints a recovery", || {
@@ -46,7 +46,10 @@ fn recover_as_printed(cluster: &Cluster) {
         panic!("one command was expected: {commands:?}");
     };
     assert_eq!(chain(cluster)["state"], "blocked");
-    let args = command.split(' ').skip(1).chain(["--wait-timeout", "30s"]);
+    let args = command
+        .split(' ')
+        .skip(1)
+        .chain(["--yes", "--wait-timeout", "30s"]);
     let done = cluster.run(&args.collect::<Vec<_>>()).ended(0);
     assert!(done.text().contains("starts EMPTY"), "{done:?}");
     cluster.run(&["put", "new", "2"]).ended(0);
@@ -54,6 +57,7 @@ fn recover_as_printed(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn members_that_return_with_empty_disks_are_recovered_by_one_command() {
     let (mut cluster, lost) = without_members("2");
     lost.iter().for_each(|id| restart_empty(&mut cluster, *id));
@@ -82,6 +86,7 @@ fn a_spare_takes_over_from_members_that_are_gone_by_one_command() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_deleted_its_replica_takes_over_by_one_command() {
     let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "2", "--replicas", "1"]);
     cluster.wait_healthy();

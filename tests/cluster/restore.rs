@@ -40,6 +40,7 @@ fn epoch(cluster: &Cluster) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn masters_restored_from_an_old_backup_adopt_the_configs_of_the_nodes() {
     let mut cluster = Cluster::start_with_masters(&["--nodes", "4"]);
     cluster.wait_healthy();

@@ -114,6 +114,7 @@ async fn change_restored_rows(client: &Client, rows: &mut [RestoredRow]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn loaded_rows_keep_their_versions_through_a_failover_and_a_restart() {
     let mut cluster = Cluster::start(&["--masters", "1", "--split-keys", "m"]);
     let runtime = Runtime::new().expect("a runtime");

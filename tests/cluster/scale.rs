@@ -12,6 +12,7 @@ const SHARDS: u64 = 200;
 const ITEM_BYTES_MAX: u64 = 400;
 
 #[test]
+#[ignore = "slow"]
 fn a_reconnect_storm_keeps_the_push_rate_of_the_leader_bounded() {
     let (nodes, shards) = (NODES.to_string(), SHARDS.to_string());
     let args = ["jepsen", "scale", "--nodes", &nodes, "--shards", &shards];

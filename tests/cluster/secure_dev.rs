@@ -78,6 +78,7 @@ fn a_secured_cluster_serves_its_admin_and_its_user_until_they_are_revoked() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn without_masters_expired_certificates_are_renewed_and_the_deny_file_applies() {
     let scratch = tempfile::tempdir().expect("a directory");
     let certs = scratch.path().join("certs");

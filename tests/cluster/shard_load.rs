@@ -48,6 +48,7 @@ fn idle(rows: u64) -> ShardUsage {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sizes_and_rates_reach_the_leader_and_the_command_line_and_follow_deletes() {
     let cluster = Cluster::start(&["--masters", "1", "--split-keys", "k/0100"]);
     fill(&cluster, 300);

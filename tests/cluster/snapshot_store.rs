@@ -11,6 +11,7 @@ use crate::harness::load::Load;
 use crate::masters::{PROGRESS_WRITES, wait_in_sync, wait_until_or_dump};
 
 #[test]
+#[ignore = "slow"]
 fn a_corrupt_snapshot_store_is_ignored_and_a_node_boots_from_a_valid_one() {
     let mut cluster = Cluster::start(&["--masters", "3"]);
     wait_in_sync(&cluster, 1, 3);

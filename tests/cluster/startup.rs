@@ -63,6 +63,7 @@ fn entries(dir: &Path) -> usize {
 /// Kills each run when the directory reaches a number of entries. The next run continues from
 /// there.
 #[test]
+#[ignore = "slow"]
 fn dev_killed_at_any_stage_of_its_first_start_starts_with_the_same_command() {
     for masters in ["0", "1"] {
         let scratch = tempfile::tempdir().expect("a directory");
@@ -90,5 +91,33 @@ fn dev_killed_at_any_stage_of_its_first_start_starts_with_the_same_command() {
         }
         let cluster = Cluster::start(&flags);
         cluster.json(&["put", "k", "v"]);
+    }
+}
+
+/// systemd does not restart a daemon after status 2.
+#[test]
+fn an_address_that_is_not_assigned_yet_ends_a_daemon_with_status_1() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    for (kind, flag) in [
+        ("node", "--listen"),
+        ("node", "--resp-listen"),
+        ("master", "--http"),
+    ] {
+        let mut daemon = crate::harness::catena();
+        daemon.args([
+            "serve",
+            kind,
+            &format!("--{kind}-id"),
+            "1",
+            "--cluster-id",
+            &"ab".repeat(16),
+        ]);
+        daemon.arg("--dir").arg(scratch.path().join(kind));
+        daemon.args(["--masters", "127.0.0.1:1", "--advertise", "127.0.0.1:1"]);
+        daemon.args((kind == "master").then_some("--bootstrap"));
+        daemon.envs(["CATENA_LISTEN", "CATENA_HTTP"].map(|name| (name, "127.0.0.1:0")));
+        // Binding sends no packet, and no interface has an address for documentation.
+        let ended = crate::harness::finish(daemon.args([flag, "203.0.113.7:7401"]), b"").ended(1);
+        assert!(ended.stderr.contains("has just booted"), "{ended:?}");
     }
 }

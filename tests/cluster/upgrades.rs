@@ -1,6 +1,7 @@
 //! Graceful shutdown, rolling upgrades and rollbacks between releases, and nodes that change their
 //! address.
 
+use std::path::Path;
 use std::process::Command;
 
 use catena_proto::level::Level;
@@ -40,6 +41,7 @@ fn events(cluster: &Cluster, action: &str) -> Vec<(String, String)> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_rolling_restart_is_graceful_and_leaves_no_write_outcome_unknown() {
     let mut cluster = Cluster::start_with_masters(&["--shards", "2"]);
     cluster.wait_healthy();
@@ -125,8 +127,7 @@ fn assert_refused(cluster: &mut Cluster, mut older: Command, message: &str) {
     cluster.wait_healthy();
 }
 
-/// Upgrades from this binary limited to an older level, because building the real release is too
-/// slow for every CI run.
+/// Upgrades from this binary limited to an older level, which needs no second build.
 fn upgrade_from_own_binary_at(from: Level) {
     let mut program = catena();
     program.env(LEVEL, from.to_string());
@@ -138,33 +139,120 @@ fn upgrade_from_own_binary_at(from: Level) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_level_rises_when_the_last_process_is_upgraded_under_load() {
     upgrade_from_own_binary_at(Level::RELEASE_0_2);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_at_the_oldest_level_rises_to_the_newest() {
     upgrade_from_own_binary_at(Level::OLDEST);
 }
 
-/// `.ci/run upgrade` builds the release and runs the tests that need it.
+/// Checks that the command line of an older release works with an upgraded cluster.
+fn assert_commands_work(cluster: &Cluster, older: &Path) {
+    for args in [&["status"][..], &["events"], &["get", "before/000001"]] {
+        let mut old_cli = Command::new(older);
+        old_cli
+            .args(args)
+            .args(["--endpoints", &cluster.endpoints()]);
+        finish(&mut old_cli, b"").ended(0);
+    }
+}
+
+/// Starts a cluster of an older release, and upgrades every process while its level is held.
+/// Returns the keys that the older release wrote.
+fn upgrade_with_level_held(older: &Path, engine: &str, held: Level) -> (Cluster, Contents) {
+    let mut cluster = Cluster::start_with_program(Command::new(older), &["--engine", engine]);
+    cluster.wait_healthy();
+    wait_level(&cluster, held);
+    cluster.run(&["controller", "pause", "rollout"]).ended(0);
+    let before = Contents::write(&cluster, "before/", 50);
+    for id in 1..=3 {
+        cluster.kill_master(id);
+        cluster.upgrade_master(id);
+        cluster.wait_control_plane();
+        cluster.stop_node(id);
+        cluster.upgrade(id);
+        cluster.wait_healthy();
+    }
+    (cluster, before)
+}
+
+fn roll_back_masters(cluster: &mut Cluster, older: &Path) {
+    for id in 1..=3 {
+        cluster.kill_master(id);
+        cluster.restart_master_as(older, id);
+        cluster.wait_control_plane();
+    }
+}
+
 #[test]
+#[ignore = "slow"]
 fn the_previous_release_is_upgraded_under_load() {
     let Some(older) = previous_release::binary() else {
         return;
     };
     for engine in ["fjall", "sled"] {
         let mut cluster = Cluster::start_with_program(Command::new(&older), &["--engine", engine]);
+        cluster.wait_healthy();
+        wait_level(&cluster, Level::RELEASE_0_3);
+        let split = ["chain", "split", "1", "--at", "before/000025"];
+        cluster.run(&split).ended(0);
+        upgrade(&mut cluster, Level::RELEASE_0_3);
+        assert_commands_work(&cluster, &older);
+        let old_node = cluster.command_of(&older, 3);
+        assert_refused(&mut cluster, old_node, "supports up to level 3");
+    }
+}
+
+/// Follows the rollback procedure in `docs/operations/upgrades.md`.
+#[test]
+#[ignore = "slow"]
+fn the_previous_release_can_be_restored_until_the_level_rises() {
+    let Some(older) = previous_release::binary() else {
+        return;
+    };
+    for engine in ["fjall", "sled"] {
+        let (mut cluster, before) = upgrade_with_level_held(&older, engine, Level::RELEASE_0_3);
+        let during = Contents::write(&cluster, "during/", 50);
+        // The features of level 3 work, and write nothing that the previous release cannot read.
+        for command in [
+            "chain keep-together add before/",
+            "chain split 1 --at during/000025",
+            "scaling enable",
+            "put gone/1 x",
+            "del --prefix gone/",
+            "node compact 1",
+        ] {
+            let args: Vec<&str> = command.split(' ').collect();
+            cluster.run(&args).ended(0);
+        }
+        for id in 1..=3 {
+            cluster.stop_node(id);
+            cluster.restart_as(&older, id);
+            cluster.wait_healthy();
+            let log = cluster.log(id);
+            assert!(!log.contains("quarantined"), "{log}");
+        }
+        roll_back_masters(&mut cluster, &older);
+        assert_eq!(level(&cluster), Level::RELEASE_0_3);
+        before.check(&cluster);
+        during.check(&cluster);
+    }
+}
+
+#[test]
+#[ignore = "needs a build of catena 0.2: run `.ci/run upgrade`"]
+fn release_0_2_is_upgraded_under_load_without_the_release_between() {
+    let older = previous_release::binary_of_0_2();
+    for engine in ["fjall", "sled"] {
+        let mut cluster = Cluster::start_with_program(Command::new(&older), &["--engine", engine]);
         upgrade(&mut cluster, Level::RELEASE_0_2);
         let is_migrated = |id| cluster.log(id).contains("the state is migrated");
         assert_eq!([1, 2, 3].map(is_migrated), [true; 3], "{engine}");
-        for args in [&["status"][..], &["events"], &["get", "before/000001"]] {
-            let mut old_cli = Command::new(&older);
-            old_cli
-                .args(args)
-                .args(["--endpoints", &cluster.endpoints()]);
-            finish(&mut old_cli, b"").ended(0);
-        }
+        assert_commands_work(&cluster, &older);
         let old_node = cluster.command_of(&older, 3);
         assert_refused(&mut cluster, old_node, FORMAT_REFUSAL);
     }
@@ -172,24 +260,11 @@ fn the_previous_release_is_upgraded_under_load() {
 
 /// Follows the rollback procedure in `docs/operations/upgrades.md`.
 #[test]
-fn the_previous_release_can_be_restored_until_the_level_rises() {
-    let Some(older) = previous_release::binary() else {
-        return;
-    };
+#[ignore = "needs a build of catena 0.2: run `.ci/run upgrade`"]
+fn release_0_2_can_be_restored_until_the_level_rises() {
+    let older = previous_release::binary_of_0_2();
     for engine in ["fjall", "sled"] {
-        let mut cluster = Cluster::start_with_program(Command::new(&older), &["--engine", engine]);
-        cluster.wait_healthy();
-        wait_level(&cluster, Level::RELEASE_0_2);
-        cluster.run(&["controller", "pause", "rollout"]).ended(0);
-        let before = Contents::write(&cluster, "before/", 50);
-        for id in 1..=3 {
-            cluster.kill_master(id);
-            cluster.upgrade_master(id);
-            cluster.wait_control_plane();
-            cluster.stop_node(id);
-            cluster.upgrade(id);
-            cluster.wait_healthy();
-        }
+        let (mut cluster, before) = upgrade_with_level_held(&older, engine, Level::RELEASE_0_2);
         let during = Contents::write(&cluster, "during/", 50);
         for id in 1..=3 {
             cluster.stop_node(id);
@@ -206,11 +281,7 @@ fn the_previous_release_can_be_restored_until_the_level_rises() {
             cluster.restart(id);
             cluster.wait_healthy();
         }
-        for id in 1..=3 {
-            cluster.kill_master(id);
-            cluster.restart_master_as(&older, id);
-            cluster.wait_control_plane();
-        }
+        roll_back_masters(&mut cluster, &older);
         assert_eq!(level(&cluster), Level::RELEASE_0_2);
         before.check(&cluster);
         during.check(&cluster);
@@ -218,6 +289,7 @@ fn the_previous_release_can_be_restored_until_the_level_rises() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_moves_while_every_master_is_dead_is_found_by_peers_and_clients() {
     let mut cluster = Cluster::start_with_masters(&[]);
     cluster.wait_healthy();

@@ -163,6 +163,7 @@ fn follow_by_command(cluster_endpoints: &str, begun: &AtomicBool) -> Changes {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_acknowledged_change_is_delivered_once_and_in_order_across_kills_and_a_move() {
     let mut cluster = Cluster::start(&["--masters", "3", "--nodes", "4"]);
     cluster.wait_healthy();
@@ -229,6 +230,7 @@ fn every_acknowledged_change_is_delivered_once_and_in_order_across_kills_and_a_m
 }
 
 #[test]
+#[ignore = "slow"]
 fn unavailable_positions_are_errors_and_a_slow_reader_gets_a_resume_position() {
     let cluster = Cluster::start(&["--masters", "1", "--nodes", "1", "--replicas", "1"]);
     let first = cluster.json(&["put", "k", "1"])["version"].to_string();

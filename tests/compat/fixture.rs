@@ -14,6 +14,12 @@ pub(crate) fn text(name: &str) -> String {
     std::fs::read_to_string(path(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
+/// Returns the values of a file of JSON lines.
+pub(crate) fn lines(name: &str) -> Vec<serde_json::Value> {
+    let parse = |line| serde_json::from_str(line).expect("JSON");
+    text(name).lines().map(parse).collect()
+}
+
 /// Unpacks `<name>.tar.gz` into a temporary directory.
 pub(crate) fn unpack(name: &str) -> TempDir {
     let dir = tempfile::tempdir().expect("a temporary directory");

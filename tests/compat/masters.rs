@@ -1,4 +1,4 @@
-//! Master directories, the backup and the snapshot object of catena 0.2.
+//! Master directories, backups of the masters and snapshot objects of catena 0.2 and 0.3.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -9,6 +9,7 @@ use catena_master::state::rollout::{RolloutStep, WaveSize};
 use catena_master::state::{
     ChainStep, Change, Controller, DesiredNodeState, Evidence, MasterState,
 };
+use catena_proto::access::AccessChange;
 use catena_proto::config::ConfigPosition;
 use catena_proto::ids::{ClusterId, DiskId, MasterId, ShardId};
 use catena_proto::level::ProtocolRange;
@@ -21,31 +22,34 @@ use serde_json::Value;
 use crate::fixture;
 use crate::harness::{WAIT_TIMEOUT, run};
 
-const CLUSTER: ClusterId = ClusterId::new(0xca7e);
-const DIRECTORIES: [&str; 2] = ["master", "master-restored"];
-/// Variants that catena 0.2 did not have, as `Enum::Variant`. A master of 0.2 cannot read them, so
-/// each is proposed only at a later level and has a line in `catena_proto::level::LEVELS`.
+/// The prefix of each release's fixtures, and the ID of their cluster.
+const RELEASES: [(&str, ClusterId); 2] = [
+    ("", ClusterId::new(0xca7e)),
+    ("0.3/", ClusterId::new(0x3_ca7e)),
+];
+/// The master directories, each with the index of its release.
+const DIRECTORIES: [(&str, usize); 4] = [
+    ("master", 0),
+    ("master-restored", 0),
+    ("0.3/master", 1),
+    ("0.3/master-rolled-back", 1),
+];
+/// Variants that no fixture has, as `Enum::Variant`. A master of 0.3 cannot read a new one, so it is
+/// proposed only at a later level and has a line in `catena_proto::level::LEVELS`.
 const ADDED_LATER: &[&str] = &[
-    "Change::Freeze",
-    "Change::ChangeAccess",
-    "Change::AdoptAccess",
-    "Change::Audited",
-    "Change::SplitShard",
-    "Change::AdoptSplits",
-    "Change::AddKeepTogether",
-    "Change::RemoveKeepTogether",
-    "Change::SetScaling",
+    "Change::AdoptForcedThaw",
+    // Catena 0.3 has it, but logs it only for an automatic split.
     "Controller::Scaling",
 ];
 
-/// Returns the state that catena 0.2 had when it closed the directory.
+/// Returns the state that the release had when it closed the directory.
 fn recorded_state(name: &str) -> Value {
     serde_json::from_str(&fixture::text(&format!("{name}.json"))).expect("JSON")
 }
 
 /// Asserts that `found` serializes to everything in `old`, under the same names. New fields pass.
 #[track_caller]
-fn assert_covers(found: &impl Serialize, old: &Value) {
+pub(crate) fn assert_covers(found: &impl Serialize, old: &Value) {
     fn check(found: &Value, old: &Value, path: &str) {
         match (found, old) {
             (Value::Object(found), Value::Object(old)) => {
@@ -76,11 +80,11 @@ fn assert_state(found: &MasterState, name: &str) {
 
 #[tokio::test]
 async fn replaying_a_raft_log_gives_the_state_that_the_release_had() {
-    for name in DIRECTORIES {
+    for (name, release) in DIRECTORIES {
         let dir = fixture::unpack(name);
         // The only member of its group: nothing listens on this address or connects to it.
         let config = RaftConfig {
-            cluster: CLUSTER,
+            cluster: RELEASES[release].1,
             me: MasterId::new(1),
             addr: "127.0.0.1:7501".to_owned(),
             http: String::new(),
@@ -151,7 +155,7 @@ fn assert_every_variant<T: DeserializeOwned + std::fmt::Debug>(logged: &[&Value]
 
 #[test]
 fn the_raft_logs_hold_every_kind_of_command_and_each_is_written_as_before() {
-    let entries = DIRECTORIES.map(|name| raft_entries(fixture::unpack(name).path()));
+    let entries = DIRECTORIES.map(|(name, _)| raft_entries(fixture::unpack(name).path()));
     let entries: Vec<&Value> = entries.iter().flatten().collect();
     for entry in &entries {
         let parsed: Entry = serde_json::from_value((*entry).clone()).expect("an entry");
@@ -161,10 +165,13 @@ fn the_raft_logs_hold_every_kind_of_command_and_each_is_written_as_before() {
     assert!(entries.iter().any(is_batch), "an entry of several commands");
 
     let commands = select(&entries, &["payload", "Normal"]);
-    let changes = select(&commands, &["change"]);
+    let mut changes = select(&commands, &["change"]);
+    changes.extend(select(&changes, &["Audited", "change"]));
     let steps = select(&changes, &["ReconfigureChain", "step"]);
     assert_every_variant::<Controller>(&select(&commands, &["by"]));
+    assert_eq!(serde_json::json!(Controller::Scaling), "Scaling");
     assert_every_variant::<Change>(&changes);
+    assert_every_variant::<AccessChange>(&select(&changes, &["ChangeAccess"]));
     assert_every_variant::<ChainStep>(&steps);
     assert_every_variant::<Evidence>(&select(&steps, &["Remove", "evidence"]));
     assert_every_variant::<DesiredNodeState>(&select(&changes, &["WishNode", "wish"]));
@@ -174,18 +181,23 @@ fn the_raft_logs_hold_every_kind_of_command_and_each_is_written_as_before() {
 
 #[test]
 fn a_backup_holds_the_state_that_the_release_had() {
-    let path = fixture::path("master.backup");
-    let backup = Backup::read(&std::fs::read(&path).expect("the file")).expect("a backup");
-    assert_state(&backup.state, "master");
-    run(&["backup", "verify", &path.display().to_string()]).ended(0);
+    for (release, _) in RELEASES {
+        let path = fixture::path(&format!("{release}master.backup"));
+        let backup = Backup::read(&std::fs::read(&path).expect("the file")).expect("a backup");
+        assert_state(&backup.state, &format!("{release}master"));
+        run(&["backup", "verify", &path.display().to_string()]).ended(0);
+    }
 }
 
 #[tokio::test]
 async fn a_snapshot_object_holds_the_config_that_the_release_had() {
-    let dir = fixture::unpack("snapshot-store");
-    let store = SnapshotStore::open(&format!("file://{}", dir.path().display()));
-    let store = store.expect("a store");
-    let config = store.newest(CLUSTER, ConfigPosition::default()).await;
-    let config = config.expect("the store is readable").expect("a snapshot");
-    assert_covers(&config, &recorded_state("master")["config"]);
+    for (release, cluster) in RELEASES {
+        let dir = fixture::unpack(&format!("{release}snapshot-store"));
+        let store = SnapshotStore::open(&format!("file://{}", dir.path().display()));
+        let store = store.expect("a store");
+        let config = store.newest(cluster, ConfigPosition::default()).await;
+        let config = config.expect("the store is readable").expect("a snapshot");
+        let state = recorded_state(&format!("{release}master"));
+        assert_covers(&config, &state["config"]);
+    }
 }

@@ -88,18 +88,18 @@ fn a_migration_that_fails_halfway_frees_the_space_of_its_copy() {
     assert_eq!(entries(&state_dir), ["fjall"]);
 }
 
-fn entries(dir: &Path) -> Vec<String> {
+pub(crate) fn entries(dir: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(dir).expect("a directory");
     let names = entries.map(|entry| entry.expect("an entry").file_name());
     names.map(|name| name.display().to_string()).collect()
 }
 
-fn identity(dir: &Path) -> Value {
+pub(crate) fn identity(dir: &Path) -> Value {
     let text = std::fs::read(dir.join("identity.json")).expect("an identity");
     serde_json::from_slice(&text).expect("JSON")
 }
 
-fn node_config(kind: EngineKind, dir: &Path) -> NodeConfig {
+pub(crate) fn node_config(kind: EngineKind, dir: &Path) -> NodeConfig {
     let any_port = "127.0.0.1:0".parse().expect("an address");
     NodeConfig {
         cluster: serde_json::from_value(identity(dir)["cluster_id"].clone()).expect("an id"),

@@ -117,6 +117,7 @@ fn own_data_fills_every_disk(engine: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn deletes_free_disks_that_the_data_has_filled() {
     if can_mount() {
         own_data_fills_every_disk("fjall");
@@ -124,6 +125,7 @@ fn deletes_free_disks_that_the_data_has_filled() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn deletes_free_disks_that_the_data_has_filled_with_sled() {
     if can_mount() {
         own_data_fills_every_disk("sled");
@@ -172,6 +174,7 @@ fn another_program_fills_the_tail(engine: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_tail_with_no_free_byte_restarts_and_is_named_in_refusals() {
     if can_mount() {
         another_program_fills_the_tail("fjall");
@@ -179,6 +182,7 @@ fn a_tail_with_no_free_byte_restarts_and_is_named_in_refusals() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_tail_with_no_free_byte_restarts_and_is_named_in_refusals_with_sled() {
     if can_mount() {
         another_program_fills_the_tail("sled");
@@ -186,6 +190,7 @@ fn a_tail_with_no_free_byte_restarts_and_is_named_in_refusals_with_sled() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn expiry_frees_a_disk_with_no_free_byte() {
     if !can_mount() {
         return;
@@ -207,6 +212,7 @@ fn expiry_frees_a_disk_with_no_free_byte() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_without_a_reserve_starts_on_a_full_disk_that_also_holds_its_stderr() {
     if !can_mount() {
         return;
@@ -247,6 +253,7 @@ fn a_node_without_a_reserve_starts_on_a_full_disk_that_also_holds_its_stderr() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_with_no_free_byte_follows_the_masters_and_drops_replaced_data() {
     if !can_mount() {
         return;

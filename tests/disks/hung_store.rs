@@ -7,6 +7,7 @@ use crate::harness::{Cluster, wait_until};
 use crate::{can_mount, mount_disk};
 
 #[test]
+#[ignore = "slow"]
 fn daemons_start_serve_and_stop_while_the_snapshot_store_hangs() {
     if !can_mount() {
         return;

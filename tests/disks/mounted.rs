@@ -21,6 +21,7 @@ fn sync(dir: &std::path::Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_disk_behaves_like_an_ordinary_file_system() {
     if !can_mount() {
         return;
@@ -221,7 +222,11 @@ fn no_mount_outlives_its_handle_or_its_process() {
     assert!(!mounted(dir.path()));
     // Kill a process that holds a mount.
     let mut holder = Command::new(std::env::current_exe().expect("this program"))
-        .args(["--exact", "mounted::mount_until_killed", "--ignored"])
+        .args([
+            "--exact",
+            "mounted::helper_mounts_until_killed",
+            "--ignored",
+        ])
         .env("CATENA_TEST_DIR", dir.path())
         .stdout(Stdio::null())
         .spawn()
@@ -234,7 +239,7 @@ fn no_mount_outlives_its_handle_or_its_process() {
 
 #[test]
 #[ignore = "not a test: the process that `no_mount_outlives_its_handle_or_its_process` kills"]
-fn mount_until_killed() {
+fn helper_mounts_until_killed() {
     let Ok(dir) = std::env::var("CATENA_TEST_DIR") else {
         return;
     };

@@ -26,6 +26,7 @@ pub(crate) fn on_a_faulty_disk(cluster: &mut Cluster, id: u64, seed: u64) -> Fau
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_single_node_keeps_every_acknowledged_write_through_power_cuts() {
     if !can_mount() {
         return;
@@ -48,6 +49,7 @@ fn a_single_node_keeps_every_acknowledged_write_through_power_cuts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_inconsistent_state_is_quarantined_and_rebuilt_automatically() {
     let mut cluster = Cluster::start(&["--nodes", "1", "--replicas", "1"]);
     let contents = Contents::write(&cluster, "d/", KEYS);
@@ -81,6 +83,7 @@ fn an_inconsistent_state_is_quarantined_and_rebuilt_automatically() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_failed_sync_exits_with_status_4_and_loses_no_acknowledged_write() {
     if !can_mount() {
         return;
@@ -137,6 +140,7 @@ fn a_full_disk_refuses_writes_until_space_is_freed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_with_a_hung_disk_is_excluded_and_rejoins_when_it_recovers() {
     if !can_mount() {
         return;

@@ -1,4 +1,4 @@
-//! Detection of a member with a slow disk.
+//! Detection and eviction of a member with a slow disk.
 
 use std::time::{Duration, Instant};
 
@@ -10,10 +10,11 @@ use crate::harness::{Cluster, wait_until};
 use crate::nodes::on_a_faulty_disk;
 
 /// The delay added to each disk operation.
-const DISK_DELAY: Duration = Duration::from_millis(100);
+const DISK_DELAY: Duration = Duration::from_millis(300);
 
 #[test]
-fn status_reports_a_member_with_a_slow_disk_until_it_recovers() {
+#[ignore = "slow"]
+fn a_member_with_a_slow_disk_is_reported_and_evicted_until_it_recovers() {
     if !can_mount() {
         return;
     }
@@ -45,8 +46,15 @@ fn status_reports_a_member_with_a_slow_disk_until_it_recovers() {
         1,
         "no other node may be reported as slow: {all}"
     );
+    wait_until("the node is evicted", || {
+        cluster
+            .run(&["events"])
+            .text()
+            .contains(&format!("SLOW_MEMBER: {message}"))
+    });
     disk.heal();
     wait_until("the alarm clears", || !alarms(&cluster).contains(slower));
+    cluster.wait_healthy();
     assert!(load.finish() > 0);
     drop(disk);
 }

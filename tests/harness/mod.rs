@@ -49,7 +49,7 @@ pub(crate) use self::waiting::{WAIT_TIMEOUT, poll_until, wait_until};
 pub(crate) struct Ready {
     pub(crate) cluster_id: String,
     pub(crate) endpoints: Vec<String>,
-    /// Absent in the previous release.
+    /// Absent in catena 0.2.
     #[serde(default)]
     pub(crate) console: String,
     pub(crate) snapshot_store: String,
@@ -63,7 +63,7 @@ pub(crate) struct Process {
     pub(crate) id: u64,
     pub(crate) addr: String,
     pub(crate) http: String,
-    /// A node's address for Redis clients. Absent in the previous release.
+    /// A node's address for Redis clients. Absent in catena 0.2.
     #[serde(default)]
     pub(crate) resp: Option<std::net::SocketAddr>,
     pub(crate) pid: u32,
@@ -105,7 +105,10 @@ impl Cluster {
     /// Like [`Self::start_with_masters`], with a custom binary, wrapper or environment.
     #[track_caller]
     pub(crate) fn start_with_program(mut program: Command, flags: &[&str]) -> Self {
-        program.args(["dev", "--masters", "3"]).args(flags);
+        program.arg("dev").args(flags);
+        if !flags.contains(&"--masters") {
+            program.args(["--masters", "3"]);
+        }
         Self::start_command(program)
     }
 

@@ -13,9 +13,16 @@ pub(crate) fn skip(prerequisite: &str, why: &str) {
         !is_required(&required, prerequisite),
         "CATENA_REQUIRE={required} requires {prerequisite}, which is unavailable: {why}"
     );
-    eprintln!(
-        "skipped: no {prerequisite}: {why} (CATENA_REQUIRE={prerequisite} makes this a failure)"
-    );
+    report(&format!(
+        "no {prerequisite}: {why} (CATENA_REQUIRE={prerequisite} makes this a failure)"
+    ));
+}
+
+/// Says that the calling test is skipped. The test runner would hide the output of `eprintln!`.
+pub(crate) fn report(why: &str) {
+    let thread = std::thread::current();
+    let line = format!("\nSKIPPED {}: {why}\n", thread.name().unwrap_or("a test"));
+    let _ = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());
 }
 
 fn is_required(list: &str, prerequisite: &str) -> bool {

@@ -120,7 +120,7 @@ fn frames(bytes: &[u8]) -> Vec<Frame> {
     let rest = bytes.get(at..).unwrap_or_default();
     assert!(
         !rest.windows(magic.len()).any(|four| four == magic),
-        "there are frames after offset {at}: update this parser to match wal/src/frame.rs"
+        "there are frames after offset {at}: update this parser to match crates/wal/src/frame.rs"
     );
     found
 }

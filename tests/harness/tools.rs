@@ -81,3 +81,10 @@ fn installed(requirement: &str, name: &str) -> Option<PathBuf> {
     }
     Some(dir)
 }
+
+/// Returns the shell command that puts `redis-cli` on the `PATH`, for a line that a user would paste.
+#[track_caller]
+pub(crate) fn export_redis_path() -> Option<String> {
+    let programs = installed("redis", "redis")?.join("usr/bin");
+    Some(format!("export PATH=\"{}:$PATH\"", programs.display()))
+}

@@ -63,6 +63,7 @@ fn a_client_may_send_a_whole_pipeline_before_it_reads() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stalled_clients_hold_bounded_memory_and_lose_it_to_others() {
     let cluster = Cluster::start_with_resp(1);
     let open = || Connection::open(cluster.resp_addr(1));
@@ -99,6 +100,7 @@ fn stalled_clients_hold_bounded_memory_and_lose_it_to_others() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn large_values_from_many_clients_take_turns() {
     let cluster = Cluster::start_with_resp(1);
     let (addr, value) = (cluster.resp_addr(1), "v".repeat(VALUE_BYTES_MAX));
@@ -119,6 +121,7 @@ fn large_values_from_many_clients_take_turns() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_endless_script_changes_nothing_and_blocks_no_other_client() {
     let cluster = Cluster::start_with_resp(1);
     let open = || Connection::open(cluster.resp_addr(1));

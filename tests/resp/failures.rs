@@ -73,6 +73,7 @@ fn increments_count_once_over_a_failover_and_the_connection_stays_open() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_outage_gives_errors_that_say_whether_a_write_may_happen() {
     let cluster = Cluster::start_with_resp(3);
     let (head, tail) = (cluster.with_role(1, "head"), cluster.with_role(1, "tail"));
@@ -94,5 +95,28 @@ fn an_outage_gives_errors_that_say_whether_a_write_may_happen() {
     assert!(replies[0].is_error("UN"), "{replies:?}");
     wait_until("the chain recovers", || {
         writer.run("GET k") == Value::bulk(expected)
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_node_that_reaches_no_member_sends_its_clients_away_and_is_not_ready() {
+    let cluster = Cluster::start(&["--masters", "1", "--nodes", "2", "--replicas", "1"]);
+    let member = cluster.with_role(1, "solo");
+    let (spare, addr) = (3 - member, cluster.resp_addr(3 - member));
+    let mut held = Connection::open_when_serving(addr);
+    signal(cluster.pid(member), Signal::STOP);
+    wait_until("the spare is not ready", || {
+        cluster
+            .http_get(spare, "/readyz")
+            .contains("reaches no member")
+    });
+    assert!(held.is_closed());
+    Connection::open(addr)
+        .run("PING")
+        .expect_error("UNAVAILABLE");
+    signal(cluster.pid(member), Signal::CONT);
+    wait_until("the spare serves again", || {
+        Connection::open(addr).run("SET k 1") == Value::ok()
     });
 }

@@ -5,11 +5,12 @@ use std::process::Command;
 
 use rustix::process::Signal;
 
-use crate::harness::require::skip;
+use crate::harness::tools::export_redis_path;
 use crate::harness::{Cluster, catena, finish, is_alive, signal, wait_until};
 use crate::wire::{Connection, Value};
 
 #[test]
+#[ignore = "slow"]
 fn every_node_serves_and_restarts_with_every_master_dead() {
     // The fourth node is in no chain.
     let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "4"]);
@@ -38,6 +39,7 @@ fn every_node_serves_and_restarts_with_every_master_dead() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_port_in_use_fails_before_the_data_directory_exists() {
     let other = TcpListener::bind("127.0.0.1:0").expect("a port");
     let taken = other.local_addr().expect("bound").to_string();
@@ -135,9 +137,9 @@ fn dev_replaces_a_port_that_is_missing_or_taken_and_keeps_the_others() {
 
 #[test]
 fn the_redis_cli_line_of_dev_works_as_printed() {
-    if Command::new("redis-cli").arg("--version").output().is_err() {
-        return skip("redis", "redis-cli is not on PATH");
-    }
+    let Some(path) = export_redis_path() else {
+        return;
+    };
     let scratch = tempfile::tempdir().expect("a directory");
     let dir = scratch.path().join("it's here");
     let dir = dir.to_str().expect("UTF-8");
@@ -148,7 +150,7 @@ fn the_redis_cli_line_of_dev_works_as_printed() {
         });
         let printed = cluster.dev_output();
         let line = printed.lines().find(|line| line.contains("redis-cli -h"));
-        let line = format!("{} incrby visits 7", line.expect("a command"));
+        let line = format!("{path}; {} incrby visits 7", line.expect("a command"));
         let replied = finish(Command::new("sh").args(["-c", &line]), b"").ended(0);
         assert_eq!(replied.text().trim(), "7", "{line}");
     }

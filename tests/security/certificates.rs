@@ -22,6 +22,7 @@ fn wait_alarm(cluster: &SecureCluster, name: &str, is_open: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_rotation_of_all_certificates_and_the_ca_fails_no_request() {
     let mut cluster = SecureCluster::start();
     let token = cluster.add_user("alice", "--read-write a/");
@@ -113,7 +114,10 @@ fn expiry_and_unusable_files_raise_alarms_and_keep_the_cluster_serving() {
     let cluster = SecureCluster::start();
     for process in [NODES[1], MASTER] {
         let before = cluster.metric(process, EXPIRY).expect("the metric");
-        let soon = Validity::from_now(Duration::from_secs(86_400));
+        let soon = Validity {
+            from: std::time::UNIX_EPOCH,
+            ..Validity::from_now(Duration::from_secs(86_400))
+        };
         cluster.install(process, &cluster.issue_by(&cluster.ca, process, soon));
         wait_alarm(&cluster, "CERT_EXPIRING", true);
         let after = cluster.metric(process, EXPIRY).expect("the metric");

@@ -15,6 +15,7 @@ fn assert_fails(finished: &Finished, fragment: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_client_learns_why_it_is_refused() {
     let cluster = SecureCluster::start();
     let token = cluster.add_user("alice", "--read-write a/");

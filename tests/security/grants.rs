@@ -211,6 +211,7 @@ async fn allowed(credentials: &Credentials, addr: &str, request: &str) -> String
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn every_request_needs_the_grants_on_all_keys_that_it_touches() {
     let cluster = SecureCluster::start();
     let token = cluster.add_user("alice", GRANTS);

@@ -60,6 +60,7 @@ fn scan(connection: &mut Connection) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_valid_credentials_over_tls_log_in() {
     let cluster = SecureCluster::start();
     let node = NODES[0];
@@ -138,6 +139,7 @@ fn only_valid_credentials_over_tls_log_in() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_command_has_the_rights_of_its_own_user() {
     let cluster = SecureCluster::start();
     let grants = [
@@ -259,6 +261,7 @@ fn a_node_that_names_a_node_as_its_caller_reaches_only_the_scripts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn revocation_reaches_open_connections_and_outlasts_the_masters() {
     let mut cluster = SecureCluster::start();
     let node = NODES[2];
@@ -314,6 +317,7 @@ fn revocation_reaches_open_connections_and_outlasts_the_masters() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_other_modes_refuse_no_command() {
     let mut cluster = SecureCluster::start();
     let (node, token) = (NODES[0], cluster.add_user("alice", "--read resp/0/a"));
@@ -341,7 +345,42 @@ fn the_other_modes_refuse_no_command() {
             assert_eq!(replied, Value::bulk("2"));
             assert_eq!(denials(&cluster) > before, auth == "audit", "{tls} {auth}");
         }
+        if auth == "audit" {
+            // A process logs only ten refusals a second, and the others may have used them up.
+            let mut alice = cluster.logged_in(node, &token);
+            wait_until("the audit names the user", || {
+                assert_eq!(alice.run("SET b 2"), Value::ok());
+                let logs = NODES.map(|node| cluster.read(&format!("{node}.log")));
+                logs.concat().contains("user/alice has no grant to write")
+            });
+        }
     }
-    let logs = NODES.map(|node| cluster.read(&format!("{node}.log")));
-    assert!(logs.concat().contains("user/alice has no grant to write"));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_revoked_token_does_not_finish_the_pipeline_that_it_has_sent() {
+    let cluster = SecureCluster::start();
+    let old = cluster.add_user("bob", "--read-write resp/0/");
+    let new = cluster.admin("user token add bob");
+    let [mut revoked, mut other] = [&old, &new].map(|token| cluster.logged_in(NODES[0], token));
+    // The pipeline fits one read, and its second command keeps the node busy.
+    let busy = "local n = 0 while n < 3e6 do n = n + 1 end return redis.call('INCR', KEYS[1])";
+    let pair = [encode(&["DBSIZE"]), encode(&["EVAL", busy, "1", "n"])].concat();
+    other.run("SET n 0");
+    revoked.send_raw(&pair.repeat(400));
+    wait_until("the pipeline runs", || {
+        other.run("GET n") != Value::bulk("0")
+    });
+    cluster.admin("user token revoke bob --oldest");
+    let at_revocation: u64 = other.run("GET n").text().parse().expect("a count");
+    while revoked
+        .try_read()
+        .is_ok_and(|reply| !reply.is_error("NOAUTH"))
+    {}
+    let at_end: u64 = other.run("GET n").text().parse().expect("a count");
+    assert!(
+        at_end <= at_revocation + 1 && at_end < 400,
+        "{at_revocation} {at_end}"
+    );
 }

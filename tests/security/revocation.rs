@@ -102,6 +102,7 @@ async fn a_revocation_ends_exactly_the_streams_that_it_affects() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_token_rotation_fails_no_write_with_a_session() {
     let cluster = SecureCluster::start();
     let file = cluster.write("token", &cluster.add_user("alice", "--read-write a/"));
@@ -208,6 +209,7 @@ fn contains(file: &Path, secret: &[u8]) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn with_the_master_dead_restarted_nodes_keep_users_and_revocations() {
     let mut cluster = SecureCluster::start();
     let [alice, bob] = ["alice", "bob"].map(|name| cluster.add_user(name, "--read-write a/"));

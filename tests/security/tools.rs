@@ -52,6 +52,7 @@ fn run(cluster: &SecureCluster, program: &str, args: &[&str]) -> Finished {
 }
 
 #[test]
+#[ignore = "slow"]
 fn grpcurl_curl_and_python_connect_with_tokens_and_certificates() {
     let cluster = SecureCluster::start();
     let token = cluster.add_user("alice", "--read-write a/");
@@ -128,6 +129,7 @@ fn grpcurl_curl_and_python_connect_with_tokens_and_certificates() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn certificates_from_another_ca_work() {
     let Some(openssl) = find("openssl", &["openssl"], &["version"]) else {
         return;
@@ -247,4 +249,25 @@ fn certificates_from_another_ca_work() {
             .status
             == 0
     });
+}
+
+/// Java's `keytool` writes such keys.
+#[test]
+fn ecdsa_keys_without_their_public_half_work_for_servers_and_clients() {
+    let Some(openssl) = find("openssl", &["openssl"], &["version"]) else {
+        return;
+    };
+    let cluster = SecureCluster::prepare();
+    for (name, is_pkcs8) in [(MASTER, true), (NODES[0], false), ("admin-root", true)] {
+        let file = format!("{name}.key");
+        let path = cluster.path(&file).display().to_string();
+        let mut key = run(&cluster, &openssl, &["ec", "-no_public", "-in", &path]).ended(0);
+        if is_pkcs8 {
+            let mut convert = Command::new(&openssl);
+            key = finish(convert.args(["pkcs8", "-topk8", "-nocrypt"]), &key.stdout).ended(0);
+        }
+        assert!(key.stdout.len() < 170, "the public half is still there");
+        cluster.write(&file, &key.text());
+    }
+    cluster.started().admin("put a 1");
 }

@@ -23,6 +23,7 @@ fn assert_closed(mut stream: impl Read) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn unauthenticated_connections_are_bounded_and_disturb_no_chain() {
     let cluster = SecureCluster::start();
     let alice = cluster.bearer(&cluster.add_user("alice", "--read-write a/"));

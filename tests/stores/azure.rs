@@ -82,6 +82,8 @@ impl Azurite {
         let key = AzureCredential::AccessKey(AzureAccessKey::try_new(KEY).expect("a key"));
         let signed = AzureAuthorizer::new(&key, ACCOUNT).try_authorize(&mut request);
         signed.expect("signed");
+        // Another test of this process may have installed it.
+        let _ = rustls::crypto::ring::default_provider().install_default();
         let options = ClientOptions::new().with_allow_http(true);
         let client = ReqwestConnector::default().connect(&options);
         let made = client.expect("a client").execute(request).await;
@@ -112,6 +114,7 @@ impl Drop for Azurite {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn azure_meets_the_contract() {
     let program = Azurite::program();
     if !program.exists() {

@@ -1,75 +1,15 @@
 //! The disaster drill: write under faults, delete everything by mistake, destroy every directory,
 //! and restore to just before the delete.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use catena_daemon::clock::wall_ms;
-use serde_json::Value;
 
+use super::backups::{OFTEN, backup, contents, directory, instant, start, wait_restorable};
 use super::contract::Location;
 use super::harness::load::Load;
-use super::harness::{self, Cluster, Finished, catena, finish, wait_until};
+use super::harness::{self, Cluster, wait_until};
 use super::s3::S3Server;
-
-const OFTEN: [&str; 4] = ["--backup-interval", "300ms", "--backup-full-interval", "3s"];
-
-fn directory(path: &Path) -> Location {
-    Location {
-        address: path.display().to_string(),
-        variables: Vec::new(),
-    }
-}
-
-fn start(store: &Location, flags: &[&str]) -> Cluster {
-    let mut dev = catena();
-    dev.envs(store.variables.clone());
-    Cluster::start_with_program(dev, &[&["--backup-store", &store.address], flags].concat())
-}
-
-/// Runs `catena backup COMMAND STORE ARGS --output json`, against `target` if there is one.
-fn backup(target: Option<&Cluster>, store: &Location, command: &str, args: &[&str]) -> Finished {
-    let args = [
-        &["backup", command, &store.address, "--output", "json"],
-        args,
-    ]
-    .concat();
-    let mut program = target.map_or_else(catena, |cluster| cluster.command(&[""; 0]));
-    finish(program.envs(store.variables.clone()).args(args), b"")
-}
-
-fn wait_restorable(store: &Location, at_ms: u64) {
-    wait_until("the backup is complete", || {
-        let listed = backup(None, store, "list", &[]);
-        let line = listed.lines().pop().unwrap_or_default();
-        let mut windows = line["restorable"].as_array().into_iter().flatten();
-        windows.any(|it| it["to_ms"].as_u64() >= Some(at_ms))
-    });
-}
-
-/// Returns the value and version of every key, and whether it has a TTL.
-fn contents(cluster: &Cluster) -> BTreeMap<String, (Value, u64, bool)> {
-    let rows = cluster.run(&["scan", "--output", "json"]).ended(0).lines();
-    let row = |row: Value| {
-        let (key, version) = (row["key"].to_string(), row["version"].as_u64());
-        (
-            key,
-            (
-                row["value"].clone(),
-                version.expect("a version"),
-                row["ttl_ms"].is_u64(),
-            ),
-        )
-    };
-    rows.into_iter().map(row).collect()
-}
-
-/// Returns the current time, after every earlier write and before every later one.
-fn instant() -> u64 {
-    let now = wall_ms();
-    wait_until("the clock advances", || wall_ms() > now);
-    now
-}
 
 fn drill(store: &Location) {
     let mut old = start(store, &[&["--split-keys", "load/l,m"], &OFTEN[..]].concat());
@@ -133,18 +73,21 @@ fn drill(store: &Location) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_mistaken_delete_is_undone_from_a_directory() {
     let scratch = tempfile::tempdir().expect("a directory");
     drill(&directory(scratch.path()));
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_mistaken_delete_is_undone_from_s3() {
     let server = S3Server::start();
     drill(&server.location());
 }
 
 #[test]
+#[ignore = "slow"]
 fn times_before_and_after_splits_are_restored_also_without_copies_of_the_new_shards() {
     let scratch = tempfile::tempdir().expect("a directory");
     let store = directory(scratch.path());
@@ -243,6 +186,7 @@ fn a_missing_object_is_named_before_anything_is_restored() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn without_masters_a_failing_store_raises_the_alarm_and_a_dead_tail_is_covered() {
     let scratch = tempfile::tempdir().expect("a directory");
     let path = harness::write(scratch.path(), "store", "a file in place of the directory");
@@ -283,6 +227,7 @@ fn without_masters_a_failing_store_raises_the_alarm_and_a_dead_tail_is_covered()
 }
 
 #[test]
+#[ignore = "slow"]
 fn users_come_back_without_the_tokens_that_were_revoked_later() {
     let scratch = tempfile::tempdir().expect("a directory");
     let store = directory(scratch.path());

@@ -4,7 +4,10 @@
 //! - `directory`, `s3`, `azure`: the contract on a local directory, an in-process S3 server, and
 //!   Azure's emulator (`CATENA_REQUIRE=azurite`);
 //! - `cluster`: daemons that use a bucket;
-//! - `drill`: continuous backup and restore, on a directory and on S3.
+//! - `drill`: continuous backup and restore, on a directory and on S3;
+//! - `holes`: drains, lost objects, the backup's age and its requests;
+//! - `bad_day`: a store that fails, and a machine without temporary files;
+//! - `undo`: finding and undoing a mistake in a running cluster.
 
 #![allow(
     clippy::disallowed_methods,
@@ -15,8 +18,12 @@
 mod harness;
 
 mod azure;
+mod backups;
+mod bad_day;
 mod cluster;
 mod contract;
 mod directory;
 mod drill;
+mod holes;
 mod s3;
+mod undo;

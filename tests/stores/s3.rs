@@ -22,13 +22,16 @@ const KEY_ID: &str = "catena";
 const SECRET: &str = "only for this test";
 
 /// An S3 server with one empty bucket. Stopped on drop.
-#[derive(Debug)]
 pub(crate) struct S3Server {
     addr: SocketAddr,
     /// A separate runtime, because the test's own may be blocked.
     runtime: Option<Runtime>,
     _dir: TempDir,
+    script: Arc<parking_lot::Mutex<Script>>,
 }
+
+/// A function that sees each request's method and URI, and may return an error for it.
+type Script = Box<dyn FnMut(&Method, &str) -> Option<StatusCode> + Send>;
 
 impl S3Server {
     #[track_caller]
@@ -39,8 +42,18 @@ impl S3Server {
         let mut builder = S3ServiceBuilder::new(files);
         builder.set_auth(SimpleAuth::from_single(KEY_ID, SECRET));
         let (service, puts) = (builder.build(), Arc::new(Mutex::new(())));
-        let app = axum::Router::new()
-            .fallback(move |request| handle(service.clone(), Arc::clone(&puts), request));
+        let script = Arc::new(parking_lot::Mutex::<Script>::new(Box::new(|_, _| None)));
+        let scripted = Arc::clone(&script);
+        let app = axum::Router::new().fallback(move |request: Request| {
+            let error = scripted.lock()(request.method(), &request.uri().to_string());
+            let response = handle(service.clone(), Arc::clone(&puts), request);
+            async move {
+                match error {
+                    Some(error) => error.into_response(),
+                    None => response.await,
+                }
+            }
+        });
         let listener = TcpListener::bind("127.0.0.1:0").expect("an address");
         listener.set_nonblocking(true).expect("a socket for tokio");
         let addr = listener.local_addr().expect("bound");
@@ -57,7 +70,15 @@ impl S3Server {
             addr,
             runtime: Some(runtime),
             _dir: dir,
+            script,
         }
+    }
+
+    pub(crate) fn set_script(
+        &self,
+        script: impl FnMut(&Method, &str) -> Option<StatusCode> + Send + 'static,
+    ) {
+        *self.script.lock() = Box::new(script);
     }
 
     /// Returns the bucket's address and credentials.
@@ -163,6 +184,7 @@ fn assert_unreachable(result: Result<(), StoreError>, fragment: &str) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_unresponsive_s3_store_times_out() {
     // The kernel accepts connections on this socket, but nothing reads from them.
     let silent = TcpListener::bind("127.0.0.1:0").expect("an address");

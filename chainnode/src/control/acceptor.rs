@@ -246,7 +246,11 @@ fn apply(
 ) -> Result<(ClusterConfig, Vec<Result<Acceptance, ConfigError>>), ConfigError> {
     let mut next = held.clone();
     let verdicts = next.apply(delta)?;
-    match next.check() {
+    let mut checked = next.check();
+    if checked.is_err() && drop_orphans(&mut next, held) {
+        checked = next.check();
+    }
+    match checked {
         Ok(()) => return Ok((next, verdicts)),
         Err(why) if delta.items.len() > SEARCHED_ITEMS_MAX => return Err(why),
         Err(_) => {}
@@ -262,6 +266,26 @@ fn apply(
     let verdicts = one_by_one.collect();
     next.position = delta.to;
     Ok((next, verdicts))
+}
+
+/// P9: removes the children of splits that restored masters have lost, which no delta can name.
+/// `config` is the result of a delta on `held`. Returns false if there are none.
+fn drop_orphans(config: &mut ClusterConfig, held: &ClusterConfig) -> bool {
+    let is_unchanged = |chain: &&ChainConfig| held.chains.get(&chain.shard) == Some(chain);
+    let (unchanged, changed): (Vec<_>, Vec<_>) = config.chains.values().partition(is_unchanged);
+    let is_orphan = |chain: &&ChainConfig| {
+        config.parents.contains_key(&chain.shard) && changed.iter().any(|new| new.supersedes(chain))
+    };
+    let orphans = unchanged.into_iter().filter(is_orphan);
+    let orphans: Vec<_> = orphans.map(|chain| chain.shard).collect();
+    for shard in &orphans {
+        config.chains.remove(shard);
+        config.parents.remove(shard);
+    }
+    config
+        .learners
+        .retain(|learner| !orphans.contains(&learner.shard));
+    !orphans.is_empty()
 }
 
 #[cfg(test)]

@@ -15,9 +15,10 @@ use serde::{Deserialize, Serialize};
 
 /// Time that a node must run with new settings, without a crash, before they count as good.
 pub const SOAK: Duration = Duration::from_secs(10 * 60);
-/// Number of crashes within [`CRASH_WINDOW`] that count as a crash loop.
+/// Number of crashes with settings on trial that count as a crash loop, however far apart they are.
 pub const CRASHES_MAX: usize = 3;
-/// The window in which crashes are counted.
+/// The window in which crashes with good settings are reported. A rollout compares new settings with
+/// those.
 pub const CRASH_WINDOW: Duration = Duration::from_secs(5 * 60);
 
 /// Settings that the node rejected after a crash loop.
@@ -55,7 +56,7 @@ impl CrashLoopGuard {
         let same_boot = self.boot == boot;
         if !same_boot {
             boot.clone_into(&mut self.boot);
-            self.crashes_ms.clear();
+            self.crashes_ms.retain(|_| self.trial.is_some());
         }
         if self.running && same_boot {
             self.crashes_ms.push(now.as_millis());
@@ -66,8 +67,8 @@ impl CrashLoopGuard {
             && let Some(trial) = self.trial.take()
         {
             let why = format!(
-                "node crashed {} times within {CRASH_WINDOW:?} of adopting these settings and \
-                 fell back to the previous ones",
+                "node crashed {} times since it adopted these settings, and fell back to the \
+                 previous ones",
                 self.crashes_ms.len()
             );
             let version = trial.version;
@@ -109,6 +110,7 @@ impl CrashLoopGuard {
     pub fn mark_good(&mut self) {
         if let Some(trial) = self.trial.take() {
             self.good = Some(trial);
+            self.crashes_ms.clear();
         }
     }
 
@@ -132,7 +134,7 @@ impl CrashLoopGuard {
     /// Returns the report for the masters.
     #[must_use]
     pub fn report(&self, now: Mono) -> SettingsReport {
-        let recent = self.crashes_ms.iter().filter(|at| is_recent(**at, now));
+        let recent = self.crashes_ms.iter().filter(|at| self.counts(**at, now));
         SettingsReport {
             version: self.in_force().map_or(SettingsVersion::ZERO, |s| s.version),
             crashes: u32::try_from(recent.count()).unwrap_or(u32::MAX),
@@ -141,14 +143,14 @@ impl CrashLoopGuard {
     }
 
     fn forget_old(&mut self, now: Mono) {
-        self.crashes_ms.retain(|at| is_recent(*at, now));
+        let old = self.crashes_ms.partition_point(|at| !self.counts(*at, now));
         let excess = self.crashes_ms.len().saturating_sub(CRASHES_MAX);
-        self.crashes_ms.drain(..excess);
+        self.crashes_ms.drain(..old.max(excess));
     }
-}
 
-fn is_recent(at_ms: u64, now: Mono) -> bool {
-    now.since(Mono::from_millis(at_ms)) < CRASH_WINDOW
+    fn counts(&self, crash_ms: u64, now: Mono) -> bool {
+        self.trial.is_some() || now.since(Mono::from_millis(crash_ms)) < CRASH_WINDOW
+    }
 }
 
 #[cfg(test)]
@@ -204,12 +206,23 @@ mod tests {
     }
 
     #[test]
-    fn rare_crashes_clean_stops_and_reboots_are_not_a_crash_loop() {
+    fn crashes_that_keep_settings_from_soaking_count_however_rare_and_across_a_reboot() {
         let mut guard = guard_on_trial();
-        for second in [100, 300, 500, 700, 900] {
-            guard.start(at(second), "a", &settings(2, 600));
-            assert_eq!(version(&guard), 2);
-        }
+        guard.start(at(400), "a", &settings(2, 600));
+        guard.start(at(800), "a", &settings(2, 600));
+        guard.start(at(5), "b", &settings(2, 600));
+        assert_eq!((version(&guard), guard.report(at(390)).crashes), (2, 2));
+        guard.start(at(400), "b", &settings(2, 600));
+        assert_eq!(version(&guard), 1);
+        guard.start(at(500), "b", &settings(2, 600));
+        assert_eq!(
+            [600, 900].map(|second| guard.report(at(second)).crashes),
+            [1, 0]
+        );
+    }
+
+    #[test]
+    fn clean_stops_and_reboots_are_not_a_crash_loop() {
         let mut guard = guard_on_trial();
         for second in [20, 21, 22, 23] {
             guard.stop();

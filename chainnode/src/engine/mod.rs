@@ -25,6 +25,7 @@ mod sled;
 mod stats;
 mod store;
 mod store_engine;
+mod table_list;
 mod versions;
 
 use std::collections::BTreeMap;
@@ -343,7 +344,8 @@ pub trait View: Send {
 /// A storage engine. Writes are serialized, and reads run concurrently with them.
 ///
 /// Calls may wait for the disk, so async tasks must not make them. The exceptions are `name`,
-/// `get_cached`, `prefetch`, `wipes`, `is_untouched`, `estimate_size`, `disk_usage` and `stats`.
+/// `get_cached`, `prefetch`, `wipes`, `is_untouched`, `estimate_size`, `disk_usage`, `stats` and
+/// `corruption`.
 pub trait Engine: Send + Sync {
     /// Returns the name used in settings and errors.
     fn name(&self) -> &'static str;
@@ -526,6 +528,13 @@ pub trait Engine: Send + Sync {
     /// Returns the engine's statistics, without reading from the disk.
     fn stats(&self) -> EngineStats {
         EngineStats::default()
+    }
+
+    /// Returns [`EngineError::Damaged`] if background work has found a file of the state lost or
+    /// corrupt. Reads may still succeed, but the state will not survive a restart or a compaction.
+    /// Never waits for the disk.
+    fn corruption(&self) -> Option<EngineError> {
+        None
     }
 
     /// Rewrites the state without deleted and overwritten rows, concurrently with reads and writes.

@@ -34,7 +34,7 @@ const MIGRATION_REPORT_BYTES: usize = 256 << 20;
 /// The available storage engines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum EngineKind {
-    /// A log-structured merge tree; the default.
+    /// The default, `lsm`: Catena's own log-structured merge tree, on the tables of `lsm-tree`.
     #[default]
     Fjall,
     /// The default engine's store, with a mirror of the small rows in sled for point reads.
@@ -45,20 +45,29 @@ pub enum EngineKind {
 
 /// The error for an unknown engine name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not an engine: use `fjall`, `sled` or `memory`")]
+#[error("`{0}` is not an engine: use `lsm`, `sled` or `memory`")]
 pub struct EngineKindError(String);
 
 impl EngineKind {
     /// All engines.
     pub const ALL: [Self; 3] = [Self::Fjall, Self::Sled, Self::Memory];
 
-    /// Returns the name used in settings, errors and metrics.
+    /// Returns the name that every release accepts, for JSON and stored settings.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Fjall => "fjall",
             Self::Sled => "sled",
             Self::Memory => "memory",
+        }
+    }
+
+    /// Returns the name that help and errors show.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Fjall => "lsm",
+            Self::Sled | Self::Memory => self.as_str(),
         }
     }
 
@@ -85,7 +94,7 @@ impl FromStr for EngineKind {
     fn from_str(name: &str) -> Result<Self, EngineKindError> {
         Self::ALL
             .into_iter()
-            .find(|kind| kind.as_str() == name)
+            .find(|kind| kind.name() == name || kind.as_str() == name)
             .ok_or_else(|| EngineKindError(name.to_owned()))
     }
 }
@@ -154,9 +163,8 @@ pub fn open(
 ) -> Result<SharedEngine, EngineError> {
     let path = dir.join(kind.dir_name());
     let legacy = dir.join(kind.as_str());
-    let legacy = Some(legacy.as_path()).filter(|legacy| *legacy != path && legacy.exists());
     let failed = |why: io::Error| {
-        let (engine, what) = (kind.as_str(), "create its directory");
+        let (engine, what) = (kind.name(), "create its directory");
         match why.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 EngineError::Full { engine, what }
@@ -168,17 +176,22 @@ pub fn open(
             },
         }
     };
-    if kind != EngineKind::Memory && !path.exists() {
+    // A failed look-up must not count as a missing directory, which would be created empty.
+    let exists = |path: &Path| path.try_exists().map_err(failed);
+    let legacy = (legacy != path && exists(&legacy)?).then_some(legacy.as_path());
+    if kind != EngineKind::Memory && !exists(&path)? {
         // Built under a temporary name and then renamed, so a crash leaves all of it or nothing.
         let new = path.with_extension("new");
         match std::fs::remove_dir_all(&new) {
             Err(why) if why.kind() != std::io::ErrorKind::NotFound => return Err(failed(why)),
             _ => {}
         }
+        let created = LsmStore::create(&new, options);
         let built = match legacy {
-            Some(legacy) => without_panic(kind, || migrate(kind, legacy, &new, options))
+            Some(legacy) => created
+                .and_then(|()| without_panic(kind, || migrate(kind, legacy, &new, options)))
                 .map_err(|error| migration_error(kind, error)),
-            None => open_in(kind, &new, options).and_then(|engine| engine.flush()),
+            None => created.and_then(|()| open_in(kind, &new, options)?.flush()),
         };
         // A partial copy may have filled the disk. If it stays, the next start removes it.
         built.inspect_err(|_| drop(std::fs::remove_dir_all(&new)))?;
@@ -222,6 +235,13 @@ fn migrate(
             add(space, key, value)
         })
     })?;
+    // Every state has at least its format entry.
+    if bytes == 0 {
+        return Err(EngineError::Unusable {
+            engine: kind.name(),
+            why: format!("{} holds no entry", legacy.display()),
+        });
+    }
     tracing::info!(copied_mib = bytes >> 20, "the state is migrated");
     Ok(())
 }
@@ -230,7 +250,7 @@ fn migrate(
 fn migration_error(kind: EngineKind, error: EngineError) -> EngineError {
     match error {
         EngineError::Full { .. } => EngineError::Full {
-            engine: kind.as_str(),
+            engine: kind.name(),
             what: super::MIGRATION,
         },
         other if kind == EngineKind::Sled => sled::named(other),
@@ -317,7 +337,7 @@ fn without_panic<T>(
         let message = panic.downcast_ref::<String>().map(String::as_str);
         let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
         Err(EngineError::Unusable {
-            engine: kind.as_str(),
+            engine: kind.name(),
             why: message.unwrap_or("the storage library panicked").to_owned(),
         })
     })
@@ -353,10 +373,11 @@ mod tests {
     fn names_round_trip_and_an_unknown_name_lists_the_choices() {
         for kind in EngineKind::ALL {
             assert_eq!(kind.to_string().parse(), Ok(kind));
+            assert_eq!(kind.name().parse(), Ok(kind));
         }
         let error = "rocksdb"
             .parse::<EngineKind>()
             .expect_err("the name is unknown");
-        assert!(error.to_string().contains("`fjall`, `sled` or `memory`"));
+        assert!(error.to_string().contains("`lsm`, `sled` or `memory`"));
     }
 }

@@ -213,6 +213,11 @@ pub(super) trait Store: Send + Sync {
         EngineStats::default()
     }
 
+    /// See [`super::Engine::corruption`].
+    fn corruption(&self) -> Option<EngineError> {
+        None
+    }
+
     /// See [`super::Engine::compact`]. Commits and flushes may run at the same time.
     fn compact(
         &self,

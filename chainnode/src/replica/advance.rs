@@ -32,14 +32,17 @@ impl Replica {
     /// is in sync. No wait for an old lease may remain (R3), and `synced_for` must be durable first
     /// (S1).
     fn advance_in_sync(&mut self, out: &mut Outputs) {
-        if self.in_sync || !self.lease_waits.is_empty() || self.is_fenced() || !self.serving_phase()
+        if self.sync.is_in_sync()
+            || !self.lease_waits.is_empty()
+            || self.is_fenced()
+            || !self.serving_phase()
         {
             return;
         }
         let Some(member) = self.membership() else {
             return;
         };
-        let barrier_met = match (self.role(), self.barrier) {
+        let barrier_met = match (self.role(), self.sync.barrier()) {
             (_, None) => false,
             (Some(Role::Head | Role::Solo), Some(barrier)) => {
                 // M3: an unsynced head or solo never becomes in sync by itself.
@@ -56,7 +59,7 @@ impl Replica {
                     self.log.durable()
                 };
                 // Transferred rows are not in the log, so they are durable only after a flush.
-                let is_complete = is_complete && self.flushed >= self.log.start();
+                let is_complete = is_complete && self.positions.flushed() >= self.log.start();
                 is_complete && (reached >= barrier || self.has_mutant(Mutant::NoBarrier))
             }
         };
@@ -70,7 +73,7 @@ impl Replica {
                 return;
             }
         }
-        self.in_sync = true;
+        self.sync.enter();
         let event = Event::InSync {
             epoch: self.epoch(),
             joined_epoch: member.joined_epoch,
@@ -83,9 +86,9 @@ impl Replica {
     fn advance_commit(&mut self) {
         let durable = self.log.durable();
         if let Some(up) = self.up.as_ref().filter(|up| up.transfer.is_none()) {
-            self.commit = self.commit.max(up.known_commit.min(durable));
+            self.positions.commit_to(up.known_commit.min(durable));
         }
-        if !self.in_sync || !self.lease_waits.is_empty() {
+        if !self.sync.is_in_sync() || !self.lease_waits.is_empty() {
             return;
         }
         let own = if self.has_mutant(Mutant::CommitWithoutOwnSync) {
@@ -103,7 +106,7 @@ impl Replica {
         // applied here, and nothing commits without that successor.
         let copied = self.state.merge_until.min(durable);
         let reached = reached.max(copied);
-        self.commit = self.commit.max(reached);
+        self.positions.commit_to(reached);
     }
 
     /// Extends `fresh_until`. No write is acknowledged without this member while it holds a lease,
@@ -112,41 +115,42 @@ impl Replica {
         let view = self.read_view();
         let until = if view.solo { now } else { view.lease_until };
         if view.barrier_passed && until > Mono::ZERO {
-            self.fresh_until = self.fresh_until.max(Some(until));
+            self.sync.extend_freshness(until);
         }
     }
 
     /// Sends newly committed records to the engine, in order.
     fn apply_committed(&mut self, out: &mut Outputs) {
-        if self.commit <= self.applying {
+        if self.commit() <= self.positions.applying() {
             return;
         }
-        self.sessions.commit(self.commit);
-        if self.parent_applied.is_some() || !self.apply_forks(out) {
+        self.sessions.commit(self.commit());
+        if self.ancestry.is_forking() || !self.apply_forks(out) {
             return;
         }
         if self.state.scan.is_none() && !self.transfer_needed {
-            let end = self.meta.as_ref().and_then(|meta| meta.data_end.clone());
-            self.apply_up_to(self.commit, end, out);
+            let end = self.meta.newest().and_then(|meta| meta.data_end.clone());
+            self.apply_up_to(self.commit(), end, out);
         }
     }
 
     /// Sends the engine the records up to `last`, for the keys before `data_end`.
     pub(super) fn apply_up_to(&mut self, last: Seq, data_end: Option<Bytes>, out: &mut Outputs) {
-        if last <= self.applying {
+        if last <= self.positions.applying() {
             return;
         }
         // Everything above `applying` is in memory, since only applied groups are released.
         let groups = self
             .log
-            .read(self.applying, last, usize::MAX)
+            .read(self.positions.applying(), last, usize::MAX)
             .unwrap_or_default();
         if let Some(last) = groups.last().map(|g| g.last) {
-            self.applying = last;
+            self.positions.on_sent(last);
             out.apply.push(Apply::Groups {
                 groups,
                 merge_until: self.state.merge_until,
                 data_end,
+                foreign: self.splits.foreign.clone(),
             });
         }
     }

@@ -89,7 +89,7 @@ impl Replica {
         if expiry.schedule.can_continue()
             && !expiry.is_paused
             && expiry.epoch == self.epoch()
-            && expiry.bytes_after(self.commit) < UNCOMMITTED_BYTES_MAX
+            && expiry.bytes_after(self.commit()) < UNCOMMITTED_BYTES_MAX
             && expiry.bytes_after(self.state.applied)
                 < UNAPPLIED_BYTES_MAX.min(self.memory.pending / 4)
             && self.write_refusal().is_none()
@@ -99,7 +99,7 @@ impl Replica {
     }
 
     fn search_expiry_index(&mut self, now: Mono, out: &mut Outputs) {
-        if self.parent_applied.is_some() {
+        if self.ancestry.is_forking() {
             // The index is still the parent's.
             return;
         }

@@ -1,7 +1,7 @@
 //! Invariants of a single replica, asserted after every step in debug builds.
 
 use super::Replica;
-use super::deletion::Deletion;
+use super::epoch::deletion::Deletion;
 
 impl Replica {
     /// Asserts the invariants that must hold between steps.
@@ -14,21 +14,16 @@ impl Replica {
             // A mutant must be caught by its visible effects, not by a nearby assertion.
             return;
         }
-        assert_eq!(
-            self.own_entry,
-            self.find_own_entry(),
-            "C4: the cached entry matches the config in force"
-        );
         assert!(
-            self.state.applied <= self.commit,
+            self.state.applied <= self.commit(),
             "only committed records are applied"
         );
         assert!(
-            self.applying <= self.commit,
+            self.positions.applying() <= self.commit(),
             "only committed records are sent to the engine"
         );
         assert!(
-            self.commit <= self.log.durable(),
+            self.commit() <= self.log.durable(),
             "the commit point is locally durable"
         );
         assert!(
@@ -36,14 +31,14 @@ impl Replica {
             "durable is a prefix of the log"
         );
         assert!(
-            self.flushed <= self.state.applied,
+            self.positions.flushed() <= self.state.applied,
             "flushed is a prefix of applied"
         );
         assert!(
-            self.deletion == Deletion::None || (self.transfer_needed && !self.in_sync),
+            self.deletion == Deletion::None || (self.transfer_needed && !self.sync.is_in_sync()),
             "M5: a deleted replica returns only by a state transfer or a recovery"
         );
-        if self.in_sync {
+        if self.sync.is_in_sync() {
             assert!(
                 self.lease_waits.is_empty(),
                 "R3: a replica that waits for old leases is not in sync"
@@ -53,11 +48,11 @@ impl Replica {
                 "S1: in sync implies synced for this membership period"
             );
             assert!(
-                self.barrier.is_some_and(|b| b <= self.log.durable()),
+                self.sync.barrier().is_some_and(|b| b <= self.log.durable()),
                 "S2: durable to the barrier"
             );
             assert!(
-                self.flushed >= self.log.start(),
+                self.positions.flushed() >= self.log.start(),
                 "S2: records before the log's start are flushed"
             );
             assert!(
@@ -67,7 +62,7 @@ impl Replica {
         }
         if self.down.iter().any(|d| !d.learner) {
             assert!(
-                self.in_sync,
+                self.sync.is_in_sync(),
                 "S1, R3: only an in-sync member replicates to a successor"
             );
         }

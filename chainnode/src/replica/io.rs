@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::config::{ChainConfig, ConfigError, KeyRange};
+use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{
     DiskId, Epoch, Incarnation, LinkId, LogGeneration, LogTime, NodeId, Origin, Seq, ShardId,
 };
@@ -20,13 +20,14 @@ use catena_proto::op::{Command, Found, Outcome, RequestId};
 use catena_proto::record::Group;
 use catena_proto::time::Mono;
 
+use super::event::Event;
 use super::expiry::{ExpiryRequest, ExpiryResponse};
-use super::inherit::Fork;
-use super::meta::Meta;
-use super::ownership::Submission;
-use super::preread::PrereadRows;
-use super::refusal::Refusal;
-use super::split::Handover;
+use super::log::meta::Meta;
+use super::session::ownership::Submission;
+use super::split::child::Fork;
+use super::split::parent::Handover;
+use super::write::preread::PrereadRows;
+use super::write::refusal::Refusal;
 
 /// The identity of a replica, constant for the life of its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -184,6 +185,14 @@ pub enum Input {
     },
     /// The response to a [`Handover::Claim`] that no replica covers.
     Uncovered,
+    /// A recovery has chosen this node for a shard whose rows this replica covers (rule P8).
+    Salvage(ChainConfig),
+    /// A config of this epoch [supersedes](ChainConfig::supersedes) the replica's (rule P9).
+    Orphan(Epoch),
+    /// An orphan has rows in this replica's range, so a wipe must claim them first (rule P9).
+    Covered,
+    /// Another replica of this node needs the keys of this orphan (rule P9).
+    Evict,
     /// A message from a peer.
     Message {
         /// The sender. The runtime has verified its cluster and node id.
@@ -411,6 +420,9 @@ pub enum Apply {
         merge_until: Seq,
         /// The end of the replica's data range. Effects on later keys are dropped (rule P5).
         data_end: Option<Bytes>,
+        /// Further keys whose effects are dropped: those of shards that were split off later, and
+        /// have restarted empty since. Empty unless a lost state is being rebuilt.
+        foreign: Vec<KeyRange>,
     },
     /// Applies a split record, and in the same batch gives the child the parent's progress and
     /// sessions (rule P4). Completed by an [`Input::Applied`] for each of the two.
@@ -494,82 +506,6 @@ pub struct ChunkRead {
     /// The chunk starts after this key. `None` requests the first chunk, which includes the
     /// sessions.
     pub after: Option<Bytes>,
-}
-
-/// A notable change in a replica, for logs, alarms and tests.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
-    /// A config was accepted and persisted, and is now in force.
-    EpochEntered {
-        /// The config's epoch.
-        epoch: Epoch,
-    },
-    /// An offered config was refused.
-    ConfigRefused(ConfigError),
-    /// The replica is in sync in this epoch (rule S2).
-    InSync {
-        /// The replica's current epoch.
-        epoch: Epoch,
-        /// The epoch in which this member joined the chain.
-        joined_epoch: Epoch,
-    },
-    /// No lease of an older epoch remains to be waited for (rule R3).
-    DebtsPaid {
-        /// The replica's current epoch.
-        epoch: Epoch,
-    },
-    /// The log was truncated, by a handshake or at startup.
-    LogCut {
-        /// The previous end of the log.
-        from: Seq,
-        /// The new end of the log.
-        to: Seq,
-    },
-    /// A downstream link completed its handshake.
-    LinkUp {
-        /// The node id of the follower.
-        to: NodeId,
-        /// True if the follower is a learner.
-        learner: bool,
-    },
-    /// A state transfer to this replica began or finished.
-    Scan {
-        /// True if the transfer finished.
-        done: bool,
-    },
-    /// The replica begins to delete its log and state (rule M5).
-    Deleting,
-    /// The replica has forked: a child serves the upper part of its keys (rule P4).
-    Split {
-        /// The new shard.
-        child: ShardId,
-        /// The position of the split record.
-        at: Seq,
-    },
-    /// The replica has given up keys that were split off, without forking (rule P5).
-    Ceded,
-    /// An invalid message from a peer was refused.
-    PeerRefused {
-        /// The peer.
-        from: NodeId,
-        /// The reason why the message is invalid.
-        why: String,
-    },
-    /// Alarm: the replica has stopped and keeps its data (rules C2, L2).
-    Fenced {
-        /// A description of the conflict.
-        evidence: String,
-    },
-    /// An operator chose this replica's data (rule M3), which clears the fence.
-    Unfenced {
-        /// The description of the cleared conflict.
-        evidence: String,
-    },
-    /// The replica starts unsynced because its log or state is corrupt.
-    Damaged {
-        /// A description of the corruption.
-        what: String,
-    },
 }
 
 #[cfg(test)]

@@ -7,203 +7,149 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `io`, `refusal` | inputs, outputs and request errors |
-//! | `epochs`, `meta` | configs, epoch changes, fencing and durable metadata (C, R3, R4) |
-//! | `lease`, `lease_wait` | read leases, and waiting for old ones to expire (R) |
-//! | `head`, `decide`, `batch`, `preread` | the write path at the head |
-//! | `sessions`, `eviction`, `ownership` | deduplication of retries; session eviction and owners (E) |
-//! | `expiry`, `log_clock` | TTL expiry and log time |
-//! | `restore` | skips, and rows that keep their version (V) |
-//! | `shortage` | admission of writes while a disk is full (D1) |
-//! | `uplink`, `downlink` | the receiving and sending ends of a link (L) |
-//! | `state_transfer`, `log_pins`, `catch_up` | bringing a follower up to date (M4) |
+//! | `io`, `event`, `timers` | inputs, outputs, events and timers |
+//! | `epoch` | configs, epoch changes, fencing, read leases and deletion (C, R, M5) |
+//! | `write` | the write path at the head (V, D1) |
+//! | `session` | deduplication of retries (E) |
+//! | `expiry` | TTL expiry |
+//! | `link` | the two ends of a link, and state transfers (L, M4) |
+//! | `log` | the log window, the durable metadata, and startup (L5) |
 //! | `advance` | getting in sync, committing and applying (S2) |
-//! | `log`, `overlay`, `key_index` | the log window, and unapplied effects by key |
-//! | `append_delta` | appends to long values, logged as deltas |
-//! | `read`, `scan_page`, `watch` | point reads, scans and watches |
-//! | `recover` | startup and log truncation (L5) |
-//! | `split`, `inherit`, `host` | the parent's, the child's and the node's part of a split (P) |
-//! | `deletion` | deleting a removed replica (M5) |
+//! | `read` | point reads, scans and watches |
+//! | `split` | shard splits (P) |
 //! | `status`, `invariants`, `mutant` | status reports, assertions and deliberate bugs |
 
 mod advance;
-mod append_delta;
-mod batch;
-mod catch_up;
-mod committed;
-mod decide;
-mod deletion;
-mod downlink;
-mod epochs;
-mod eviction;
+mod epoch;
+mod event;
 mod expiry;
-mod head;
-mod host;
-mod inherit;
 mod invariants;
 mod io;
-mod key_index;
-mod lease;
-mod lease_wait;
+mod link;
 mod log;
-mod log_clock;
-mod log_pins;
-mod meta;
 mod mutant;
-mod overlay;
-mod ownership;
-mod preread;
 mod read;
-mod recover;
-mod refusal;
-mod restore;
-mod scan_page;
-mod sessions;
-mod shortage;
+mod session;
 mod split;
-mod state_transfer;
 mod status;
-mod uplink;
-mod watch;
+mod timers;
+mod write;
 
-use std::collections::{BTreeMap, VecDeque};
-
-use bytes::Bytes;
-use catena_proto::config::{ChainConfig, ChainPhase, KeyRange, Member, Role};
+use catena_proto::config::{ChainConfig, ChainPhase, Member, Role};
 use catena_proto::ids::{DiskId, Epoch, LogTime, NodeId, Seq};
 use catena_proto::level::Level;
 use catena_proto::limits;
 use catena_proto::message::{Body, Message};
 use catena_proto::time::Mono;
 
-use self::catch_up::CatchUp;
-use self::deletion::Deletion;
-use self::downlink::DownLink;
-pub(crate) use self::eviction::SessionLimits;
+use self::epoch::announcements::Announcements;
+use self::epoch::deletion::Deletion;
+use self::epoch::in_force::InForce;
+use self::epoch::lease::Lease;
+use self::epoch::lease_wait::LeaseWaits;
+use self::epoch::promises::Promises;
+use self::epoch::rounds::Usage;
+use self::epoch::sync::SyncState;
 use self::expiry::Expiry;
-use self::head::Waiter;
-use self::lease::Lease;
-use self::lease_wait::{LeaseWaits, Promise};
-use self::log::LogWindow;
-use self::log_clock::LogClock;
-use self::log_pins::LogPins;
-use self::overlay::Overlay;
-use self::sessions::Sessions;
-use self::shortage::Shortages;
-use self::split::Splits;
-use self::uplink::UpLink;
+use self::link::catch_up::CatchUp;
+use self::link::downlink::DownLink;
+use self::link::learner::Learner;
+use self::link::uplink::UpLink;
+use self::log::clock::LogClock;
+use self::log::meta_writes::MetaWrites;
+use self::log::overlay::Overlay;
+use self::log::pins::LogPins;
+use self::log::positions::Positions;
+use self::log::window::LogWindow;
+pub(crate) use self::session::eviction::SessionLimits;
+use self::session::sessions::Sessions;
+use self::split::ancestry::Ancestry;
+use self::split::parent::Splits;
+use self::timers::Timers;
+use self::write::shortage::Shortages;
+use self::write::waiters::Waiters;
 
-pub use self::append_delta::{AppendDeltas, MissingBase, apply_delta};
-pub use self::catch_up::{CatchUpBytes, CatchUpProgress};
-pub(crate) use self::committed::records_between;
+pub use self::event::Event;
 #[cfg(test)]
 pub(crate) use self::expiry::Schedule as ExpirySchedule;
 pub use self::expiry::{
     ExpiryPosition, ExpiryRequest, ExpiryResponse, ExpirySearch, ExpirySearchResult,
 };
-pub(crate) use self::host::Host;
-pub use self::inherit::Fork;
 pub use self::io::{
-    Apply, ChunkRead, Event, Identity, Input, LogRead, MemoryBudget, MetaNo, Outputs, Persist,
-    Recovered, ReplicaSettings, Reply, ReplyTo, Request, Send, StateProgress, Timer,
-    TransferCursor,
+    Apply, ChunkRead, Identity, Input, LogRead, MemoryBudget, MetaNo, Outputs, Persist, Recovered,
+    ReplicaSettings, Reply, ReplyTo, Request, Send, StateProgress, Timer, TransferCursor,
 };
-pub use self::meta::{Meta, MetaError, PastFork};
+pub use self::link::catch_up::{CatchUpBytes, CatchUpProgress};
+pub(crate) use self::log::committed::records_between;
+pub use self::log::meta::{Meta, MetaError};
 pub use self::mutant::{MUTANTS, Mutant};
-pub use self::ownership::Submission;
-pub use self::preread::PrereadRows;
-pub use self::read::{KeyState, ReadRefusal, ReadView};
-pub use self::refusal::Refusal;
-pub use self::scan_page::{PageLimit, ReadPage, merge, merge_through, rows_to_read};
-pub use self::split::Handover;
+pub use self::read::point::{KeyState, ReadRefusal, ReadView};
+pub use self::read::scan_page::{PageLimit, ReadPage, merge, merge_through, rows_to_read};
+pub use self::read::watch::{WATCH_READ_BYTES, Watch, WatchEnd, WatchStep};
+pub(crate) use self::read::watch_gap::WatchGap;
+pub use self::session::ownership::Submission;
+pub use self::split::child::Fork;
+pub(crate) use self::split::host::Host;
+pub use self::split::parent::Handover;
+pub(crate) use self::split::parent::is_own_key;
+pub use self::split::past_forks::{ForkRun, PastFork};
+pub(crate) use self::split::rebuild::Startup;
 pub use self::status::Status;
-pub use self::watch::{WATCH_READ_BYTES, Watch, WatchEnd, WatchStep};
+pub use self::write::append_delta::{AppendDeltas, MissingBase, apply_delta};
+pub use self::write::preread::PrereadRows;
+pub use self::write::refusal::Refusal;
 #[doc(hidden)]
 pub use crate::compat::replica::*;
 
 /// One node's replica of one shard.
+// Each concern is a type with private fields. `invariants` asserts the relations between them.
 #[derive(Clone, Debug)]
 pub struct Replica {
     id: Identity,
     settings: ReplicaSettings,
     memory: MemoryBudget,
     level: Level,
-    started: Mono,
+    timers: Timers,
 
-    /// The config in force; `None` on a disk that has not accepted any.
-    chain: Option<ChainConfig>,
-    /// Our entry and role in `chain`, if we are a member. Cached because every step needs them.
-    own_entry: Option<(Member, Role)>,
-    /// The config in force at startup, under which forgotten promises may have been made (R4).
-    chain_at_start: Option<ChainConfig>,
-    /// The newest metadata, which may not be durable yet; `None` before the first config.
-    meta: Option<Meta>,
-    /// The newest durable metadata.
-    meta_durable: Option<Meta>,
-    meta_in_flight: VecDeque<(MetaNo, Meta)>,
-    meta_no: MetaNo,
-    /// True if this node should follow as a learner.
-    learn: bool,
-    /// Number of `Follow` requests sent, which selects the next source to try.
-    follow_attempt: usize,
+    config: InForce,
+    meta: MetaWrites,
+    announcements: Announcements,
+    sync: SyncState,
+    deletion: Deletion,
 
     log: LogWindow,
-    commit: Seq,
-    /// The last position sent to the engine.
-    applying: Seq,
+    log_pins: LogPins,
+    clock: LogClock,
+    positions: Positions,
+    /// The engine's progress: as last reported, or as a wipe, a chunk or a fork will leave it.
     state: StateProgress,
     /// True if the state is unusable, so that only a state transfer can replace it.
     transfer_needed: bool,
-    deletion: Deletion,
-    flushed: Seq,
     overlay: Overlay,
     sessions: Sessions,
     session_limits: SessionLimits,
 
     splits: Splits,
-    /// True until no other replica of this node may write this shard's rows (P5).
-    is_covered: bool,
-    /// From a fork until the engine has applied it: the position that the engine had reached in the
-    /// parent's log.
-    parent_applied: Option<Seq>,
+    ancestry: Ancestry,
 
-    /// The log position that must be durable before the replica is in sync, and committed before it
-    /// serves reads (S2). It is valid only for this epoch and incarnation.
-    barrier: Option<Seq>,
-    in_sync: bool,
     up: Option<UpLink>,
-    /// Progress of catching up, for status and reports.
+    learner: Learner,
     catch_up: CatchUp,
+    /// At most one link to each peer. That to the successor comes first.
     down: Vec<DownLink>,
+    /// The number of the last link that this incarnation has opened.
     links_made: u64,
-    log_pins: LogPins,
 
     lease: Lease,
-    /// The time up to which the replica is known to have every acknowledged write; `None` if it has
-    /// not been up to date since startup.
-    fresh_until: Option<Mono>,
-    promises: Vec<Promise>,
-    /// The end of the log when the head last armed the round timer.
-    last_at_round: Seq,
-    /// The time of the last read or write that the head has noticed.
-    used_at: Mono,
+    promises: Promises,
     lease_waits: LeaseWaits,
-    /// The newest epoch that each peer is known to have persisted (C5).
-    announced: BTreeMap<NodeId, Epoch>,
-    /// Peers to which our epoch is announced until they respond or `announce_until` passes.
-    unconfirmed_peers: Vec<NodeId>,
-    announce_until: Mono,
-    refused: BTreeMap<NodeId, (Epoch, Mono)>,
+    usage: Usage,
 
-    clock: LogClock,
     /// The Unix time of the current step in milliseconds, if its records are to be stamped.
     wall_ms: Option<u64>,
     expiry: Expiry,
-    waiters: VecDeque<Waiter>,
-    /// Size of the rows in the waiters' pending replies, in bytes.
-    found_bytes: usize,
+    waiters: Waiters,
     shortages: Shortages,
-    armed: [Option<Mono>; 3],
 
     #[cfg(feature = "mutants")]
     mutant: Option<Mutant>,
@@ -220,7 +166,11 @@ impl Replica {
             Input::Child(child) => self.on_child(now, &child, out),
             Input::Inherit(fork) => self.on_inherit(now, *fork, out),
             Input::Cede { start, is_forced } => self.on_cede(&start, is_forced, out),
-            Input::Uncovered => self.is_covered = false,
+            Input::Uncovered => self.ancestry.set_covered(false),
+            Input::Covered => self.ancestry.set_covered(true),
+            Input::Salvage(child) => self.on_salvage(now, &child, out),
+            Input::Orphan(epoch) => self.on_orphan(epoch, out),
+            Input::Evict => self.on_evict(out),
             Input::Message { from, message } => self.on_message(now, from, message, out),
             Input::LinkLost { to } => self.on_link_lost(to),
             Input::Requests(requests) => {
@@ -236,7 +186,7 @@ impl Replica {
             }
             Input::Applied { applied, flushed } => self.on_applied(applied, flushed, out),
             Input::PageApplied {
-                page_no: deletion::FLUSH_CHUNK_NO,
+                page_no: epoch::deletion::FLUSH_CHUNK_NO,
             } => self.on_wipe_flushed(out),
             Input::PageApplied { page_no } => self.on_page_applied(now, page_no, out),
             Input::LogRead { link, groups } => self.on_log_read(link, groups, out),
@@ -315,44 +265,29 @@ impl Replica {
             durable,
             self.has_mutant(Mutant::StaleGeneration),
         );
-        while self
-            .meta_in_flight
-            .front()
-            .is_some_and(|(no, _)| *no <= meta)
-        {
-            self.meta_durable = self.meta_in_flight.pop_front().map(|(_, meta)| meta);
-        }
+        self.meta.on_persisted(meta);
         self.enter_persisted_epoch(now, out);
     }
 
     fn on_applied(&mut self, applied: Seq, flushed: Seq, out: &mut Outputs) {
         // Lags by one input, so that a row read before this input is still covered (see `overlay`).
         self.overlay.drop_to(self.applied());
-        if self.parent_applied.is_some() && applied >= self.state.applied {
-            self.parent_applied = None;
+        if self.ancestry.is_forking() && applied >= self.state.applied {
+            self.ancestry.finish_fork();
             self.change_meta(out, |meta| meta.inherited = Seq::ZERO);
         }
-        self.state.applied = self.state.applied.max(applied.min(self.commit));
+        self.state.applied = self.state.applied.max(applied.min(self.commit()));
         self.state.applied_origin = self.log.origins.at(self.state.applied);
-        self.flushed = self.flushed.max(flushed.min(self.state.applied));
+        self.positions.on_flushed(flushed.min(self.state.applied));
         self.log.release(self.state.applied, self.memory.kept);
     }
 
     fn on_timer(&mut self, now: Mono, timer: Timer, out: &mut Outputs) {
-        self.armed[timer as usize] = None;
+        self.timers.on_fired(timer);
         match timer {
             Timer::Round => self.on_round_timer(now, out),
             Timer::Retry => self.on_retry_timer(now, out),
             Timer::Debt => {}
-        }
-    }
-
-    /// Sets a timer unless it is already set to fire earlier.
-    fn arm(&mut self, timer: Timer, at: Mono, out: &mut Outputs) {
-        let armed = &mut self.armed[timer as usize];
-        if armed.is_none_or(|old| at < old) {
-            *armed = Some(at);
-            out.timers.push((timer, at));
         }
     }
 
@@ -367,27 +302,22 @@ impl Replica {
 
     /// Returns the epoch in force; zero before the first config.
     fn epoch(&self) -> Epoch {
-        self.chain.as_ref().map_or(Epoch::ZERO, |c| c.epoch)
+        self.chain().map_or(Epoch::ZERO, |c| c.epoch)
     }
 
-    /// Finds our entry and role in the config in force (rule C4).
-    fn find_own_entry(&self) -> Option<(Member, Role)> {
-        let chain = self.chain.as_ref()?;
-        let member = match self.has_mutant(Mutant::DiskIdIgnored) {
-            true => chain.members.iter().find(|m| m.node == self.id.node),
-            false => chain.member(self.id.node, self.id.disk),
-        };
-        member.copied().zip(chain.role(self.id.node))
+    /// Puts a durable config in force.
+    fn put_in_force(&mut self, chain: ChainConfig) {
+        self.config = InForce::new(chain, &self.id, self.has_mutant(Mutant::DiskIdIgnored));
     }
 
     /// Returns our member entry, if we are a member.
     fn membership(&self) -> Option<Member> {
-        self.own_entry.map(|(member, _)| member)
+        self.config.member()
     }
 
     /// Returns our role, if we are a member.
     fn role(&self) -> Option<Role> {
-        self.own_entry.map(|(_, role)| role)
+        self.config.role()
     }
 
     pub(crate) fn is_head(&self) -> bool {
@@ -395,22 +325,20 @@ impl Replica {
     }
 
     fn serving_phase(&self) -> bool {
-        self.chain
-            .as_ref()
-            .is_some_and(|c| c.phase == ChainPhase::Serving)
+        self.chain().is_some_and(|c| c.phase == ChainPhase::Serving)
     }
 
     /// Returns true if the replica is fenced (C2, L2): from the detection of the conflict until the
     /// recovery that clears the fence is durable (M3).
     fn is_fenced(&self) -> bool {
-        let metas = self.meta.iter().chain(&self.meta_durable);
-        metas.into_iter().any(|m| m.fenced.is_some())
+        let metas = [self.meta.newest(), self.meta.durable()];
+        metas.into_iter().flatten().any(|m| m.fenced.is_some())
     }
 
     /// S1: returns true if the durable metadata marks the replica synced for its current membership
     /// period.
     fn is_synced(&self) -> bool {
-        let synced = self.meta_durable.as_ref().and_then(|m| m.synced_for);
+        let synced = self.meta.durable().and_then(|m| m.synced_for);
         if self.has_mutant(Mutant::DiskIdIgnored) {
             return self.membership().map(|m| m.joined_epoch) == synced.map(|(_, joined)| joined);
         }
@@ -423,7 +351,7 @@ impl Replica {
     #[must_use]
     pub fn is_synced_for(&self, disk: DiskId, joined_epoch: Epoch) -> bool {
         !self.is_fenced()
-            && self.meta_durable.as_ref().and_then(|m| m.synced_for) == Some((disk, joined_epoch))
+            && self.meta.durable().and_then(|m| m.synced_for) == Some((disk, joined_epoch))
     }
 
     /// Returns true if `mutant` is active. Always false without the `mutants` feature.
@@ -457,15 +385,14 @@ impl Replica {
     /// Returns the state that a read checks. Take a fresh one for [`ReadView::verify`].
     #[must_use]
     pub fn read_view(&self) -> ReadView {
-        let barrier =
-            self.has_mutant(Mutant::NoBarrier) || self.barrier.is_some_and(|b| b <= self.commit);
+        let skips_barrier = self.has_mutant(Mutant::NoBarrier) && self.sync.is_in_sync();
         ReadView {
             epoch: self.epoch(),
             incarnation: self.id.incarnation,
             lease_until: self.lease.until(),
             solo: self.role() == Some(Role::Solo),
-            barrier_passed: self.in_sync && barrier,
-            commit: self.commit,
+            barrier_passed: self.sync.has_passed(self.commit()) || skips_barrier,
+            commit: self.commit(),
             applied: self.applied(),
             log_time: self.clock.newest(),
             whole: self.is_synced()
@@ -474,63 +401,19 @@ impl Replica {
                 && self.state.scan.is_none()
                 // Transferred rows may be newer than the commit point until the log catches up with
                 // them.
-                && self.state.merge_until <= self.commit,
-            fresh_until: match self.has_mutant(Mutant::AgeFromStart) {
-                true => self.fresh_until.or(Some(self.started)),
-                false => self.fresh_until,
-            },
+                && self.state.merge_until <= self.commit(),
+            fresh_until: self.sync.fresh_until().or_else(|| {
+                self.has_mutant(Mutant::AgeFromStart)
+                    .then(|| self.promises.started())
+            }),
         }
-    }
-
-    /// Looks `key` up in the overlay, for a linearizable read.
-    #[must_use]
-    pub fn key_state(&self, key: &[u8]) -> KeyState {
-        match self
-            .overlay
-            .key_state(key, self.commit, self.clock.newest())
-        {
-            KeyState::WaitFor(_) if self.has_mutant(Mutant::ReadIgnoresPending) => {
-                self.committed_state(key)
-            }
-            found => found,
-        }
-    }
-
-    /// Looks up the committed state of `key` in the overlay and ignores pending writes, for a stale
-    /// read.
-    #[must_use]
-    pub fn committed_state(&self, key: &[u8]) -> KeyState {
-        self.overlay
-            .committed(key, self.commit, self.clock.newest())
-    }
-
-    /// Returns the newest uncommitted record that touches `range`. A scan must wait for it.
-    #[must_use]
-    pub fn range_wait(&self, range: &KeyRange) -> Option<Seq> {
-        if self.has_mutant(Mutant::ScanIgnoresPending) {
-            return None;
-        }
-        self.overlay.range_wait(range, self.commit)
-    }
-
-    /// Returns the committed state of each key in `range` that the engine may lack, in key order.
-    #[must_use]
-    pub fn overlay_range(&self, range: &KeyRange) -> Vec<(Bytes, KeyState)> {
-        self.overlay.range(range, self.commit, self.clock.newest())
-    }
-
-    /// Returns true if the overlay still has every record after `applied`, so that it completes an
-    /// engine view taken at that position or later.
-    #[must_use]
-    pub fn overlay_covers(&self, applied: Seq) -> bool {
-        applied >= self.overlay.floor()
     }
 
     /// Returns the engine's applied position, as last reported to this replica. Just after a split
     /// it is a position in the parent's log.
     #[must_use]
     pub const fn applied(&self) -> Seq {
-        match self.parent_applied {
+        match self.ancestry.parent_applied() {
             Some(applied) => applied,
             None => self.state.applied,
         }
@@ -539,19 +422,19 @@ impl Replica {
     /// Returns the commit point known to this replica.
     #[must_use]
     pub const fn commit(&self) -> Seq {
-        self.commit
+        self.positions.commit()
     }
 
     /// Returns the config in force.
     #[must_use]
     pub const fn chain(&self) -> Option<&ChainConfig> {
-        self.chain.as_ref()
+        self.config.chain()
     }
 
     /// Returns the newest accepted config, which comes into force once it is persisted.
     #[must_use]
     pub fn newest_config(&self) -> Option<&ChainConfig> {
-        self.meta.as_ref().map(|meta| &meta.chain)
+        self.meta.newest().map(|meta| &meta.chain)
     }
 
     /// Returns the position up to which the log may be trimmed: neither recovery nor a learner
@@ -563,7 +446,7 @@ impl Replica {
             .log_pins
             .oldest()
             .filter(|_| self.own_shortage().is_none());
-        let floor = self.commit.min(self.flushed);
+        let floor = self.commit().min(self.positions.flushed());
         pinned.map_or(floor, |p| floor.min(p))
     }
 

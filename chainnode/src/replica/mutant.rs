@@ -93,5 +93,19 @@ catena_proto::named! {
         SplitLosesSessions = "split-loses-sessions",
         /// P6: both halves of a split use positions as session IDs.
         SessionIdsCollide = "session-ids-collide",
+        /// P4: the rebuild of a parent writes rows into a child that has restarted empty.
+        RebuildRevivesRows = "rebuild-revives-rows",
+        /// P7: a fork takes a recovery of the parent for the child's recovery in the same epoch.
+        RecoveryEpochShared = "recovery-epoch-shared",
+        /// P8: a replica that has forked without its chain rejoins from its own log.
+        SalvageKeepsHistory = "salvage-keeps-history",
+        /// P9: the child of a split that restored masters have lost keeps running.
+        OrphanStays = "orphan-stays",
+        /// P9: a parent serves a range whose upper part it has given up.
+        UndoneSplitIgnored = "undone-split-ignored",
+        /// A watch of one key skips trimmed records although the key has changed.
+        WatchSkipsChangedKey = "watch-skips-changed-key",
+        /// R1: rounds keep their length while none returns.
+        PromisesToSilentMember = "promises-to-silent-member",
     }
 }

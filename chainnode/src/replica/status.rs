@@ -53,22 +53,22 @@ impl Replica {
     pub fn status(&self, now: Mono) -> Status {
         let standing = match self.role() {
             Some(role) => ReplicaRole::Member(role),
-            None if self.learn => ReplicaRole::Learner,
+            None if self.learner.is_wanted() => ReplicaRole::Learner,
             None => ReplicaRole::Outside,
         };
         let view = self.read_view();
         let readable = view.admit(now).is_ok();
         Status {
             standing,
-            in_sync: self.in_sync || (self.is_synced() && !self.serving_phase()),
+            in_sync: self.sync.is_in_sync() || (self.is_synced() && !self.serving_phase()),
             synced: self.is_synced(),
             serving_reads: readable,
-            serving_writes: self.is_head() && self.in_sync && self.shortage().is_none(),
+            serving_writes: self.is_head() && self.sync.is_in_sync() && self.shortage().is_none(),
             last: self.log.last(),
             durable: self.log.durable(),
-            commit: self.commit,
+            commit: self.commit(),
             applied: self.state.applied,
-            fenced: self.meta.as_ref().and_then(|m| m.fenced.clone()),
+            fenced: self.meta.newest().and_then(|m| m.fenced.clone()),
             why: self.why(now),
             pending_bytes: self
                 .log
@@ -92,7 +92,7 @@ impl Replica {
     #[must_use]
     pub fn synced_chain(&self) -> Option<&ChainConfig> {
         let is_copy = self.role().is_some() && self.is_synced() && !self.is_fenced();
-        let has_state = !self.transfer_needed && self.parent_applied.is_none();
+        let has_state = !self.transfer_needed && !self.ancestry.is_forking();
         self.chain()
             .filter(|_| is_copy && self.serving_phase() && has_state)
     }
@@ -100,7 +100,9 @@ impl Replica {
     /// Returns the report for the masters; `None` before the first config and after a deletion.
     #[must_use]
     pub fn report(&self, now: Mono) -> Option<ReplicaReport> {
-        let chain = self.chain().filter(|_| !self.is_deleted())?;
+        let orphaned = self.newest_config().filter(|_| self.is_orphan());
+        let chain = self.chain().or(orphaned).filter(|_| !self.is_deleted())?;
+        let rows = self.data_range().filter(|_| self.has_consistent_state());
         let (status, has_ceded) = (self.status(now), self.has_ceded_as_member());
         Some(ReplicaReport {
             shard: self.id.shard,
@@ -123,15 +125,21 @@ impl Replica {
                 true => status.why,
                 false => STATE_INCOMPLETE.to_owned(),
             },
+            data_range: rows.filter(|rows| *rows != chain.range || self.is_orphan()),
         })
     }
 
     /// Returns the first reason why the replica does not serve; empty if there is none.
     fn why(&self, now: Mono) -> String {
-        let Some(chain) = &self.chain else {
+        if self.is_orphan() {
+            return "restored masters have lost the split that created this shard (rule P9): it \
+                    keeps its rows until another replica needs their keys"
+                .into();
+        }
+        let Some(chain) = self.chain() else {
             return "no config for this shard yet".into();
         };
-        if let Some(evidence) = self.meta.as_ref().and_then(|m| m.fenced.as_ref()) {
+        if let Some(evidence) = self.meta.newest().and_then(|m| m.fenced.as_ref()) {
             return format!("fenced: {evidence}");
         }
         if let Some(other) = chain
@@ -146,7 +154,7 @@ impl Replica {
             );
         }
         let Some(role) = self.role() else {
-            return if self.learn {
+            return if self.learner.is_wanted() {
                 "following as a learner".into()
             } else {
                 String::new()
@@ -159,22 +167,31 @@ impl Replica {
             return "waiting for leases of an older epoch to expire (rule R3)".into();
         }
         if self.awaits_fork() && self.chosen_in(chain).is_some() {
-            return "this node has the shard's rows from before its split: recover the shard that \
-                    it was split from on this node too"
-                .into();
+            return format!(
+                "waiting for its rows from the shard that it was split from (rule P8): see \
+                 `catena why chain/{}`",
+                chain.shard
+            );
         }
         if self.awaits_fork() {
             return "waiting for the split to commit in the parent shard (rule P4)".into();
         }
+        if self.is_head() && self.transfer_needed && self.chosen_in(chain).is_none() {
+            return format!(
+                "its data is not of the chain's history, and it has no predecessor to copy from \
+                 (rule M3): see `catena why chain/{}`",
+                chain.shard
+            );
+        }
         if self.transfer_needed || self.state.scan.is_some() {
             return "state transfer from the predecessor is in progress".into();
         }
-        if !self.in_sync {
+        if !self.sync.is_in_sync() {
             return match role {
                 Role::Solo if !self.is_synced() => format!(
-                    "the log is corrupt and no other replica has it (rule M3): run \
-                     `catena chain recover {} {}` to continue with the remaining data",
-                    chain.shard, self.id.node
+                    "the log is corrupt and no other member has it (rule M3): `catena why \
+                     chain/{}` shows how to continue with the remaining data",
+                    chain.shard
                 ),
                 Role::Head if !self.is_synced() => {
                     "not synced, and there is no predecessor to repair from (rule M3): remove \

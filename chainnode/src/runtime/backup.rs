@@ -1,5 +1,10 @@
 //! Connects the continuous backup to this node's replicas, log and engine. It only reads them.
 
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: the backup's state file"
+)]
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,17 +12,19 @@ use std::time::Duration;
 use catena_backup::Metadata;
 use catena_backup::ship::{LogReadError, ReplicaState, RowPage, Shipper, Source};
 use catena_proto::config::KeyRange;
-use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
 use catena_proto::record::Group;
-use catena_proto::report::BACKUP_STALE;
+use catena_proto::report::{BACKUP_GAP, BACKUP_STALE};
+use catena_proto::wire::RecordedOperation;
 use catena_security::Security;
 use futures::future::BoxFuture;
 
 use crate::engine::{EngineError, PageLimit};
-use crate::replica::{WatchEnd, records_between};
+use crate::replica::{Replica, WatchEnd, records_between};
 use crate::runtime::base::clock;
 use crate::runtime::peer::liveness::Peers;
 use crate::runtime::server::watch::Watches;
+use crate::runtime::state::audit::AuditTrail;
 use crate::runtime::state::topology::{Shard, Topology};
 use crate::runtime::storage::Storage;
 use crate::runtime::storage::corruption::{Alarm, CorruptRows};
@@ -28,6 +35,9 @@ const TAKEOVER_SILENCE: Duration = Duration::from_secs(3);
 /// The memory of a row beyond its key and value, which bounds the rows of a part.
 const ROW_OVERHEAD_BYTES: usize = 128;
 
+/// The backup's file in the data directory.
+const STATE_FILE: &str = "backup.state";
+
 /// The parts of a node that a backup reads.
 pub(crate) struct BackupSource {
     pub(crate) node: NodeId,
@@ -37,6 +47,30 @@ pub(crate) struct BackupSource {
     pub(crate) watches: Arc<Watches>,
     pub(crate) storage: Arc<Storage>,
     pub(crate) corruption: Arc<CorruptRows>,
+    pub(crate) audit: Arc<AuditTrail>,
+    /// The result of [`read_state_file`].
+    pub(crate) saved: Option<Vec<u8>>,
+    /// Held while the state file is replaced.
+    pub(crate) saving: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// Returns the contents of the backup's state file, if it is readable. Blocks.
+pub(crate) fn read_state_file(storage: &Storage) -> Option<Vec<u8>> {
+    std::fs::read(storage.data_dir.root().join(STATE_FILE)).ok()
+}
+
+fn replica_state(replica: &Replica, forced_thaw: Epoch, is_current: bool) -> Option<ReplicaState> {
+    let (view, chain) = (replica.read_view(), replica.chain()?);
+    // Like a recovery, a forced thaw may give other records the positions that the backup has.
+    let thawed = Some(forced_thaw).filter(|thaw| chain.epoch >= *thaw);
+    Some(ReplicaState {
+        recovered: chain.recovered.max(thawed.unwrap_or_default()),
+        range: replica.data_range()?,
+        log_start: replica.retained_after(),
+        commit: view.commit,
+        applied: view.applied,
+        is_current,
+    })
 }
 
 impl BackupSource {
@@ -72,18 +106,51 @@ impl Source for BackupSource {
     }
 
     fn replica(&self, shard: ShardId) -> Option<ReplicaState> {
-        let shard = self.topology.shard(shard)?;
+        let (shard, thaw) = (
+            self.topology.shard(shard)?,
+            self.topology.config().forced_thaw,
+        );
         let replica = shard.replica.read();
         let view = replica.read_view();
         let chain = replica.chain().filter(|_| view.whole)?;
         let is_tail = chain.tail().is_some_and(|tail| tail.node == self.node);
-        Some(ReplicaState {
-            recovered: chain.recovered,
-            range: replica.data_range()?,
-            log_start: replica.retained_after(),
-            commit: view.commit,
-            applied: view.applied,
-            is_current: is_tail && view.admit(clock::now()).is_ok(),
+        replica_state(&replica, thaw, is_tail && view.admit(clock::now()).is_ok())
+    }
+
+    fn replicas(&self) -> Vec<ShardId> {
+        let shards: Vec<_> = self.topology.shards.read().values().cloned().collect();
+        let held = shards
+            .iter()
+            .filter(|shard| !shard.replica.read().is_deleted());
+        held.map(|shard| shard.id).collect()
+    }
+
+    fn former_replica(&self, shard: ShardId) -> Option<ReplicaState> {
+        let (shard, thaw) = (
+            self.topology.shard(shard)?,
+            self.topology.config().forced_thaw,
+        );
+        let replica = shard.replica.read();
+        replica_state(&replica, thaw, false).filter(|_| replica.has_former_history(thaw))
+    }
+
+    fn operations(&self) -> Vec<RecordedOperation> {
+        self.audit.all()
+    }
+
+    fn saved_state(&self) -> Option<Vec<u8>> {
+        self.saved.clone()
+    }
+
+    fn save_state(&self, bytes: Vec<u8>) -> BoxFuture<'_, std::io::Result<()>> {
+        Box::pin(async {
+            let (storage, saving) = (Arc::clone(&self.storage), Arc::clone(&self.saving));
+            let saving = saving.lock_owned().await;
+            let save = tokio::task::spawn_blocking(move || {
+                let _saving = saving;
+                catena_daemon::atomic_file::replace(storage.data_dir.root(), STATE_FILE, &bytes)
+            });
+            save.await?
         })
     }
 
@@ -152,11 +219,17 @@ fn read_page(
     }))
 }
 
-/// Returns the alarm of a backup that is too old.
-pub(crate) fn alarm(backup: &Shipper) -> Option<Alarm> {
-    backup.alarm().map(|stale| Alarm {
-        name: BACKUP_STALE,
-        since_ms: stale.since_ms,
-        detail: stale.detail,
+/// Returns the alarms of a backup that is too old or has a gap.
+pub(crate) fn alarms(backup: &Shipper) -> impl Iterator<Item = Alarm> + use<> {
+    let raised = [
+        (BACKUP_STALE, backup.alarm()),
+        (BACKUP_GAP, backup.gap_alarm()),
+    ];
+    raised.into_iter().filter_map(|(name, raised)| {
+        raised.map(|raised| Alarm {
+            name,
+            since_ms: raised.since_ms,
+            detail: raised.detail,
+        })
     })
 }

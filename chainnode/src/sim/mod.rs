@@ -5,40 +5,16 @@
 //! always gives one transcript. An [`Oracle`] checks the safety rules at every step. No server code
 //! may depend on this module.
 
-mod batch_ttl_checks;
-mod configs;
-mod deletion;
+mod checks;
+mod cluster;
 mod disk;
-mod disk_restore;
-mod engine;
-mod expected_log;
-mod full_disks;
-mod host;
-mod log_device;
-mod master_decisions;
-mod oracle;
-mod output_checks;
-mod owners;
-mod processes;
-mod read_checks;
-mod reads;
-mod request_syntax;
-mod requests;
-mod restore_checks;
 mod script;
-mod shards;
-mod split_checks;
-mod splits;
-mod state;
-mod transcript;
-mod watches;
-mod world;
 
-pub use self::disk::Disk;
-pub use self::oracle::{Durable, Oracle, Violation};
-pub use self::owners::{owner_named, split_caller};
-pub use self::reads::{ReadResponse, StaleReadResponse};
-pub use self::request_syntax::parse_request;
+pub use self::checks::oracle::{Durable, Oracle, Violation};
+pub use self::cluster::owners::{owner_named, split_caller};
+pub use self::cluster::reads::{ReadResponse, StaleReadResponse};
+pub use self::cluster::world::{Node, World};
+pub use self::disk::replica::Disk;
+pub use self::disk::state::State;
+pub use self::script::request_syntax::parse_request;
 pub use self::script::{ScriptError, ScriptResult, address, execute, play};
-pub use self::state::State;
-pub use self::world::{Node, World};

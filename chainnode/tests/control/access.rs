@@ -111,6 +111,7 @@ async fn token_refusal(nodes: &Nodes, n: u64) -> Option<Reason> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn table_spreads_between_nodes_and_survives_restarts() {
     // Node 3 is in no chain.
     let mut nodes = Nodes::secured(3, &[1, 2]).await;

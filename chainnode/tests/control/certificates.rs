@@ -33,9 +33,14 @@ impl Certificates {
 
     /// Returns the state of a new process `me` that requires TLS and enforces authorization.
     pub(crate) fn security(&self, me: Identity) -> Security {
-        let issued = self
-            .authority
-            .issue(&me, &[], Validity::from_now(VALID_FOR));
+        let issued = self.authority.issue(
+            &me,
+            &[],
+            Validity {
+                from: std::time::UNIX_EPOCH,
+                ..Validity::from_now(VALID_FOR)
+            },
+        );
         let (issued, number) = (
             issued.expect("issued"),
             self.issued.fetch_add(1, Ordering::Relaxed),

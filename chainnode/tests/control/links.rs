@@ -67,6 +67,7 @@ async fn three(master: &mut Master, settings: Settings) -> (Nodes, Vec<Session>)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn broken_stream_is_reported_before_the_silence_timeout() {
     let mut master = Master::start().await;
     // With this timeout, only the broken stream can reveal the failure.
@@ -104,6 +105,7 @@ async fn broken_stream_is_reported_before_the_silence_timeout() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn heartbeats_keep_idle_links_alive() {
     let mut master = Master::start().await;
     let (_nodes, mut sessions) = three(&mut master, Settings::default()).await;

@@ -11,6 +11,7 @@ use super::master::Master;
 use super::nodes::{Nodes, TIMEOUT, at, delta, version};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn new_node_registers_by_subscribing_and_persists_pushed_configs() {
     let mut master = Master::start().await;
     let mut nodes = Nodes::new(1);
@@ -65,6 +66,7 @@ async fn new_node_registers_by_subscribing_and_persists_pushed_configs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn invalid_item_is_refused_by_index_and_the_others_apply() {
     let mut master = Master::start().await;
     let mut nodes = Nodes::new(1);
@@ -193,6 +195,7 @@ async fn conflicting_configs_fence_the_replica_and_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn invalid_master_frame_ends_the_subscription_with_a_long_backoff() {
     let mut master = Master::start().await;
     let mut nodes = Nodes::new(1);

@@ -48,6 +48,7 @@ async fn lagging_node_catches_up_from_the_snapshot_store() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn without_a_snapshot_the_config_is_fetched_after_the_retry_delay() {
     for with_store in [false, true] {
         let mut master = Master::start().await;

@@ -48,6 +48,7 @@ fn epoch(report: &Report) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn node_keeps_its_epoch_until_the_fault_switch_is_off() {
     for (mode, refused) in [("nack", 1), ("ignore", 0)] {
         let mut master = Master::start().await;

@@ -133,7 +133,12 @@ pub(crate) fn a_killed_process_keeps_a_prefix(kind: EngineKind) {
     let mut found = 0;
     for round in 0..6 {
         let mut writer = Command::new(std::env::current_exe().expect("this program"))
-            .args(["--exact", "write_until_killed", "--ignored", "--nocapture"])
+            .args([
+                "--exact",
+                "helper_writes_until_killed",
+                "--ignored",
+                "--nocapture",
+            ])
             .envs(
                 WRITER
                     .into_iter()

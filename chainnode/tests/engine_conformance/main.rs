@@ -28,15 +28,15 @@ mod views;
 
 /// Runs each test on each engine: `fjall::pages::…`, `sled::pages::…`, `memory::pages::…`.
 macro_rules! conforms {
-    ($($module:ident: $($test:ident),+;)+) => {
-        conforms!(@engine fjall Fjall $($module: $($test),+;)+);
-        conforms!(@engine sled Sled $($module: $($test),+;)+);
-        conforms!(@engine memory Memory $($module: $($test),+;)+);
+    ($($module:ident: $($(#[$tier:meta])? $test:ident),+;)+) => {
+        conforms!(@engine fjall Fjall $($module: $($(#[$tier])? $test),+;)+);
+        conforms!(@engine sled Sled $($module: $($(#[$tier])? $test),+;)+);
+        conforms!(@engine memory Memory $($module: $($(#[$tier])? $test),+;)+);
     };
-    (@engine $name:ident $kind:ident $($module:ident: $($test:ident),+;)+) => {
+    (@engine $name:ident $kind:ident $($module:ident: $($(#[$tier:meta])? $test:ident),+;)+) => {
         mod $name {
             $(mod $module {
-                $(#[test]
+                $(#[test] $(#[$tier])?
                 fn $test() {
                     crate::$module::$test(catena_chainnode::engine::EngineKind::$kind);
                 })+
@@ -56,8 +56,9 @@ conforms! {
         both_halves_can_split_again_during_a_handover,
         a_wipe_of_one_half_leaves_the_other_its_keys,
         a_crash_keeps_all_of_a_split_or_none_and_the_handover_resumes;
-    views: a_view_does_not_change, rows_and_progress_are_from_one_snapshot;
-    crash: a_killed_process_keeps_a_prefix,
+    views: #[ignore = "slow"] a_view_does_not_change,
+        #[ignore = "slow"] rows_and_progress_are_from_one_snapshot;
+    crash: #[ignore = "slow"] a_killed_process_keeps_a_prefix,
         a_flipped_bit_is_never_read,
         a_corrupt_table_list_is_refused,
         a_directory_cannot_be_opened_twice;
@@ -65,6 +66,6 @@ conforms! {
 
 #[test]
 #[ignore = "not a test: the process that the crash tests start and kill"]
-fn write_until_killed() {
+fn helper_writes_until_killed() {
     crash::write_until_killed();
 }

@@ -19,6 +19,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use cluster::{Cluster, SHARD, channel, eventually, get, write};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn write_is_readable_on_every_member_and_survives_restarts() {
     for engine in [EngineKind::Fjall, EngineKind::Memory] {
         let mut cluster = Cluster::start(engine).await;
@@ -106,6 +107,7 @@ async fn every_request_of_a_frame_gets_its_own_response() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn any_node_serves_unary_calls_and_scan_returns_each_row_once() {
     let cluster = Cluster::start(EngineKind::Fjall).await;
     let channel = cluster::channel(cluster.addr(3)).await.expect("connected");
@@ -205,6 +207,7 @@ async fn first_page(channel: tonic::transport::Channel) -> Option<wire::ScanResp
 /// Building a refusal locks the replica to read its chain config. Doing so with that lock already
 /// held would deadlock as soon as the driver waits for the write lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn refused_scans_do_not_deadlock_the_node() {
     let mut cluster = Cluster::start(EngineKind::Memory).await;
     // Without its peers the head loses its lease, while its lease rounds continue.
@@ -291,6 +294,7 @@ async fn hot_key_can_be_read_and_scanned_on_every_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn lost_state_is_rebuilt_and_lost_log_ends_membership() {
     let mut cluster = Cluster::start(EngineKind::Fjall).await;
     cluster.pipe(1).await.put("a", "1").await;

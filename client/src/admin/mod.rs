@@ -41,8 +41,8 @@ pub use self::monitor::{ClusterMonitor, ClusterView, MasterResponse, NodeRespons
 pub use self::process::{ProcessStatus, node_status_at, replica_sizes_at, status_at};
 pub use self::sizes::ShardSizes;
 pub use self::status::{
-    Alarm, ChainState, ChainSummary, ClusterStatus, ControlPlaneState, DiskState, LearnerSummary,
-    MasterSummary, MemberRole, MemberSummary, NodeSummary,
+    Alarm, BackupState, BackupSummary, ChainState, ChainSummary, ClusterStatus, ControlPlaneState,
+    DiskState, LearnerSummary, MasterSummary, MemberRole, MemberSummary, NodeSummary,
 };
 pub use self::wait::{ChainGoal, ChangeCanceled, MastersGoal, Progress};
 use crate::error::located;

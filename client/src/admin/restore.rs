@@ -21,6 +21,8 @@ use tonic::{Code, Status};
 
 pub use catena_proto::restore::RestoredRow;
 
+#[doc(hidden)]
+pub use crate::audit::OperationRecord;
 use crate::context::{ClientContext, Step};
 use crate::limits::RESTORE_TIMEOUT;
 use crate::node::Node;
@@ -36,8 +38,17 @@ use crate::{Cause, Client, Error, KeyRange};
 /// # Errors
 /// [`Cause::Invalid`] if `floor` exceeds 2^52. After other errors, some shards may be raised.
 pub async fn raise_versions(client: &Client, floor: Seq) -> Result<(), Error> {
-    let mut next = Some(Bytes::new());
-    while let Some(key) = next {
+    raise_versions_in(client, &KeyRange::all(), floor).await
+}
+
+/// Like [`raise_versions`], for the shards that hold keys of `range`.
+///
+/// # Errors
+/// As [`raise_versions`].
+#[doc(hidden)]
+pub async fn raise_versions_in(client: &Client, range: &KeyRange, floor: Seq) -> Result<(), Error> {
+    let mut next = Some(range.start.clone());
+    while let Some(key) = next.filter(|key| range.contains(key)) {
         let chain = send(client.shared(), &key, Request::Raise(floor)).await?;
         next = chain.range.end.clone();
     }
@@ -107,7 +118,7 @@ async fn send(
             Request::Raise(_) => request,
             Request::Load(rows) => Request::Load(first_record(rows, &chain.range)),
         };
-        let until = op.attempt_deadline(Instant::now());
+        let until = op.patient_deadline(Instant::now());
         let Err(mut failure) = attempt(ctx, head, chain, request, id, until).await else {
             return Ok(Arc::clone(chain));
         };

@@ -11,7 +11,7 @@ use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
 use tonic::transport;
 
-use super::Dialer;
+use super::{Dialer, Progress};
 use crate::limits::RELOAD_INTERVAL;
 
 /// A channel to one node or master for the generated gRPC clients, from
@@ -57,7 +57,12 @@ impl Channel {
         }
         let mut transport = self.transport_for(config);
         std::future::poll_fn(|context| transport.poll_ready(context)).await?;
-        transport.call(request).await
+        let progress = request.extensions_mut().remove::<Progress>();
+        let response = transport.call(request).await?;
+        Ok(match progress {
+            Some(progress) => response.map(|body| progress.observe(body)),
+            None => response,
+        })
     }
 
     /// Returns the transport, which is replaced when the certificates have changed: a connection

@@ -5,13 +5,16 @@
     reason = "runtime: remembers a failed handshake for a time"
 )]
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use catena_input::lookup::resolve;
 use catena_proto::codec::ALPN_PIPE;
 use futures::future::BoxFuture;
 use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -26,8 +29,8 @@ use tonic::transport::{self, Endpoint, Uri};
 
 use super::{ByteStream, Channel, Connector, Secure, tls, without_scheme};
 use crate::limits::{
-    CONNECT_TIMEOUT, PROBE_INTERVAL, PROBE_TIMEOUT, REFUSED_RECONNECT_DELAY, TCP_KEEPALIVE,
-    TLS_READ_BUFFER_BYTES,
+    CONNECT_TIMEOUT, LOOKUP_WAIT, PROBE_INTERVAL, PROBE_TIMEOUT, REFUSED_RECONNECT_DELAY,
+    TCP_KEEPALIVE, TLS_READ_BUFFER_BYTES,
 };
 use crate::{Cause, Error, SecurityFailure};
 
@@ -124,7 +127,7 @@ impl Dialer {
         let transport = match (&self.connector.transport, self.handshaker()) {
             (Some(custom), _) => custom.connect(&self.endpoint).await?,
             (None, Some(tls)) => Box::pin(self.endpoint.connect_with_connector(tls)).await?,
-            (None, None) => Box::pin(self.endpoint.connect()).await?,
+            (None, None) => Box::pin(self.plain().connect_with_connector(tcp_connector())).await?,
         };
         Ok(Channel::new(self.clone(), transport))
     }
@@ -160,8 +163,15 @@ impl Dialer {
         match (&self.connector.transport, self.handshaker()) {
             (Some(custom), _) => custom.lazy_channel(&self.endpoint),
             (None, Some(tls)) => self.endpoint.connect_with_connector_lazy(tls),
-            (None, None) => self.endpoint.connect_lazy(),
+            (None, None) => self.plain().connect_with_connector_lazy(tcp_connector()),
         }
+    }
+
+    /// Returns the endpoint with a timeout that the connector's own always precede. tonic does not
+    /// report its timeout as a failure to connect.
+    fn plain(&self) -> Endpoint {
+        let timeout = 2 * (LOOKUP_WAIT + CONNECT_TIMEOUT);
+        self.endpoint.clone().connect_timeout(timeout)
     }
 
     fn handshaker(&self) -> Option<Handshaker> {
@@ -175,8 +185,25 @@ impl Dialer {
     }
 }
 
-fn tcp_connector() -> HttpConnector {
-    let mut tcp = HttpConnector::new();
+#[derive(Clone, Copy, Debug)]
+struct Resolver;
+
+impl Service<Name> for Resolver {
+    type Response = std::vec::IntoIter<SocketAddr>;
+    type Error = std::io::Error;
+    type Future = BoxFuture<'static, std::io::Result<Self::Response>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, name: Name) -> Self::Future {
+        Box::pin(async move { Ok(resolve(name.as_str(), LOOKUP_WAIT).await?.into_iter()) })
+    }
+}
+
+fn tcp_connector() -> HttpConnector<Resolver> {
+    let mut tcp = HttpConnector::new_with_resolver(Resolver);
     tcp.set_nodelay(true);
     tcp.set_keepalive(Some(TCP_KEEPALIVE));
     // The connector divides this timeout among the addresses of a name.
@@ -187,7 +214,7 @@ fn tcp_connector() -> HttpConnector {
 /// The tonic connector for TLS.
 #[derive(Clone)]
 struct Handshaker {
-    tcp: HttpConnector,
+    tcp: HttpConnector<Resolver>,
     secure: Arc<Secure>,
     failed: Arc<Mutex<Option<FailedHandshake>>>,
 }

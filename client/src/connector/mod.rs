@@ -3,6 +3,7 @@
 mod builder;
 mod channel;
 mod dial;
+mod progress;
 mod reload;
 mod tls;
 mod transport;
@@ -18,6 +19,7 @@ use tonic::codegen::http::{HeaderMap, HeaderValue};
 pub use self::builder::ConnectorBuilder;
 pub use self::channel::Channel;
 pub(crate) use self::dial::{DialedSocket, Dialer};
+pub(crate) use self::progress::Progress;
 use self::reload::Reloading;
 use self::tls::Tls;
 pub use self::transport::{ByteStream, Transport};

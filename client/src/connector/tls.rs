@@ -98,15 +98,22 @@ fn client_config(
         .map_err(|why| why.to_string())?
         .with_root_certificates(roots);
     let mut config = match identity {
-        [cert, key] => builder
-            .with_client_auth_cert(certificates(cert)?, private_key(key)?)
-            .map_err(|why| match why {
-                rustls::Error::InconsistentKeys(_) => {
+        [cert, key] => {
+            let (chain, given) = (certificates(cert)?, private_key(key)?);
+            let completed = catena_input::pem::with_public_key(given.secret_der(), &chain[0]);
+            let is_completed = completed.is_some();
+            let secret = completed.map_or(given, |der| PrivateKeyDer::Sec1(der.into()));
+            let built = builder.with_client_auth_cert(chain, secret);
+            built.map_err(|why| match why {
+                rustls::Error::InvalidCertificate(_) => cert.error(why),
+                why if is_completed || matches!(why, rustls::Error::InconsistentKeys(_)) => {
                     key.error("the key does not belong to the first certificate of the chain")
                 }
-                rustls::Error::InvalidCertificate(_) => cert.error(why),
-                _ => key.error("the key is not a valid ECDSA, Ed25519 or RSA key"),
-            })?,
+                _ => key.error(
+                    "the key is not a valid ECDSA (P-256, P-384), Ed25519 or RSA (2048 to 4096 bits) key",
+                ),
+            })?
+        }
         _ => builder.with_no_client_auth(),
     };
     config.alpn_protocols = vec![b"h2".to_vec()];

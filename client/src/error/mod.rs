@@ -61,7 +61,8 @@ pub enum Cause {
         /// The error of the last attempt, if there was one.
         last: Option<String>,
     },
-    /// The connection broke, or the node stopped, while the request was in flight.
+    /// The connection broke, or the node stopped, while the request was in flight. From a
+    /// [snapshot scan](crate::ScanRange::snapshot), it means only that the scan restarts a shard.
     #[error("interrupted: {0}")]
     Interrupted(String),
     /// The session of an earlier attempt was closed, so that attempt's result cannot be determined.

@@ -43,6 +43,8 @@ pub(crate) struct Request<'a> {
     pub(crate) body: CallBodyRef<'a>,
     /// An upper bound on the encoded size, in bytes.
     pub(crate) weight: usize,
+    /// The time at which the caller is woken if there is no response yet.
+    pub(crate) late_at: Instant,
     pub(crate) deadline: Instant,
 }
 
@@ -84,6 +86,8 @@ enum State {
     Vacant,
     Waiting {
         sent: bool,
+        /// `None` once the request is late.
+        late_at: Option<Instant>,
         deadline: Instant,
         waker: Waker,
     },
@@ -150,6 +154,7 @@ impl InFlight {
         }
         let state = State::Waiting {
             sent: false,
+            late_at: Some(request.late_at),
             deadline: request.deadline,
             waker: waker.clone(),
         };
@@ -202,6 +207,12 @@ impl InFlight {
         }
     }
 
+    /// Returns true if a request is still waiting, and [`Self::expire`] has found it late.
+    pub(crate) fn is_late(&mut self, ticket: Ticket) -> bool {
+        let cell = ticket.cell(&mut self.cells);
+        cell.is_some_and(|cell| matches!(cell.state, State::Waiting { late_at: None, .. }))
+    }
+
     /// Cancels a request. A later response to it is ignored.
     pub(crate) fn cancel(&mut self, ticket: Ticket) {
         if let Some(cell) = ticket.cell(&mut self.cells) {
@@ -209,6 +220,15 @@ impl InFlight {
             cell.state = State::Vacant;
             self.vacate(ticket.cell);
         }
+    }
+
+    /// Cancels a request, and returns the error that says whether it was sent.
+    pub(crate) fn abandon(&mut self, ticket: Ticket) -> AttemptError {
+        let cell = ticket.cell(&mut self.cells);
+        let is_unsent =
+            cell.is_some_and(|cell| matches!(cell.state, State::Waiting { sent: false, .. }));
+        self.cancel(ticket);
+        no_response(!is_unsent)
     }
 
     fn vacate(&mut self, at: u32) {
@@ -341,8 +361,8 @@ impl InFlight {
         is_earlier
     }
 
-    /// Fails the requests whose deadline has passed. Returns the time of the next call: the
-    /// earliest deadline that remains, and at most `latest`.
+    /// Fails the requests whose deadline has passed, and wakes those that have become late. Returns
+    /// the time of the next call: the earliest such time that remains, and at most `latest`.
     pub(crate) fn expire(
         &mut self,
         now: Instant,
@@ -351,18 +371,22 @@ impl InFlight {
     ) -> Instant {
         let mut next = latest;
         for cell in &mut self.cells {
-            let State::Waiting { sent, deadline, .. } = cell.state else {
+            let State::Waiting {
+                sent,
+                ref mut late_at,
+                deadline,
+                ref waker,
+            } = cell.state
+            else {
                 continue;
             };
             if deadline > now {
-                next = next.min(deadline);
+                if late_at.take_if(|at| *at <= now).is_some() {
+                    woken.push(waker.clone());
+                }
+                next = next.min(deadline).min(late_at.unwrap_or(deadline));
             } else {
-                let failure = if sent {
-                    AttemptError::Silent
-                } else {
-                    AttemptError::NotSent("the connection did not become free in time".into())
-                };
-                finish(cell, &mut self.outstanding, Err(failure), woken);
+                finish(cell, &mut self.outstanding, Err(no_response(sent)), woken);
             }
         }
         *self.next_expiry.insert(next)
@@ -380,6 +404,14 @@ impl InFlight {
 }
 
 /// Stores a request's result. Only the first result counts, so a duplicate response is ignored.
+fn no_response(is_sent: bool) -> AttemptError {
+    if is_sent {
+        AttemptError::Silent
+    } else {
+        AttemptError::NotSent("the connection did not become free in time".into())
+    }
+}
+
 fn finish(
     cell: &mut Cell,
     outstanding: &mut usize,
@@ -441,6 +473,7 @@ mod tests {
                 },
                 body: CallBodyRef::Command(&command, None),
                 weight,
+                late_at: self.start + crate::limits::LATE_AFTER,
                 deadline,
             };
             self.in_flight.submit(&request, Waker::noop())
@@ -575,6 +608,39 @@ mod tests {
         );
         let needs = [1400, 500, 600].map(|ms| in_flight.needs_earlier_expiry(at(ms)));
         assert_eq!(needs, [false, true, false]);
+    }
+
+    #[test]
+    fn a_late_request_is_woken_once_and_still_gets_its_response() {
+        let mut fixture = Fixture::new(8);
+        let ticket = fixture.submit(1, 2000).expect("room");
+        let (id, start) = (fixture.pack(0)[0].id, fixture.start);
+        let (late_at, latest) = (
+            start + crate::limits::LATE_AFTER,
+            start + Duration::from_secs(1),
+        );
+        let (in_flight, mut woken) = (&mut fixture.in_flight, Vec::new());
+        assert_eq!(in_flight.expire(start, latest, &mut woken), late_at);
+        assert!(!in_flight.is_late(ticket));
+        for _ in 0..2 {
+            assert_eq!(in_flight.expire(late_at, latest, &mut woken), latest);
+        }
+        assert!(in_flight.is_late(ticket) && woken.len() == 1);
+        fixture.response(id, 7);
+        assert_eq!(fixture.result(ticket), Some(Ok(7)));
+    }
+
+    #[test]
+    fn an_abandoned_request_is_indefinite_only_if_it_was_sent() {
+        let mut fixture = Fixture::new(8);
+        let sent = fixture.submit(1, 2000).expect("room");
+        fixture.pack(0);
+        let queued = fixture.submit(1, 2000).expect("room");
+        let errors = [sent, queued].map(|ticket| fixture.in_flight.abandon(ticket));
+        assert!(matches!(
+            errors,
+            [AttemptError::Silent, AttemptError::NotSent(_)]
+        ));
     }
 
     #[test]

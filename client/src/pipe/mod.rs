@@ -174,6 +174,33 @@ enum Stage<'a> {
     Done,
 }
 
+impl Call<'_> {
+    /// Polls the call. Returns `None` once it is late; it can then still be awaited.
+    pub(crate) fn poll_until_late(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<CallResponse, AttemptError>>> {
+        let submitted = match self.stage {
+            Stage::Waiting(ticket) => Some(ticket),
+            Stage::New(_) | Stage::Done => None,
+        };
+        let polled = Pin::new(&mut *self).poll(context).map(Some);
+        let is_late = |ticket| self.pipe.in_flight.lock().is_late(ticket);
+        if polled.is_pending() && submitted.is_some_and(is_late) {
+            return Poll::Ready(None);
+        }
+        polled
+    }
+
+    /// Gives up on the call. The error says whether it may have been executed.
+    pub(crate) fn abandon(mut self) -> AttemptError {
+        match std::mem::replace(&mut self.stage, Stage::Done) {
+            Stage::Waiting(ticket) => self.pipe.in_flight.lock().abandon(ticket),
+            Stage::New(_) | Stage::Done => AttemptError::Silent,
+        }
+    }
+}
+
 impl Future for Call<'_> {
     type Output = Result<CallResponse, AttemptError>;
 
@@ -191,7 +218,8 @@ impl Future for Call<'_> {
                     .batching
                     .store(in_flight.frame_has_room(), Ordering::Relaxed);
                 let writer = in_flight.take_writer();
-                let needs_sweep = in_flight.needs_earlier_expiry(request.deadline);
+                let needs_sweep =
+                    in_flight.needs_earlier_expiry(request.deadline.min(request.late_at));
                 drop(in_flight);
                 if needs_sweep {
                     this.pipe.sweep.notify_one();

@@ -200,6 +200,7 @@ mod tests {
             route: Route { shard, epoch },
             body: CallBodyRef::Get(&key, None),
             weight: 1,
+            late_at: Instant::now(),
             deadline: Instant::now() + 1000 * PROBE_TIMEOUT,
         });
         assert!((&mut call).now_or_never().is_none());

@@ -323,6 +323,11 @@ fn cause(failure: &AttemptError, verdict: Verdict, late: Option<Duration>) -> Ca
             after: late.unwrap_or_default(),
             last: Some(message),
         },
+        // The time ran out before the unary call. The refusal's advice is for the SDK, not its user.
+        Reason::UseUnary => Cause::TimedOut {
+            after: late.unwrap_or_default(),
+            last: Some("a large value was still to be fetched".to_owned()),
+        },
         Reason::UnknownSession | Reason::Superseded | Reason::Interrupted | Reason::TooSlow => {
             Cause::Interrupted(message)
         }
@@ -341,7 +346,7 @@ fn cause(failure: &AttemptError, verdict: Verdict, late: Option<Duration>) -> Ca
         Reason::Unauthenticated | Reason::PermissionDenied | Reason::TlsRequired => {
             Cause::Refused(message)
         }
-        Reason::Internal | Reason::UseUnary => Cause::Internal(message),
+        Reason::Internal => Cause::Internal(message),
     }
 }
 

@@ -4,6 +4,7 @@
 //! and which may be out of date. Only a higher epoch replaces a route (rule C1), and a route is
 //! never dropped because a refresh failed.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use catena_proto::config::{ChainConfig, KeyRange, NodeInfo};
@@ -53,15 +54,12 @@ impl RouteTable {
             .map(|chain| self.learn_one(chain))
             .collect();
         if verdicts.contains(&Learned::Newer) {
-            let routes = &self.routes;
-            self.by_start = (0..routes.len()).collect();
-            self.by_start.sort_by(|a, b| {
-                routes[*a]
-                    .chain
-                    .range
-                    .start
-                    .cmp(&routes[*b].chain.range.start)
-            });
+            let chain = |place: &usize| &self.routes[*place].chain;
+            let mut by_start: Vec<usize> = (0..self.routes.len()).collect();
+            by_start.sort_by_key(|place| (&chain(place).range.start, Reverse(chain(place).epoch)));
+            // The child of a split that restored masters have lost must not hide its parent.
+            by_start.dedup_by(|later, kept| chain(kept).supersedes(chain(later)));
+            self.by_start = by_start;
         }
         verdicts
     }
@@ -268,6 +266,19 @@ mod tests {
         assert!(!table.learn_node(&info("b:1"), true));
         assert!(table.learn_node(&info("b:1"), false));
         assert!(!table.learn_node(&info("b:1"), false));
+    }
+
+    #[test]
+    fn the_child_of_a_lost_split_gives_its_keys_back() {
+        let mut table = RouteTable::default();
+        table.learn(&[chain(1, 3, "", Some("m")), chain(2, 3, "m", None)]);
+        let mut shard_after = |chain: ChainConfig| {
+            table.learn([&chain]);
+            table.route_for(b"x").map(|route| route.chain.shard.get())
+        };
+        assert_eq!(shard_after(chain(1, 1003, "", None)), Some(1));
+        assert_eq!(shard_after(chain(1002, 1004, "m", None)), Some(1002));
+        assert_eq!(shard_after(chain(1, 1004, "", Some("m"))), Some(1002));
     }
 
     proptest! {

@@ -23,7 +23,7 @@ use crate::context::ClientContext;
 use crate::error::located;
 use crate::io_task::{IoTask, Job};
 use crate::limits::{
-    CONNECT_TIMEOUT, PAUSE_MAX, READ_ATTEMPT_TIMEOUT, REFRESH_INTERVAL, SOURCES_MAX, SWEEP_INTERVAL,
+    CONNECT_TIMEOUT, LATE_AFTER, PAUSE_MAX, REFRESH_INTERVAL, SOURCES_MAX, SWEEP_INTERVAL,
 };
 use crate::node::{Environment, Seeds, Task};
 use crate::plan::refusals::is_conclusive;
@@ -223,8 +223,8 @@ async fn fetch_first_page(channel: Channel, header: Header) -> Result<RoutesPage
 async fn sweep(shared: Arc<ClientContext>) {
     loop {
         let now = Instant::now();
-        // A new request's first attempt normally lasts at least this long.
-        let next = shared.topology.expire(now, now + READ_ATTEMPT_TIMEOUT);
+        // A new request normally needs no attention before that.
+        let next = shared.topology.expire(now, now + LATE_AFTER);
         tokio::time::sleep(SWEEP_INTERVAL).await;
         drop(tokio::time::timeout_at(next, shared.topology.env().sweep.notified()).await);
     }

@@ -5,5 +5,6 @@
 
 pub(crate) mod balancer;
 pub(crate) mod discovery;
+mod late;
 pub(crate) mod refresh;
 pub(crate) mod topology;

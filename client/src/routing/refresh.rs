@@ -17,14 +17,17 @@ use bytes::Bytes;
 use catena_proto::call::{Header, RoutesCall, RoutesPage};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::wire;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::context::ClientContext;
 use crate::error::located;
 use crate::limits::{
-    REFRESH_CHAINS, REFRESH_INTERVAL, REFRESH_KEYS_MAX, REFRESH_TIMEOUT, REFUSAL_GRACE,
+    REFRESH_CHAINS, REFRESH_INTERVAL, REFRESH_KEYS_MAX, REFRESH_NEXT_AFTER, REFRESH_TIMEOUT,
+    REFUSAL_GRACE,
 };
 use crate::node::kv;
 use crate::pipe::root_cause;
@@ -93,17 +96,28 @@ impl Refresher {
         self.wanted.lock().pop_first()
     }
 
-    /// Tries the sources in order until one returns a page of routes, and adds it to the topology.
+    /// Asks the sources in order until one returns a page of routes, and adds it to the topology. A
+    /// slow source delays the next one only briefly.
     pub(crate) async fn fetch(&self, shared: &ClientContext, start: Bytes) -> Option<RoutesPage> {
-        let sources = self.sources(&shared.topology);
+        let mut sources = self.sources(&shared.topology).into_iter();
         let (count, mut refusals) = (sources.len(), Vec::new());
-        for (name, channel) in sources {
-            let call = RoutesCall {
-                header: shared.header(),
-                start: start.clone(),
-                chains_max: Some(REFRESH_CHAINS),
+        let mut requests = FuturesUnordered::new();
+        loop {
+            if let Some((name, channel)) = sources.next() {
+                let call = RoutesCall {
+                    header: shared.header(),
+                    start: start.clone(),
+                    chains_max: Some(REFRESH_CHAINS),
+                };
+                let request = timeout(REFRESH_TIMEOUT, fetch_routes(channel, call));
+                requests.push(async move { (name, request.await) });
+            }
+            let (name, response) = match timeout(REFRESH_NEXT_AFTER, requests.next()).await {
+                Ok(Some(ended)) => ended,
+                Ok(None) => break,
+                Err(_) => continue,
             };
-            match tokio::time::timeout(REFRESH_TIMEOUT, fetch_routes(channel, call)).await {
+            match response {
                 Ok(Ok(page)) if page.cluster == shared.topology.env().cluster => {
                     shared.topology.learn(&page.chains, &page.nodes);
                     return Some(page);
@@ -130,10 +144,14 @@ impl Refresher {
 
     fn sources(&self, topology: &Topology) -> Vec<(String, Channel)> {
         let mut nodes = topology.nodes_by_health();
-        let up = nodes.iter().take_while(|node| node.is_up()).count();
-        if up > 0 {
+        let best = nodes.first().map(|node| node.rank());
+        let equal = nodes
+            .iter()
+            .take_while(|node| Some(node.rank()) == best)
+            .count();
+        if equal > 0 {
             let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-            nodes[..up].rotate_left(turn % up);
+            nodes[..equal].rotate_left(turn % equal);
         }
         nodes
             .iter()

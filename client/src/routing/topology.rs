@@ -284,10 +284,10 @@ impl Topology {
         self.map.read().nodes.get(&id).cloned()
     }
 
-    /// Returns all nodes, connected ones first.
+    /// Returns all nodes: connected ones first, and those that are down or late last.
     pub(crate) fn nodes_by_health(&self) -> Vec<Arc<Node>> {
         let mut nodes: Vec<_> = self.map.read().nodes.values().cloned().collect();
-        nodes.sort_by_key(|node| (!node.is_up(), node.is_down()));
+        nodes.sort_by_cached_key(|node| node.rank());
         nodes
     }
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use catena_proto::call::Header;
-use catena_proto::config::KeyRange;
+use catena_proto::config::{KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, Seq};
 use catena_proto::limits::{WATCH_PROGRESS_INTERVAL, WATCH_SILENCE_MAX};
@@ -12,9 +12,10 @@ use catena_proto::watch::{WatchBatch, WatchCall, WatchPosition};
 use catena_proto::wire;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::{Message, NO_POSITION};
+use crate::connector::Progress;
 use crate::context::{ClientContext, Operation, Target};
 use crate::plan::retry::{AttemptError, Kind};
 use crate::plan::routes::RouteTable;
@@ -38,7 +39,12 @@ pub(super) struct Output {
 pub(super) async fn follow_all(output: Output, parts: Vec<WatchPart>) {
     let mut running = FuturesUnordered::new();
     for part in parts {
-        running.push(ShardWatcher::new(output.clone(), part, None).run());
+        let is_one_key = part.range.end == Some(key_after(&part.range.start));
+        let watcher = ShardWatcher {
+            version: part.at.filter(|at| is_one_key && at.recovered.is_none()),
+            ..ShardWatcher::new(output.clone(), part, None)
+        };
+        running.push(watcher.run());
     }
     drop(output);
     while let Some(successors) = running.next().await {
@@ -57,6 +63,8 @@ struct ShardWatcher {
     member: Option<NodeId>,
     /// The error of the keys' own shard, while its ancestors are searched for a bare seq.
     compacted: Option<Error>,
+    /// The bare seq from which a watch of one key began, until it has had a change.
+    version: Option<WatchPosition>,
 }
 
 /// The result of one attempt to stream.
@@ -75,11 +83,15 @@ impl ShardWatcher {
             range: part.range,
             member,
             compacted: None,
+            version: None,
         }
     }
 
     fn successors(&self, parts: Vec<WatchPart>, member: Option<NodeId>) -> Vec<Self> {
-        let watcher = |part| Self::new(self.output.clone(), part, member);
+        let watcher = |part| Self {
+            version: self.version,
+            ..Self::new(self.output.clone(), part, member)
+        };
         parts.into_iter().map(watcher).collect()
     }
 
@@ -116,6 +128,7 @@ impl ShardWatcher {
                         shared.learn(&failure, target);
                         match self.on_compacted(refusal, chain, *node) {
                             Ok(()) => continue,
+                            Err(_) if self.restart_in_own_shard(shared, &op).await => continue,
                             Err(error) => return self.end(error).await,
                         }
                     }
@@ -213,6 +226,26 @@ impl ShardWatcher {
         Ok(())
     }
 
+    /// Starts a watch from a key's version again, if an old route has sent it to a shard that the
+    /// key has left. Only the key's own shard can tell that it has not changed since.
+    async fn restart_in_own_shard(&mut self, shared: &ClientContext, op: &Operation) -> bool {
+        let Some(from) = self.version else {
+            return false;
+        };
+        // If this fails, the known routes decide.
+        drop(shared.learn_routes(&self.range, op.deadline()).await);
+        let chain = shared.topology.chain_for(&self.range.start);
+        let Some(shard) = chain
+            .map(|chain| chain.shard)
+            .filter(|own| *own > from.shard)
+        else {
+            return false;
+        };
+        self.version = Some(WatchPosition { shard, ..from });
+        (self.cursor, self.compacted) = (Cursor::new(shard, self.version), None);
+        true
+    }
+
     fn compacted(&self, oldest: Seq) -> Error {
         let shard = self.cursor.shard();
         Error::Failed(Cause::Compacted { shard, oldest })
@@ -284,25 +317,29 @@ impl ShardWatcher {
             appends_known: true,
         };
         let mut kv = node.watches();
-        let pending = kv.watch(wire::WatchRequest::from(call));
-        let mut messages = match timeout_at(op.attempt_deadline(now), pending).await {
+        let progress = Progress::default();
+        let pending = kv.watch(progress.track(tonic::Request::new(wire::WatchRequest::from(call))));
+        let mut messages = match timeout_at(op.patient_deadline(now), pending).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => return ended(at, false, from_status(&node, &status)),
             Err(_) => return ended(at, false, AttemptError::Silent),
         };
         let mut progressed = false;
         loop {
-            let message = match timeout(WATCH_SILENCE_MAX, messages.message()).await {
-                Ok(Ok(Some(message))) => message,
-                Ok(Ok(None)) => {
+            let message = match progress
+                .unless_silent(WATCH_SILENCE_MAX, messages.message())
+                .await
+            {
+                Some(Ok(Some(message))) => message,
+                Some(Ok(None)) => {
                     return ended(
                         at,
                         progressed,
                         AttemptError::Lost("the node closed the watch".into()),
                     );
                 }
-                Ok(Err(status)) => return ended(at, progressed, from_status(&node, &status)),
-                Err(_) => return ended(at, progressed, AttemptError::Silent),
+                Some(Err(status)) => return ended(at, progressed, from_status(&node, &status)),
+                None => return ended(at, progressed, AttemptError::Silent),
             };
             let before = self.cursor.position();
             let taken = WatchBatch::try_from(message).map_err(|why| why.to_string());
@@ -326,6 +363,7 @@ impl ShardWatcher {
                 Ok(batch) => batch,
                 Err(why) => return ended(at, progressed, AttemptError::Lost(why.into())),
             };
+            self.version.take_if(|_| !batch.changes.is_empty());
             // A member that only repeats the position and then fails has made no progress.
             let seq = |at: Option<WatchPosition>| at.map(|at| at.seq);
             progressed |= seq(before) < seq(self.cursor.position())

@@ -84,7 +84,7 @@ fn measure(nodes: usize, tasks: usize, threads: usize, writes: bool) {
 
 #[test]
 #[ignore = "a measurement, not a check"]
-fn cost_of_an_operation() {
+fn helper_measures_the_cost_of_an_operation() {
     for (nodes, tasks, threads) in [
         (1, 1, 2),
         (1, 64, 1),

@@ -8,5 +8,6 @@ mod faults;
 mod locks;
 mod operations;
 mod security;
+mod snapshot_scans;
 mod splits;
 mod watches;

@@ -11,10 +11,10 @@ use std::ops::Range;
 use bytes::Bytes;
 use catena_proto::ids::Seq;
 
-use super::lock::{LockOp, LockOperation, LockResponse};
 use super::operation::{EventIndex, Op, Operation, Outcome, Process, Response};
-use super::scan::{CompletedScan, Row, Scan};
-use super::watch::WatchRecord;
+use super::workload::lock::{LockOp, LockOperation, LockResponse};
+use super::workload::scan::{CompletedScan, Row, Scan};
+use super::workload::watch::WatchRecord;
 
 #[doc(hidden)]
 pub use crate::compat::check_history::*;
@@ -184,7 +184,7 @@ impl History {
 
     /// Records that `process` invokes a batch, as one operation per key with that key's condition.
     ///
-    /// If the batch is linearizable, so is each key. [`super::bank`] checks atomicity.
+    /// If the batch is linearizable, so is each key. [`super::workload::bank`] checks atomicity.
     ///
     /// # Errors
     /// See [`History::invoke`].

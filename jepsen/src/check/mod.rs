@@ -18,56 +18,31 @@
 //!
 //! The search sees a batch as one operation per key, and a scan as one read per key.
 
-pub mod bank;
-mod content;
-mod dancing_links;
-mod edn;
-pub mod edn_history;
-pub mod exactly_once;
 mod fixed_map;
-#[cfg(test)]
-mod generate;
+pub(crate) mod format;
 pub mod history;
-mod jepsen_event;
-pub mod jepsen_log;
-pub mod json_batch;
-mod json_bytes;
-pub mod json_lines;
-pub(crate) mod json_lock;
-pub mod json_scan;
-pub mod json_watch;
-mod key_state;
-mod lineage;
-pub mod lock;
-pub mod model;
+mod linearizability;
 pub mod operation;
-pub mod page;
-pub mod parse;
-pub mod pipeline;
 pub mod property;
-mod pruning;
 pub mod report;
-pub mod scan;
-mod search;
-#[cfg(test)]
-mod search_tests;
-mod shrink;
 pub mod specification;
-mod timeline;
-mod violation_text;
-mod visited;
-pub mod watch;
+mod workload;
 
 use bytes::Bytes;
 
+use self::format::parse::{Format, ParseError};
+pub use self::format::{
+    edn_history, jepsen_log, json_batch, json_lines, json_scan, json_watch, parse,
+};
 use self::history::History;
-use self::model::{KeyHistory, Model, ModelError};
+pub use self::linearizability::model;
+use self::linearizability::model::{KeyHistory, Model, ModelError};
+pub use self::linearizability::search::{Exhausted, Limits};
+use self::linearizability::search::{SearchResult, decide};
 use self::operation::{Operation, Outcome};
-use self::parse::{Format, ParseError};
 use self::report::{Report, UndecidedKey, Violation};
-pub use self::search::{Exhausted, Limits};
-use self::search::{SearchResult, decide};
 use self::specification::{CheckResult, Specification};
+pub use self::workload::{bank, exactly_once, lock, page, pipeline, scan, watch};
 
 /// The options of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -215,7 +190,7 @@ impl KeyCheck<'_> {
                         ..options.limits
                     };
                     let cost = report.steps - before;
-                    let counterexample = shrink::shrink(&mut self.ready, limits, cost);
+                    let counterexample = report::shrink::shrink(&mut self.ready, limits, cost);
                     let contents = &mut self.ready.contents;
                     let violation =
                         Violation::new(self.key, &self.operations, counterexample, contents);

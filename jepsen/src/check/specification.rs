@@ -6,10 +6,11 @@ use std::str::FromStr;
 use serde_json::Value;
 
 use super::history::History;
-use super::model::{Model, ModelError};
+use super::linearizability::model::{Model, ModelError};
 use super::property::PropertyReport;
 use super::report::{Report, Verdict};
-use super::{Options, bank, check_history, lock, page, pipeline, watch};
+use super::workload::{bank, lock, page, pipeline, watch};
+use super::{Options, check_history};
 
 #[doc(hidden)]
 pub use crate::compat::check_specification::*;

@@ -9,6 +9,7 @@
 //! | `outage` | control-plane outages that last for a whole run |
 //! | `secure` | TLS and users: rotations and revocations beside the faults, or a migration |
 //! | `load` | client workloads and their histories |
+//! | `copies` | exports, snapshot scans and restores beside a run, checked against recorded writes |
 //! | `ageing` | a separate kind of run: deletes, expiry and full disks, with bounds on resources |
 //! | `run` | drives a run, and checks the cluster after all faults are healed |
 //! | `probe`, `timeline`, `latencies` | availability, throughput and latency over time, in bounded memory |
@@ -16,6 +17,7 @@
 //! | `summary`, `report` | the result as text, JSON and an HTML page with charts |
 
 pub mod ageing;
+pub mod copies;
 pub mod disks;
 pub mod latencies;
 pub mod load;

@@ -46,9 +46,17 @@ impl Outage {
     #[must_use]
     pub const fn conflict_with(self, kind: Kind) -> Option<&'static str> {
         match (self, kind) {
-            (Self::Masters, Kind::MastersDead | Kind::Churn | Kind::Split | Kind::SplitKill) => {
-                Some("there are no masters")
-            }
+            (
+                Self::Masters,
+                Kind::MastersDead
+                | Kind::Churn
+                | Kind::Split
+                | Kind::SplitKill
+                | Kind::HostStop
+                | Kind::HostDiskHangs
+                | Kind::MasterDiskHangs
+                | Kind::MasterDiskSlow,
+            ) => Some("there are no masters"),
             (Self::Masters, Kind::Emptied | Kind::OldDisk | Kind::BitFlip | Kind::DiskLies) => {
                 Some("a node that lost its data cannot rejoin a chain without masters")
             }

@@ -162,6 +162,7 @@ impl FakeNode {
                 ..SettingsReport::default()
             },
             leaving: false,
+            health: Some(Default::default()),
             load: Default::default(),
         }
     }
@@ -182,6 +183,7 @@ impl FakeNode {
             applied: Seq::ZERO,
             fenced: false,
             serving_reads: chain.phase == ChainPhase::Serving,
+            data_range: None,
             copying: false,
             why: String::new(),
         }

@@ -76,6 +76,10 @@ impl Cluster {
             ["until", what, ms] if let Some(goal) = Goal::of(what) => {
                 goal.wait(self, ms.parse().unwrap_or(0));
             }
+            ["write", "everywhere"] => super::healing::write_everywhere(self)?,
+            ["heals", n, ms] if let (Ok(n), Ok(ms)) = (n.parse(), ms.parse()) => {
+                super::healing::wait(self, n, ms);
+            }
             ["watcher", watcher, n] => {
                 if let (Ok(watcher), Ok(n)) = (watcher.parse(), n.parse()) {
                     let watchers = &mut self.clients.watchers;
@@ -125,6 +129,8 @@ impl Cluster {
             (["answer", ..], Some(n)) => {
                 readers.end((shard, n), response.as_ref(), &mut self.clients.history);
             }
+            // A recovery ends all watches of its shard.
+            (["recover", _, "lossy"], _) => self.clients.watchers.clear(),
             (["learn", _], Some(n)) => drop(self.learners.insert((shard, n))),
             (["learn", _, "off"], Some(n)) => drop(self.learners.remove(&(shard, n))),
             (["config", members, ..], _) => {

@@ -7,7 +7,7 @@ use catena_proto::ids::{Epoch, NodeId, Seq};
 use catena_proto::rng::Rng;
 
 use super::cluster::Cluster;
-use super::fault_kinds::{Fault, Faults};
+use super::faults::kinds::{Fault, Faults};
 
 /// The parameters of the config source in one run.
 #[derive(Debug, Default)]

@@ -15,7 +15,7 @@ use catena_proto::report::ReplicaRole;
 use super::cluster::Cluster;
 use super::config_source;
 use super::faults;
-use super::master_faults;
+use super::faults::masters as master_faults;
 use super::masters::Masters;
 use crate::check::operation::Outcome as Recorded;
 
@@ -268,14 +268,18 @@ fn check(cluster: &mut Cluster) -> Checked {
     }
     for shard in &shards {
         read_all(cluster, *shard)?;
-        watch_to_the_end(cluster, *shard)?;
+        if !cluster.has_lost_writes() {
+            watch_to_the_end(cluster, *shard)?;
+        }
     }
     for shard in &shards {
         check_shard(cluster, *shard, are_equal)?;
         check_shard(cluster, *shard, holds_committed)?;
         check_shard(cluster, *shard, is_bounded)?;
     }
-    cluster.check_history();
+    if !cluster.has_lost_writes() {
+        cluster.check_history();
+    }
     check_oracle(cluster)
 }
 
@@ -290,7 +294,7 @@ fn check_shard(
     }
 }
 
-fn serves(cluster: &Cluster) -> ShardCheck {
+pub(super) fn serves(cluster: &Cluster) -> ShardCheck {
     let members = config_source::members(cluster);
     let is_synced = |n: &u64| replica_status(cluster, *n).is_some_and(|s| s.synced);
     if !members.iter().any(is_synced) {
@@ -432,19 +436,17 @@ fn digest(cluster: &Cluster, node: &Node) -> String {
 
 /// Checks that each key in the final state reflects the last committed record that changed it.
 fn holds_committed(cluster: &Cluster) -> ShardCheck {
-    let records = cluster.oracle.committed();
-    let effects = records.flat_map(|(_, record)| &record.effects);
-    let mut keys: BTreeSet<&Bytes> = effects.map(|effect| &effect.key).collect();
+    let head = config_source::head(cluster).and_then(|head| cluster.nodes.get(&head));
+    let Some(rows) = head.map(|node| &node.disk.state.rows) else {
+        return Ok(());
+    };
+    let mut keys: BTreeSet<&Bytes> = cluster.oracle.keys().chain(rows.keys()).collect();
     // The checks of a child cover the keys that were split off.
     keys.retain(|key| cluster.range().contains(key));
     let end = Seq::new(u64::MAX);
     let expected = keys
         .into_iter()
         .map(|key| (key, cluster.oracle.value(key, end)));
-    let head = config_source::head(cluster).and_then(|head| cluster.nodes.get(&head));
-    let Some(rows) = head.map(|node| &node.disk.state.rows) else {
-        return Ok(());
-    };
     let lost = { expected }.find(|(key, row)| rows.get(*key) != row.as_ref());
     lost.map_or(Ok(()), |(key, row)| {
         let what = format!("{key:?} is {:?}, but {row:?} was committed", rows.get(key));

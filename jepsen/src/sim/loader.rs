@@ -4,8 +4,8 @@
 use catena_proto::rng::Rng;
 
 use super::cluster::Cluster;
-use super::fault_kinds::{Fault, Faults};
-use super::intruder::presumed_head;
+use super::faults::intruder::presumed_head;
+use super::faults::kinds::{Fault, Faults};
 
 /// One in this many runs has a loader.
 const RUNS_ONE_IN: u64 = 3;

@@ -21,7 +21,7 @@
 //! | `clients`, `workload` | writers, readers, watchers and their history; their requests |
 //! | `config_source` | the scripted config source |
 //! | `masters` | the control plane: command log, leaders, subscriptions, snapshot store |
-//! | `fault_kinds`, `faults`, `disk_faults`, `master_faults`, `splitter` | fault injection |
+//! | `faults` | fault injection |
 //! | `mutants`, `schedules` | deliberate bugs, and the directed schedule that exposes each |
 //! | `goal` | liveness checks while a fault lasts |
 //! | `final_checks` | healing and the checks at the end of a run |
@@ -29,26 +29,22 @@
 mod clients;
 mod cluster;
 mod config_source;
-mod disk_faults;
 mod failure;
-mod fault_kinds;
 mod faults;
 mod final_checks;
 mod goal;
-mod intruder;
+mod healing;
 mod loader;
-mod master_faults;
 mod masters;
 mod mutants;
 mod random_run;
 mod schedules;
-mod splitter;
 mod summary;
 mod trace;
 mod workload;
 
 pub use self::failure::Failure;
-pub use self::fault_kinds::{Fault, Faults};
+pub use self::faults::kinds::{Fault, Faults};
 pub use self::mutants::{AnyMutant, ControlMutant};
 pub use self::random_run::{ConfigSource, Outcome, Setup, simulate, trace};
 pub use self::schedules::{SCHEDULES, Schedule};

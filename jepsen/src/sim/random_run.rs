@@ -10,15 +10,17 @@ use catena_proto::time::Mono;
 
 use super::cluster::Cluster;
 use super::config_source::ScriptedConfigs;
-use super::disk_faults::DiskFaultTargets;
 use super::failure::Failure;
-use super::fault_kinds::{Fault, Faults};
+use super::faults::disaster::{Disaster, Stage};
+use super::faults::disks::DiskFaultTargets;
+use super::faults::intruder::Intruder;
+use super::faults::kinds::{Fault, Faults};
+use super::faults::masters as master_faults;
+use super::faults::splitter::Splitter;
 use super::faults::{self, Rates};
-use super::intruder::Intruder;
+use super::healing;
 use super::loader::Loader;
-use super::master_faults;
 use super::mutants::AnyMutant;
-use super::splitter::Splitter;
 use super::trace::Trace;
 use super::workload::Workload;
 
@@ -119,6 +121,7 @@ struct Sim {
     intruder: Option<Intruder>,
     loader: Option<Loader>,
     splitter: Option<Splitter>,
+    disaster: Option<Disaster>,
     rates: Rates,
     /// The fault kinds drawn for this run.
     faults: Faults,
@@ -147,7 +150,7 @@ struct RuleViolation {
 pub fn simulate(seed: u64, setup: &Setup) -> Result<Outcome, Box<Failure>> {
     let mut sim = Sim::new(seed, setup);
     // A replica panics when its own assertions fail; that counts as a violation.
-    let run = catch_unwind(AssertUnwindSafe(|| sim.run(setup.steps)));
+    let run = catch_unwind(AssertUnwindSafe(|| sim.run(seed, setup.steps)));
     let broken = match run {
         Ok(Ok(())) => return Ok(sim.outcome()),
         Ok(Err(broken)) => broken,
@@ -183,6 +186,22 @@ fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     text.unwrap_or("a panic without a message").to_owned()
 }
 
+impl Stage for Sim {
+    type Error = RuleViolation;
+
+    fn cluster(&mut self) -> &mut Cluster {
+        &mut self.world
+    }
+
+    fn execute(&mut self, command: String) -> Result<(), RuleViolation> {
+        self.play(command)
+    }
+
+    fn count(&mut self, kind: Fault) {
+        *self.injected.entry(kind).or_insert(0) += 1;
+    }
+}
+
 impl Sim {
     fn new(seed: u64, setup: &Setup) -> Self {
         let mut rng = Rng::new(seed);
@@ -206,6 +225,8 @@ impl Sim {
             intruder: Intruder::draw(seed, &faults),
             loader: Loader::draw(seed, &faults),
             splitter: Splitter::draw(seed, &faults),
+            disaster: Disaster::draw(seed, &faults)
+                .filter(|_| config_source == ConfigSource::Alone),
             rates,
             faults,
             injected: BTreeMap::new(),
@@ -217,7 +238,7 @@ impl Sim {
         }
     }
 
-    fn run(&mut self, steps: u64) -> Result<(), RuleViolation> {
+    fn run(&mut self, seed: u64, steps: u64) -> Result<(), RuleViolation> {
         let mut setup_commands = match self.config_source {
             ConfigSource::Alone => faults::setup_commands(&self.faults, &mut self.rng),
             ConfigSource::Masters => master_faults::setup_commands(&self.faults, &mut self.rng),
@@ -249,7 +270,12 @@ impl Sim {
             }
             self.split()?;
         }
-        self.play("end".to_owned())
+        self.play("end".to_owned())?;
+        let faults = self.faults.clone();
+        healing::strike(self, seed, &faults)?;
+        self.disaster
+            .take()
+            .map_or(Ok(()), |disaster| disaster.strike(self))
     }
 
     /// Occasionally splits a shard.

@@ -136,6 +136,29 @@ pub const SCHEDULES: &[Schedule] = &[
     schedule!(SplitLosesSessions, "split-loses-sessions", "exactly once"),
     schedule!(SessionIdsCollide, "session-ids-collide", "linearizability"),
     schedule!(
+        RebuildRevivesRows,
+        "rebuild-revives-rows",
+        "a member with data is left"
+    ),
+    schedule!(
+        RecoveryEpochShared,
+        "recovery-epoch-shared",
+        "L2: no false alarm"
+    ),
+    schedule!(SalvageKeepsHistory, "salvage-keeps-history", "P4"),
+    schedule!(OrphanStays, "orphan-stays", "P9"),
+    schedule!(UndoneSplitIgnored, "undone-split-ignored", "P2"),
+    schedule!(
+        WatchSkipsChangedKey,
+        "watch-skips-changed-key",
+        "a watch delivers"
+    ),
+    schedule!(
+        PromisesToSilentMember,
+        "promises-to-silent-member",
+        "a chain heals"
+    ),
+    schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",
         "a peer must confirm"
@@ -214,6 +237,16 @@ pub const SCHEDULES: &[Schedule] = &[
         Master(MasterMutant::DeletedBeforeInSync),
         "deleted-before-in-sync",
         "M5"
+    ),
+    schedule!(
+        Master(MasterMutant::StalledDiskStays),
+        "stalled-disk-stays",
+        "a chain heals"
+    ),
+    schedule!(
+        Master(MasterMutant::LostNodeAwaited),
+        "lost-node-awaited",
+        "a chain heals"
     ),
     schedule!(
         Control(ControlMutant::OlderIncarnationCounts),

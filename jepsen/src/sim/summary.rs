@@ -6,7 +6,7 @@ use std::ops::Range;
 use serde_json::{Value, json};
 
 use super::failure::Failure;
-use super::fault_kinds::Fault;
+use super::faults::kinds::Fault;
 use super::random_run::{Outcome, Setup, simulate};
 
 /// The totals of many runs. All fields except `seeds` and `failed` count only the runs that passed.

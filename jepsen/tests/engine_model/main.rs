@@ -78,16 +78,19 @@ fn matches_the_model(kind: EngineKind) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn fjall_matches_the_model() {
     matches_the_model(EngineKind::Fjall);
 }
 
 #[test]
+#[ignore = "slow"]
 fn sled_matches_the_model() {
     matches_the_model(EngineKind::Sled);
 }
 
 #[test]
+#[ignore = "slow"]
 fn memory_matches_the_model() {
     matches_the_model(EngineKind::Memory);
 }

@@ -11,8 +11,11 @@ pub use crate::compat::control_limits::*;
 /// report every second, and a busy machine may be half a second late.
 pub const SILENT_AFTER: Duration = Duration::from_millis(1_500);
 /// The time for which a new leader declares no node dead, unless all registered nodes have
-/// subscribed. Nodes search for the new leader with jitter, so a late one is not necessarily dead.
+/// subscribed or all its peers have lost it. Nodes search for the new leader with jitter, so a late
+/// one is not necessarily dead.
 pub const NEW_LEADER_GRACE: Duration = Duration::from_secs(3);
+/// The time that a node may take to give up on a silent leader and to find the next one.
+pub(crate) const LEADER_SEARCH_MAX: Duration = Duration::from_secs(10);
 /// The time for which a condition must last before a hold or alarm is logged. A peer needs the link
 /// silence timeout to confirm a failure, so until then a missing confirmation is normal.
 pub const ALARM_AFTER: Duration = Duration::from_millis(1_500);
@@ -22,6 +25,9 @@ pub const ALARM_DURATION_MIN: Duration = Duration::from_secs(5);
 /// The time after which a broken link between two reporting nodes leads to an exclusion. A restart
 /// breaks a link for less.
 pub const LINK_BROKEN_AFTER: Duration = Duration::from_secs(2);
+/// The additional time for a node that reports overload, before it is excluded for a broken link or
+/// as stale. Its removal would move the load to fewer nodes.
+pub(crate) const OVERLOAD_PATIENCE: Duration = Duration::from_secs(10);
 /// The interval at which a push to a stale node is repeated. Accepting a config takes one fsync of
 /// a small file, which fits many times even on a slow disk.
 pub const PUSH_RETRY_AFTER: Duration = Duration::from_secs(2);
@@ -106,6 +112,26 @@ pub const SLOW_LINK_MIN: Duration = Duration::from_millis(20);
 /// The time for which a member must be slow before an alarm is raised. A briefly busy disk needs no
 /// attention.
 pub const SLOW_ALARM_AFTER: Duration = Duration::from_secs(3);
+/// The fsync latency from which a slow member is evicted. Below it, the member is worth more as a
+/// copy than it costs.
+pub(crate) const EVICTED_DISK_MIN: Duration = Duration::from_millis(100);
+/// The round-trip time from which a slow member is evicted. One in another region is closer.
+pub(crate) const EVICTED_LINK_MIN: Duration = Duration::from_millis(250);
+/// The time for which a member must be slow before it is evicted. It outlasts a burst of writeback.
+pub(crate) const SLOW_EVICTED_AFTER: Duration = Duration::from_secs(5);
+/// The time for which an evicted node must be fast before it returns.
+pub(crate) const SLOW_TRUSTED_AFTER: Duration = Duration::from_secs(5);
+/// The duration of one disk call after which a member is excluded. Nodes report a stall every half
+/// second up to this one, so it is known by then whether the other members share it.
+pub(crate) const STALL_EXCLUDED_AFTER: Duration = Duration::from_millis(1_500);
+/// The duration of one disk call from which a node is of no use as a member, even to a chain that
+/// has lost another one.
+pub(crate) const DISK_HUNG_AFTER: Duration = Duration::from_secs(4);
+/// The in-sync members that a chain keeps when it evicts a slow one.
+pub(crate) const EVICTION_LEAVES_MIN: usize = 2;
+/// The initial backoff of a node that was evicted as slow. It doubles with each further eviction
+/// within [`FLAP_WINDOW`], and lets a spare go first.
+pub(crate) const SLOW_WAIT_FIRST: Duration = Duration::from_secs(15);
 /// The time after which a slow head is moved to the tail. The chain is one member short while it
 /// rejoins.
 pub const SLOW_HEAD_DEMOTED_AFTER: Duration = Duration::from_secs(30);
@@ -142,6 +168,7 @@ const _: () = assert!(STALE_EXCLUDED_AFTER.as_secs() >= 3 * PUSH_RETRY_AFTER.as_
 // A restarted node waits `L_max` for old leases (R4), catches up, and is back before a spare is
 // chosen.
 const _: () = assert!(SPARE_AFTER.as_millis() > 2 * LEASE_MAX.as_millis());
+const _: () = assert!(SLOW_WAIT_FIRST.as_secs() > SPARE_AFTER.as_secs());
 const _: () = assert!(FLAP_WAIT_MAX.as_secs() < FLAP_WINDOW.as_secs());
 
 /// Returns the limit on concurrent state transfers, for repairs and moves together, in a cluster of

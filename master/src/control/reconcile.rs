@@ -24,7 +24,7 @@ pub fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> Vec<Dis
         return restore::compare(config, observed, now);
     }
     let mut found = membership::compare(desired, config, observed, now);
-    found.extend(slow::compare(observed, now));
+    found.extend(slow::compare(config, observed, now));
     if let Some(model) = LoadModel::of(desired, observed, now) {
         found.extend(placement::compare(&model));
         found.extend(scaling::compare(desired, observed, &model));

@@ -88,7 +88,8 @@ pub(super) fn act(round: &mut Round<'_>, frozen: Frozen) {
     let is_young = round.now.since(round.observed.leader_since()) < NEW_LEADER_GRACE;
     let mut known = round.config.nodes.keys();
     let awaits_others = is_young && known.any(|node| !held_configs.by.contains_key(node));
-    let layout = Layout::of(round.config, held_configs);
+    let mut layout = Layout::of(round.config, held_configs);
+    layout.remove_absent_heads(held_configs);
     let all_responded = missing.is_empty() && !awaits_others && !layout.chains.is_empty();
     let is_final = all_responded || frozen == Frozen::UntilNow || skips_wait;
     // A split cannot be undone, so it is adopted only once no response can contradict it. Its
@@ -136,8 +137,8 @@ pub(super) fn act(round: &mut Round<'_>, frozen: Frozen) {
     }
 }
 
-/// Proposes to adopt the unknown nodes, and the chains of `layout` that are newer than the state's.
-/// Returns false if there are none.
+/// Proposes to adopt the unknown nodes, an unknown forced thaw, and the chains of `layout` that are
+/// newer than the state's. Returns false if there are none.
 fn adopt(round: &mut Round<'_>, layout: Option<&Layout>) -> bool {
     let (config, before) = (round.config, round.action_count());
     let unknown = |info: &&NodeInfo| !config.nodes.contains_key(&info.node);
@@ -160,6 +161,10 @@ fn adopt(round: &mut Round<'_>, layout: Option<&Layout>) -> bool {
     }
     if !(chains.is_empty() && nodes.is_empty()) {
         round.propose(cause(), Change::Adopt { chains, nodes });
+    }
+    let forced_thaw = round.observed.held_configs().forced_thaw;
+    if forced_thaw > config.forced_thaw {
+        round.propose(cause(), Change::AdoptForcedThaw(forced_thaw));
     }
     round.action_count() > before
 }

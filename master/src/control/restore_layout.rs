@@ -21,6 +21,8 @@ pub(super) struct Layout {
     pub(super) parents: BTreeMap<ShardId, ShardId>,
     /// True if a chain was narrowed or added because no node has returned that half of a split.
     pub(super) is_inferred: bool,
+    /// The chains that were added under a new ID, and their parents.
+    renamed: Vec<ShardId>,
 }
 
 impl Layout {
@@ -55,7 +57,7 @@ impl Layout {
         }
 
         let mut parents = held.parents.clone();
-        let mut chains = BTreeMap::new();
+        let (mut chains, mut renamed) = (BTreeMap::new(), Vec::new());
         let mut unused = highest.saturating_add(SHARD_IDS_SKIPPED);
         let mut disjoint = disjoint.into_iter().peekable();
         while let Some(chain) = disjoint.next() {
@@ -69,6 +71,7 @@ impl Layout {
                     ..chain.clone()
                 };
                 parents.insert(child.shard, chain.shard);
+                renamed.extend([chain.shard, child.shard]);
                 chains.insert(child.shard, child);
                 is_inferred = true;
             }
@@ -83,6 +86,21 @@ impl Layout {
             chains,
             parents,
             is_inferred,
+            renamed,
+        }
+    }
+
+    /// Removes the absent members at the front of each chain whose child got a new ID. They may have
+    /// logged a split record with the old ID, which would fork an orphan once it commits (P9).
+    pub(super) fn remove_absent_heads(&mut self, held: &HeldConfigs) {
+        for shard in &self.renamed {
+            if let Some(chain) = self.chains.get_mut(shard) {
+                let mut members = chain.members.iter();
+                let first =
+                    members.position(|member| held.by.get(&member.node) == Some(&member.disk));
+                chain.members.drain(..first.unwrap_or(0));
+                chain.epoch = chain.epoch.next();
+            }
         }
     }
 }

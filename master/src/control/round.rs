@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, ClusterConfig};
 use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::report::NodeHealth;
 use catena_proto::time::Mono;
 
 use super::alarms::Alarms;
@@ -12,6 +13,7 @@ use super::discrepancy::Discrepancy;
 use super::limits::{FULL_TIMES_MAX, PUSH_RETRY_AFTER};
 use super::observe::failure_detector::in_service;
 use super::observe::history::{History, wall_distance};
+use super::observe::slow::is_too_slow;
 use super::observe::{DiscrepancyAges, Observed, ObservedNode};
 use crate::state::{
     ChainStep, Change, Command, Controller, MasterState, Mutant, ShardRecord, WallMs,
@@ -48,6 +50,8 @@ pub(super) struct Round<'a> {
     late: BTreeSet<NodeId>,
     /// The nodes with full disks, each with the time for which it has been full.
     pub(super) full: BTreeMap<NodeId, Duration>,
+    /// The nodes that a chain is better off without, because of their disk or link.
+    pub(super) too_slow: BTreeMap<NodeId, &'a Discrepancy>,
 }
 
 impl<'a> Round<'a> {
@@ -69,8 +73,10 @@ impl<'a> Round<'a> {
             Discrepancy::DiskFull { node } => Some((*node, ages.age(d, now))),
             _ => None,
         });
+        let too_slow = found.iter().filter(|d| is_too_slow(d, observed));
         Some(Round {
             full: full.collect(),
+            too_slow: too_slow.filter_map(|d| Some((d.node()?, d))).collect(),
             desired,
             config,
             serving: in_service(config),
@@ -131,6 +137,11 @@ impl<'a> Round<'a> {
         self.ages.age(discrepancy, self.now)
     }
 
+    /// Returns the length of the period in which a node is or recently was too slow.
+    pub(super) fn too_slow_for(&self, node: NodeId) -> Option<Duration> {
+        self.ages.too_slow_for(node)
+    }
+
     pub(super) fn is_changed(&self, shard: ShardId) -> bool {
         self.changed.contains(&shard)
     }
@@ -158,6 +169,12 @@ impl<'a> Round<'a> {
             cause,
             change,
         }));
+    }
+
+    /// Returns a node's own measurements; all zero if it has reported none.
+    pub(super) fn health(&self, node: NodeId) -> NodeHealth {
+        let seen = self.observed.node(node);
+        seen.and_then(ObservedNode::health).unwrap_or_default()
     }
 
     /// Returns true if a node reports that its disk is full or almost full.

@@ -34,22 +34,24 @@ pub fn raise_level(
     })
 }
 
-/// Returns the command that raises a cluster without nodes to the level of its masters.
+/// Returns the command that raises a cluster without nodes to the level that users need, if its
+/// masters support that level.
 ///
-/// The leader does not do this by itself, because the first nodes may run the previous release. An
-/// operator who creates a user has ruled that out.
+/// The leader does not do this by itself, because the first nodes may run an older release. An
+/// operator who creates a user has ruled out only the releases without users.
 #[must_use]
 pub fn raise_level_without_nodes(
     desired: &MasterState,
     masters: Level,
     at: WallMs,
 ) -> Option<Command> {
-    let config = raisable(desired, masters)?;
-    config.nodes.is_empty().then(|| Command {
+    let level = Level::RELEASE_0_3;
+    let config = raisable(desired, level)?;
+    (masters >= level && config.nodes.is_empty()).then(|| Command {
         at,
         by: Controller::System,
-        cause: format!("every master supports level {masters}, and there is no node yet"),
-        change: Change::RaiseLevel { level: masters },
+        cause: format!("every master supports level {level}, and there is no node yet"),
+        change: Change::RaiseLevel { level },
     })
 }
 

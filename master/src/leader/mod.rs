@@ -233,6 +233,7 @@ impl Leader {
             self.observed.clear_held_configs();
         }
         if let Some(config) = state.config() {
+            self.observed.record_lost(config, now);
             self.observed.record_load(config, now);
         }
         let found = control::compare(state, &self.observed, now);

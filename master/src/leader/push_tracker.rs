@@ -174,6 +174,7 @@ pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
         .chains
         .keys()
         .map(|shard| DeltaItem::Learners(*shard, config.learners_of(*shard).to_vec()));
+    let forced_thaw = Some(config.forced_thaw).filter(|epoch| epoch.get() > 0);
     Delta {
         cluster: config.cluster,
         base,
@@ -184,6 +185,8 @@ pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
             .chain(learners)
             .chain(rest)
             .chain(level)
+            .chain(config.split_policy.clone().map(DeltaItem::SplitPolicy))
+            .chain(forced_thaw.map(DeltaItem::ForcedThaw))
             .collect(),
     }
 }

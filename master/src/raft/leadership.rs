@@ -2,8 +2,8 @@
 //!
 //! Raft's leader role is not enough. A new leader may not have applied everything that its
 //! predecessor committed, so it first passes a linearizable read barrier. A partitioned leader does
-//! not learn that it was replaced, so it stops counting as leader when no majority responds. That
-//! is not needed for safety, since its commands need a majority anyway.
+//! not learn that it was replaced, so it stops counting as leader when no majority responds, or
+//! its disk does not. That is not needed for safety, since its commands need a majority anyway.
 
 use openraft::metrics::RaftMetrics;
 use openraft::{Raft, ServerState};
@@ -24,10 +24,24 @@ fn leads(metrics: &Metrics, timing: Timing) -> Option<Term> {
     (responded && leads).then(|| Term::new(metrics.current_term))
 }
 
+/// Waits until this master has applied the log that it has now, or no longer leads. Returns false
+/// if Raft has stopped.
+///
+/// openraft lets a restarted leader resume its term. Its read barrier is then the term's first entry
+/// or the stored commit index, which is not synced, so it may miss commands that it has committed.
+async fn apply_own_log(metrics: &mut watch::Receiver<Metrics>) -> bool {
+    let logged = metrics.borrow().last_log_index;
+    let is_over = |now: &Metrics| {
+        now.last_applied.map(|entry| entry.index) >= logged || now.state != ServerState::Leader
+    };
+    metrics.wait_for(is_over).await.is_ok()
+}
+
 /// Keeps `leadership` up to date until Raft stops.
 pub(super) async fn watch(
     raft: Raft<MasterRaft>,
     leadership: watch::Sender<Option<Term>>,
+    mut is_stalled: watch::Receiver<bool>,
     fatal_signal: FatalSignal,
     timing: Timing,
 ) {
@@ -47,27 +61,59 @@ pub(super) async fn watch(
             }
             return;
         }
+        let term = term.filter(|_| !*is_stalled.borrow());
         let published = *leadership.borrow();
         if term.is_none() || term != published {
             leadership.send_if_modified(|published| published.take().is_some());
         }
         let Some(term) = term.filter(|_| term != published) else {
-            if metrics.changed().await.is_err() {
+            let changed = tokio::select! {
+                changed = metrics.changed() => changed,
+                Ok(()) = is_stalled.changed() => Ok(()),
+            };
+            if changed.is_err() {
                 leadership.send_replace(None);
                 return;
             }
             continue;
         };
         match raft.ensure_linearizable().await {
-            // The next iteration checks that it still leads in this term.
-            Ok(_) if leads(&metrics.borrow(), timing) == Some(term) => {
-                leadership.send_replace(Some(term));
+            Ok(_) => {
+                // The next iteration checks that it still leads in this term.
+                if apply_own_log(&mut metrics).await
+                    && leads(&metrics.borrow(), timing) == Some(term)
+                {
+                    leadership.send_replace(Some(term));
+                }
             }
-            Ok(_) => {}
             Err(why) => {
                 tracing::debug!(%why, %term, "leadership barrier failed; retrying");
                 tokio::time::sleep(BARRIER_RETRY).await;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::poll;
+    use openraft::{CommittedLeaderId, LogId};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_leader_that_resumes_its_term_applies_its_whole_log_first() {
+        let me = MasterId::new(1);
+        let at = |index| Some(LogId::new(CommittedLeaderId::new(3, me), index));
+        let (metrics, mut watched) = watch::channel(Metrics {
+            state: ServerState::Leader,
+            last_log_index: Some(9),
+            last_applied: at(7),
+            ..Metrics::new_initial(me)
+        });
+        let mut barrier = std::pin::pin!(apply_own_log(&mut watched));
+        assert!(poll!(&mut barrier).is_pending());
+        metrics.send_modify(|now| (now.last_log_index, now.last_applied) = (Some(10), at(9)));
+        assert!(barrier.await);
     }
 }

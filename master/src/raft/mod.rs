@@ -27,6 +27,7 @@ mod fatal;
 mod leadership;
 mod membership;
 mod proposals;
+mod stall;
 mod storage;
 mod tasks;
 mod timers;
@@ -134,6 +135,7 @@ pub struct RaftHandle {
     raft: Raft<MasterRaft>,
     states: watch::Receiver<Arc<MasterState>>,
     leadership: watch::Receiver<Option<Term>>,
+    is_stalled: watch::Receiver<bool>,
     fatal_signal: FatalSignal,
     proposals: Semaphore,
     commands: mpsc::Sender<Proposal>,
@@ -277,7 +279,9 @@ impl RaftHandle {
         };
         let (commands, waiting) = mpsc::channel(timing::PROPOSALS_MAX);
         let heartbeats_paused = Arc::<AtomicBool>::default();
+        let (stalls, is_stalled) = watch::channel(false);
         let tasks = vec![
+            essential::spawn("raft stalls", stall::watch(raft.clone(), stalls, timing)),
             essential::spawn(
                 "raft heartbeats",
                 timers::heartbeats(raft.clone(), timing, Arc::clone(&heartbeats_paused)),
@@ -292,7 +296,13 @@ impl RaftHandle {
             ),
             essential::spawn(
                 "raft leadership",
-                leadership::watch(raft.clone(), leadership, fatal_signal.clone(), timing),
+                leadership::watch(
+                    raft.clone(),
+                    leadership,
+                    is_stalled.clone(),
+                    fatal_signal.clone(),
+                    timing,
+                ),
             ),
             essential::spawn(
                 "raft membership",
@@ -312,6 +322,7 @@ impl RaftHandle {
             raft,
             states,
             leadership: led,
+            is_stalled,
             fatal_signal,
             proposals: Semaphore::new(timing::PROPOSALS_MAX),
             commands,
@@ -396,6 +407,11 @@ impl RaftHandle {
         }
     }
 
+    /// Returns true while Raft waits for a disk that does not respond.
+    pub(crate) fn is_stalled(&self) -> bool {
+        *self.is_stalled.borrow()
+    }
+
     /// Returns the current Raft status.
     #[must_use]
     pub fn metrics(&self) -> RaftStatus {
@@ -403,6 +419,7 @@ impl RaftHandle {
         let metrics = metrics.borrow();
         let role = match metrics.state {
             _ if metrics.running_state.is_err() => "stopped",
+            _ if self.is_stalled() => "stalled",
             ServerState::Learner => "learner",
             ServerState::Follower => "follower",
             ServerState::Candidate => "candidate",
@@ -410,11 +427,14 @@ impl RaftHandle {
             ServerState::Shutdown => "stopped",
         };
         let members = metrics.membership_config.membership();
-        let leader = metrics.current_leader.map(|id| {
-            let node = members.get_node(&id);
-            let present = node.map(|node| self.book.resolve(id, node));
-            (id, present.map_or_else(String::new, |node| node.addr))
-        });
+        let leader = metrics
+            .current_leader
+            .filter(|_| !self.is_stalled())
+            .map(|id| {
+                let node = members.get_node(&id);
+                let present = node.map(|node| self.book.resolve(id, node));
+                (id, present.map_or_else(String::new, |node| node.addr))
+            });
         RaftStatus {
             role,
             term: metrics.current_term,

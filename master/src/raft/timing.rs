@@ -21,6 +21,9 @@ const ELECTION_TIMEOUT_RANGE: RangeInclusive<Duration> =
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// The minimum number of heartbeats per election timeout, so that a late one causes no election.
 const HEARTBEATS_MIN: u32 = 3;
+/// The wait for its disk after which the only master stops leading. It has no successor to make room
+/// for, so it is patient.
+pub(super) const STALL_ALONE_MAX: Duration = Duration::from_secs(5);
 /// The delay before a new leader retries a failed linearizable read barrier.
 pub(super) const BARRIER_RETRY: Duration = Duration::from_millis(50);
 /// The maximum number of proposals in flight; further ones wait. Queued proposals are batched (see

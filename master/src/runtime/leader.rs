@@ -1,6 +1,7 @@
 //! The task that drives the pure leader (`crate::leader`): timers, Raft proposals, and operators'
 //! requests. It runs on every master and is idle until that master leads.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,9 +21,10 @@ use super::plan::{ChangeRequest, HasPosition, PendingRequest, Plan, chains, node
 use super::subscriptions::streams::{self, Streams};
 use super::view::{self, LeaderView};
 use super::{Bootstrap, clock, snapshots};
+use crate::control::limits::STALL_EXCLUDED_AFTER;
 use crate::control::{self, Explanation, Target};
 use crate::leader::{self, StepInput, TICK};
-use crate::state::{Applied, Change, Command, MasterState};
+use crate::state::{Applied, Change, Command, Controller, MasterState};
 
 /// The maximum number of additional inbox events handled before the next step.
 const EVENTS_PER_STEP_MAX: usize = 512;
@@ -38,6 +40,9 @@ const PROPOSALS_IN_FLIGHT_MAX: usize = 64;
 const EVIDENCE_WAIT: Duration = control::limits::NEW_LEADER_GRACE;
 /// The time for which a split waits for the members to report the current config.
 const REPORT_WAIT: Duration = control::limits::SILENT_AFTER;
+/// The stalls of a node's disk during which the leader tests its own, and the interval between tests.
+const SUSPICIOUS_STALL: Range<Duration> = Duration::from_millis(500)..STALL_EXCLUDED_AFTER;
+const DISK_TEST_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between log lines about a thaw that waits for an access table.
 const THAW_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -64,6 +69,7 @@ struct TermState {
     /// The task that proposes the last step's commands. No further ones are proposed until it ends.
     proposing: Option<JoinHandle<()>>,
     thaw_logged: Mono,
+    disk_tested: Mono,
 }
 
 impl LeaderTask {
@@ -165,6 +171,7 @@ impl TermState {
             explainers: Vec::new(),
             proposing: None,
             thaw_logged: now,
+            disk_tested: now,
         }
     }
 
@@ -232,6 +239,7 @@ impl TermState {
             !matches!(command.change, Change::Thaw { .. }) || self.may_thaw(state, now)
         });
         if self.proposing.is_none() {
+            output.commands.extend(self.disk_test(state, now));
             self.proposing = self.propose(output.commands);
         }
         for request in std::mem::take(&mut self.postponed) {
@@ -250,6 +258,29 @@ impl TermState {
             true => output.next_at,
             false => now.next(TICK),
         }
+    }
+
+    /// Returns a command without effect if a node's disk has begun to stall. If this master shares that
+    /// disk, the write stalls too, and a successor is elected by the time the node has to be excluded.
+    fn disk_test(&mut self, state: &MasterState, now: Mono) -> Option<Command> {
+        let mut healths = self
+            .leader
+            .observed()
+            .nodes()
+            .filter_map(|(_, seen)| seen.health().filter(|_| seen.is_reporting(now)));
+        let is_due = now.since(self.disk_tested) >= DISK_TEST_INTERVAL
+            && state.frozen().is_none()
+            && healths.any(|health| SUSPICIOUS_STALL.contains(&health.disk_stall));
+        if !is_due {
+            return None;
+        }
+        self.disk_tested = now;
+        Some(Command {
+            at: clock::wall(),
+            by: Controller::System,
+            cause: "the leader tests its disk".to_owned(),
+            change: Change::SnapshotStored(state.snapshot_position()),
+        })
     }
 
     /// Returns true if the state has the newest access table of the nodes that have subscribed.

@@ -51,6 +51,7 @@ use tokio::sync::{mpsc, watch};
 
 use self::access::{AccessService, SyncService};
 use self::admin::AdminService;
+use self::admin::audit_log::AuditLogService;
 use self::admin::scaling::ScalingService;
 use self::context::MasterContext;
 use self::discovery::DiscoveryService;
@@ -438,6 +439,8 @@ async fn serve(
         inbox: inbox.clone(),
     });
     let admin = wire::admin_server::AdminServer::new(admin);
+    let audit_log = AuditLogService::new(Arc::clone(&context));
+    let audit_log = wire::audit_log_server::AuditLogServer::new(audit_log);
     let raft = context.raft.service();
     let admission = Admission::new(format!("master {}", context.me), || {});
     let nodes = Callers::Subscribers {
@@ -457,6 +460,7 @@ async fn serve(
         .add_service(admission.guard(admin, Callers::Clients))
         .add_service(admission.guard(shards, Callers::Clients))
         .add_service(exchanges.guard(sync, nodes))
+        .add_service(admission.guard(audit_log, Callers::Clients))
         .add_service(admission.guard(access, Callers::Clients))
         .add_service(admission.guard(scaling, Callers::Clients))
         .add_service(admission.guard(discovery, Callers::Clients))

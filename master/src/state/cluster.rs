@@ -238,7 +238,9 @@ impl MasterState {
         if level <= self.created_config().level {
             return Applied::Kept;
         }
-        let delta = self.publish(vec![DeltaItem::Level(level)]);
+        let mut items = vec![DeltaItem::Level(level)];
+        items.extend(self.split_policy_item(level));
+        let delta = self.publish(items);
         self.log(command, "raise-level", &format!("level {level}"));
         Applied::Changed(delta)
     }
@@ -264,11 +266,12 @@ impl MasterState {
         } else {
             self.paused.remove(name)
         };
+        let applied = self.publish_split_policy();
         if changed {
             let action = if paused { "pause" } else { "resume" };
             self.log(command, action, name);
         }
-        Ok(Applied::Kept)
+        Ok(applied)
     }
 
     pub(super) fn note(&mut self, command: &Command, subject: &str, what: &str) -> Applied {

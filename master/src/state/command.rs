@@ -13,9 +13,9 @@ use catena_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, SettingsV
 use catena_proto::level::Level;
 use serde::{Deserialize, Serialize};
 
-use super::placement::DesiredNodeState;
 use super::rollout::RolloutStep;
-use super::scaling::ScalingChange;
+use super::shards::placement::DesiredNodeState;
+use super::shards::scaling::ScalingChange;
 
 /// Wall-clock time in milliseconds since the Unix epoch. Used for display and budgets, never for
 /// safety.
@@ -291,6 +291,9 @@ pub enum Change {
         /// The splits, each as the child and its parent. Those that the state has are ignored.
         parents: Vec<(ShardId, ShardId)>,
     },
+    /// Adopts the epoch of a forced thaw that a node knows and the restored state does not. Only a
+    /// cluster that has reached level 4 has one, so this raises the state to that level.
+    AdoptForcedThaw(Epoch),
     /// Records an operator's decision that a restored state stops waiting for missing nodes.
     StopWaiting,
     /// Raises the cluster's protocol level, which enables the features of that level. Masters of

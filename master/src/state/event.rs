@@ -21,7 +21,8 @@ pub const EVENT_TEXT_BYTES_MAX: usize = 1_024;
 pub struct Event {
     /// The sequence number, starting at 1.
     pub no: u64,
-    /// The time at which the leader proposed the command.
+    /// The time at which the leader proposed the command, or at which a range delete or a restore
+    /// of keys began.
     pub at: WallMs,
     /// The originator of the command.
     pub by: Controller,
@@ -43,6 +44,7 @@ pub struct Event {
     /// - restore: `restore`, `adopt`, `adopt-access`, `stop-waiting`, `thaw`;
     /// - access: `add-user`, `change-user`, `remove-user`, `add-role`, `change-role`,
     ///   `remove-role`, `revoke-key`, `unrevoke-key`;
+    /// - data, as nodes report it: `delete-range`, `restore-keys`;
     /// - only with an actor: `backup`, `add-master`, `remove-master`, `transfer-leadership`;
     /// - the action of a [`super::Change::Note`], such as `hold`, `hold-over`, `alarm`,
     ///   `alarm-over`.

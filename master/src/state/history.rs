@@ -126,6 +126,8 @@ struct Merged<'a> {
     masters: Option<&'a DeltaItem>,
     candidate: Option<&'a DeltaItem>,
     level: Option<&'a DeltaItem>,
+    split_policy: Option<&'a DeltaItem>,
+    forced_thaw: Option<&'a DeltaItem>,
 }
 
 impl<'a> Merged<'a> {
@@ -140,6 +142,8 @@ impl<'a> Merged<'a> {
             DeltaItem::Masters(_) => self.masters.get_or_insert(item),
             DeltaItem::Candidate(_) => self.candidate.get_or_insert(item),
             DeltaItem::Level(_) => self.level.get_or_insert(item),
+            DeltaItem::SplitPolicy(_) => self.split_policy.get_or_insert(item),
+            DeltaItem::ForcedThaw(_) => self.forced_thaw.get_or_insert(item),
         };
     }
 
@@ -152,6 +156,8 @@ impl<'a> Merged<'a> {
             .chain(self.masters)
             .chain(self.candidate)
             .chain(self.level)
+            .chain(self.split_policy)
+            .chain(self.forced_thaw)
     }
 
     fn len(&self) -> usize {

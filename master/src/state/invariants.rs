@@ -61,6 +61,13 @@ impl MasterState {
             );
         }
         assert!(
+            config
+                .split_policy
+                .iter()
+                .all(|policy| *policy == self.split_policy()),
+            "the config has the current split policy"
+        );
+        assert!(
             self.frozen.is_some() || first_gap(config).is_none(),
             "P1: every key belongs to a shard"
         );
@@ -218,6 +225,7 @@ fn touched(change: &Change) -> Touched<'_> {
         | Change::ForgetNode { .. }
         | Change::Adopt { .. }
         | Change::AdoptSplits { .. }
+        | Change::AdoptForcedThaw(_)
         | Change::Freeze { .. }
         | Change::Thaw { .. } => Touched::All,
     }

@@ -14,6 +14,7 @@
 //! - `settings`, [`rollout`]: settings versions and their rollout;
 //! - `scaling`: the policy of automatic splitting;
 //! - `restore`: freezing and thawing a restored state;
+//! - `backed_up`: the state that a restore of keys carries;
 //! - `access`: users, roles and revoked certificates;
 //! - [`history`], [`event`], `audit`: the delta history, the event log and its actors;
 //! - `invariants`: the checks after each command.
@@ -30,37 +31,33 @@ use serde::{Deserialize, Serialize};
 
 mod access;
 mod audit;
+mod backed_up;
 pub mod bootstrap;
-pub mod chains;
 mod cluster;
 pub mod command;
 pub mod event;
 pub mod history;
 mod invariants;
-pub mod keep_together;
 mod mutant;
-pub mod placement;
-pub mod reconfigure;
 mod restore;
 pub mod rollout;
-mod scaling;
 mod settings;
-pub mod shard;
-mod split;
+mod shards;
 
+pub use self::shards::keep_together::KeepTogether;
+pub use self::shards::placement::{DesiredNodeState, next_to_rejoin};
+pub use self::shards::reconfigure::{StepContext, next_chain_config};
+pub use self::shards::scaling::{SCALING, ScalingChange, ScalingPolicy};
+pub use self::shards::shard::ShardRecord;
+pub use self::shards::split::PendingSplit;
+pub use self::shards::{chains, keep_together, placement, reconfigure, shard};
 pub use command::{
     Applied, ChainStep, Change, Command, Controller, Evidence, Refused, Removal, WallMs,
 };
 pub use event::Event;
-pub use keep_together::KeepTogether;
 pub use mutant::Mutant;
-pub use placement::{DesiredNodeState, next_to_rejoin};
-pub use reconfigure::{StepContext, next_chain_config};
 pub use restore::{Frozen, NothingToRestore, SHARD_IDS_SKIPPED};
-pub use scaling::{SCALING, ScalingChange, ScalingPolicy};
 pub use settings::{SETTINGS_VERSIONS_MAX, SettingsEntry};
-pub use shard::ShardRecord;
-pub use split::PendingSplit;
 
 #[doc(hidden)]
 pub use crate::compat::state::*;
@@ -274,6 +271,7 @@ impl MasterState {
             Change::SnapshotStored(position) => self.snapshot_stored(*position),
             Change::Adopt { chains, nodes } => self.adopt(command, chains, nodes, &[]),
             Change::AdoptSplits { chains, parents } => self.adopt(command, chains, &[], parents),
+            Change::AdoptForcedThaw(epoch) => Ok(self.adopt_forced_thaw(command, *epoch)),
             Change::Freeze { expected } => Ok(self.freeze(command, *expected)),
             Change::StopWaiting => Ok(self.stop_waiting(command)),
             Change::Thaw {

@@ -38,5 +38,9 @@ catena_proto::named! {
         EpochsReused = "epochs-reused",
         /// M5: a removed replica is deleted before the new epoch is in sync on all its members.
         DeletedBeforeInSync = "deleted-before-in-sync",
+        /// A member whose disk has stalled is not excluded.
+        StalledDiskStays = "stalled-disk-stays",
+        /// A new leader waits for a node that all its peers have lost.
+        LostNodeAwaited = "lost-node-awaited",
     }
 }

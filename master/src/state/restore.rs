@@ -133,6 +133,9 @@ impl MasterState {
         let mut config = config;
         config.candidate = None;
         config.settings = state.settings.write(&command, &config.settings);
+        if let Some(policy) = &config.split_policy {
+            state.adopt_split_policy(policy);
+        }
         let parents = config.parents.clone();
         state.config = Some(Arc::new(config));
         for (&child, &parent) in &parents {
@@ -158,6 +161,7 @@ impl MasterState {
                 | Change::Note { .. }
                 | Change::Adopt { .. }
                 | Change::AdoptSplits { .. }
+                | Change::AdoptForcedThaw(_)
                 | Change::Thaw { .. }
                 | Change::StopWaiting
                 | Change::AdoptAccess(_)
@@ -189,7 +193,11 @@ impl MasterState {
         nodes: &[NodeInfo],
         parents: &[(ShardId, ShardId)],
     ) -> Result<Applied, Refused> {
-        if self.frozen.is_none() {
+        // P9: an operator's recovery adopts the splits that a forced thaw has lost.
+        let is_recovery = command.by == Controller::Operator
+            && !parents.is_empty()
+            && self.created_config().level >= Level::RELEASE_0_4;
+        if self.frozen.is_none() && !is_recovery {
             return Err(Refused::Invalid(
                 "only a restored state can adopt configs from nodes".to_owned(),
             ));
@@ -258,6 +266,20 @@ impl MasterState {
         Ok(Applied::Changed(delta))
     }
 
+    pub(super) fn adopt_forced_thaw(&mut self, command: &Command, epoch: Epoch) -> Applied {
+        let held = self.created_config();
+        if self.frozen.is_none() || epoch <= held.forced_thaw {
+            return Applied::Kept;
+        }
+        let level = held.level.max(Level::RELEASE_0_4);
+        let mut items = vec![DeltaItem::ForcedThaw(epoch)];
+        items.extend((level > held.level).then_some(DeltaItem::Level(level)));
+        items.extend(self.split_policy_item(level));
+        let delta = self.publish(items);
+        self.log(command, "adopt", "cluster");
+        Applied::Changed(delta)
+    }
+
     pub(super) fn stop_waiting(&mut self, command: &Command) -> Applied {
         if self.frozen == Some(Frozen::UntilAllHaveTold) {
             self.frozen = Some(Frozen::UntilNow);
@@ -284,7 +306,7 @@ impl MasterState {
                 printable(key)
             )));
         }
-        self.frozen = None;
+        let is_forced = self.frozen.take() == Some(Frozen::UntilNow);
         self.drop_outgrown_splits();
         if held.level >= Level::RELEASE_0_3 {
             let highest = self.next_shard_id().get() - 1;
@@ -308,8 +330,13 @@ impl MasterState {
         let settings: Settings = self
             .settings
             .write_after(command, &held.settings, settings_seen);
-        let chains = held.chains.values().map(beyond).map(DeltaItem::Chain);
-        let items = chains.chain([DeltaItem::Settings(settings)]).collect();
+        let chains: Vec<ChainConfig> = held.chains.values().map(beyond).collect();
+        let forced = chains.iter().map(|chain| chain.epoch).min();
+        let forced = forced.filter(|_| is_forced && held.level >= Level::RELEASE_0_4);
+        let items = (chains.into_iter().map(DeltaItem::Chain))
+            .chain([DeltaItem::Settings(settings)])
+            .chain(forced.map(DeltaItem::ForcedThaw))
+            .collect();
         let generation =
             generation_after_restore(held.position.generation, seen.generation, moment);
         let delta = self.publish_in(generation, items);

@@ -74,6 +74,7 @@ fn settles(world: &mut World) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn throughput_grows_with_six_and_nine_nodes_and_the_cluster_then_rests() {
     // With seed 28, the best move by gain alone leaves one member behind.
     for seed in (0..48).filter(|seed| is_slow() || [1, 28].contains(seed)) {
@@ -132,6 +133,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: if is_slow() { 48 } else { 3 }, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn any_steady_workload_comes_to_rest_with_its_zones_and_groups_intact(
         seed in any::<u64>(),
         nodes in 3..=8_u64,

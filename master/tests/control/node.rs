@@ -6,12 +6,15 @@ use std::time::Duration;
 use catena_proto::config::{ChainConfig, ConfigPosition, Learner};
 use catena_proto::ids::{DiskId, Epoch, NodeId, Seq, ShardId};
 use catena_proto::level::Level;
-use catena_proto::report::{LinkReport, PeerLatency, RANGE_CEDED, ReplicaReport, ReplicaRole};
+use catena_proto::report::{
+    LinkReport, NodeHealth, PeerLatency, RANGE_CEDED, ReplicaReport, ReplicaRole,
+};
 use catena_proto::shared_map::SharedMap;
 
 use crate::world::{PushBehavior, Space};
 
 const LINK_SILENCE_MS: u64 = 400;
+const LINK_SILENCE: Duration = Duration::from_millis(LINK_SILENCE_MS);
 
 #[derive(Clone, Debug)]
 pub(super) struct Node {
@@ -35,6 +38,10 @@ pub(super) struct Node {
     /// The newest protocol level that it supports.
     pub(super) newest: Level,
     pub(super) lag: u64,
+    /// The time since which its disk hangs.
+    pub(super) hung_since: Option<u64>,
+    pub(super) is_overloaded: bool,
+    pub(super) has_bulk_traffic: bool,
     /// True while its initial catch-up from the source is in progress.
     pub(super) copying: bool,
     pub(super) acked: ConfigPosition,
@@ -85,6 +92,7 @@ impl Node {
                 applied: end,
                 fenced: false,
                 serving_reads: synced,
+                data_range: None,
                 copying: self.copying,
                 why: if has_ceded { RANGE_CEDED } else { "" }.to_owned(),
             })
@@ -108,6 +116,48 @@ impl Node {
                 self.synced.insert(period);
             }
         }
+    }
+
+    pub(super) fn health(&self, now: u64, logs: &BTreeMap<NodeId, u64>) -> NodeHealth {
+        NodeHealth {
+            disk_latency: Duration::from_millis(logs.get(&self.id).copied().unwrap_or(1)),
+            disk_stall: Duration::from_millis(self.hung_since.map_or(0, |since| now - since)),
+            is_overloaded: self.is_overloaded,
+            has_bulk_traffic: self.has_bulk_traffic,
+            ..NodeHealth::default()
+        }
+    }
+
+    /// Returns true if a report is due, because it is time or the node's state has changed.
+    pub(super) fn is_report_due(
+        &mut self,
+        now: u64,
+        replicas: &[ReplicaReport],
+        links: &[LinkReport],
+        health: NodeHealth,
+    ) -> bool {
+        let mut digest: Vec<String> = replicas
+            .iter()
+            .map(|r| format!("{} {} {:?} {}", r.shard, r.epoch, r.standing, r.in_sync))
+            .collect();
+        let link = |l: &LinkReport| format!("{} {} {}", l.fellow, l.alive, l.is_lost(LINK_SILENCE));
+        digest.extend(links.iter().map(link));
+        let (positions, health) = ((self.acked, self.effective), health.urgent_part());
+        digest.push(format!(
+            "{positions:?} {} {:?} {health:?}",
+            self.leaving, self.space
+        ));
+        let interval = if self.is_overloaded {
+            LINK_SILENCE_MS
+        } else {
+            1_000
+        };
+        let last = self.reported.as_ref();
+        let is_due = last.is_none_or(|(at, reported)| now >= at + interval || *reported != digest);
+        if is_due {
+            self.reported = Some((now, digest));
+        }
+        is_due
     }
 
     pub(super) fn links(

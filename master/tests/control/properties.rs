@@ -206,11 +206,13 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn three_nodes_keep_the_rules_and_heal(faults in prop::collection::vec(fault(3), 1..40)) {
         survives(3, 3, 1, &faults);
     }
 
     #[test]
+    #[ignore = "slow"]
     fn five_nodes_with_four_shards_keep_the_rules_and_heal(faults in prop::collection::vec(fault(5), 1..40)) {
         survives(5, 3, 4, &faults);
     }
@@ -335,6 +337,7 @@ fn observe(world: &World, all: &[Observation], now: u64) -> Observed {
                 applied: Seq::new(1),
                 fenced: false,
                 serving_reads: true,
+                data_range: None,
                 copying: false,
                 why: String::new(),
             })
@@ -370,6 +373,7 @@ fn observe(world: &World, all: &[Observation], now: u64) -> Observed {
                 figures: Default::default(),
                 settings: Default::default(),
                 leaving: reported.leaving,
+                health: None,
                 load: Default::default(),
             },
         );

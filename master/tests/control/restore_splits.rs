@@ -5,6 +5,7 @@ use catena_master::control::limits::NEW_LEADER_GRACE;
 use catena_master::state::{Applied, Change, Command, Controller, MasterState, WallMs};
 use catena_proto::config::ClusterConfig;
 use catena_proto::ids::{Epoch, SettingsVersion, ShardId};
+use catena_proto::level::Level;
 use catena_proto::range::printable;
 use catena_proto::report::NodeFrame;
 use catena_proto::wire;
@@ -121,6 +122,23 @@ fn a_half_that_no_node_returns_is_inferred() {
 }
 
 #[test]
+fn an_absent_head_cannot_commit_the_record_of_a_child_that_got_a_new_id() {
+    let (mut restored, before, after) = restored_before(&[(1, "m")]);
+    let members = &after.chains[&ShardId::new(1)].members;
+    let middle = members[1].node.get();
+    returns(&mut restored, middle, &with_replica(&before, &after, 1));
+    apply(&mut restored.state, Change::StopWaiting);
+    restored.now = restored.now.plus(NEW_LEADER_GRACE);
+    restored.settle();
+    assert_eq!(restored.state.frozen(), None);
+    let chains = &restored.state.config().expect("created").chains;
+    assert_eq!(chains.len(), 2);
+    for chain in chains.values() {
+        assert_eq!(chain.members, members[1..]);
+    }
+}
+
+#[test]
 fn a_split_that_an_earlier_restore_dropped_does_not_return() {
     let (mut restored, mut thawed, after) = restored_before(&[(1, "m")]);
     thawed
@@ -176,4 +194,29 @@ fn a_split_whose_halves_have_diverged_is_not_pending() {
         assert_eq!(restored.state.frozen(), None);
         assert_eq!(layout(&restored.state), ["1 ..m", "2 m.. from 1"]);
     }
+}
+
+#[test]
+fn a_forced_thaw_is_recorded_and_survives_the_restore_of_an_older_backup() {
+    let (mut restored, mut held, _) = restored_before(&[]);
+    (held.level, held.forced_thaw) = (Level::RELEASE_0_4, Epoch::new(2));
+    for node in 1..=3 {
+        returns(&mut restored, node, &held);
+    }
+    let config = restored.state.config().expect("created");
+    assert_eq!(restored.state.frozen(), None);
+    assert_eq!(
+        (config.level, config.forced_thaw),
+        (held.level, held.forced_thaw)
+    );
+
+    let mut state = restored.state.restored(WallMs(9)).expect("a chain");
+    apply(&mut state, Change::StopWaiting);
+    let thaw = Change::Thaw {
+        seen: held.position,
+        settings_seen: SettingsVersion::default(),
+    };
+    apply(&mut state, thaw);
+    let config = state.config().expect("created");
+    assert_eq!(config.forced_thaw, config.chains[&ShardId::new(1)].epoch);
 }

@@ -2,6 +2,7 @@
 //! are derived from the observations, independently of the loop's own logic.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use catena_master::control::{MEMBERSHIP, Observed, PLACEMENT, limits};
 use catena_master::state::{
@@ -9,13 +10,15 @@ use catena_master::state::{
 };
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{NodeId, ShardId};
-use catena_proto::report::{Deletion, RANGE_CEDED, ReplicaReport};
+use catena_proto::report::{Deletion, RANGE_CEDED, ReplicaReport, Report};
 use catena_proto::time::Mono;
 
 /// The checker's state between steps.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rules {
     exclusions: Vec<(WallMs, NodeId, ShardId)>,
+    /// The nodes whose last exclusion was for slowness.
+    slow: BTreeSet<NodeId>,
 }
 
 impl Rules {
@@ -95,6 +98,11 @@ impl Rules {
                 assert_justified(state, observed, now, *shard, node, &removal.evidence);
                 self.within_budget(state, observed, (now, wall), node, &removal.evidence);
                 self.exclusions.push((wall, node, *shard));
+                if is_slow(state, observed, now, *shard, node) {
+                    self.slow.insert(node);
+                } else {
+                    self.slow.remove(&node);
+                }
             }
         }
         assert!(gone.len() <= 1, "at most one exclusion per step: {gone:?}");
@@ -132,7 +140,7 @@ impl Rules {
         let is_missed = |node: &NodeId| {
             let mut went = self.exclusions.iter().filter(|(_, n, _)| n == node);
             let unhealed = went.any(|(_, _, shard)| is_short(&config.chains[shard]));
-            unhealed || !observed.is_reporting(*node, now)
+            (unhealed && !self.slow.contains(node)) || !observed.is_reporting(*node, now)
         };
         let gone = |n: &&NodeId| **n != node && !serves(n) && is_missed(n);
         let out = taken.iter().filter(gone).count();
@@ -262,8 +270,9 @@ fn assert_justified(
             .replica(shard)
             .is_some_and(|r| !r.synced && is_final(r));
         let replaced = seen.is_full() && can_replace(state, observed, now, chain, node);
+        let slow = is_slow(state, observed, now, shard, node);
         assert!(
-            behind || replica || cut || refuses || lost || replaced,
+            behind || replica || cut || refuses || lost || replaced || slow,
             "node {node} is healthy but is excluded from shard {shard}"
         );
     } else {
@@ -296,6 +305,36 @@ fn assert_justified(
         let in_sync = state.shard(shard).expect("a record").in_sync();
         assert!(in_sync.contains(survivor) && *survivor != node, "M2");
     }
+}
+
+/// A slow member goes only if two in-sync members stay, and one is far faster by its disk or link.
+fn is_slow(
+    state: &MasterState,
+    observed: &Observed,
+    now: Mono,
+    shard: ShardId,
+    node: NodeId,
+) -> bool {
+    let report = |node: NodeId| {
+        let seen = observed.node(node).filter(|seen| seen.is_reporting(now))?;
+        Some(&seen.last.as_ref()?.report)
+    };
+    let Some(health) = report(node).and_then(|report| report.health) else {
+        return false;
+    };
+    let in_sync = state.shard(shard).expect("a record").in_sync().iter();
+    let others: Vec<_> = in_sync
+        .filter(|n| **n != node)
+        .filter_map(|n| report(*n))
+        .collect();
+    let is_faster = |other: &&Report| {
+        let disk = other.health.unwrap_or_default().disk_wait();
+        let link = other.links.iter().find(|link| link.fellow == node);
+        let link = link.and_then(|link| link.pace.link).unwrap_or_default();
+        health.disk_wait() >= (disk * 8).max(Duration::from_millis(100))
+            || (link >= Duration::from_millis(250) && !health.is_overloaded)
+    };
+    others.len() >= 2 && others.iter().any(is_faster)
 }
 
 /// A full member goes only if no other member is full, and the chain keeps or regains its length.

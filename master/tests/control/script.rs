@@ -12,6 +12,7 @@
 //! | `ignore N`, `refuse N`, `ack-only N`, `behave N` | set a node's response to pushes |
 //! | `lag N RECORDS`, `copying N on`, `writes PER_SECOND` | set replication progress and load |
 //! | `slow log N MS`, `slow link N MS` | add latency |
+//! | `hang N on`, `overload N on` | hang the disk; report overload |
 //! | `disk N STATE` | set free space: `ok`, `low` or `full` |
 //! | `leader`, `touch` | change the leader; change a setting |
 //! | `pause [CONTROLLER]`, `resume [CONTROLLER]` | operator commands, as are the next two rows |
@@ -133,6 +134,9 @@ fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
         ["ack-only", n] => world.behavior(node(n)?, PushBehavior::AcksOnly),
         ["behave", n] => world.behavior(node(n)?, PushBehavior::Good),
         ["copying", n, on @ ("on" | "off")] => world.copying(node(n)?, *on == "on"),
+        ["hang", n, on @ ("on" | "off")] => world.hang_disk(node(n)?, *on == "on"),
+        ["overload", n, on @ ("on" | "off")] => world.overload(node(n)?, *on == "on"),
+        ["bulk", n, on @ ("on" | "off")] => world.bulk_traffic(node(n)?, *on == "on"),
         ["lag", n, records] => world.lag(node(n)?, number(records)?),
         ["slow", "log", n, ms] => world.slow_log(node(n)?, number(ms)?),
         ["slow", "link", n, ms] => world.slow_link(node(n)?, number(ms)?),

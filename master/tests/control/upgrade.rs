@@ -1,7 +1,9 @@
 //! The cluster's protocol level rises once every process supports it, and never falls.
 
-use catena_master::state::Change;
-use catena_proto::ids::NodeId;
+use catena_master::control::raise_level_without_nodes;
+use catena_master::state::{Change, Command, Controller, MasterState, WallMs};
+use catena_proto::config::Settings;
+use catena_proto::ids::{ClusterId, NodeId};
 use catena_proto::level::Level;
 
 use crate::world::World;
@@ -42,16 +44,40 @@ fn the_level_rises_once_every_process_supports_it() {
 }
 
 #[test]
-fn a_node_of_the_previous_release_holds_the_level() {
-    let last = NodeId::new(3);
-    let mut world = World::new(&[1, 2, 3], 3, 1);
-    world.restart_with_level(last, Level::RELEASE_0_2);
-    world.run(8_000);
-    let level = world.raised(Level::NEWEST).expect("level 2 is possible");
-    assert_eq!(level, Level::RELEASE_0_2);
-    world.propose(Change::RaiseLevel { level });
-    assert_eq!(world.raised(Level::NEWEST), None);
-    world.restart_with_level(last, Level::NEWEST);
-    world.run(8_000);
-    assert_eq!(world.raised(Level::NEWEST), Some(Level::NEWEST));
+fn a_node_of_an_older_release_holds_the_level() {
+    for older in [Level::RELEASE_0_2, Level::RELEASE_0_3] {
+        let last = NodeId::new(3);
+        let mut world = World::new(&[1, 2, 3], 3, 1);
+        world.restart_with_level(last, older);
+        world.run(8_000);
+        assert_eq!(world.raised(Level::NEWEST), Some(older));
+        world.propose(Change::RaiseLevel { level: older });
+        assert_eq!(world.raised(Level::NEWEST), None);
+        world.restart_with_level(last, Level::NEWEST);
+        world.run(8_000);
+        assert_eq!(world.raised(Level::NEWEST), Some(Level::NEWEST));
+    }
+}
+
+#[test]
+fn the_first_user_of_a_cluster_without_nodes_does_not_lock_out_nodes_of_0_3() {
+    let command = |change| Command {
+        at: WallMs(0),
+        by: Controller::System,
+        cause: "a test".into(),
+        change,
+    };
+    let mut state = MasterState::new();
+    state.apply(&command(Change::CreateCluster {
+        cluster: ClusterId::new(7),
+        split_keys: Vec::new(),
+        replicas: 3,
+        nodes: 0,
+        settings: Settings::default(),
+    }));
+    let raise = |state: &MasterState, masters| raise_level_without_nodes(state, masters, WallMs(0));
+    assert_eq!(raise(&state, Level::RELEASE_0_2), None);
+    state.apply(&raise(&state, Level::NEWEST).expect("the level rises"));
+    assert_eq!(state.config().expect("created").level, Level::RELEASE_0_3);
+    assert_eq!(raise(&state, Level::NEWEST), None);
 }

@@ -151,6 +151,9 @@ impl World {
             leaving: false,
             newest: Level::NEWEST,
             lag: 0,
+            hung_since: None,
+            is_overloaded: false,
+            has_bulk_traffic: false,
             copying: false,
             acked: ConfigPosition::default(),
             effective: ConfigPosition::default(),
@@ -282,6 +285,18 @@ impl World {
 
     pub(crate) fn slow_log(&mut self, id: NodeId, ms: u64) {
         self.slow_logs.insert(id, ms);
+    }
+
+    pub(crate) fn hang_disk(&mut self, id: NodeId, hangs: bool) {
+        self.node(id).hung_since = hangs.then_some(self.now);
+    }
+
+    pub(crate) fn overload(&mut self, id: NodeId, is_overloaded: bool) {
+        self.node(id).is_overloaded = is_overloaded;
+    }
+
+    pub(crate) fn bulk_traffic(&mut self, id: NodeId, has_it: bool) {
+        self.node(id).has_bulk_traffic = has_it;
     }
 
     pub(crate) fn slow_link(&mut self, id: NodeId, ms: u64) {
@@ -436,7 +451,7 @@ impl World {
     fn push(&mut self, id: NodeId) {
         let now = self.now;
         let node = self.nodes.get_mut(&id).expect("a node");
-        if node.stopped {
+        if node.stopped || node.hung_since.is_some() {
             return;
         }
         let Some(to) = self.pushed.remove(&id) else {
@@ -479,23 +494,10 @@ impl World {
         let replicas = node.replicas(commit);
         node.stored.extend(replicas.iter().map(|r| r.shard));
         let links = node.links(now, &logs, &round_trips);
-        let mut digest: Vec<String> = replicas
-            .iter()
-            .map(|r| format!("{} {} {:?} {}", r.shard, r.epoch, r.standing, r.in_sync))
-            .collect();
-        digest.extend(links.iter().map(|l| format!("{} {}", l.fellow, l.alive)));
-        digest.push(format!(
-            "{:?} {:?} {} {:?}",
-            node.acked, node.effective, node.leaving, node.space
-        ));
-        let due = node
-            .reported
-            .as_ref()
-            .is_none_or(|(at, reported)| now >= at + 1_000 || *reported != digest);
-        if !due {
+        let health = node.health(now, &logs);
+        if !node.is_report_due(now, &replicas, &links, health) {
             return;
         }
-        node.reported = Some((now, digest));
         node.reports += 1;
         let mut report = Report {
             no: node.reports,
@@ -514,6 +516,7 @@ impl World {
             figures: Default::default(),
             settings: Default::default(),
             leaving: node.leaving,
+            health: (node.newest == Level::NEWEST).then_some(health),
             load: Default::default(),
         };
         self.add_load(id, &mut report);

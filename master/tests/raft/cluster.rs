@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use crate::harness::{Masters, TIMEOUT, create, master, note, subjects, wait};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_lost_leader_is_replaced_and_all_masters_converge() {
     let mut masters = Masters::start(3).await;
     let first = masters.leader().await;
@@ -64,6 +65,7 @@ async fn a_follower_redirects_to_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_leader_without_a_majority_steps_down() {
     let mut masters = Masters::start(3).await;
     masters.propose(&create()).await;
@@ -97,6 +99,7 @@ async fn a_leader_without_a_majority_steps_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_master_that_is_far_behind_gets_a_snapshot() {
     let mut masters = Masters::start(3).await;
     masters.propose(&create()).await;

@@ -99,6 +99,7 @@ fn temporary(masters: &Masters) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn every_crash_point_of_an_installation_leaves_a_directory_that_works() {
     let logs = [
         Log::Short,

@@ -44,6 +44,7 @@ async fn wait_voters(masters: &Masters, ids: &[u64]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_replaced_master_exits_when_it_comes_back() {
     let mut masters = Masters::start(3).await;
     masters.propose(&create()).await;
@@ -74,6 +75,7 @@ async fn a_replaced_master_exits_when_it_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_wiped_master_does_not_count_toward_a_majority() {
     let mut masters = Masters::start(3).await;
     masters.propose(&create()).await;
@@ -112,6 +114,7 @@ async fn a_wiped_master_does_not_count_toward_a_majority() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn the_leader_transfers_leadership_and_can_be_removed() {
     let mut masters = Masters::start(3).await;
     masters.propose(&create()).await;

@@ -28,17 +28,20 @@ async fn fails_over(rtt: Duration, timing: Timing) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn the_default_timing_works_at_a_round_trip_of_200_ms() {
     fails_over(Duration::from_millis(200), Timing::default()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_longer_election_timeout_works_at_a_round_trip_above_the_default_one() {
     let timing = Timing::new(Some(Duration::from_millis(1400)), None).expect("valid");
     fails_over(Duration::from_millis(550), timing).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn leadership_transfers_among_five_masters_at_a_round_trip_of_200_ms() {
     let rtt = Duration::from_millis(200);
     let masters = Masters::start_behind_relays(5, rtt, Timing::default()).await;

@@ -65,6 +65,7 @@ impl StoreBuilder<MasterRaft, LogStore, StateMachine, TempDir> for Builder {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_store_passes_the_suite_of_openraft() {
     Suite::test_all(Builder).expect("it passes");
 }

@@ -358,6 +358,7 @@ impl Node {
                 refused: None,
             },
             leaving: false,
+            health: None,
             load: Default::default(),
         }
     }

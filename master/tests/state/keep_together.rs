@@ -1,8 +1,8 @@
 //! Matching keep-together patterns, and choosing cuts that divide no group.
 
 use bytes::Bytes;
-use catena_master::state::KeepTogether;
 use catena_master::state::keep_together::{PATTERNS_MAX, shorten_cut};
+use catena_master::state::{KeepTogether, MasterState};
 use catena_proto::range::KeyRange;
 use proptest::prelude::*;
 
@@ -108,4 +108,28 @@ proptest! {
             }
         }
     }
+}
+
+#[test]
+fn the_config_has_the_patterns_from_level_4_on_and_a_snapshot_restores_them() {
+    let mut script = script_with(["a/".to_owned()]);
+    let published = |script: &Script| {
+        let config = script.checker.state.config().expect("a cluster");
+        config
+            .split_policy
+            .clone()
+            .map(|policy| policy.keep_together)
+    };
+    assert_eq!(published(&script), None);
+    script.line("level 4").expect("a command");
+    assert_eq!(
+        published(&script),
+        Some(vec!["a/".into(), "resp/*/".into()])
+    );
+    script.line("keep b/").expect("a command");
+    let state = &script.checker.state;
+    let config = state.config().expect("a cluster");
+    let restored = MasterState::from_config((**config).clone());
+    assert_eq!(restored.keep_together().patterns().count(), 3);
+    assert_eq!(restored.keep_together(), state.keep_together());
 }

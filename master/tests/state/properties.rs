@@ -124,6 +124,7 @@ fn run_draws(replicas: usize, draws: &[Draw]) -> Script {
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn every_command_keeps_every_rule(replicas in 1..4_usize, draws in draws()) {
         let script = run_draws(replicas, &draws);
         script.checker.assert_every_version_catches_up();

@@ -546,6 +546,8 @@ fn format_item(item: &DeltaItem) -> String {
             format!("masters {}", words.join(", "))
         }
         DeltaItem::Level(level) => format!("level {level}"),
+        DeltaItem::SplitPolicy(_) => "split policy".to_owned(),
+        DeltaItem::ForcedThaw(epoch) => format!("forced thaw at epoch {epoch}"),
         DeltaItem::Parent { child, parent } => format!("shard {child} from {parent}"),
         DeltaItem::Candidate(None) => "nothing rolled out".into(),
         DeltaItem::Candidate(Some(candidate)) => {

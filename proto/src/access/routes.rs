@@ -138,6 +138,8 @@ routes! {
     "/catena.v1.Shards/ChangeKeepTogether" Admin;
     "/catena.v1.Restore/RaiseVersions" Admin;
     "/catena.v1.Restore/LoadRows" Admin;
+    "/catena.v1.Audit/RecordOperation" Data;
+    "/catena.v1.AuditLog/AppendOperation" Node;
     "/catena.v1.Access/AccessVersions" Monitor;
     "/catena.v1.Access/GetAccess" AccessAdmin;
     "/catena.v1.Access/ChangeAccess" AccessAdmin;

@@ -334,6 +334,8 @@ impl From<&ClusterConfig> for wire::ClusterConfig {
             candidate: config.candidate.as_ref().map(wire::Candidate::from),
             level: config.level.get(),
             parents: config.parents.iter().map(shard_parent).collect(),
+            split_policy: config.split_policy.as_ref().map(Into::into),
+            forced_thaw_epoch: config.forced_thaw.get(),
         }
     }
 }
@@ -387,6 +389,8 @@ impl TryFrom<wire::ClusterConfig> for ClusterConfig {
                 .map(|it| (it.child_shard_id, it.parent_shard_id))
                 .map(|(child, parent)| (ShardId::new(child), ShardId::new(parent)))
                 .collect(),
+            split_policy: from.split_policy.map(Into::into),
+            forced_thaw: Epoch::new(from.forced_thaw_epoch),
         };
         config.check()?;
         Ok(config)
@@ -424,6 +428,8 @@ impl From<&DeltaItem> for wire::DeltaItem {
                 ),
                 DeltaItem::Level(level) => Item::Level(level.get()),
                 DeltaItem::Parent { child, parent } => Item::Parent(shard_parent((child, parent))),
+                DeltaItem::SplitPolicy(policy) => Item::SplitPolicy(policy.into()),
+                DeltaItem::ForcedThaw(epoch) => Item::ForcedThawEpoch(epoch.get()),
             }),
         }
     }
@@ -457,6 +463,8 @@ impl TryFrom<wire::DeltaItem> for DeltaItem {
             Item::Masters(set) => Self::Masters(masters(set.masters)?),
             Item::Candidate(from) => Self::Candidate(candidate(from)?),
             Item::Level(level) => Self::Level(Level::new(level)),
+            Item::SplitPolicy(policy) => Self::SplitPolicy(policy.into()),
+            Item::ForcedThawEpoch(epoch) => Self::ForcedThaw(Epoch::new(epoch)),
             Item::Parent(split) => Self::Parent {
                 child: ShardId::new(split.child_shard_id),
                 parent: ShardId::new(split.parent_shard_id),

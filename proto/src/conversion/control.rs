@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use super::config::{ParsedDelta, protocol_range};
 use super::{ParseError, bounded, counted, each, id_bytes};
-use crate::config::{ChainConfig, ClusterConfig, ConfigPosition, Delta, Role};
+use crate::config::{ChainConfig, ClusterConfig, ConfigPosition, Delta, KeyRange, Role};
 use crate::ids::{
     ClusterId, DiskId, Epoch, Generation, Incarnation, NodeId, Seq, SettingsVersion, ShardId,
 };
 use crate::level::ProtocolRange;
 use crate::report::{
-    Deletion, ItemRefused, LinkReport, MasterFrame, NodeFrame, NodeOpen, PeerLatency, PushOutcome,
-    ReplicaReport, ReplicaRole, Report, SettingsReport,
+    Deletion, ItemRefused, LinkReport, MasterFrame, NodeFrame, NodeHealth, NodeOpen, PeerLatency,
+    PushOutcome, ReplicaReport, ReplicaRole, Report, SettingsReport,
 };
 use crate::stats::{LATENCY_BUCKETS, Latencies, RequestStats};
 use crate::{limits, wire};
@@ -108,6 +108,8 @@ impl From<ReplicaReport> for wire::ReplicaReport {
             why: replica.why,
             serving_reads: replica.serving_reads,
             copying: replica.copying,
+            data_start_key: replica.data_range.as_ref().map(|range| range.start.clone()),
+            data_end_key: replica.data_range.and_then(|range| range.end),
         }
     }
 }
@@ -116,6 +118,8 @@ impl TryFrom<wire::ReplicaReport> for ReplicaReport {
     type Error = ParseError;
 
     fn try_from(from: wire::ReplicaReport) -> Result<Self, ParseError> {
+        let end = from.data_end_key;
+        let data_range = from.data_start_key.map(|start| KeyRange { start, end });
         Ok(Self {
             shard: ShardId::new(from.shard_id),
             epoch: Epoch::new(from.epoch),
@@ -130,6 +134,7 @@ impl TryFrom<wire::ReplicaReport> for ReplicaReport {
             fenced: from.fenced,
             serving_reads: from.serving_reads,
             copying: from.copying,
+            data_range,
             why: bounded("why", from.why, limits::REFUSAL_MESSAGE_BYTES_MAX)?,
         })
     }
@@ -257,6 +262,7 @@ impl From<Report> for wire::Report {
             settings: Some(report.settings.into()),
             leaving: report.leaving,
             load: Some(report.load.into()),
+            health: report.health.map(Into::into),
         }
     }
 }
@@ -287,7 +293,32 @@ impl TryFrom<wire::Report> for Report {
             settings: from.settings.unwrap_or_default().try_into()?,
             leaving: from.leaving,
             load: from.load.unwrap_or_default().try_into()?,
+            health: from.health.map(Into::into),
         })
+    }
+}
+
+impl From<NodeHealth> for wire::NodeHealth {
+    fn from(health: NodeHealth) -> Self {
+        Self {
+            disk_latency_us: u64::try_from(health.disk_latency.as_micros()).unwrap_or(u64::MAX),
+            disk_stall_ms: millis(health.disk_stall),
+            last_stall_ms: millis(health.last_stall),
+            is_overloaded: health.is_overloaded,
+            has_bulk_traffic: health.has_bulk_traffic,
+        }
+    }
+}
+
+impl From<wire::NodeHealth> for NodeHealth {
+    fn from(from: wire::NodeHealth) -> Self {
+        Self {
+            disk_latency: Duration::from_micros(from.disk_latency_us),
+            disk_stall: Duration::from_millis(from.disk_stall_ms),
+            last_stall: Duration::from_millis(from.last_stall_ms),
+            is_overloaded: from.is_overloaded,
+            has_bulk_traffic: from.has_bulk_traffic,
+        }
     }
 }
 

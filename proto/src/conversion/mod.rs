@@ -15,6 +15,7 @@ mod load;
 pub mod pipe;
 pub mod repair;
 mod restore;
+mod split_policy;
 mod state_page;
 pub mod watch;
 pub mod write;

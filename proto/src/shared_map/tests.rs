@@ -6,10 +6,11 @@ use super::*;
 
 proptest! {
     #[test]
-    fn every_version_matches_a_btree_map(steps in prop::collection::vec((any::<bool>(), 0_u16..64, any::<u16>()), 0..300)) {
+    fn every_version_matches_a_btree_map(keys in 1_u16..64, steps in prop::collection::vec((any::<bool>(), 0_u16..64, any::<u16>()), 0..300)) {
         let (mut map, mut model) = (SharedMap::new(), BTreeMap::new());
         let mut versions = Vec::new();
         for (adds, key, value) in steps {
+            let key = key % keys;
             versions.push((map.clone(), model.clone()));
             match adds {
                 true => prop_assert_eq!(map.insert(key, value), model.insert(key, value)),
@@ -21,11 +22,14 @@ proptest! {
             }
         }
         versions.push((map, model));
+        for pair in versions.windows(2) {
+            prop_assert_eq!(pair[0].0 == pair[1].0, pair[0].1 == pair[1].1);
+        }
         for (map, model) in versions {
             prop_assert_eq!(map.len(), model.len());
             prop_assert!(map.iter().eq(model.iter()));
             prop_assert!(map.iter().rev().eq(model.iter().rev()));
-            prop_assert!(map.after(&30).eq(model.range(31..)));
+            prop_assert!(map.after(&(keys / 2)).eq(model.range(keys / 2 + 1..)));
             prop_assert_eq!(map.first(), model.first_key_value());
             prop_assert_eq!(map.last(), model.last_key_value());
             prop_assert!(model.iter().all(|(key, value)| map.get(key) == Some(value)));

@@ -18,6 +18,7 @@ use catena_proto::limits;
 use catena_proto::load::{NodeLoad, ShardLoad};
 use catena_proto::op::{Command, Expect, Outcome, RequestId, Row, WriteOp};
 use catena_proto::report::{Report, SettingsReport};
+use catena_proto::split_policy::SplitPolicy;
 use catena_proto::stats::{LATENCY_BUCKETS, Latencies, RequestStats};
 use proptest::prelude::*;
 use std::time::Duration;
@@ -175,8 +176,21 @@ pub(crate) fn cluster_config() -> impl Strategy<Value = ClusterConfig> {
             parents: (3..rest.4.into())
                 .map(|child| (ShardId::new(child), ShardId::new(child / 2)))
                 .collect(),
+            split_policy: (rest.4 >= 4).then(|| split_policy(rest.4.into())),
+            forced_thaw: Epoch::new(u64::from(rest.4) / 4),
         },
     )
+}
+
+fn split_policy(seed: u64) -> SplitPolicy {
+    SplitPolicy {
+        keep_together: vec!["tenant/*/".into()],
+        paused: seed.is_multiple_of(2),
+        enabled: seed.is_multiple_of(3),
+        shard_bytes_max: seed + 1,
+        hot_requests_per_s: seed + 2,
+        hot_excess_percent: seed + 3,
+    }
 }
 
 pub(crate) fn delta_item() -> impl Strategy<Value = DeltaItem> {
@@ -190,6 +204,8 @@ pub(crate) fn delta_item() -> impl Strategy<Value = DeltaItem> {
         prop::collection::vec(master(), 0..=7).prop_map(DeltaItem::Masters),
         candidate().prop_map(DeltaItem::Candidate),
         (1..9_u32).prop_map(|level| DeltaItem::Level(Level::new(level))),
+        (0..9_u64).prop_map(|seed| DeltaItem::SplitPolicy(split_policy(seed))),
+        any::<u64>().prop_map(|epoch| DeltaItem::ForcedThaw(Epoch::new(epoch))),
         (2..9_u64).prop_map(|child| DeltaItem::Parent {
             child: ShardId::new(child),
             parent: ShardId::new(child / 2),
@@ -229,6 +245,15 @@ pub(crate) fn report() -> impl Strategy<Value = Report> {
                 refused: refused.map(|(version, why)| (SettingsVersion::new(version), why)),
             },
             leaving: version.is_multiple_of(2),
+            health: version
+                .is_multiple_of(3)
+                .then(|| catena_proto::report::NodeHealth {
+                    disk_latency: Duration::from_micros(version % 1_000_003),
+                    disk_stall: Duration::from_millis(version % 9_001),
+                    last_stall: Duration::from_millis(version % 7_001),
+                    is_overloaded: version.is_multiple_of(5),
+                    has_bulk_traffic: version.is_multiple_of(7),
+                }),
             load,
         }
     })

@@ -18,8 +18,9 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(300);
 /// Arguments of `catena events`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Each event is one decision of the masters, with its cause and, if an authenticated operator asked
-for it, its actor. With --follow, no event is lost or repeated when the leader changes.
+Each event is one decision of the masters, a range delete or a restore of keys, with its cause and,
+if an authenticated user asked for it, its actor. With --follow, no event is lost or repeated when
+the leader changes.
 
 Examples:
   catena events --limit 20

@@ -22,7 +22,7 @@ mod why;
 use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
-use crate::cli::runtime::run_single_threaded as block_on;
+use crate::cli::runtime::{run_multi_threaded, run_single_threaded as block_on};
 
 /// The admin commands.
 #[derive(Debug, clap::Subcommand)]
@@ -92,7 +92,8 @@ pub(crate) fn run(command: Command, global: &Global, output: &mut Output) -> Res
         Command::Chain(command) => block_on(chain::run(command, global, output)),
         Command::Node(command) => block_on(node::run(command, global, output)),
         Command::Master(command) => block_on(master::run(command, global, output)),
-        Command::Backup(command) => block_on(backup::run(command, global, output)),
+        // Downloads must go on while the command checks, sorts or writes what it has.
+        Command::Backup(command) => run_multi_threaded(backup::run(command, global, output)),
         Command::Config(command) => block_on(config::run(command, global, output)),
         Command::Events(args) => block_on(events::run(args, global, output)),
         Command::Why(args) => block_on(why::run(args, global, output)),

@@ -9,7 +9,7 @@ use catena_input::{limits, text};
 use catena_proto::limits::BATCH_OPS_MAX;
 use serde::Serialize;
 
-use super::object::{Object, describe};
+use super::object::{Object, Operation, describe};
 use super::{Encoding, PreviousLine, condition_failed, connect, describe_condition};
 use crate::cli::Global;
 use crate::cli::arguments::Ttl;
@@ -29,8 +29,9 @@ Each line of stdin is one operation:
   {\"op\":\"get\",\"key\":\"a\"}                  returns the value from before the batch
   {\"op\":\"else\"}                           the changes after it apply if a condition fails
 
-Write a binary key or value as {\"base64\":\"…\"}. All keys must be in one shard, and each key may be
-changed only once. The input is limited to 48 MiB and 1024 operations.
+A line may also be an array, such as [\"put\",\"a\",\"1\"]. Write a binary key or value as
+{\"base64\":\"…\"}. All keys must be in one shard, and each key may be changed only once. The input is
+limited to 48 MiB and 1024 operations.
 
 Examples:
   printf '%s\\n' '{\"op\":\"expect\",\"key\":\"a\",\"present\":true}' '{\"op\":\"incr\",\"key\":\"b\"}' | catena batch")]
@@ -127,16 +128,28 @@ fn condition(line: &mut Object) -> Result<Expect, String> {
     }
 }
 
+/// Empties the lines that are blank but not to JSON, such as one with a no-break space.
+fn without_blanks(text: String) -> String {
+    let is_blank = |line: &str| !line.is_empty() && line.trim().is_empty();
+    if !text.lines().any(is_blank) {
+        return text;
+    }
+    let lines = text.lines();
+    let lines = lines.flat_map(|line| [if is_blank(line) { "" } else { line }, "\n"]);
+    lines.collect()
+}
+
 /// Parses the batch from `input`, where a JSON object may span lines. Also returns a description of
 /// each condition, for error messages.
 fn read(input: impl Read) -> Result<(Batch, Vec<String>), Failure> {
     const HELP: &str = "nothing was written; `catena batch --help` shows the format and the limits";
     let text = text::read(input, limits::BATCH);
     let text = text.map_err(|why| Failure::usage("reading the batch", why.to_string(), HELP))?;
+    let text = without_blanks(text);
     let mut batch = Batch::new();
     let mut conditions = Vec::new();
     let mut is_else = false;
-    let mut objects = serde_json::Deserializer::from_str(&text).into_iter::<Object>();
+    let mut objects = serde_json::Deserializer::from_str(&text).into_iter::<Operation>();
     for count in 0.. {
         let end_of_previous = objects.byte_offset();
         let Some(object) = objects.next() else { break };
@@ -156,7 +169,7 @@ fn read(input: impl Read) -> Result<(Batch, Vec<String>), Failure> {
                 "split it into several batches",
             ));
         }
-        let object = object.map_err(|why| invalid_line(describe(&why)))?;
+        let Operation(object) = object.map_err(|why| invalid_line(describe(&why)))?;
         batch = add(batch, object, &mut is_else).map_err(invalid_line)?;
         if let Some((key, expect)) = batch.conditions().nth(conditions.len()) {
             let expected = describe_condition(expect, Encoding { hex: false });
@@ -281,6 +294,44 @@ mod tests {
         assert_eq!(parsed(text).expect("valid input"), expected);
     }
 
+    /// Catena 0.2 accepted these lines.
+    #[test]
+    fn an_array_has_the_fields_of_its_operation_in_order() {
+        let lines = [
+            r#"["expect","a",7,null]"#,
+            r#"["expect","b",null,{"base64":"/wA="}]"#,
+            r#"["expect","c",null,null,true]"#,
+            r#"["expect","d",null,null,false,true]"#,
+            r#"["put","a","1","30s"]"#,
+            r#"["put","b","2",null]"#,
+            "\u{a0}\u{c}",
+            r#"["del","c"]"#,
+            r#"["incr","m"]"#,
+            r#"["incr","n",-5]"#,
+            r#"["append","log","x"]"#,
+            r#"["ttl","d","never"]"#,
+            r#"["get","a"]"#,
+            r#"["else"]"#,
+            r#"{"op":"del","key":"a"}"#,
+        ];
+        let expected = Batch::new()
+            .expect("a", Expect::Version(Seq::new(7)))
+            .expect("b", Expect::Value(vec![0xff, 0x00].into()))
+            .expect("c", Expect::Absent)
+            .expect("d", Expect::Present)
+            .put_with_ttl("a", "1", Duration::from_secs(30))
+            .put("b", "2")
+            .delete("c")
+            .increment("m", 1)
+            .increment("n", -5)
+            .append("log", "x")
+            .set_ttl("d", None)
+            .read("a")
+            .otherwise()
+            .delete("a");
+        assert_eq!(parsed(&lines.join("\n")).expect("valid input"), expected);
+    }
+
     #[test]
     fn equivalent_spellings_give_the_same_batch() {
         let put = Batch::new().put_with_ttl("a", "100", Duration::from_secs(5400));
@@ -306,6 +357,10 @@ mod tests {
                 r#"[{"op":"get","key":"a"}]"#,
                 "one object per line, not an array",
             ),
+            (r#"[["get","a"]]"#, "one object per line, not an array"),
+            (r#"["del","a","b"]"#, "`del` takes [op, key]"),
+            (r#"["put","a"]"#, "`value` is missing"),
+            (r#"["set","a","1"]"#, "`op` is `set`"),
             (
                 r#"{"op":"put","key":"a","value":[0,"#,
                 "`value` to be a string",

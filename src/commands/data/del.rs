@@ -1,5 +1,9 @@
 //! `catena del`: deletes one key or a range of keys.
 
+use std::io::IsTerminal;
+
+use catena_client::{Client, KeyRange, ScanRange};
+use catena_proto::audit::describe_range;
 use indicatif::ProgressBar;
 use serde::Serialize;
 
@@ -7,14 +11,22 @@ use super::range::KeyRangeArgs;
 use super::{Encoding, PreviousLine, WriteLine, connect, print_write, write_line};
 use crate::cli::Global;
 use crate::cli::exit::Failure;
-use crate::cli::output::{Output, format_keys};
+use crate::cli::output::{Output, confirm, format_keys};
+
+/// The keys that are counted before asking, so that the question comes at once.
+const ASK_COUNT_MAX: u64 = 100_000;
 
 /// Arguments of `catena del`.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  catena del greeting\n  catena del greeting --previous --output json\n  \
-                  catena del --prefix session/\n  catena del --from a --to b"
-)]
+#[command(after_help = "\
+A range delete asks first if stdin and stderr are terminals. `catena events` shows when it began,
+which is the time to restore to if it was a mistake.
+
+Examples:
+  catena del greeting
+  catena del greeting --previous --output json
+  catena del --prefix session/ --dry-run
+  catena del --from a --to b")]
 pub(crate) struct Args {
     /// Key to delete
     #[arg(required_unless_present_any = ["prefix", "from", "to", "all"], conflicts_with_all = ["prefix", "from", "to"])]
@@ -27,6 +39,12 @@ pub(crate) struct Args {
     /// Also print the value that was deleted
     #[arg(long, conflicts_with_all = ["prefix", "from", "to"])]
     previous: bool,
+    /// Count the keys of the range, without deleting them
+    #[arg(long, conflicts_with = "key")]
+    dry_run: bool,
+    /// Do not ask before deleting a range
+    #[arg(long, overrides_with = "yes")]
+    yes: bool,
     #[command(flatten)]
     encoding: Encoding,
 }
@@ -36,32 +54,19 @@ struct RangeLine {
     deleted: u64,
 }
 
+#[derive(Serialize)]
+struct DryRunLine {
+    dry_run: bool,
+    /// Always 0.
+    deleted: u64,
+    /// The keys in the range.
+    keys: u64,
+}
+
 /// Runs `catena del`.
 pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let Some(key) = &args.key else {
-        let range = args.range.range(args.encoding)?;
-        if range.is_everything() && !args.all {
-            // An empty prefix or bound usually comes from an unset variable in a script.
-            return Err(Failure::usage(
-                "del",
-                "the prefix or bounds are empty, which would delete every key",
-                "pass a non-empty prefix or bound, or use `catena del --all`",
-            ));
-        }
-        let client = connect(global).await?;
-        let (spinner, mut count) = (ProgressBar::new_spinner(), 0);
-        let deleting = client.delete_range_with_progress(range, |deleted| {
-            count = deleted;
-            spinner.set_message(format!("{} deleted", format_keys(deleted)));
-        });
-        let deleted = deleting.await;
-        spinner.finish_and_clear();
-        let deleted = deleted
-            .map_err(|error| Failure::write("del", &error).after_changes(count, "deleted"))?;
-        if output.is_json() {
-            return output.json(&RangeLine { deleted });
-        }
-        return output.line(format!("deleted: {}", format_keys(deleted)).as_bytes());
+        return delete_range(&args, global, output).await;
     };
     let key = args.encoding.bytes("key", key)?;
     let what = format!("del {}", args.encoding.show(&key));
@@ -85,4 +90,77 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         false => "key did not exist",
     };
     print_write(&line, verb, args.encoding, output)
+}
+
+async fn delete_range(args: &Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
+    let range = args.range.range(args.encoding)?;
+    if range.is_everything() && !args.all {
+        // An empty prefix or bound usually comes from an unset variable in a script.
+        return Err(Failure::usage(
+            "del",
+            "the prefix or bounds are empty, which would delete every key",
+            "pass a non-empty prefix or bound, or use `catena del --all`",
+        ));
+    }
+    let client = connect(global).await?;
+    if args.dry_run {
+        let keys = count_keys(&client, range).await?;
+        if output.is_json() {
+            return output.json(&DryRunLine {
+                dry_run: true,
+                deleted: 0,
+                keys,
+            });
+        }
+        return output
+            .line(format!("would delete: {}; nothing was changed", format_keys(keys)).as_bytes());
+    }
+    // A question on a redirected stderr would hang a script unseen.
+    if !args.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
+        ask(&client, &range).await?;
+    }
+    let (spinner, mut count) = (ProgressBar::new_spinner(), 0);
+    let deleting = client.delete_range_with_progress(range, |deleted| {
+        count = deleted;
+        spinner.set_message(format!("{} deleted", format_keys(deleted)));
+    });
+    let deleted = deleting.await;
+    spinner.finish_and_clear();
+    let deleted =
+        deleted.map_err(|error| Failure::write("del", &error).after_changes(count, "deleted"))?;
+    if output.is_json() {
+        return output.json(&RangeLine { deleted });
+    }
+    output.line(format!("deleted: {}", format_keys(deleted)).as_bytes())
+}
+
+async fn count_keys(client: &Client, range: ScanRange) -> Result<u64, Failure> {
+    let (mut scan, spinner) = (client.scan(range.keys_only()), ProgressBar::new_spinner());
+    let mut keys = 0;
+    while let Some(page) = (scan.next_page().await).map_err(|error| Failure::read("del", &error))? {
+        keys += page.len() as u64;
+        spinner.set_message(format!("{} counted", format_keys(keys)));
+    }
+    spinner.finish_and_clear();
+    Ok(keys)
+}
+
+/// Asks for confirmation, unless the range is empty.
+async fn ask(client: &Client, range: &ScanRange) -> Result<(), Failure> {
+    let keys = match count_keys(client, range.clone().limited(ASK_COUNT_MAX + 1)).await? {
+        0 => return Ok(()),
+        keys @ ..=ASK_COUNT_MAX => format_keys(keys),
+        _ => format!("more than {}", format_keys(ASK_COUNT_MAX)),
+    };
+    let range = describe_range(&KeyRange {
+        start: range.start.clone(),
+        end: range.end.clone(),
+    });
+    confirm(
+        "del",
+        &format!(
+            "this deletes {keys} ({range}) from cluster {}.\n",
+            client.cluster()
+        ),
+    )
 }

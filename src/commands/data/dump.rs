@@ -1,10 +1,28 @@
 //! The export file format: a header line, one JSON line per key as in `catena scan`, and a trailer.
 //!
 //! The trailer has a row count and a checksum, so that a truncated or modified file is detected.
+//! [`ExportWriter`] writes it last, and needs no cluster.
 
+use std::fmt::Debug;
+use std::fs::File;
+use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
+use std::path::Path;
+use std::time::Duration;
+
+use catena_client::ClusterId;
 use serde::{Deserialize, Serialize};
+use tempfile::SpooledTempFile;
 
-use crate::cli::output::JsonBytes;
+use super::millis;
+use crate::cli::atomic_file::AtomicFile;
+use crate::cli::exit::Failure;
+use crate::cli::output::{JsonBytes, Output};
+
+/// The size of the reads that copy buffered rows to stdout.
+const COPY_BYTES: usize = 64 << 10;
+
+/// The rows for stdout that need no temporary file. A restore keeps its rows before they exceed this.
+const SPOOL_BYTES_MAX: usize = 32 << 20;
 
 /// The version of the format.
 pub(super) const FORMAT: u32 = 1;
@@ -16,6 +34,9 @@ pub(super) struct Header {
     pub(super) catena_export: u32,
     /// The cluster that the rows were exported from.
     pub(super) cluster_id: String,
+    /// True if the rows come from a restore that `--partial` has allowed to fall short.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) partial: bool,
 }
 
 /// The line of one exported key, with its value.
@@ -63,5 +84,213 @@ impl RowChecksum {
             rows: self.rows,
             crc32: self.crc.clone().finalize(),
         }
+    }
+}
+
+/// A file whose end can be discarded.
+trait Draft: Read + Write + Seek + Debug + Send {
+    fn set_len(&mut self, bytes: u64) -> io::Result<()>;
+}
+
+impl Draft for File {
+    fn set_len(&mut self, bytes: u64) -> io::Result<()> {
+        Self::set_len(self, bytes)
+    }
+}
+
+impl Draft for SpooledTempFile {
+    fn set_len(&mut self, bytes: u64) -> io::Result<()> {
+        Self::set_len(self, bytes)
+    }
+}
+
+/// The open destination of an export. Opening it first reports a wrong path before any other work.
+#[derive(Debug)]
+pub(crate) struct Destination {
+    /// The operation, for error messages.
+    what: String,
+    /// The new file. For stdout, a temporary one with the rows that may still be discarded.
+    file: BufWriter<Box<dyn Draft>>,
+    /// With a second handle of the new file; `None` for stdout.
+    replacement: Option<(AtomicFile, File)>,
+}
+
+impl Destination {
+    /// Opens a replacement for the file at `path`, or stdout if that is `-`. `what` names the
+    /// operation in errors.
+    pub(crate) fn open(path: &Path, what: &str) -> Result<Self, Failure> {
+        let (replacement, file): (_, Box<dyn Draft>) = if path.as_os_str() == "-" {
+            (None, Box::new(SpooledTempFile::new(SPOOL_BYTES_MAX)))
+        } else {
+            let failed = |why| file_failed(what, false, &why);
+            let (replacement, file) = AtomicFile::begin(path).map_err(failed)?;
+            let handle = file.try_clone().map_err(failed)?;
+            (Some((replacement, handle)), Box::new(file))
+        };
+        Ok(Self {
+            what: what.to_owned(),
+            file: BufWriter::new(file),
+            replacement,
+        })
+    }
+
+    /// Starts an export of the rows of `cluster`. `is_partial` marks one that is known to lack some.
+    pub(crate) fn begin(
+        self,
+        cluster: ClusterId,
+        is_partial: bool,
+    ) -> Result<ExportWriter, Failure> {
+        let mut writer = ExportWriter {
+            to: self,
+            written: Progress::default(),
+            kept: Progress::default(),
+            printed_bytes: 0,
+        };
+        writer.line(&Header {
+            catena_export: FORMAT,
+            cluster_id: cluster.to_string(),
+            partial: is_partial,
+        })?;
+        writer.kept = writer.written.clone();
+        Ok(writer)
+    }
+
+    const fn is_stdout(&self) -> bool {
+        self.replacement.is_none()
+    }
+
+    fn failed(&self, why: &io::Error) -> Failure {
+        file_failed(&self.what, self.is_stdout(), why)
+    }
+
+    /// Shortens the file to `bytes`, and continues writing there.
+    fn truncate(&mut self, bytes: u64) -> Result<(), Failure> {
+        let moved = self.file.seek(SeekFrom::Start(bytes));
+        let truncated = moved.and_then(|_| self.file.get_mut().set_len(bytes));
+        truncated.map_err(|why| self.failed(&why))
+    }
+
+    /// Moves the content of the temporary file to stdout.
+    fn print(&mut self, output: &mut Output) -> Result<(), Failure> {
+        self.file.rewind().map_err(|why| self.failed(&why))?;
+        let mut chunk = vec![0; COPY_BYTES];
+        loop {
+            let read = self.file.get_mut().read(&mut chunk);
+            let count = read.map_err(|why| self.failed(&why))?;
+            if count == 0 {
+                return self.truncate(0);
+            }
+            let printed = output.bytes(&chunk[..count]).and_then(|()| output.flush());
+            // Other commands end with status 0 when their reader leaves. Here that means complete.
+            printed.map_err(|failure| match failure.status {
+                0 => Failure::local(
+                    self.what.as_str(),
+                    "stdout was closed before the export was complete",
+                    "check the program that reads it; `catena scan` shows part of the keys",
+                ),
+                _ => failure,
+            })?;
+        }
+    }
+}
+
+fn file_failed(what: &str, is_stdout: bool, why: &io::Error) -> Failure {
+    let help = if is_stdout {
+        "check that $TMPDIR exists and has space for one shard"
+    } else {
+        "check that the directory exists and has free space"
+    };
+    Failure::local(what, why, help)
+}
+
+/// A position in an export.
+#[derive(Clone, Debug, Default)]
+struct Progress {
+    bytes: u64,
+    checksum: RowChecksum,
+}
+
+/// The size of a complete export.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Exported {
+    pub(crate) rows: u64,
+    pub(crate) bytes: u64,
+}
+
+/// The writer of an export. If it is dropped before [`Self::finish`], an existing file stays as it
+/// was, and stdout lacks the trailer.
+#[derive(Debug)]
+pub(crate) struct ExportWriter {
+    to: Destination,
+    written: Progress,
+    /// The end of the rows that can no longer be discarded.
+    kept: Progress,
+    /// The bytes that have moved from the temporary file to stdout; at most `kept.bytes`.
+    printed_bytes: u64,
+}
+
+impl ExportWriter {
+    /// Writes a row. `ttl` is the time that the key has left.
+    pub(crate) fn row(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        version: u64,
+        ttl: Option<Duration>,
+    ) -> Result<(), Failure> {
+        let line = self.line(&RowLine {
+            key: key.into(),
+            value: value.into(),
+            version,
+            ttl_ms: millis(ttl),
+        })?;
+        self.written.checksum.add(&line);
+        Ok(())
+    }
+
+    /// Returns the number of rows written and not discarded.
+    pub(crate) const fn rows(&self) -> u64 {
+        self.written.checksum.rows()
+    }
+
+    /// Makes the rows so far final. An export to stdout prints them.
+    pub(crate) fn keep(&mut self, output: &mut Output) -> Result<(), Failure> {
+        self.kept = self.written.clone();
+        if self.to.is_stdout() {
+            self.to.print(output)?;
+            self.printed_bytes = self.kept.bytes;
+        }
+        Ok(())
+    }
+
+    /// Discards the rows since the last [`Self::keep`].
+    pub(crate) fn discard(&mut self) -> Result<(), Failure> {
+        self.written = self.kept.clone();
+        self.to.truncate(self.kept.bytes - self.printed_bytes)
+    }
+
+    /// Writes the trailer, which declares the export complete, and replaces the file durably.
+    pub(crate) fn finish(mut self, output: &mut Output) -> Result<Exported, Failure> {
+        self.line(&self.written.checksum.trailer())?;
+        self.keep(output)?;
+        if let Some((replacement, file)) = self.to.replacement.take() {
+            let flushed = self.to.file.flush();
+            let committed = flushed.and_then(|()| replacement.commit(&file));
+            committed.map_err(|why| file_failed(&self.to.what, false, &why))?;
+        }
+        Ok(Exported {
+            rows: self.rows(),
+            bytes: self.written.bytes,
+        })
+    }
+
+    /// Writes `value` as a JSON line, and returns the line without its newline.
+    fn line(&mut self, value: &impl Serialize) -> Result<Vec<u8>, Failure> {
+        let line = serde_json::to_vec(value).map_err(|why| self.to.failed(&why.into()))?;
+        let written = self.to.file.write_all(&line);
+        let written = written.and_then(|()| self.to.file.write_all(b"\n"));
+        written.map_err(|why| self.to.failed(&why))?;
+        self.written.bytes += line.len() as u64 + 1;
+        Ok(line)
     }
 }

@@ -5,7 +5,7 @@
 
 mod batch;
 mod del;
-mod dump;
+pub(super) mod dump;
 mod export;
 mod get;
 mod import;

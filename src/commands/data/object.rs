@@ -16,7 +16,7 @@ use serde::{Deserialize, Deserializer};
 use crate::cli::arguments::{self, Ttl};
 
 /// The names of all fields that an input line may have. The values of other fields are skipped.
-const NAMES: [&str; 16] = [
+const NAMES: [&str; 17] = [
     "op",
     "key",
     "value",
@@ -31,9 +31,11 @@ const NAMES: [&str; 16] = [
     "lag_ms",
     "catena_export",
     "cluster_id",
+    "partial",
     "rows",
     "crc32",
 ];
+const ARRAY_ADVICE: &str = "write one object per line, not an array; `jq -c '.[]'` converts it";
 const BYTES_FORM: &str = "a string in quotes, or {\"base64\":\"…\"}";
 /// Floats up to this magnitude represent whole numbers exactly.
 const EXACT_FLOAT_MAX: f64 = (1u64 << 53) as f64;
@@ -198,9 +200,7 @@ impl<'de> Visitor<'de> for ObjectVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, _: A) -> Result<Object, A::Error> {
-        Err(de::Error::custom(
-            "write one object per line, not an array; `jq -c '.[]'` converts it",
-        ))
+        Err(de::Error::custom(ARRAY_ADVICE))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Object, A::Error> {
@@ -220,6 +220,69 @@ impl<'de> Visitor<'de> for ObjectVisitor {
             }
         }
         Ok(object)
+    }
+}
+
+/// An operation of a batch: an object, or an array of `op` and the values of its fields.
+#[derive(Debug)]
+pub(super) struct Operation(pub(super) Object);
+
+/// Returns the fields of an operation in the order in which an array has them.
+fn positions(op: &str) -> Option<&'static [&'static str]> {
+    Some(match op {
+        "expect" => &["key", "version", "value", "absent", "present"],
+        "put" => &["key", "value", "ttl"],
+        "del" | "delete" | "get" => &["key"],
+        "incr" => &["key", "by"],
+        "append" => &["key", "value"],
+        "ttl" => &["key", "ttl"],
+        "else" => &[],
+        _ => return None,
+    })
+}
+
+impl<'de> Deserialize<'de> for Operation {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(OperationVisitor).map(Self)
+    }
+}
+
+struct OperationVisitor;
+
+impl<'de> Visitor<'de> for OperationVisitor {
+    type Value = Object;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        ObjectVisitor.expecting(f)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<Object, A::Error> {
+        // An array that starts with anything but a string is probably a list of operations.
+        let Ok(Some(op)) = values.next_element::<String>() else {
+            return Err(de::Error::custom(ARRAY_ADVICE));
+        };
+        let names = positions(&op.trim().to_lowercase());
+        let mut object = Object::default();
+        for &name in names.unwrap_or_default() {
+            let Some(field) = values.next_element_seed(FieldVisitor(name))? else {
+                break;
+            };
+            object.fields.insert(name, field);
+        }
+        // The caller reports an unknown `op`.
+        while values.next_element::<IgnoredAny>()?.is_some() {
+            if let Some(names) = names {
+                let form = [&["op"], names].concat().join(", ");
+                let why = format!("the array has too many values: `{op:.64}` takes [{form}]");
+                return Err(de::Error::custom(why));
+            }
+        }
+        object.fields.insert("op", Field::Text(op));
+        Ok(object)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Object, A::Error> {
+        ObjectVisitor.visit_map(map)
     }
 }
 

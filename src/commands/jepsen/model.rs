@@ -9,7 +9,7 @@ use std::fmt::Display;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use catena_jepsen::model::{self, Limits, Report, split};
+use catena_jepsen::model::{self, Limits, Report, recovery, split};
 
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
@@ -26,14 +26,15 @@ pub(crate) struct ModelArgs {
     mutation: Option<String>,
 }
 
-/// Returns the names of the scenarios of both models.
+/// Returns the names of the scenarios of all models.
 fn scenario_names() -> Vec<&'static str> {
     let of_chain = model::Scenario::ALL.iter().map(|s| s.name);
     let of_split = split::Scenario::ALL.iter().map(|s| s.name);
-    of_chain.chain(of_split).collect()
+    let of_recovery = recovery::Scenario::ALL.iter().map(|s| s.name);
+    of_chain.chain(of_split).chain(of_recovery).collect()
 }
 
-/// Returns the name of each mutation of both models, and that of its scenario.
+/// Returns the name of each mutation of all models, and that of its scenario.
 fn mutation_names() -> Vec<(&'static str, &'static str)> {
     let of_chain = model::Mutation::ALL
         .iter()
@@ -41,7 +42,10 @@ fn mutation_names() -> Vec<(&'static str, &'static str)> {
     let of_split = split::Mutation::ALL
         .iter()
         .map(|m| (m.name(), m.scenario()));
-    of_chain.chain(of_split).collect()
+    let of_recovery = recovery::Mutation::ALL
+        .iter()
+        .map(|m| (m.name(), m.scenario()));
+    of_chain.chain(of_split).chain(of_recovery).collect()
 }
 
 fn scenario(name: &str) -> Result<&'static str, String> {
@@ -88,13 +92,18 @@ fn status(passed: bool) -> ExitCode {
     }
 }
 
-/// Checks one scenario of either model. Returns true if its properties hold, or if the mutation is
+/// Checks one scenario of any model. Returns true if its properties hold, or if the mutation is
 /// detected.
 fn search(scenario: &str, mutation: Option<&str>, output: &mut Output) -> Result<bool, Failure> {
     let (started, limits) = (Instant::now(), Limits::default());
     if let Some(found) = split::Scenario::named(scenario) {
         let weakened = mutation.and_then(split::Mutation::named);
         let report = split::check(found.bounds, weakened, limits);
+        return print(scenario, mutation, &report, started, output);
+    }
+    if let Some(found) = recovery::Scenario::named(scenario) {
+        let weakened = mutation.and_then(recovery::Mutation::named);
+        let report = recovery::check(found.bounds, weakened, limits);
         return print(scenario, mutation, &report, started, output);
     }
     let Some(found) = model::Scenario::named(scenario) else {

@@ -14,6 +14,7 @@ use crate::cli::arguments;
 use crate::cli::exit::{DaemonExit, Failure};
 use crate::config::schema::{self, CommonKeys, List, Scalar};
 use crate::serve::logging::LogFormat;
+use crate::serve::start_failure::not_yet;
 
 /// Flags of both `serve node` and `serve master`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -30,8 +31,8 @@ pub(crate) struct CommonFlags {
     pub(crate) dir: Option<PathBuf>,
     /// Address to listen on for gRPC [default: 127.0.0.1:7401 for a node, 127.0.0.1:7501 for a
     /// master]
-    #[arg(long, env = "CATENA_LISTEN", value_name = "ADDR", value_parser = address::listen)]
-    pub(crate) listen: Option<SocketAddr>,
+    #[arg(long, env = "CATENA_LISTEN", value_name = "ADDR", value_parser = address::parse)]
+    pub(crate) listen: Option<String>,
     /// HOST:PORT at which clients and peers reach this process; 0.0.0.0 is replaced by the local
     /// address on the route to the masters [default: a master's own entry in --masters, otherwise
     /// --listen]
@@ -39,8 +40,8 @@ pub(crate) struct CommonFlags {
     pub(crate) advertise: Option<String>,
     /// Address to listen on for the web console, /livez, /readyz and /metrics [default:
     /// 127.0.0.1:7402 for a node, 127.0.0.1:7502 for a master]
-    #[arg(long, env = "CATENA_HTTP", value_name = "ADDR", value_parser = address::listen)]
-    pub(crate) http: Option<SocketAddr>,
+    #[arg(long, env = "CATENA_HTTP", value_name = "ADDR", value_parser = address::parse)]
+    pub(crate) http: Option<String>,
     /// Comma-separated HOST:PORT addresses of the masters; optional for a node. A new cluster's
     /// masters need the complete list, in order of ID; afterwards it is used only for discovery
     #[arg(
@@ -173,13 +174,16 @@ impl CommonConfig {
             return Ok(advertise);
         };
         let ip = address::local_ip_towards(&self.masters, wildcard.ip()).ok_or_else(|| {
-            bad_config(
-                "advertise",
-                format!(
-                    "peers cannot dial {wildcard}, and no route to a master shows a better address"
-                ),
-                "set `advertise` to the HOST:PORT at which other machines reach this process",
-            )
+            let why = format!(
+                "peers cannot dial {wildcard}, and no route to a master shows a better address"
+            );
+            let help =
+                "set `advertise` to the HOST:PORT at which other machines reach this process";
+            if self.masters.is_empty() {
+                bad_config("advertise", why, help)
+            } else {
+                not_yet("advertise", why, help)
+            }
         })?;
         let found = SocketAddr::new(ip, wildcard.port());
         self.warnings.push(format!(
@@ -248,16 +252,26 @@ fn required<T>(value: Option<T>, key: &str) -> Result<T, Failure> {
     })
 }
 
+/// Returns the resolved value of a flag or key that is an address to listen on.
+pub(super) fn listen_key(
+    name: &str,
+    flag: Option<String>,
+    file: Option<Scalar>,
+) -> Result<Option<SocketAddr>, Failure> {
+    let file = file.filter(|_| flag.is_none());
+    let given = key(name, flag, file, address::parse)?;
+    let resolved = given.as_deref().map(address::listen).transpose();
+    resolved.map_err(|why| not_yet(name, why, "correct the name"))
+}
+
 /// Returns an address to listen on; the default is `port` on loopback.
 fn listen(
     name: &str,
-    flag: Option<SocketAddr>,
+    flag: Option<String>,
     file: Option<Scalar>,
     port: u16,
 ) -> Result<SocketAddr, Failure> {
-    // Ignore the file's value if a flag overrides it, because its host name might not resolve.
-    let file = file.filter(|_| flag.is_none());
-    let given = key(name, flag, file, address::listen)?;
+    let given = listen_key(name, flag, file)?;
     Ok(given.unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], port))))
 }
 

@@ -8,10 +8,10 @@ use catena_input::address;
 use catena_input::quantity::size;
 use catena_proto::ids::NodeId;
 use catena_proto::limits::ZONE_BYTES_MAX;
-use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 
 use super::backup::{BackupConfig, BackupFlags};
-use super::common::{CommonConfig, CommonFlags, bad_config, key, process_id};
+use super::common::{CommonConfig, CommonFlags, bad_config, key, listen_key, process_id};
 use crate::cli::exit::Failure;
 use crate::config::schema::NodeFile;
 
@@ -20,8 +20,11 @@ pub(crate) const DEFAULT_PORT: u16 = 7401;
 
 /// Parses an engine's name, and lists the names in help and completions.
 pub(crate) fn engine_parser() -> impl TypedValueParser<Value = EngineKind> {
-    PossibleValuesParser::new(EngineKind::ALL.map(EngineKind::as_str))
-        .try_map(|name| name.parse::<EngineKind>())
+    let value = |kind: EngineKind| {
+        let old_name = Some(kind.as_str()).filter(|old| *old != kind.name());
+        PossibleValue::new(kind.name()).aliases(old_name)
+    };
+    PossibleValuesParser::new(EngineKind::ALL.map(value)).try_map(|name| name.parse::<EngineKind>())
 }
 
 /// Parses a memory budget, and rejects one below a node's minimum.
@@ -43,8 +46,8 @@ pub(crate) struct NodeFlags {
     #[command(flatten)]
     pub(crate) common: CommonFlags,
     /// Address to listen on for Redis clients, such as 127.0.0.1:6379 [default: none]
-    #[arg(long, env = "CATENA_RESP_LISTEN", value_name = "ADDR", value_parser = address::listen)]
-    resp_listen: Option<SocketAddr>,
+    #[arg(long, env = "CATENA_RESP_LISTEN", value_name = "ADDR", value_parser = address::parse)]
+    resp_listen: Option<String>,
     /// Run without Redis clients if their port is not free
     #[arg(long, hide = true)]
     resp_optional: bool,
@@ -52,7 +55,7 @@ pub(crate) struct NodeFlags {
     /// none]
     #[arg(long, env = "CATENA_ZONE", value_name = "NAME")]
     zone: Option<String>,
-    /// Storage engine [default: fjall]
+    /// Storage engine [default: lsm, formerly named fjall]
     #[arg(long, env = "CATENA_ENGINE", value_parser = engine_parser(), value_name = "NAME")]
     engine: Option<EngineKind>,
     /// Memory for caches, buffers and requests, such as 4GiB [default: a quarter of the machine's
@@ -103,9 +106,7 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStartup, Failure> {
     let mut common = CommonConfig::resolve(flags.common, file.take_common(), DEFAULT_PORT)?;
     let backup = flags.backup.resolve(&mut file, &mut common.warnings)?;
     let node = NodeId::new(process_id("node_id", flags.node_id, file.node_id)?);
-    // Ignore the file's value if a flag overrides it, because its host name might not resolve.
-    let in_file = file.resp_listen.filter(|_| flags.resp_listen.is_none());
-    let resp_listen = key("resp_listen", flags.resp_listen, in_file, address::listen)?;
+    let resp_listen = listen_key("resp_listen", flags.resp_listen, file.resp_listen)?;
     let taken = [("listen", common.listen), ("http", common.http)];
     let is_same = |(_, addr): &&(_, SocketAddr)| resp_listen == Some(*addr) && addr.port() != 0;
     if let Some((other, addr)) = taken.iter().find(is_same) {

@@ -50,7 +50,8 @@ pub(crate) struct SecurityFlags {
     /// PEM file with the private key of --tls-server-cert
     #[arg(long, env = "CATENA_TLS_SERVER_KEY", value_name = "FILE", help_heading = HEADING)]
     tls_server_key: Option<PathBuf>,
-    /// Raise the CERT_EXPIRING alarm this long before a certificate expires [default: 30d]
+    /// Raise the CERT_EXPIRING alarm this long before a certificate expires [default: 30d, or
+    /// less for a short-lived certificate]
     #[arg(long, env = "CATENA_TLS_EXPIRY_WARNING", value_name = "DURATION", help_heading = HEADING,
           value_parser = quantity::duration)]
     tls_expiry_warning: Option<Duration>,

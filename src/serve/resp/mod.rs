@@ -1,7 +1,5 @@
 //! The listener for Redis clients beside a node: connects `catena-transport`, which owns sockets and
 //! credentials, to `catena-resp`, which runs commands through the SDK.
-//!
-//! Release builds do not optimize this crate, so nothing here may run per command or per byte.
 
 mod access;
 mod metrics;
@@ -11,7 +9,7 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use catena_chainnode::runtime::data_dir::DataDirError;
@@ -22,6 +20,7 @@ use catena_transport::{Login, RespConnection, RespLimits, RespService, open_file
 use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -29,7 +28,7 @@ use self::access::UserAccess;
 use self::stores::Stores;
 use super::config::common::bad_config;
 use super::config::node::NodeStartup;
-use super::start_failure::start_failure;
+use super::start_failure::{start_failure, unassigned};
 use crate::cli::exit::{DaemonExit, Failure};
 
 /// Maximum connections, as in Redis. They also get at most an eighth of the file descriptors: the
@@ -66,6 +65,7 @@ struct Service {
     security: Security,
     stores: Arc<Stores>,
     rejected: AtomicU64,
+    is_cut_off: AtomicBool,
 }
 
 impl BoundListener {
@@ -99,6 +99,7 @@ impl BoundListener {
             security: security.clone(),
             stores,
             rejected: AtomicU64::new(0),
+            is_cut_off: AtomicBool::new(false),
         });
         Ok(Some(Self {
             socket,
@@ -114,13 +115,25 @@ impl BoundListener {
         Arc::new(registry)
     }
 
-    /// Starts accepting connections. The node must be listening.
-    pub(super) fn start(self) -> RunningListener {
+    /// Starts accepting connections, except while `is_cut_off`. The node must be listening.
+    pub(super) fn start(self, mut is_cut_off: watch::Receiver<bool>) -> RunningListener {
         let service = self.service;
         let (security, served) = (&service.security, Arc::clone(&service));
         let accepting = catena_transport::serve_resp(self.socket, self.limits, security, served);
+        let followed = Arc::clone(&service);
+        // A Redis client moves to another node only when its connection fails.
+        let following = async move {
+            while is_cut_off.changed().await.is_ok() {
+                let is_cut_off = *is_cut_off.borrow();
+                followed.is_cut_off.store(is_cut_off, Ordering::Relaxed);
+                followed.server.set_closing(is_cut_off);
+            }
+        };
+        let both = async {
+            tokio::join!(accepting, following);
+        };
         RunningListener {
-            accepting: essential::spawn("resp listener", accepting),
+            accepting: essential::spawn("resp listener", both),
             service,
         }
     }
@@ -156,6 +169,10 @@ impl RespService for Service {
     fn record_rejection(&self) {
         self.rejected.fetch_add(1, Ordering::Relaxed);
     }
+
+    fn is_cut_off(&self) -> bool {
+        self.is_cut_off.load(Ordering::Relaxed)
+    }
 }
 
 async fn bind(addr: SocketAddr) -> std::io::Result<TcpListener> {
@@ -178,12 +195,15 @@ fn bind_failure(start: &NodeStartup, addr: SocketAddr, why: &std::io::Error) -> 
         let what = format!("node {}", start.node);
         return start_failure(&what, DaemonExit::AlreadyRunning as u8, &why);
     }
+    if let Some(failure) = unassigned(addr, why) {
+        return failure;
+    }
     let help = match why.kind() {
         ErrorKind::AddrInUse => {
             "stop the Redis server or other process on that port, or set \
                                  `resp_listen` to a free port"
         }
-        _ => "set `resp_listen` to an address of this machine, with a port above 1023",
+        _ => "set `resp_listen` to a port above 1023",
     };
     let why = format!("cannot listen on {addr} for Redis clients: {why}");
     bad_config("resp_listen", why, help)

@@ -37,6 +37,7 @@ fn drawn_chain(browser: &mut Browser, members: usize) -> (Vec<u64>, u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_console_shows_a_failover_and_goes_on_without_masters() {
     let Some(mut browser) = Browser::start() else {
         return;

@@ -88,6 +88,7 @@ impl<'a> Container<'a> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_compose_file_runs_a_cluster_as_plain_processes() {
     if Command::new("curl").arg("--version").output().is_err() {
         return require::skip("curl", "the health check uses it");
@@ -122,6 +123,17 @@ fn the_compose_file_runs_a_cluster_as_plain_processes() {
         let listed = run("backup list /var/backups/catena");
         listed.text().contains("restorable from")
     });
+    // The root file system is read-only, so temporary files need a volume.
+    let temporary = cli.service["environment"]["TMPDIR"]
+        .as_str()
+        .expect("a directory");
+    assert!(
+        cli.service["volumes"]
+            .to_string()
+            .contains(&format!(":{temporary}\""))
+    );
+    run("backup verify /var/backups/catena").ended(0);
+    run("backup restore /var/backups/catena --to-file all.jsonl").ended(0);
 
     // The data is in the volumes, so new containers find it.
     drop(daemons);

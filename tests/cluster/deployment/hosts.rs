@@ -40,6 +40,7 @@ fn start(hosts: &[Machine], systemctl: &str) -> Vec<Daemon> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_printed_steps_lead_to_a_secured_cluster_that_survives_a_restart() {
     let Some(network) = Network::new(&NAMES) else {
         return;
@@ -87,11 +88,10 @@ fn the_printed_steps_lead_to_a_secured_cluster_that_survives_a_restart() {
 
     admin(&(commands(&init, "monitor").concat() + " --timeout 60s")).ended(0);
     scrape(&operator);
-    if operator.shell("command -v redis-cli").status == 0 {
-        let counted = admin(&commands(&init, "redis").join(" &&\n")).ended(0);
+    if let Some(path) = harness::tools::export_redis_path() {
+        let steps = commands(&init, "redis").join(" &&\n");
+        let counted = admin(&format!("{path}\n{steps}")).ended(0);
         assert_eq!(counted.text().lines().last(), Some("1"), "{counted:?}");
-    } else {
-        require::skip("redis", "redis-cli is not on PATH");
     }
 
     drop(daemons);

@@ -48,6 +48,7 @@ fn mentions(value: &Value, text: &str) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn changes_take_effect_and_the_gateway_outlives_the_cluster_and_its_own_restart() {
     let scratch = tempfile::tempdir().expect("a directory");
     let (scratch, dir) = (scratch.path(), scratch.path().join("cluster"));
@@ -156,6 +157,7 @@ fn changes_take_effect_and_the_gateway_outlives_the_cluster_and_its_own_restart(
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_gateway_resumes_its_watch_and_reads_everything_after_a_compaction_or_a_replacement() {
     let scratch = tempfile::tempdir().expect("a directory");
     let scratch = scratch.path();

@@ -19,7 +19,7 @@ const ARGS: &str = "GATEWAY_TEST_ARGS";
 
 #[test]
 #[ignore = "not a test: the gateway process that the other tests start"]
-fn child() {
+fn helper_runs_the_gateway() {
     if let Ok(args) = std::env::var(ARGS) {
         catena_gateway::run(args.lines().map(OsString::from));
         // `run` returns only on an error.
@@ -32,7 +32,11 @@ pub(super) fn command(scratch: &Path, flags: &[&str]) -> Command {
     let dir = scratch.join("state").display().to_string();
     let args = [&["gateway", "--listen=127.0.0.1:0", "--dir", &dir], flags].concat();
     let mut command = Command::new(std::env::current_exe().expect("the test binary"));
-    command.args(["gateway::process::child", "--exact", "--ignored"]);
+    command.args([
+        "gateway::process::helper_runs_the_gateway",
+        "--exact",
+        "--ignored",
+    ]);
     command.env_clear().env(ARGS, args.join("\n"));
     command
 }

@@ -93,6 +93,7 @@ fn waiters(cluster: &Cluster, name: &str) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lock_and_elect_run_commands_and_stop_them_in_time() {
     let cluster = one_node();
     let scenarios: [fn(&Cluster); 8] = [

@@ -32,6 +32,7 @@ async fn contend(client: Client, resource: Arc<Resource>, turns: Arc<AtomicU64>)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn locks_exclude_across_a_failover_and_without_masters() {
     let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "3", "--shards", "1"]);
     let resource = Arc::new(Resource::default());

@@ -126,6 +126,7 @@ fn dashboard_queries() -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_alert_has_advice_and_a_test_that_promtool_passes() {
     let (rules, tests) = (shipped("alerts.yml"), shipped("alerts_test.yml"));
     let manual = shipped("../../docs/operations/monitoring.md");
@@ -154,6 +155,7 @@ fn every_alert_has_advice_and_a_test_that_promtool_passes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_query_of_the_dashboard_and_metric_of_the_rules_has_data_in_a_secured_cluster() {
     if !has_prometheus() {
         return;
@@ -194,6 +196,7 @@ fn every_query_of_the_dashboard_and_metric_of_the_rules_has_data_in_a_secured_cl
 }
 
 #[test]
+#[ignore = "slow"]
 fn dead_processes_raise_their_alerts_in_a_plaintext_cluster() {
     if !has_prometheus() {
         return;

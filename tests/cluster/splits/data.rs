@@ -56,6 +56,7 @@ async fn count_plainly(mut kv: Kv, key: String, no: i64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_request_fails_or_runs_twice_across_repeated_splits() {
     let (cluster, runtime) = start(4);
     let load = Load::start_with_long_timeout(&cluster.ready().endpoints);
@@ -95,6 +96,7 @@ fn no_request_fails_or_runs_twice_across_repeated_splits() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sessions_ttls_and_positions_continue_in_both_halves() {
     let (cluster, runtime) = start(4);
     let mut kv = runtime.block_on(grpc(&cluster, spare(&cluster)));

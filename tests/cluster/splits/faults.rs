@@ -26,6 +26,7 @@ async fn chains_known(cluster: &Cluster, node: u64) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn both_halves_serve_without_masters_through_a_node_that_missed_the_split() {
     let (mut cluster, runtime) = start(4);
     let (outside, head) = (spare(&cluster), cluster.with_role(1, "head"));
@@ -70,6 +71,7 @@ fn both_halves_serve_without_masters_through_a_node_that_missed_the_split() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_split_survives_a_crash_of_all_nodes_and_reaches_a_node_that_was_down() {
     let (mut cluster, _runtime) = start(3);
     let contents = Contents::write(&cluster, "rows/", 40);

@@ -6,7 +6,10 @@
 )]
 
 mod data;
+mod exports;
 mod faults;
+mod positions;
+mod recovery;
 mod redis;
 mod released;
 mod scans;
@@ -37,6 +40,54 @@ fn start(nodes: u64) -> (Cluster, Runtime) {
     // Otherwise a spare node would take over a half.
     cluster.run(&["controller", "pause", "placement"]).ended(0);
     (cluster, Runtime::new().expect("a runtime"))
+}
+
+/// Starts one master and `nodes` nodes with one shard of `replicas` members, which stay in place.
+fn start_placed(nodes: &str, replicas: &str) -> Cluster {
+    let cluster = Cluster::start(&["--masters", "1", "--nodes", nodes, "--replicas", replicas]);
+    cluster.wait_healthy();
+    run(&cluster, "controller pause placement");
+    cluster
+}
+
+/// Runs a command that must succeed, and returns its output.
+#[track_caller]
+fn run(cluster: &Cluster, command: &str) -> String {
+    let done = cluster.run(&command.split(' ').collect::<Vec<_>>());
+    assert_eq!(
+        done.status,
+        0,
+        "{command}: {done:?}\n{}",
+        cluster.diagnostics()
+    );
+    done.text()
+}
+
+/// Repeats a command until it succeeds.
+#[track_caller]
+fn retry(cluster: &Cluster, command: &str) {
+    let words: Vec<_> = command.split(' ').collect();
+    wait_until(command, || cluster.run(&words).status == 0);
+}
+
+/// Replaces the member `from` of `shard` with `to`.
+#[track_caller]
+fn move_member(cluster: &Cluster, shard: u64, from: u64, to: u64) {
+    retry(
+        cluster,
+        &format!("chain add-member {shard} {to} --wait-timeout 30s"),
+    );
+    retry(
+        cluster,
+        &format!("chain remove-member {shard} {from} --yes"),
+    );
+}
+
+/// Deletes the snapshots of the masters, from which nodes would get their configs.
+fn empty_store(cluster: &Cluster) {
+    let store = cluster.ready().snapshot_store.strip_prefix("file://");
+    std::fs::remove_dir_all(store.unwrap()).unwrap();
+    std::fs::create_dir(store.unwrap()).unwrap();
 }
 
 /// Splits `shard` at `key`, and waits until both halves serve.

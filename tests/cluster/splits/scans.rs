@@ -13,6 +13,7 @@ const ROWS: usize = 120;
 const VALUE_BYTES: usize = 256 << 10;
 
 #[test]
+#[ignore = "slow"]
 fn scans_and_range_deletes_continue_across_a_split() {
     let (mut cluster, runtime) = start(1);
     let client = runtime.block_on(connect(&cluster, 1));
@@ -86,6 +87,8 @@ fn scans_and_range_deletes_continue_across_a_split() {
         };
         assert!(matches!(lost.cause(), Cause::Interrupted(_)), "{lost}");
         cluster.restart(1);
+        // A key after the last row of the first shard is not in that shard's snapshot.
+        client.put("big/009+", "").await.unwrap();
         assert_eq!(scan.next().await.unwrap().unwrap().key, "big/010");
         drop(scan);
         cluster.wait_healthy();

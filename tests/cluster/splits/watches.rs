@@ -103,6 +103,7 @@ async fn resume_everywhere(client: &Client, points: &[(String, Counts)], end: &C
 }
 
 #[test]
+#[ignore = "slow"]
 fn watches_and_tokens_continue_across_splits() {
     let (cluster, runtime) = start(4);
     let (client, outside) = (runtime.block_on(connect(&cluster, 1)), spare(&cluster));

@@ -1,6 +1,7 @@
 //! The error of a forwarded call says whether the call may have been sent.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::wire::{self, kv_client::KvClient};
@@ -94,6 +95,11 @@ fn a_forward_is_definite_only_if_it_never_connected() {
         drop((filler, listener));
 
         // The connection breaks after the write was sent.
+        // A child of another test holds a copy of the old socket between its fork and its exec.
+        wait_until("the port is free", || {
+            std::net::TcpStream::connect_timeout(&head_addr, Duration::from_secs(1))
+                .is_err_and(|why| why.kind() == std::io::ErrorKind::ConnectionRefused)
+        });
         let listener = TcpListener::bind(head_addr).await;
         tokio::spawn(close_after_the_write(listener.expect("the port is free")));
         let sent = async {

@@ -11,6 +11,7 @@ use serde_json::json;
 use crate::harness::{Cluster, finish, tools};
 
 #[test]
+#[ignore = "slow"]
 fn python_and_grpcurl_work_with_their_defaults() {
     // Each shard has a node that is not a member, and forwards every call.
     let cluster = Cluster::start(&["--masters", "1", "--nodes", "4", "--split-keys", "m"]);

@@ -1,6 +1,7 @@
-//! Every path that the crates of catena 0.2 export, with variants, public fields, methods and
-//! associated constants. A rename or removal stops this module from compiling: keep the old name
-//! as an alias, and do not edit the lists. Additions pass, unlike in [`crate::sdk_program`].
+//! Every path that the crates of catena 0.2 and 0.3 export, with variants, public fields, methods,
+//! associated constants and common traits. The lists of 0.2 are in this directory. A rename or
+//! removal stops this module from compiling: keep the old name as an alias, and do not edit the
+//! lists. Additions pass, unlike in [`crate::sdk_program`].
 #![allow(deprecated, reason = "a released name may be deprecated, not removed")]
 #![allow(elided_lifetimes_in_paths, reason = "one macro for all types")]
 #![allow(unused_imports, reason = "the check is that they resolve")]
@@ -27,11 +28,31 @@ macro_rules! associated {
     };
 }
 
+macro_rules! implements {
+    ($type:ident: $($name:ident)*) => {{
+        const fn check<T: $(crate::api::traits::$name +)*>() {}
+        check::<$type>();
+    }};
+}
+
+/// The traits of `implements!`. Some have the same name as an exported type.
+mod traits {
+    pub(crate) use std::error::Error;
+    pub(crate) use std::fmt::{Debug, Display};
+    pub(crate) use std::hash::Hash;
+    pub(crate) use std::prelude::rust_2024::*;
+    pub(crate) use std::str::FromStr;
+
+    pub(crate) use serde::Serialize;
+    pub(crate) use serde::de::DeserializeOwned as Deserialize;
+}
+
 mod chainnode;
 mod client;
 mod jepsen;
 mod master;
 mod proto;
+mod release_0_3;
 mod snapshots;
 mod wal;
 mod wire;

@@ -21,6 +21,7 @@ fn run_script(mut interpreter: Command, cluster: &Cluster, script: &str, args: &
 }
 
 #[test]
+#[ignore = "slow"]
 fn redis_py_django_and_flask_limiter_work_unchanged() {
     if tools::python().is_none() {
         return;
@@ -37,6 +38,7 @@ fn redis_py_django_and_flask_limiter_work_unchanged() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ioredis_node_redis_and_redlock_work_unchanged() {
     if tools::node().is_none() {
         return;

@@ -1,7 +1,7 @@
 //! The lists in `expected/`, which hold the result of every case of the outside suites, and the
 //! page of the manual that is generated from them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
@@ -115,11 +115,11 @@ pub(super) fn differences(expected: &[Case], actual: &[Case]) -> BTreeMap<String
     found
 }
 
-/// Returns the generated part of the page.
+/// Returns the generated part of the page: the totals and the reasons, but no names of cases.
 fn render() -> String {
     let mut text = "\n## Results\n\n| Unit | Cases | Pass | Fail | Not run |\n".to_owned();
     text += "|---|--:|--:|--:|--:|\n";
-    let mut by_reason: BTreeMap<String, Vec<(&str, String)>> = BTreeMap::new();
+    let mut reasons: BTreeSet<String> = BTreeSet::new();
     for unit in REDIS_UNITS.into_iter().chain(REDIS_PY_UNITS) {
         let cases = read(unit);
         let [pass, fail, skip] = ["pass", "fail", "skip"]
@@ -134,17 +134,19 @@ fn render() -> String {
                 case.name,
                 list_path(unit).display()
             );
-            let cases = by_reason.entry(case.reason).or_default();
-            cases.push((unit, case.name));
+            reasons.insert(case.reason);
         }
     }
-    text += "\n## Cases that do not pass\n";
-    for (reason, cases) in by_reason {
-        let _ = writeln!(text, "\n**{reason}**\n");
-        for (unit, name) in cases {
-            let _ = writeln!(text, "- {unit}: `{name}`");
+    text += "\nThe cases that do not pass have these causes:\n\n";
+    let mut commands: Vec<&str> = Vec::new();
+    for reason in &reasons {
+        if let Some(command) = reason.strip_prefix("Unsupported command ") {
+            commands.push(command);
+        } else {
+            let _ = writeln!(text, "- {reason}");
         }
     }
+    let _ = writeln!(text, "- Unsupported commands: {}", commands.join(", "));
     text
 }
 

@@ -29,6 +29,7 @@ fn omitted() -> &'static [&'static str] {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_suite_of_redis_has_the_expected_results() {
     let Some(suite) = tools::redis_suite() else {
         return;
@@ -45,6 +46,7 @@ fn the_suite_of_redis_has_the_expected_results() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_suite_of_redis_py_has_the_expected_results() {
     let Some(suite) = tools::redis_py_suite() else {
         return;

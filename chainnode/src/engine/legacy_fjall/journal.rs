@@ -81,6 +81,11 @@ fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
         }
     }
     files.sort();
+    // fjall numbers the files consecutively, and removes the oldest first.
+    if let Some(pair) = files.windows(2).find(|pair| pair[0].0 + 1 != pair[1].0) {
+        let why = format!("the journal after {} is missing", pair[0].1.display());
+        return Err(io::Error::new(ErrorKind::InvalidData, why));
+    }
     Ok(files.into_iter().map(|(_, path)| path).collect())
 }
 

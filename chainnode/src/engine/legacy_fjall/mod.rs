@@ -22,7 +22,6 @@
 
 mod ingest_intent;
 mod journal;
-mod table_list;
 #[cfg(test)]
 mod tests;
 
@@ -34,6 +33,7 @@ use lsm_tree::{AbstractTree, AnyTree, Config, Guard, SeqNo, SequenceNumberCounte
 
 use self::ingest_intent::IngestIntent;
 use super::store::Space;
+use super::table_list::TableList;
 use super::{EngineError, meta, open};
 
 const ENGINE: &str = "fjall";
@@ -115,9 +115,19 @@ fn last_ingestion(meta: &AnyTree) -> Result<Option<SeqNo>, ReadError> {
 
 fn open_tree(dir: &Path, id: u64) -> Result<AnyTree, ReadError> {
     let path = dir.join("keyspaces").join(id.to_string());
-    table_list::check(&path)?;
+    let list = TableList::read(&path)?;
     let counter = SequenceNumberCounter::default;
-    Ok(Config::new(path, counter(), counter()).open()?)
+    // Opening first removes the files that a crash left outside the list.
+    let tree = Config::new(path, counter(), counter()).open()?;
+    // After a short write, `lsm-tree` recorded a wrong checksum for an intact file. Every block has
+    // a checksum of its own, so the file's only has to reveal one that is in the wrong place.
+    let keyspaces = std::fs::read_dir(dir.join("keyspaces"))?.flatten();
+    let lists = keyspaces.filter_map(|keyspace| TableList::read(&keyspace.path()).ok());
+    if let Some(file) = list.first_misplaced(&lists.collect::<Vec<_>>())? {
+        let why = format!("{} has the contents of another table", file.display());
+        return Err(ReadError::corrupt(why));
+    }
+    Ok(tree)
 }
 
 /// One keyspace: its tables, and the newer changes that are in no table.

@@ -265,6 +265,10 @@ fn a_torn_batch_ends_the_active_journal_and_is_corruption_in_a_sealed_one() {
     fs::write(&sealed, &journal[..first_len]).unwrap();
     fs::write(&active, &journal[first_len..]).unwrap();
     assert_eq!(contents(dir.path()).unwrap(), after);
+    let after_gap = dir.path().join("11.jnl");
+    fs::rename(&active, &after_gap).unwrap();
+    assert_unusable(dir.path(), "a missing journal");
+    fs::rename(&after_gap, &active).unwrap();
     fs::write(&sealed, &journal[..first_len - 1]).unwrap();
     assert_unusable(dir.path(), "a torn sealed journal");
 }
@@ -299,6 +303,45 @@ fn a_missing_or_corrupt_file_makes_the_directory_unusable() {
         fs::write(&path, intact).unwrap();
         assert_eq!(contents(dir.path()).unwrap(), expected);
     }
+}
+
+#[test]
+fn two_swapped_tables_make_the_directory_unusable() {
+    let mut store = OldStore::new();
+    store.ingest("ab", Reached::Meta);
+    store.ingest("ab", Reached::Meta);
+    let (dir, _) = store.close();
+    let first_table = |keyspace: u64| {
+        let tables = fs::read_dir(dir.path().join(format!("keyspaces/{keyspace}/tables")));
+        let tables = tables.unwrap().map(|entry| entry.unwrap().path());
+        tables.min().unwrap()
+    };
+    let (rows, meta) = (first_table(1), first_table(2));
+    let (of_rows, of_meta) = (fs::read(&rows).unwrap(), fs::read(&meta).unwrap());
+    fs::write(rows, of_meta).unwrap();
+    fs::write(meta, of_rows).unwrap();
+    assert_unusable(dir.path(), "swapped tables");
+}
+
+#[test]
+fn an_intact_table_with_a_wrong_checksum_in_the_list_is_read() {
+    use xxhash_rust::xxh3::xxh3_128;
+
+    let mut store = OldStore::new();
+    store.ingest("ab", Reached::Meta);
+    let (dir, expected) = store.close();
+    let rows = dir.path().join("keyspaces/1");
+    let table = fs::read_dir(rows.join("tables")).unwrap().next().unwrap();
+    let checksum = xxh3_128(&fs::read(table.unwrap().path()).unwrap()).to_le_bytes();
+    let mut current = fs::read(rows.join("current")).unwrap();
+    let number = u64::from_le_bytes(*current.first_chunk().unwrap());
+    let mut list = fs::read(rows.join(format!("v{number}"))).unwrap();
+    let at = list.windows(16).position(|part| part == checksum).unwrap();
+    list[at] ^= 1;
+    current[8..24].copy_from_slice(&xxh3_128(&list).to_le_bytes());
+    fs::write(rows.join(format!("v{number}")), list).unwrap();
+    fs::write(rows.join("current"), current).unwrap();
+    assert_eq!(contents(dir.path()).unwrap(), expected);
 }
 
 #[test]

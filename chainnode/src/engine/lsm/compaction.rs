@@ -1,4 +1,4 @@
-//! Compaction: merges sorted runs in steps that each write one table and one manifest.
+//! Compaction: merges sorted runs in steps that each write a manifest and at most one table.
 //!
 //! A step moves the next key range of its input runs into the oldest of them. The version after
 //! every step is complete, so a compaction needs little free space, can stop at any step, and
@@ -11,11 +11,10 @@
 use std::io;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use catena_daemon::essential::spawn_thread;
 use parking_lot::{FairMutex, Mutex};
 
@@ -23,15 +22,18 @@ use super::super::{CompactionProgress, EngineStats};
 use super::error::Error;
 use super::keys::{self, KeySpan, SAMPLE};
 use super::policy::{self, Garbage};
-use super::sstable::{Cell, SsTable, TableOptions, entry_bytes};
+use super::sstable::JobNo;
 use super::state::Storage;
-use super::version::{Fragment, Merge, SortedRun, Version};
+use super::step::Step;
+use super::version::{self, SortedRun, Version};
 
 /// Nice value of the compaction thread, which gives it a tenth of a contended core. With a smaller
 /// share, writers would wait for compaction.
 const NICENESS: i32 = 10;
 /// Interval at which an idle thread checks whether a pause is over or space has become short.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// Tables whose files are checked in each such interval. Listing them takes about a millisecond.
+const TABLES_PER_CHECK: usize = 64;
 /// The pause after a full compaction, as a multiple of that compaction's duration; the pause also
 /// has a fixed upper limit. Without a pause, a small state that is overwritten quickly would be
 /// compacted after every flush.
@@ -40,16 +42,12 @@ const FULL_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Divisor of the memtable size that gives the amount of garbage not worth a compaction: 8 MiB by
 /// default.
 const SLACK_BUFFER_DIVISOR: u64 = 8;
-/// Maximum size of the tombstones that one compaction step drops, as a multiple of the table size.
-const STEP_INPUT_TABLES: u64 = 4;
-/// Lower limit of a compaction step's output size, in bytes, however little disk space is free.
-const STEP_BYTES_MIN: u64 = 256 << 10;
-/// Bytes that a compaction writes between two fsyncs. This is more than for a flush, since a
-/// compaction writes more and no request waits for it.
-const UNSYNCED_BYTES_MAX: u64 = 4 << 20;
+
+static NEXT_JOB_NO: AtomicU64 = AtomicU64::new(0);
 
 /// A merge of adjacent runs.
 struct Job {
+    no: JobNo,
     /// Indexes of the input runs in the version. They stay valid because flushes only append runs,
     /// and only the job of the newest runs removes any.
     runs: Range<usize>,
@@ -62,7 +60,12 @@ struct Job {
 impl Job {
     fn new(runs: Range<usize>, full: Option<(Instant, u64)>) -> Self {
         let rest = keys::of_prefixes(0, SAMPLE);
-        Self { runs, rest, full }
+        Self {
+            no: NEXT_JOB_NO.fetch_add(1, Ordering::Relaxed),
+            runs,
+            rest,
+            full,
+        }
     }
 }
 
@@ -76,6 +79,10 @@ struct Schedule {
     /// The newest run that failed to read, and `removals` at that time. It and the older runs are
     /// left alone until a range is removed, which is how a replica is repaired.
     corrupt: Option<(usize, u64)>,
+    /// Garbage that merges have left in reused tables. It counts toward `dead_bytes`.
+    hidden_bytes: u64,
+    /// True while disk space is short. Merges then reuse no table, since that leaves garbage.
+    is_short: bool,
 }
 
 /// The compaction of one store. Any thread may run its steps, one at a time.
@@ -90,6 +97,21 @@ pub(super) struct Compactor {
 }
 
 impl Compactor {
+    pub(super) fn new(storage: Arc<Storage>) -> Self {
+        Self {
+            storage,
+            schedule: FairMutex::default(),
+            is_stopping: AtomicBool::new(false),
+            failure: Mutex::new(None),
+            stats: Mutex::default(),
+        }
+    }
+
+    /// Runs one step on the caller's thread, and returns whether there was any work.
+    pub(super) fn run_step(&self) -> Result<bool, Error> {
+        self.step(&mut self.schedule.lock())
+    }
+
     /// Returns the disk failure that ended compaction, if any.
     pub(super) fn check(&self) -> Result<(), Error> {
         match &*self.failure.lock() {
@@ -103,7 +125,7 @@ impl Compactor {
     pub(super) fn limit_runs(&self) {
         while self.storage.version().runs.len() >= policy::RUNS_MAX {
             let began = Instant::now();
-            let done = self.step(&mut self.schedule.lock());
+            let done = self.run_step();
             self.stats.lock().write_stall_time += began.elapsed();
             if !matches!(done, Ok(true)) {
                 return;
@@ -118,7 +140,7 @@ impl Compactor {
     ) -> Result<(), Error> {
         let (started, total_bytes) = {
             let mut schedule = self.schedule.lock();
-            let job = self.full_job();
+            let job = self.full_job(schedule.hidden_bytes);
             let started = job.full;
             (schedule.jobs, schedule.corrupt) = (vec![job], None);
             (started, self.storage.version().bytes())
@@ -132,13 +154,13 @@ impl Compactor {
                 self.step(&mut schedule)?;
             }
             if schedule.corrupt.is_some() {
-                let why = "a table is corrupt; the scrub repairs its replica from a peer";
+                let why = "a table does not match the manifest; the node's log names it";
                 return Err(Error::Corrupt(why.into()));
             }
             let job = schedule.jobs.first().filter(|job| is_requested(job));
             let rest_bytes = job.map(|job| {
                 let runs = &self.storage.version().runs[job.runs.clone()];
-                runs.iter().map(|run| run.bytes_of(&job.rest)).sum::<u64>()
+                version::table_bytes(runs.iter().flat_map(|run| run.within(&job.rest)))
             });
             drop(schedule);
             done_bytes = done_bytes.max(total_bytes.saturating_sub(rest_bytes.unwrap_or(0)));
@@ -156,9 +178,9 @@ impl Compactor {
         }
     }
 
-    fn full_job(&self) -> Job {
+    fn full_job(&self, hidden_bytes: u64) -> Job {
         let state = self.storage.state.read();
-        let full = (Instant::now(), state.dead_bytes);
+        let full = (Instant::now(), state.dead_bytes + hidden_bytes);
         Job::new(0..state.version.runs.len(), Some(full))
     }
 
@@ -171,7 +193,7 @@ impl Compactor {
         };
         schedule.corrupt.take_if(|(_, seen)| *seen != removals);
         let run_bytes: Vec<u64> = version.runs.iter().map(SortedRun::bytes).collect();
-        let state_bytes = run_bytes.iter().sum();
+        let (state_bytes, dead_bytes) = (version.bytes(), dead_bytes + schedule.hidden_bytes);
         let headroom_bytes = policy::headroom_bytes(state_bytes, self.storage.table_bytes);
         let garbage = Garbage {
             state_bytes,
@@ -180,13 +202,14 @@ impl Compactor {
             slack_bytes: self.storage.buffer_bytes / SLACK_BUFFER_DIVISOR,
             is_short: policy::is_short(self.storage.disk_size(), headroom_bytes),
         };
+        schedule.is_short = garbage.is_short;
         let is_paused = |(until, _)| !garbage.is_short && Instant::now() < until;
         if schedule.corrupt.is_none()
             && schedule.jobs.first().is_none_or(|job| job.full.is_none())
             && !schedule.last_full.is_some_and(is_paused)
             && garbage.needs_full_compaction()
         {
-            schedule.jobs = vec![self.full_job()];
+            schedule.jobs = vec![self.full_job(schedule.hidden_bytes)];
             return;
         }
         let merging = schedule.jobs.last().map_or(0, |job| job.runs.end);
@@ -213,7 +236,7 @@ impl Compactor {
                 if let Some(job) = schedule.jobs.first_mut()
                     && job.runs.end < runs
                 {
-                    *job = self.full_job();
+                    *job = self.full_job(schedule.hidden_bytes);
                 }
             }
             _ => {}
@@ -230,10 +253,18 @@ impl Compactor {
             (Arc::clone(&state.version), state.removals)
         };
         let began = Instant::now();
-        let mut input = StepInput::new(self, &version, job);
-        let output = input.write_table();
-        let (corrupt_run, next) = (input.corrupt_run(), input.next.take());
-        drop(input);
+        let mut step = Step {
+            storage: &self.storage,
+            is_stopping: &self.is_stopping,
+            version: &version,
+            job: job.no,
+            runs: job.runs.clone(),
+            rest: job.rest.clone(),
+            // The purpose of a full compaction is to drop garbage.
+            may_reuse: job.full.is_none() && !schedule.is_short,
+            last_input: 0,
+        };
+        let (output, corrupt_run) = (step.run(), step.last_input);
         drop(version);
         let output = match output {
             Err(Error::Corrupt(why)) => {
@@ -247,14 +278,11 @@ impl Compactor {
             }
             output => output?,
         };
-        let end = next.map(|cell| Bytes::copy_from_slice(&cell.key));
-        let is_last = end.is_none();
-        let written_bytes = output.as_ref().map_or(0, |part| part.table.info.bytes);
-        let merged = job.rest.start.clone()..end.unwrap_or_else(|| job.rest.end.clone());
+        let (merged, mut fragments) = (output.merged, output.fragments);
+        let is_last = merged.end == job.rest.end;
         let edit = |version: &mut Version| {
-            let mut output = output;
             for run in &mut version.runs[job.runs.clone()] {
-                run.replace(&merged, output.take());
+                run.replace(&merged, std::mem::take(&mut fragments));
             }
             if is_last {
                 let emptied = version
@@ -267,11 +295,12 @@ impl Compactor {
         {
             let mut stats = self.stats.lock();
             stats.compactions += u64::from(is_applied && is_last);
-            stats.compaction_written_bytes += written_bytes;
+            stats.compaction_written_bytes += output.written_bytes;
             stats.compaction_time += began.elapsed();
         }
         if is_applied {
             job.rest.start = merged.end;
+            schedule.hidden_bytes += output.hidden_bytes;
             let finished = schedule.jobs.pop_if(|_| is_last);
             if let Some((started, dead_bytes)) = finished.and_then(|job| job.full) {
                 let pause = (started.elapsed() * FULL_PAUSE_FACTOR).min(FULL_PAUSE_MAX);
@@ -279,90 +308,6 @@ impl Compactor {
             }
         }
         Ok(true)
-    }
-}
-
-/// The input of one step.
-struct StepInput<'a> {
-    compactor: &'a Compactor,
-    merge: Merge<'a>,
-    /// The first entry that the step has not consumed; `None` at the end of the job.
-    next: Option<Cell>,
-    /// True if no older run exists, whose entries a tombstone would have to hide.
-    drops_tombstones: bool,
-    /// Bytes of tombstones that this step may still drop.
-    input_bytes_left: u64,
-    options: TableOptions,
-}
-
-impl<'a> StepInput<'a> {
-    fn new(compactor: &'a Compactor, version: &'a Version, job: &'a Job) -> Self {
-        let storage = &*compactor.storage;
-        let runs = &version.runs[job.runs.clone()];
-        let read = |table: &SsTable, keys: &KeySpan| table.range_uncached(&storage.dir, keys);
-        let inputs = runs.iter().map(|run| run.range(&job.rest, false, read));
-        let tables = runs
-            .iter()
-            .flat_map(|run| &run.0)
-            .map(|part| part.table.info);
-        let largest = tables.max_by_key(|info| info.bytes).unwrap_or_default();
-        let room = (storage.disk_size().free_bytes / 2).max(STEP_BYTES_MIN);
-        Self {
-            compactor,
-            merge: Merge::new(inputs, false),
-            next: None,
-            drops_tombstones: job.runs.start == 0,
-            input_bytes_left: STEP_INPUT_TABLES * storage.table_bytes,
-            options: TableOptions {
-                bytes_max: storage.table_bytes.min(room),
-                key_bytes_mean: largest.key_bytes_mean,
-                unsynced_bytes_max: UNSYNCED_BYTES_MAX,
-            },
-        }
-    }
-
-    /// Advances to the next entry that must be kept. Returns false at the end of the job, or once
-    /// the step has used up its input budget.
-    fn read_next(&mut self) -> Result<bool, Error> {
-        loop {
-            self.next = self.merge.try_next()?;
-            let Some(cell) = &self.next else {
-                return Ok(false);
-            };
-            if self.input_bytes_left == 0 {
-                return Ok(false);
-            }
-            if cell.value.get().is_some() || !self.drops_tombstones {
-                return Ok(true);
-            }
-            let bytes = entry_bytes(&cell.key, None);
-            self.input_bytes_left = self.input_bytes_left.saturating_sub(bytes);
-        }
-    }
-
-    /// Writes the step's table, unless it drops all that it reads.
-    fn write_table(&mut self) -> Result<Option<Fragment>, Error> {
-        if !self.read_next()? {
-            return Ok(None);
-        }
-        let compactor = self.compactor;
-        let table = compactor.storage.dir.write(self.options, |table| {
-            while let Some(cell) = &self.next
-                && table.has_room_for(cell.key[0])
-            {
-                table.add(&cell.key, cell.value.get())?;
-                if !self.read_next()? || compactor.is_stopping.load(Ordering::Relaxed) {
-                    break;
-                }
-            }
-            Ok(())
-        })?;
-        Ok(Some(table.into()))
-    }
-
-    /// Returns the position, among the job's runs, of the run that an error came from.
-    const fn corrupt_run(&self) -> usize {
-        self.merge.last_input
     }
 }
 
@@ -374,13 +319,7 @@ pub(super) struct CompactionThread {
 
 impl CompactionThread {
     pub(super) fn start(storage: Arc<Storage>) -> io::Result<Self> {
-        let compactor = Arc::new(Compactor {
-            storage,
-            schedule: FairMutex::default(),
-            is_stopping: AtomicBool::new(false),
-            failure: Mutex::new(None),
-            stats: Mutex::default(),
-        });
+        let compactor = Arc::new(Compactor::new(storage));
         let own = Arc::clone(&compactor);
         let thread = Some(spawn_thread("catena-compact", move || run(&own))?);
         Ok(Self { compactor, thread })
@@ -407,11 +346,17 @@ fn run(compactor: &Compactor) {
     if let Err(why) = catena_platform::process::set_thread_niceness(NICENESS) {
         tracing::warn!(%why, "cannot lower the priority of the compaction thread");
     }
+    let (mut checked_at, mut next_checked) = (Instant::now(), 0);
     while !compactor.is_stopping.load(Ordering::Relaxed) {
-        let done = compactor.step(&mut compactor.schedule.lock());
-        match done {
+        if checked_at.elapsed() >= CHECK_EVERY {
+            next_checked = compactor
+                .storage
+                .check_tables(next_checked, TABLES_PER_CHECK);
+            checked_at = Instant::now();
+        }
+        match compactor.run_step() {
             Ok(true) => {}
-            Ok(false) | Err(Error::Full) => thread::park_timeout(CHECK_EVERY),
+            Ok(false) | Err(Error::Full | Error::NoDescriptor) => thread::park_timeout(CHECK_EVERY),
             Err(why) => {
                 tracing::error!(%why, "compaction failed; the next flush stops the node");
                 compactor.failure.lock().get_or_insert(why.to_string());

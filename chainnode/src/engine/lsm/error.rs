@@ -2,9 +2,11 @@
 
 use std::io::{self, ErrorKind};
 
+use bytes::Bytes;
+use rustix::io::Errno;
+
 use super::super::store::Space;
 use super::super::{EngineError, open};
-use super::NAME;
 
 /// A failure to read or write a table or the manifest.
 #[derive(Debug, thiserror::Error)]
@@ -12,6 +14,10 @@ pub(super) enum Error {
     /// The disk is full.
     #[error("the disk is full")]
     Full,
+    /// The process or the system has reached its limit of open files. Like [`Self::Full`], it loses
+    /// nothing, and the call can be repeated.
+    #[error("no file descriptor is free: raise the limit on open files")]
+    NoDescriptor,
     /// The disk or the operating system failed.
     #[error(transparent)]
     Disk(io::Error),
@@ -27,6 +33,13 @@ impl From<io::Error> for Error {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Self::Full,
+            _ if matches!(
+                Errno::from_io_error(&error),
+                Some(Errno::MFILE | Errno::NFILE)
+            ) =>
+            {
+                Self::NoDescriptor
+            }
             _ if open::is_disk_error(&error) => Self::Disk(error),
             _ => Self::Corrupt(error.to_string()),
         }
@@ -45,15 +58,21 @@ impl From<lsm_tree::Error> for Error {
 impl Error {
     /// Converts the error of an operation that is not a read.
     pub(super) fn during(self, what: &'static str) -> EngineError {
-        let (engine, why) = (NAME, self.to_string());
+        let (engine, why) = ("lsm", self.to_string());
         match self {
             Self::Full => EngineError::Full { engine, what },
+            Self::NoDescriptor if what == "open" => EngineError::Failed { engine, what, why },
+            Self::NoDescriptor => {
+                tracing::warn!("cannot {what}: {why}");
+                EngineError::Full { engine, what }
+            }
             Self::Format(found) => EngineError::Format {
                 engine,
                 found,
                 known: super::manifest::FORMAT,
             },
             Self::Corrupt(_) if what == "open" => EngineError::Unusable { engine, why },
+            Self::Corrupt(_) if what == "compact" => corrupt_files(&why, None),
             Self::Corrupt(_) | Self::Disk(_) => EngineError::Failed { engine, what, why },
         }
     }
@@ -65,4 +84,10 @@ impl Error {
             other => other.during("read"),
         }
     }
+}
+
+/// Returns the error for corrupt files whose first row, if known, is at or after `row`.
+pub(super) fn corrupt_files(why: &str, row: Option<Bytes>) -> EngineError {
+    let key = format!("the engine's files ({why})");
+    EngineError::Damaged { key, row }
 }

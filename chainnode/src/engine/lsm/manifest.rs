@@ -34,17 +34,16 @@ pub(super) struct Manifest {
 }
 
 impl Manifest {
+    /// Writes the manifest of an empty store.
+    pub(super) fn create(dir: &TableDir) -> Result<(), Error> {
+        let durable = Arc::default();
+        Self { durable }.write(dir, &Arc::default())
+    }
+
     /// Opens the tables of the manifest in `dir`, and removes those that a crash left behind.
-    /// Writes only if the directory is new.
     pub(super) fn open(dir: &TableDir) -> Result<Self, Error> {
         let on_disk = dir.list()?;
         let raw = match fs::read(dir.path().join(NAME)) {
-            Err(why) if why.kind() == io::ErrorKind::NotFound && on_disk.is_empty() => {
-                let durable = Arc::default();
-                let mut new = Self { durable };
-                new.write(dir, &Arc::default())?;
-                return Ok(new);
-            }
             Err(why) if why.kind() == io::ErrorKind::NotFound => {
                 return Err(Error::Corrupt("the manifest is missing".into()));
             }
@@ -76,19 +75,21 @@ impl Manifest {
         &self.durable
     }
 
-    /// Makes `version` durable. After [`Error::Full`] the previous version is still in place.
+    /// Makes `version` durable. After [`Error::Full`] or [`Error::NoDescriptor`] the previous version
+    /// is still in place.
     pub(super) fn write(&mut self, dir: &TableDir, version: &Arc<Version>) -> Result<(), Error> {
         let new = dir.path().join(NEW_NAME);
         let mut file = File::create(&new)?;
         file.write_all(&encode(version))?;
         file.sync_all()?;
         // The names of new tables must be durable before the manifest that refers to them.
-        open::sync(dir.path())?;
+        let directory = File::open(dir.path())?;
+        directory.sync_all()?;
         fs::rename(&new, dir.path().join(NAME))?;
         let tables = version.tables();
         tables.values().for_each(|table| table.set_obsolete(false));
         // After a failure here either version may be on disk, so it is never retried.
-        open::sync(dir.path()).map_err(Error::Disk)?;
+        directory.sync_all().map_err(Error::Disk)?;
         for (id, table) in self.durable.tables() {
             table.set_obsolete(!tables.contains_key(&id));
         }

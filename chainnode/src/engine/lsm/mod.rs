@@ -10,11 +10,15 @@ mod flush;
 mod gaps;
 mod keys;
 mod manifest;
+mod outline;
 mod policy;
+mod reuse;
 mod sample;
 mod snapshot;
 mod sstable;
 mod state;
+mod step;
+mod table_files;
 #[cfg(test)]
 mod tests;
 mod version;
@@ -37,6 +41,9 @@ use super::{CompactionProgress, DiskUsage, EngineError, EngineOptions, EngineSta
 
 /// The engine's name in configs: its tables are those of fjall's core library, `lsm-tree`.
 const NAME: &str = "fjall";
+/// The repetitions of a flush that finds no free file descriptor, and the pause before each.
+const DESCRIPTOR_RETRIES_MAX: u32 = 20;
+const DESCRIPTOR_PAUSE: std::time::Duration = std::time::Duration::from_millis(250);
 
 /// The first byte of a row's table key.
 pub(super) const ROWS_PREFIX: u8 = keys::prefix(Space::Rows);
@@ -59,7 +66,15 @@ pub(super) struct LsmStore {
 }
 
 impl LsmStore {
-    /// Opens or creates the store in `dir`. An existing store opens on a full disk.
+    /// Creates an empty store in `dir`, which must not hold one.
+    ///
+    /// # Errors
+    /// [`EngineError`].
+    pub(super) fn create(dir: &Path, options: EngineOptions) -> Result<(), EngineError> {
+        Storage::create(dir, options).map_err(|why| why.during("open"))
+    }
+
+    /// Opens the store in `dir`, even on a full disk. Creates nothing.
     ///
     /// # Errors
     /// [`EngineError`].
@@ -182,7 +197,19 @@ impl Store for LsmStore {
     fn flush(&self) -> Result<(), EngineError> {
         let compactor = &self.compaction.compactor;
         compactor.limit_runs();
-        let flushed = compactor.check().and_then(|()| self.storage.flush());
+        let flush = || compactor.check().and_then(|()| self.storage.flush());
+        let mut flushed = flush();
+        // A brief shortage must not make the node refuse writes, as a failed flush does.
+        for _ in 0..DESCRIPTOR_RETRIES_MAX {
+            if matches!(flushed, Err(error::Error::NoDescriptor)) {
+                #[allow(
+                    clippy::disallowed_methods,
+                    reason = "runtime: on the engine's own thread"
+                )]
+                std::thread::sleep(DESCRIPTOR_PAUSE);
+                flushed = flush();
+            }
+        }
         self.compaction.wake();
         flushed.map_err(|why| why.during("flush"))
     }
@@ -215,6 +242,14 @@ impl Store for LsmStore {
             flushes: state.flushes,
             ..compaction
         }
+    }
+
+    fn corruption(&self) -> Option<EngineError> {
+        self.storage.version().fragments().find_map(|part| {
+            let why = part.table.fault()?;
+            let row = part.keys.start.strip_prefix(&[ROWS_PREFIX]);
+            Some(error::corrupt_files(&why, row.map(Bytes::copy_from_slice)))
+        })
     }
 
     fn compact(

@@ -1,6 +1,6 @@
 //! Compaction policy: which runs to merge, and the size of tables. Pure functions of sizes.
 
-/// Runs are merged when their total is this many times the largest. Each byte is then rewritten
+/// Runs are merged when their total is this many times the largest. A byte is then rewritten at most
 /// once for each fivefold growth of the state.
 const TIER_RATIO: u64 = 5;
 /// The number of runs above which runs are merged whatever their sizes, because a point read probes
@@ -107,22 +107,41 @@ mod tests {
 
     use super::*;
 
+    /// Merges after each flush. Returns the bytes that were rewritten, and the most runs left.
+    fn compact(flushes: &[u64]) -> (u64, usize) {
+        let (mut runs, mut rewritten, mut runs_max) = (Vec::new(), 0, 0);
+        for bytes in flushes {
+            runs.push(*bytes);
+            while let Some(first) = tier_to_merge(&runs) {
+                let merged: u64 = runs.drain(first..).sum();
+                rewritten += merged;
+                runs.push(merged);
+            }
+            runs_max = runs_max.max(runs.len());
+        }
+        (rewritten, runs_max)
+    }
+
+    #[test]
+    fn equal_flushes_are_rewritten_at_most_once_for_each_fivefold_growth() {
+        assert_eq!(compact(&[1; 4]), (0, 4));
+        assert_eq!(compact(&[1; 5]), (5, 4));
+        for growths in 1..=5 {
+            let flushes = 5_u64.pow(growths);
+            let (rewritten, _) = compact(&Vec::from_iter((0..flushes).map(|_| 1)));
+            let bound = u64::from(growths) * flushes;
+            assert!(rewritten <= bound, "{rewritten} of {flushes}");
+        }
+    }
+
     proptest! {
         #[test]
         fn runs_stay_few_and_each_byte_is_rewritten_a_few_times(
             flushes in prop::collection::vec((0..26_u32).prop_map(|bits| 1_u64 << bits), 1..2000),
         ) {
-            let (mut runs, mut rewritten) = (Vec::new(), 0);
-            for bytes in &flushes {
-                runs.push(*bytes);
-                while let Some(first) = tier_to_merge(&runs) {
-                    let merged: u64 = runs.drain(first..).sum();
-                    rewritten += merged;
-                    runs.push(merged);
-                }
-                prop_assert!(runs.len() <= RUNS_TARGET);
-            }
-            // The median is 3, and a rare short history exceeds 6.
+            let (rewritten, runs_max) = compact(&flushes);
+            prop_assert!(runs_max <= RUNS_TARGET);
+            // Very uneven flushes force merges outside the tiers. The median is 3.
             prop_assert!(rewritten <= 8 * flushes.iter().sum::<u64>());
         }
     }

@@ -4,6 +4,10 @@
 //! Every value starts with a four-byte tag: 31 bits of the table's random id, and one bit that
 //! marks a tombstone. The id exposes a valid block of another table in this one's file. The
 //! library's own tombstones are not used, because its iterators skip them without a bound.
+//!
+//! The library skips a block without the wanted keys before any tag is seen. A table therefore
+//! starts with padding of a random length, so that the blocks of a file that overwrites it lie at
+//! other offsets and fail their checksums.
 #![allow(
     clippy::disallowed_methods,
     reason = "runtime: creates, syncs and removes the engine's files"
@@ -20,11 +24,13 @@ use catena_proto::config::key_after;
 use lsm_tree::config::{BlockSizePolicy, PartitioningPolicy, PinningPolicy};
 use lsm_tree::{AbstractTree, AnyIngestion, AnyTree, Cache, Config, Guard};
 use lsm_tree::{SeqNo, SequenceNumberCounter, Slice};
-use xxhash_rust::xxh3::xxh3_64;
+use parking_lot::Mutex;
 
 use super::super::{EngineOptions, open};
 use super::error::Error;
-use super::keys::{KeySpan, SAMPLE};
+use super::keys::{KeySpan, PADDING, SAMPLE};
+use super::outline::{Outline, OutlineBuilder};
+use super::table_files::{Stamp, TableFiles};
 
 const TAG_BYTES: usize = 4;
 const TOMBSTONE: u32 = 1;
@@ -57,7 +63,7 @@ pub(super) struct TableInfo {
     pub(super) bytes: u64,
     /// Mean length of the table's keys, in bytes.
     pub(super) key_bytes_mean: u64,
-    /// See [`metadata_checksum`].
+    /// See [`TableFiles::metadata_checksum`].
     pub(super) metadata_checksum: u64,
 }
 
@@ -145,30 +151,19 @@ impl TableDir {
 
     /// Opens a table of the manifest.
     pub(super) fn open(&self, info: TableInfo) -> Result<SsTable, Error> {
-        let path = self.table_path(info.id);
-        let corrupt = |why: &str| Error::Corrupt(format!("table {}: {why}", path.display()));
-        let named = |error| match error {
-            Error::Corrupt(why) => corrupt(&why),
-            other => other,
+        let files = TableFiles::new(self.table_path(info.id), false);
+        let open = || {
+            let stamp = files.stamp()?;
+            files.check_metadata(info.metadata_checksum)?;
+            check_size(&files, info)?;
+            // The margin covers the tables that were written just below the limit.
+            let pins = self.pinned_bytes.load(Ordering::Relaxed) < 2 * self.pinned_bytes_max;
+            let (tree, pinned) = self.open_tree(&files.path, pins)?;
+            check_owner(&tree, info.id)?;
+            Ok((tree, pinned, stamp))
         };
-        if metadata_checksum(&path).map_err(|why| named(why.into()))? != info.metadata_checksum {
-            return Err(corrupt("its metadata does not match the checksum"));
-        }
-        // The margin covers the tables that were written just below the limit.
-        let pins = self.pinned_bytes.load(Ordering::Relaxed) < 2 * self.pinned_bytes_max;
-        let (tree, _pinned) = self.open_tree(&path, pins).map_err(named)?;
-        // A foreign file's filter would hide keys without any read of a tag. An unreadable first
-        // block is left to reads, which lose only that block's rows.
-        if let Some(Ok(first)) = tree.first_key_value(SeqNo::MAX, None).map(Guard::value) {
-            check_tag(info.id, first).map_err(named)?;
-        }
-        let files = TableFiles::new(path, false);
-        Ok(SsTable {
-            info,
-            tree,
-            files,
-            _pinned,
-        })
+        let (tree, pinned, stamp) = open().map_err(|why| in_table(&files, why))?;
+        Ok(SsTable::new(info, tree, files, pinned, stamp))
     }
 
     /// Writes a durable table with the entries that `fill` adds, at least one, and returns it with
@@ -182,6 +177,7 @@ impl TableDir {
         let id = getrandom::u64().map_err(|why| Error::Disk(io::Error::other(why.to_string())))?;
         let files = TableFiles::new(self.table_path(id), true);
         let block_bytes = (options.key_bytes_mean * BLOCK_KEYS_MIN).max(BLOCK_BYTES_MIN);
+        let padding_bytes = block_bytes + (id >> 32) % BLOCK_BYTES_MIN;
         let block_bytes = BlockSizePolicy::all(u32::try_from(block_bytes).unwrap_or(u32::MAX));
         // The cache has more and smaller shards on more CPUs, and keeps no block that exceeds a
         // shard. So a filter or index is either pinned, or split into partitions of 4 KiB.
@@ -191,14 +187,19 @@ impl TableDir {
             .filter_block_partitioning_policy(PartitioningPolicy::all(!pins))
             .index_block_partitioning_policy(PartitioningPolicy::all(!pins))
             .open()?;
+        let mut ingestion = empty.ingestion()?;
+        let mut padding = tag_of(id).to_le_bytes().to_vec();
+        padding.resize(padding_bytes as usize, 0);
+        ingestion.write(PADDING, padding)?;
         let mut writer = TableWriter {
-            ingestion: empty.ingestion()?,
-            path: &files.path,
+            ingestion,
+            files: &files,
             id,
             options,
             first: Bytes::new(),
             last: Vec::new(),
             buffer: Vec::new(),
+            outline: OutlineBuilder::new(options.bytes_max),
             entries: 0,
             key_bytes: 0,
             bytes: 0,
@@ -207,27 +208,23 @@ impl TableDir {
         fill(&mut writer)?;
         let keys = writer.first..key_after(&writer.last);
         let key_bytes_mean = writer.key_bytes / writer.entries.max(1);
+        let entries = writer.entries;
+        let outline = writer.outline.finish(&writer.last, writer.bytes);
         writer.ingestion.finish()?;
         drop(empty);
         // Opening removes the library's superseded metadata, which must not return after a crash.
-        let (tree, _pinned) = self.open_tree(&files.path, pins)?;
+        let (tree, pinned) = self.open_tree(&files.path, pins)?;
+        check_entries(&tree, entries as usize + 1).map_err(|why| in_table(&files, why))?;
         open::sync(&files.path)?;
-        let bytes = files_in(&files.path)?.iter().map(|(len, _)| len).sum();
+        let stamp = files.stamp()?;
         let info = TableInfo {
             id,
-            bytes,
+            bytes: files.bytes()?,
             key_bytes_mean,
-            metadata_checksum: metadata_checksum(&files.path)?,
+            metadata_checksum: files.metadata_checksum()?,
         };
-        Ok((
-            SsTable {
-                info,
-                tree,
-                files,
-                _pinned,
-            },
-            keys,
-        ))
+        let table = SsTable::new(info, tree, files, pinned, stamp);
+        Ok((SsTable { outline, ..table }, keys))
     }
 }
 
@@ -253,42 +250,52 @@ impl Drop for Pinned {
     }
 }
 
-/// Returns a checksum of the files at the top of a table's directory, whatever their format.
-///
-/// The library does not verify its metadata: with a flipped bit it opens an empty tree or aborts.
-fn metadata_checksum(path: &Path) -> io::Result<u64> {
-    let mut sum = 0_u64;
-    for entry in fs::read_dir(path)? {
-        let entry = entry?;
-        if entry.file_type()?.is_file() {
-            sum = sum.wrapping_add(xxh3_64(&fs::read(entry.path())?));
-        }
+/// Adds the table's path to a report of corruption.
+fn in_table(files: &TableFiles, error: Error) -> Error {
+    match error {
+        Error::Corrupt(why) => Error::Corrupt(format!("table {}: {why}", files.path.display())),
+        other => other,
     }
-    Ok(sum)
 }
 
-/// Returns the length and path of all files under `dir`.
-fn files_in(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    let mut files = Vec::new();
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        match entry.metadata()? {
-            found if found.is_dir() => files.extend(files_in(&entry.path())?),
-            found => files.push((found.len(), entry.path())),
-        }
+fn check_size(files: &TableFiles, info: TableInfo) -> Result<(), Error> {
+    let (found, expected) = (files.bytes()?, info.bytes);
+    if found != expected {
+        let why = format!("its files have {found} bytes instead of {expected}");
+        return Err(Error::Corrupt(why));
     }
-    Ok(files)
+    Ok(())
+}
+
+/// Checks the number of entries that the metadata of a tree's files reports.
+fn check_entries(tree: &AnyTree, expected: usize) -> Result<(), Error> {
+    let found = tree.approximate_len();
+    if found != expected {
+        let why = format!("it has {found} entries instead of {expected}");
+        return Err(Error::Corrupt(why));
+    }
+    Ok(())
+}
+
+/// Refuses the file of another table, whose filter would hide keys without any read of a tag. If
+/// the first and last block are unreadable, that is left to reads, which lose only their rows.
+fn check_owner(tree: &AnyTree, id: u64) -> Result<(), Error> {
+    let readable = |entry: Option<_>| entry.and_then(|entry| Guard::value(entry).ok());
+    let first = readable(tree.first_key_value(SeqNo::MAX, None));
+    let any = first.or_else(|| readable(tree.last_key_value(SeqNo::MAX, None)));
+    any.map_or(Ok(()), |raw| check_tag(id, raw).map(drop))
 }
 
 /// A table that is being written.
 pub(super) struct TableWriter<'a> {
     ingestion: AnyIngestion<'a>,
-    path: &'a Path,
+    files: &'a TableFiles,
     id: u64,
     options: TableOptions,
     first: Bytes,
     last: Vec<u8>,
     buffer: Vec<u8>,
+    outline: OutlineBuilder,
     entries: u64,
     key_bytes: u64,
     bytes: u64,
@@ -310,17 +317,21 @@ impl TableWriter<'_> {
         self.buffer.extend_from_slice(&tag.to_le_bytes());
         self.buffer.extend_from_slice(value.unwrap_or_default());
         self.ingestion.write(key, &self.buffer[..])?;
+        self.outline.add(key, value.is_none(), self.bytes);
         self.entries += 1;
         self.key_bytes += key.len() as u64;
         self.bytes += entry_bytes(key, value);
         if self.bytes - self.synced_bytes >= self.options.unsynced_bytes_max {
             self.synced_bytes = self.bytes;
             // Only latency depends on this: the library syncs the table when it is complete.
-            if let Some((_, largest)) = files_in(self.path)?.into_iter().max() {
-                fs::File::open(largest)?.sync_data()?;
-            }
+            self.files.sync_data()?;
         }
         Ok(())
+    }
+
+    /// Returns the size of the entries so far.
+    pub(super) const fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     /// Returns true if the next key, which starts with `prefix`, should go into this table.
@@ -343,64 +354,142 @@ pub(super) fn entry_bytes(key: &[u8], value: Option<&[u8]>) -> u64 {
     (key.len() + value.map_or(0, <[u8]>::len)) as u64 + ENTRY_OVERHEAD_BYTES
 }
 
-/// A table's directory, removed on drop if it is obsolete.
-struct TableFiles {
-    path: PathBuf,
-    is_obsolete: AtomicBool,
-}
+/// The number of a compaction job.
+pub(super) type JobNo = u64;
 
-impl TableFiles {
-    const fn new(path: PathBuf, is_obsolete: bool) -> Self {
-        let is_obsolete = AtomicBool::new(is_obsolete);
-        Self { path, is_obsolete }
-    }
-}
-
-impl Drop for TableFiles {
-    fn drop(&mut self) {
-        if *self.is_obsolete.get_mut()
-            && let Err(why) = fs::remove_dir_all(&self.path)
-            && why.kind() != io::ErrorKind::NotFound
-        {
-            let path = self.path.display();
-            tracing::warn!(%why, %path, "cannot remove an obsolete table; the next start retries");
-        }
-    }
+/// The result of the latest check of a table's files.
+#[derive(Clone, Default)]
+struct Checked {
+    /// The stamp of the files before the check.
+    stamp: Stamp,
+    /// The job that last had their contents checked.
+    job: Option<JobNo>,
+    /// The corruption that was found.
+    fault: Option<String>,
 }
 
 /// An open table.
 pub(super) struct SsTable {
     pub(super) info: TableInfo,
+    pub(super) outline: Outline,
     /// The table's `lsm-tree` tree. Declared before `files`, so that it is closed before they are
     /// removed.
     tree: AnyTree,
     files: TableFiles,
     _pinned: Pinned,
+    /// The lock is never held during I/O.
+    checked: Mutex<Checked>,
+    /// True once the file has been that of another table. Reads are then refused, since they could
+    /// miss keys. After any other fault a read is either right or fails by itself.
+    is_foreign: AtomicBool,
 }
 
 impl SsTable {
+    fn new(info: TableInfo, tree: AnyTree, files: TableFiles, pin: Pinned, stamp: Stamp) -> Self {
+        let checked = Checked {
+            stamp,
+            ..Checked::default()
+        };
+        Self {
+            info,
+            outline: Outline::default(),
+            tree,
+            files,
+            _pinned: pin,
+            checked: Mutex::new(checked),
+            is_foreign: AtomicBool::new(false),
+        }
+    }
+
     /// Sets whether the files are removed when the last reader drops the table.
     pub(super) fn set_obsolete(&self, is_obsolete: bool) {
-        self.files.is_obsolete.store(is_obsolete, Ordering::SeqCst);
+        self.files.set_obsolete(is_obsolete);
     }
 
     /// Returns the entry under `key`.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Value>, Error> {
+        if self.is_foreign.load(Ordering::Relaxed) {
+            return Err(foreign_block());
+        }
         let found = self.tree.get(key, SeqNo::MAX)?;
         found.map(|raw| check_tag(self.info.id, raw)).transpose()
     }
 
     /// Iterates over the entries of a non-empty range, through the block cache.
     pub(super) fn range(&self, keys: &KeySpan, reverse: bool) -> Cells<'static> {
+        if self.is_foreign.load(Ordering::Relaxed) {
+            return Box::new(std::iter::once(Err(foreign_block())));
+        }
         cells(&self.tree, self.info.id, keys, reverse)
     }
 
-    /// Iterates over the entries of a non-empty range, bypassing the block cache.
-    pub(super) fn range_uncached(&self, dir: &TableDir, keys: &KeySpan) -> Cells<'static> {
-        match config(&self.files.path, &dir.no_cache, false).open() {
+    /// Iterates over the entries of a non-empty range for a compaction, bypassing the block cache.
+    /// The entries are known to be complete only if [`SsTable::check`] passes afterwards.
+    pub(super) fn range_uncached(
+        &self,
+        dir: &TableDir,
+        job: JobNo,
+        keys: &KeySpan,
+    ) -> Cells<'static> {
+        let reopen = || self.reopen(dir).map_err(|why| in_table(&self.files, why));
+        match self.check(dir, Some(job)).and_then(|()| reopen()) {
             Ok(tree) => cells(&tree, self.info.id, keys, false),
-            Err(why) => Box::new(std::iter::once(Err(why.into()))),
+            Err(why) => Box::new(std::iter::once(Err(why))),
         }
+    }
+
+    /// Returns the corruption that the latest check found, without I/O.
+    pub(super) fn fault(&self) -> Option<String> {
+        self.checked.lock().fault.clone()
+    }
+
+    /// Checks the files against the manifest. Reads all of them if they have changed since the last
+    /// check, and once for each `job`; otherwise only lists them.
+    pub(super) fn check(&self, dir: &TableDir, job: Option<JobNo>) -> Result<(), Error> {
+        let (stamp, last) = (self.files.stamp(), self.checked.lock().clone());
+        let stamp = match stamp.map_err(Error::from) {
+            Err(Error::Corrupt(_)) => Stamp::default(),
+            stamp => stamp?,
+        };
+        if stamp == last.stamp && (job.is_none() || job == last.job) {
+            return last.fault.map_or(Ok(()), |why| Err(Error::Corrupt(why)));
+        }
+        let result = self.check_contents(dir);
+        let result = result.map_err(|why| in_table(&self.files, why));
+        let fault = match &result {
+            Ok(()) => None,
+            Err(Error::Corrupt(why)) => Some(why.clone()),
+            Err(_) => return result,
+        };
+        if let Some(why) = fault.as_ref().filter(|_| last.fault.is_none()) {
+            tracing::error!(why, "a table does not match the manifest");
+        }
+        *self.checked.lock() = Checked { stamp, job, fault };
+        result
+    }
+
+    fn check_contents(&self, dir: &TableDir) -> Result<(), Error> {
+        let list = self.files.check_metadata(self.info.metadata_checksum)?;
+        if list.first_mismatch()?.is_none() {
+            return check_size(&self.files, self.info);
+        }
+        // The library records a wrong checksum after a short write, as on a disk that was full for
+        // a moment. The entries therefore decide.
+        let tree = config(&self.files.path, &dir.no_cache, false).open()?;
+        let is_own = check_owner(&tree, self.info.id);
+        is_own.inspect_err(|_| self.is_foreign.store(true, Ordering::Relaxed))?;
+        check_size(&self.files, self.info)?;
+        let all = Bytes::new()..Bytes::from_static(&[u8::MAX]);
+        let mut entries = cells(&tree, self.info.id, &all, false);
+        let count = entries.try_fold(0, |count, cell| cell.map(|_| count + 1))?;
+        check_entries(&self.tree, count)
+    }
+
+    /// Opens the checked files a second time, without a block cache.
+    fn reopen(&self, dir: &TableDir) -> Result<AnyTree, Error> {
+        let tree = config(&self.files.path, &dir.no_cache, false).open()?;
+        check_entries(&tree, self.tree.approximate_len())?;
+        Ok(tree)
     }
 }
 
@@ -437,8 +526,12 @@ const fn tag_of(id: u64) -> u32 {
 fn check_tag(id: u64, raw: Slice) -> Result<Value, Error> {
     match raw.first_chunk().map(|tag| u32::from_le_bytes(*tag)) {
         Some(tag) if tag & !TOMBSTONE == tag_of(id) => Ok(Value(raw)),
-        _ => Err(Error::Corrupt("a block belongs to another table".into())),
+        _ => Err(foreign_block()),
     }
+}
+
+fn foreign_block() -> Error {
+    Error::Corrupt("a block belongs to another table".into())
 }
 
 /// An entry of a table.

@@ -78,8 +78,12 @@ impl Drop for DirLock {
 }
 
 impl Storage {
-    pub(super) fn open(path: &Path, options: EngineOptions) -> Result<Self, Error> {
+    pub(super) fn create(path: &Path, options: EngineOptions) -> Result<(), Error> {
         fs::create_dir_all(path)?;
+        Manifest::create(&TableDir::new(path, options))
+    }
+
+    pub(super) fn open(path: &Path, options: EngineOptions) -> Result<Self, Error> {
         let lock = File::open(path)?;
         lock.try_lock().map_err(|why| match why {
             TryLockError::WouldBlock => {
@@ -109,6 +113,18 @@ impl Storage {
 
     pub(super) fn version(&self) -> Arc<Version> {
         Arc::clone(&self.state.read().version)
+    }
+
+    /// Checks the files of at most `count` tables, from the fragment at position `first` on. Returns
+    /// the position for the next call. A table remembers its fault.
+    pub(super) fn check_tables(&self, first: usize, count: usize) -> usize {
+        let (version, mut checked) = (self.version(), 0);
+        for part in version.fragments().skip(first).take(count) {
+            // Any other error, such as a lack of descriptors, says nothing about the table.
+            drop(part.table.check(&self.dir, None));
+            checked += 1;
+        }
+        if checked < count { 0 } else { first + count }
     }
 
     /// See [`ByteSample::rows`]. Waits for a flush that is in progress.
@@ -229,8 +245,8 @@ impl Storage {
         for keys in ranges {
             let sampled = sample.remove(keys);
             for run in &mut Arc::make_mut(&mut version).runs {
-                run.replace(keys, None);
-                run.replace(&sampled, None);
+                run.replace(keys, Vec::new());
+                run.replace(&sampled, Vec::new());
             }
         }
         self.publish(version, |state| {

@@ -4,8 +4,10 @@
 //! reads and writes no table, and a compaction can replace its inputs a range at a time.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
+
+use foldhash::fast::FixedState;
 
 use super::error::Error;
 use super::keys::KeySpan;
@@ -31,19 +33,14 @@ impl From<(SsTable, KeySpan)> for Fragment {
 pub(super) struct SortedRun(pub(super) Vec<Fragment>);
 
 impl SortedRun {
-    /// Returns the size of the run's tables. The fragments of one table are adjacent.
+    /// Returns the size of the run's tables.
     pub(super) fn bytes(&self) -> u64 {
-        self.bytes_within(0..self.0.len())
+        table_bytes(self.0.iter())
     }
 
-    /// Returns the size of the tables that hold keys of `keys`.
-    pub(super) fn bytes_of(&self, keys: &KeySpan) -> u64 {
-        self.bytes_within(self.overlapping(keys))
-    }
-
-    fn bytes_within(&self, positions: std::ops::Range<usize>) -> u64 {
-        let tables = self.0[positions].chunk_by(|one, other| Arc::ptr_eq(&one.table, &other.table));
-        tables.map(|parts| parts[0].table.info.bytes).sum()
+    /// Returns the fragments that overlap a non-empty range.
+    pub(super) fn within(&self, keys: &KeySpan) -> &[Fragment] {
+        &self.0[self.overlapping(keys)]
     }
 
     /// Returns the positions of the fragments that overlap a non-empty range.
@@ -52,8 +49,8 @@ impl SortedRun {
         first..self.0.partition_point(|part| part.keys.start < keys.end)
     }
 
-    /// Replaces the contents of a non-empty range with `new`, which lies inside it.
-    pub(super) fn replace(&mut self, keys: &KeySpan, new: Option<Fragment>) {
+    /// Replaces the contents of a non-empty range with `new`, which lie inside it in key order.
+    pub(super) fn replace(&mut self, keys: &KeySpan, new: Vec<Fragment>) {
         let positions = self.overlapping(keys);
         let old = &self.0[positions.clone()];
         let rest = |part: &Fragment, keys: KeySpan| {
@@ -65,7 +62,7 @@ impl SortedRun {
         let after = old.last();
         let after = after.and_then(|p| rest(p, keys.end.clone()..p.keys.end.clone()));
         self.0
-            .splice(positions, [before, new, after].into_iter().flatten());
+            .splice(positions, before.into_iter().chain(new).chain(after));
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Value>, Error> {
@@ -82,7 +79,7 @@ impl SortedRun {
         reverse: bool,
         read: impl Fn(&SsTable, &KeySpan) -> Cells<'static> + 'a,
     ) -> Cells<'a> {
-        let parts = self.0[self.overlapping(keys)].iter();
+        let parts = self.within(keys).iter();
         let cells = move |part: &Fragment| {
             let start = (&part.keys.start).max(&keys.start).clone();
             let end = (&part.keys.end).min(&keys.end).clone();
@@ -115,16 +112,32 @@ impl Version {
         Merge::new(runs, reverse)
     }
 
+    /// Iterates over the fragments of all runs.
+    pub(super) fn fragments(&self) -> impl Iterator<Item = &Fragment> {
+        self.runs.iter().flat_map(|run| &run.0)
+    }
+
     /// Returns the tables by id.
     pub(super) fn tables(&self) -> BTreeMap<u64, &SsTable> {
-        let parts = self.runs.iter().flat_map(|run| &run.0);
+        let parts = self.fragments();
         parts.map(|p| (p.table.info.id, &*p.table)).collect()
     }
 
     /// Returns the size of all tables.
     pub(super) fn bytes(&self) -> u64 {
-        self.runs.iter().map(SortedRun::bytes).sum()
+        table_bytes(self.fragments())
     }
+}
+
+/// Returns the size of the fragments' tables. Each counts once: while a merge reuses a table, its
+/// fragments lie in different runs.
+pub(super) fn table_bytes<'a>(parts: impl Iterator<Item = &'a Fragment>) -> u64 {
+    let mut seen = HashSet::with_hasher(FixedState::default());
+    let tables = parts.map(|part| part.table.info);
+    tables
+        .filter(|info| seen.insert(info.id))
+        .map(|info| info.bytes)
+        .sum()
 }
 
 /// A merging iterator that yields the newest entry of each key of several runs.

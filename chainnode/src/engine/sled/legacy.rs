@@ -16,7 +16,7 @@ use ::sled::{Config, Db, Error};
 use super::super::lsm::Import;
 use super::super::store::Space;
 use super::super::{EngineError, open};
-use super::NAME;
+use super::{NAME, lost_blobs};
 
 /// Size of sled's cache. It is small because the database is read only once, in key order.
 const CACHE_BYTES: u64 = 1 << 20;
@@ -35,12 +35,24 @@ pub(in super::super) fn read(dir: &Path, visit: &mut Import<'_>) -> Result<(), E
         .path(dir)
         .cache_capacity(CACHE_BYTES)
         .flush_every_ms(None);
+    // sled would create these, and then report an empty database.
+    for name in ["conf", "db"] {
+        let path = dir.join(name);
+        match fs::metadata(&path) {
+            Ok(file) if file.len() > 0 => {}
+            Err(why) if open::is_disk_error(&why) => return Err(engine_error(why.into())),
+            _ => return Err(unusable(format!("{} is missing or empty", path.display()))),
+        }
+    }
     remove_partial_snapshots(dir).map_err(|why| engine_error(why.into()))?;
     let db = open_when_unlocked(&config).map_err(|why| {
         // Keeps a downgrade to catena 0.2 possible. The first error is the one to report.
         drop(remove_partial_snapshots(dir));
         engine_error(why)
     })?;
+    if let Some(blob) = lost_blobs::find(dir).map_err(|why| engine_error(why.into()))? {
+        return Err(unusable(format!("{} is missing", blob.display())));
+    }
     for entry in db.iter() {
         let (key, value) = entry.map_err(engine_error)?;
         match key.split_first() {

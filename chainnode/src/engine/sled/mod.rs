@@ -5,6 +5,7 @@
 //! copy of a row, and never outlive the process (`docs/internals/storage.md`, "The sled engine").
 
 pub(super) mod legacy;
+mod lost_blobs;
 mod maintenance;
 mod mirror;
 #[cfg(test)]
@@ -30,7 +31,7 @@ pub(super) struct SledStore {
 }
 
 impl SledStore {
-    /// Opens or creates the store in `dir`, and starts to build the mirror in a sibling directory.
+    /// Opens the store in `dir`, and starts to build the mirror in a sibling directory.
     ///
     /// # Errors
     /// [`EngineError`].
@@ -185,6 +186,10 @@ impl Store for SledStore {
 
     fn stats(&self) -> EngineStats {
         self.stores.durable.stats()
+    }
+
+    fn corruption(&self) -> Option<EngineError> {
+        self.stores.durable.corruption()
     }
 
     fn compact(

@@ -17,6 +17,12 @@ const OPTIONS: EngineOptions = EngineOptions {
 };
 const ROW: &[u8] = &[7; 400];
 
+fn new_dir() -> tempfile::TempDir {
+    let dir = tempfile::tempdir().expect("a directory");
+    LsmStore::create(&dir.path().join("store"), OPTIONS).expect("a new store");
+    dir
+}
+
 fn open(dir: &Path) -> SledStore {
     SledStore::open(&dir.join("store"), OPTIONS).expect("a store")
 }
@@ -61,7 +67,7 @@ fn size_of_files(dir: &Path) -> u64 {
 
 #[test]
 fn the_mirror_is_rebuilt_after_a_restart_and_holds_the_small_rows() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = new_dir();
     let store = open(dir.path());
     let long = Bytes::from(vec![1; 30_000]);
     set(&store, 0..1000, Some(ROW));
@@ -81,7 +87,7 @@ fn the_mirror_is_rebuilt_after_a_restart_and_holds_the_small_rows() {
 #[test]
 fn a_mirror_never_differs_from_a_store_that_changes_during_the_build() {
     const KEYS: u32 = 12_000;
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = new_dir();
     let durable = LsmStore::open(&dir.path().join("store"), OPTIONS).expect("a store");
     set(&durable, 0..KEYS, Some(b"first"));
     // More tombstones than one step passes.
@@ -111,7 +117,7 @@ fn a_mirror_never_differs_from_a_store_that_changes_during_the_build() {
 
 #[test]
 fn space_comes_back_after_deletes_without_a_request() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = new_dir();
     let store = open(dir.path());
     wait_for_mirror(&store);
     set(&store, 0..50_000, Some(ROW));
@@ -126,7 +132,7 @@ fn space_comes_back_after_deletes_without_a_request() {
 
 #[test]
 fn a_range_removal_discards_the_mirror_only_if_it_has_rows_there() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = new_dir();
     let store = open(dir.path());
     wait_for_mirror(&store);
     set(&store, 0..100, Some(ROW));
@@ -143,7 +149,7 @@ fn a_range_removal_discards_the_mirror_only_if_it_has_rows_there() {
 
 #[test]
 fn reads_and_writes_continue_when_the_files_of_sled_are_corrupt() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = new_dir();
     let store = open(dir.path());
     wait_for_mirror(&store);
     set(&store, 0..40_000, Some(ROW));

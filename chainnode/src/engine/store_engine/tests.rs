@@ -5,13 +5,13 @@
 
 use std::path::Path;
 
-use catena_proto::ids::Seq;
+use catena_proto::ids::{LogTime, Seq, SessionId};
 
 use super::super::lsm::LsmStore;
 use super::super::memory::MemoryStore;
 use super::super::sled::SledStore;
 use super::super::store::Change;
-use super::super::{EngineOptions, SlotRow};
+use super::super::{EngineOptions, Page, SlotRow};
 use super::*;
 
 const SHARD: ShardId = ShardId::new(1);
@@ -31,6 +31,7 @@ fn on_each(test: impl Fn(Box<dyn AnyStoreEngine>)) {
     let (_fjall_dir, path) = dir("fjall");
     test(Box::new(opened(fjall_at(&path, options))));
     let (_sled_dir, path) = dir("sled");
+    LsmStore::create(&path, options).expect("a new store");
     test(Box::new(opened(
         SledStore::open(&path, options).expect("a store"),
     )));
@@ -38,6 +39,7 @@ fn on_each(test: impl Fn(Box<dyn AnyStoreEngine>)) {
 }
 
 fn fjall_at(path: &Path, options: EngineOptions) -> LsmStore {
+    LsmStore::create(path, options).expect("a new store");
     LsmStore::open(path, options).expect("a store")
 }
 

@@ -61,6 +61,9 @@ pub(crate) fn check(ctx: &ReadinessContext) -> Result<(), String> {
     if let Some(why) = waiting {
         return Err(why);
     }
+    if *ctx.lifecycle.is_cut_off.borrow() {
+        return Err("the node reaches no member of any chain".to_owned());
+    }
     let listed = config.nodes.get(&me.node);
     if listed.is_none_or(|listed| listed.disk != me.disk) {
         return Err("the node is not registered with this data directory".to_owned());

@@ -94,6 +94,12 @@ impl wire::admin_server::Admin for AdminService {
             masters: self.masters.clone(),
             settings_version: ctx.settings.get().version.get(),
             usage: Some(usage(ctx)),
+            backup: Some(
+                ctx.backup
+                    .as_deref()
+                    .map(Shipper::status)
+                    .unwrap_or_default(),
+            ),
         });
         *response.metadata_mut() =
             duplicates::on_status(ctx.identity.node, &ctx.duplicates, &ctx.lifecycle, &request);

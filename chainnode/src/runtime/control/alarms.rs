@@ -28,7 +28,7 @@ pub(crate) fn node_alarms(
         since_ms: alarm.since_ms,
         detail: alarm.detail,
     });
-    let backup = backup.and_then(crate::runtime::backup::alarm);
+    let backup = backup.into_iter().flat_map(crate::runtime::backup::alarms);
     disk.chain(security)
         .chain(backup)
         .chain(corruption.alarms())

@@ -3,7 +3,10 @@
 
 pub(crate) mod alarms;
 mod leader_access;
+mod leader_audit;
+mod leader_search;
 mod load_report;
 pub(crate) mod masters;
 pub(crate) mod report;
 pub(crate) mod subscription;
+pub(crate) mod thread;

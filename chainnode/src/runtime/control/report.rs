@@ -8,7 +8,9 @@ use catena_backup::ship::Shipper;
 use catena_proto::ids::Seq;
 use catena_proto::limits;
 use catena_proto::load::NodeLoad;
-use catena_proto::report::{LinkReport, PeerLatency, ReplicaReport, Report, is_disk_alarm};
+use catena_proto::report::{
+    LinkReport, NodeHealth, PeerLatency, ReplicaReport, Report, is_disk_alarm,
+};
 use catena_proto::stats::RequestStats;
 use catena_proto::time::Mono;
 use catena_security::Security;
@@ -24,10 +26,16 @@ use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::topology::{Shard, Topology};
 use crate::runtime::storage::corruption::CorruptRows;
 use crate::runtime::storage::disk_space::{SpaceLevel, SpaceState};
+use crate::runtime::storage::disk_watch::DiskWatch;
 
 /// The number of replicas up to which a node inspects all of them at every check for changes. A
 /// node with more inspects them only after an event.
 const FEW_REPLICAS: usize = 16;
+/// The longest interval between reports, even if nothing changed.
+const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// The stall of the runtime that serves requests after which reports stop, so that the masters treat
+/// the node as dead. Overload causes shorter ones.
+const STUCK_AFTER: Duration = Duration::from_secs(4);
 
 /// The sources of a report.
 pub(crate) struct ReportContext {
@@ -41,13 +49,16 @@ pub(crate) struct ReportContext {
     pub(crate) corruption: Arc<CorruptRows>,
     pub(crate) backup: Option<Arc<Shipper>>,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) disk: Arc<DiskWatch>,
 }
 
 /// The builder of one incarnation's reports, which also detects whether anything changed.
 pub(crate) struct Reporter {
     ctx: ReportContext,
     no: u64,
+    /// The stable part of the last report, and its time.
     last_sent: Option<Report>,
+    sent_at: Mono,
 }
 
 impl Reporter {
@@ -56,47 +67,69 @@ impl Reporter {
             ctx,
             no: 0,
             last_sent: None,
+            sent_at: Mono::ZERO,
         }
     }
 
     /// Returns the next report unconditionally.
     pub(crate) fn next(&mut self, now: Mono) -> Report {
         let report = self.build(now);
-        self.record_sent(report)
+        self.record_sent(report, now)
     }
 
-    /// Returns the next report if it differs from the last one. `had_event` is true if replicas may
-    /// have changed since the last call.
-    pub(crate) fn next_if_changed(&mut self, now: Mono, had_event: bool) -> Option<Report> {
-        let few = self.ctx.topology.shards.read().len() <= FEW_REPLICAS;
-        let links = self.links(now);
-        let alive = |links: &[LinkReport]| -> Vec<_> {
-            links.iter().map(|l| (l.fellow, l.alive)).collect()
+    /// Returns the next report if a periodic one is due, or if it differs from the last one.
+    /// `had_event` is true if replicas may have changed since the last call.
+    pub(crate) fn next_if_due(&mut self, now: Mono, had_event: bool) -> Option<Report> {
+        if self.ctx.peers.since_tick(now) >= STUCK_AFTER {
+            return None;
+        }
+        let (health, silence) = (self.health(now), self.link_silence());
+        // Its peers may hear nothing from an overloaded node, so the leader must.
+        let interval = if health.is_overloaded {
+            silence.min(REPORT_EVERY)
+        } else {
+            REPORT_EVERY
         };
-        let links_changed = self
-            .last_sent
-            .as_ref()
-            .is_none_or(|last_sent| alive(&last_sent.links) != alive(&links));
-        if !(few || had_event || links_changed) {
+        let last_sent = self.last_sent.as_ref();
+        let Some(last_sent) = last_sent.filter(|_| now.since(self.sent_at) < interval) else {
+            return Some(self.next(now));
+        };
+        let links = self.links(now);
+        let links = links.iter().map(|link| stable_link(link, silence));
+        let is_urgent = !links.eq(last_sent.links.iter().copied())
+            || last_sent.health != Some(health.urgent_part());
+        let few = self.ctx.topology.shards.read().len() <= FEW_REPLICAS;
+        if !(few || had_event || is_urgent) {
             return None;
         }
         let report = self.build(now);
-        let old = self.last_sent.as_ref().map(stable_part);
-        (old.as_ref() != Some(&stable_part(&report))).then(|| self.record_sent(report))
+        (*last_sent != stable_part(&report, silence)).then(|| self.record_sent(report, now))
     }
 
-    fn record_sent(&mut self, mut report: Report) -> Report {
+    fn record_sent(&mut self, mut report: Report, now: Mono) -> Report {
         self.no += 1;
         report.no = self.no;
-        self.last_sent = Some(report.clone());
+        self.last_sent = Some(stable_part(&report, self.link_silence()));
+        self.sent_at = now;
         // The load changes constantly, so it is no part of the comparison.
         report.load = node_load(&self.ctx.topology, &self.ctx.space, self.no);
         report
     }
 
+    fn link_silence(&self) -> Duration {
+        Duration::from_millis(self.ctx.settings.current().get().link_silence_ms)
+    }
+
+    fn health(&self, now: Mono) -> NodeHealth {
+        NodeHealth {
+            is_overloaded: self.ctx.peers.is_overloaded(now),
+            has_bulk_traffic: self.ctx.peers.has_bulk_traffic(),
+            ..self.ctx.disk.health(now)
+        }
+    }
+
     fn links(&self, now: Mono) -> Vec<LinkReport> {
-        let silence = Duration::from_millis(self.ctx.settings.current().get().link_silence_ms);
-        let mut links = self.ctx.peers.report(now, silence);
+        let mut links = self.ctx.peers.report(now, self.link_silence());
         links.truncate(limits::NODES_MAX);
         links
     }
@@ -135,12 +168,13 @@ impl Reporter {
             settings: ctx.settings.report(now),
             leaving: ctx.lifecycle.leaving.load(Ordering::SeqCst),
             load: NodeLoad::default(),
+            health: Some(self.health(now)),
         }
     }
 }
 
 /// Returns a report without the fields that change constantly, for comparison.
-fn stable_part(report: &Report) -> Report {
+fn stable_part(report: &Report, link_silence: Duration) -> Report {
     let mut stable_part = report.clone();
     stable_part.no = 0;
     stable_part.uptime = Duration::ZERO;
@@ -152,9 +186,9 @@ fn stable_part(report: &Report) -> Report {
         }
     }
     for link in &mut stable_part.links {
-        link.silent = None;
-        link.pace = PeerLatency::default();
+        *link = stable_link(link, link_silence);
     }
+    stable_part.health = report.health.map(|health| health.urgent_part());
     for replica in &mut stable_part.replicas {
         for seq in [
             &mut replica.last,
@@ -168,6 +202,14 @@ fn stable_part(report: &Report) -> Report {
         replica.why = String::new();
     }
     stable_part
+}
+
+fn stable_link(link: &LinkReport, link_silence: Duration) -> LinkReport {
+    LinkReport {
+        silent: link.is_lost(link_silence).then_some(Duration::MAX),
+        pace: PeerLatency::default(),
+        ..*link
+    }
 }
 
 fn replica(shard: &Shard, now: Mono) -> Option<ReplicaReport> {

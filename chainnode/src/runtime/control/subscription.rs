@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_backup::ship::Shipper;
 use catena_proto::config::ConfigPosition;
 use catena_proto::conversion::config::ParsedDelta;
 use catena_proto::conversion::control::Pushed;
@@ -25,9 +26,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use super::leader_access;
 use super::masters::MasterSelector;
 use super::report::Reporter;
+use super::{leader_access, leader_audit, leader_search};
 use crate::control::acceptor::{AcceptError, Response, respond};
 use crate::control::restore_fence::RestoreFence;
 use crate::replica::Input;
@@ -40,16 +41,16 @@ use crate::runtime::config::fault_switch::Mode;
 use crate::runtime::config::store::ConfigStore;
 use crate::runtime::peer::duplicates::{self, Duplicates};
 use crate::runtime::peer::liveness::Peers;
+use crate::runtime::state::audit::AuditTrail;
 use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::signals::ControlSignals;
 use crate::runtime::state::topology::Topology;
 use crate::runtime::state::work::DriverInbox;
+use crate::runtime::storage::disk_space::{SpaceLevel, SpaceState};
 use crate::runtime::storage::disk_watch::DiskWatch;
 
 /// Time without a frame after which the subscription is dropped. A master sends one every second.
 const MASTER_TIMEOUT: Duration = Duration::from_secs(3);
-/// The longest interval between reports, even if nothing changed.
-const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// Time for which changes are collected into one report.
 const COALESCE: Duration = Duration::from_millis(20);
 /// Interval between checks of the peer links, since a silent link raises no event.
@@ -57,8 +58,9 @@ const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// Time after an event during which the replicas are checked for its consequences, such as a
 /// metadata record becoming durable.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
-/// Timeout for fetching the full config.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for fetching the full config, which may be large. Keepalive pings notice a silent master
+/// sooner.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(300);
 /// The largest frame from a master: a full config or a delta of that size, plus its envelope.
 const FRAME_BYTES_MAX: usize = limits::CONFIG_BYTES_MAX + (1 << 20);
 
@@ -75,6 +77,11 @@ pub(crate) struct ControlContext {
     pub(crate) restore_fence: Arc<Mutex<RestoreFence>>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) duplicates: Arc<Duplicates>,
+    pub(crate) audit: Arc<AuditTrail>,
+    pub(crate) space: Arc<SpaceState>,
+    pub(crate) backup: Option<Arc<Shipper>>,
+    /// The time of the master's last frame, or of the attempt to connect to it.
+    pub(crate) master_heard: Mutex<Mono>,
 }
 
 /// The task that maintains the subscription.
@@ -123,15 +130,32 @@ impl Control {
             let Some(addr) = self.masters.next() else {
                 return;
             };
-            let ended = tokio::select! {
+            *ctx.master_heard.lock() = clock::now();
+            let mut ended = tokio::select! {
                 ended = self.connect(&addr) => ended,
+                leader = leader_search::run(&ctx, &addr) => Ended::NotLeader(Some(leader)),
                 () = ctx.disk.wait_hung() => Ended::Lost("this node's disk is hung".to_owned()),
                 () = ctx.lifecycle.closed() => return,
             };
             if ctx.signals.master_connected.swap(false, Ordering::Relaxed) {
                 logged.clear();
                 self.masters.reset_backoff();
+                if matches!(ended, Ended::Lost(_) | Ended::NotLeader(None)) {
+                    let leader = tokio::select! {
+                        leader = leader_search::after_loss(&ctx) => leader,
+                        () = ctx.lifecycle.closed() => return,
+                    };
+                    ended = leader.map_or(ended, |leader| Ended::NotLeader(Some(leader)));
+                }
             }
+            let is_expected = matches!(
+                ended,
+                Ended::NotLeader(Some(_))
+                    | Ended::ReadSnapshot
+                    | Ended::CaughtUp
+                    | Ended::Missed(_)
+            );
+            (ctx.signals.master_expected).store(is_expected, Ordering::Relaxed);
             let (delay, why) = match ended {
                 Ended::NotLeader(Some(leader)) => {
                     (self.masters.follow_redirect(leader), String::new())
@@ -213,7 +237,9 @@ impl Control {
             Err(_) => Ended::Lost("the subscription request timed out".to_owned()),
             Ok(Err(status)) => ended_by(&status),
             Ok(Ok(inbound)) => {
-                let access = Arc::clone(&self.ctx.access);
+                let (access, audit) = (Arc::clone(&self.ctx.access), Arc::clone(&self.ctx.audit));
+                let operations =
+                    leader_audit::run(&audit, self.ctx.identity.cluster, channel.clone());
                 let session = Session {
                     control: self,
                     addr,
@@ -223,13 +249,13 @@ impl Control {
                     held_report: None,
                     next: None,
                     last_frame: now,
-                    reported: now,
                     last_check: now,
                     settle_until: now.plus(SETTLE_TIME),
                 };
                 tokio::select! {
                     ended = session.run() => ended,
                     never = leader_access::run(&access, channel) => match never {},
+                    never = operations => match never {},
                 }
             }
         }
@@ -308,7 +334,6 @@ struct Session<'a> {
     /// A push that arrived while the previous one was being accepted.
     next: Option<ParsedDelta>,
     last_frame: Mono,
-    reported: Mono,
     last_check: Mono,
     /// The time until which every periodic check also inspects the replicas, following an event.
     settle_until: Mono,
@@ -365,15 +390,8 @@ impl Session<'_> {
     /// Sends a report if something changed, and at least once a second.
     fn report_if_due(&mut self, now: Mono) {
         self.last_check = now;
-        self.control.ctx.peers.tick(now);
-        let reporter = &mut self.control.reporter;
-        let due = now.since(self.reported) >= REPORT_EVERY;
-        let report = match due {
-            true => Some(reporter.next(now)),
-            false => reporter.next_if_changed(now, now < self.settle_until),
-        };
-        if let Some(report) = report {
-            self.reported = now;
+        let had_event = now < self.settle_until;
+        if let Some(report) = self.control.reporter.next_if_due(now, had_event) {
             // If the master is not reading, drop this report; it gets a later one.
             let _ = self
                 .frames
@@ -398,10 +416,12 @@ impl Session<'_> {
         let was_stalled = now.since(self.last_frame) >= MASTER_TIMEOUT;
         self.last_frame = now;
         let ctx = &self.control.ctx;
+        *ctx.master_heard.lock() = now;
         if self.held_report.is_some() {
             ctx.restore_fence.lock().renew(self.last_frame);
         }
         if !ctx.signals.master_connected.swap(true, Ordering::Relaxed) {
+            ctx.signals.master_expected.store(true, Ordering::Relaxed);
             tracing::info!(master = self.addr, "connected to a master");
         }
         match pushed {
@@ -410,8 +430,13 @@ impl Session<'_> {
             // deletions that are still valid.
             Pushed::Delete(_) if was_stalled => None,
             Pushed::Delete(deletions) => {
+                // The log may have records that no member has, and the backup lacks.
+                let has_space = ctx.space.measured().level == SpaceLevel::Ok;
+                let backup = ctx.backup.as_ref().filter(|_| has_space);
                 for Deletion { shard, epoch } in deletions {
-                    ctx.inbox.send_input(shard, Input::Delete { epoch });
+                    if !backup.is_some_and(|backup| backup.needs_replica(shard)) {
+                        ctx.inbox.send_input(shard, Input::Delete { epoch });
+                    }
                 }
                 None
             }

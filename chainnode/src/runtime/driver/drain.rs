@@ -41,7 +41,8 @@ impl WriteDrain {
     }
 
     /// Returns the held writes whose chain has a new head, so that their replica can refuse them
-    /// with the new route. In [`WriteMode::Refuse`], also refuses all other held writes.
+    /// with the new route. In [`WriteMode::Refuse`], also refuses all other held writes, and in
+    /// [`WriteMode::Accept`] returns them too.
     pub(crate) fn take_ready(
         &mut self,
         heads: impl Fn(ShardId) -> bool,
@@ -49,7 +50,7 @@ impl WriteDrain {
     ) -> Vec<(ShardId, Vec<Submission>)> {
         let (stay, mut ready): (Vec<_>, Vec<_>) = std::mem::take(&mut self.held)
             .into_iter()
-            .partition(|(shard, _)| heads(*shard));
+            .partition(|(shard, _)| self.mode != WriteMode::Accept && heads(*shard));
         self.held = stay;
         if self.mode == WriteMode::Refuse {
             for (shard, requests) in self.held.drain(..) {
@@ -126,6 +127,11 @@ mod tests {
         let ready = drain.take_ready(|shard| shard == ONE, &mut replies);
         assert_eq!(ready.first().map(|(shard, _)| *shard), Some(TWO));
         assert_eq!((ready.len(), replies.len()), (1, 0));
+
+        // An interrupted handover lets the write through after all.
+        drain.begin(WriteMode::Accept, oneshot::channel().0);
+        assert_eq!(drain.take_ready(|_| true, &mut replies).len(), 1);
+        drain.hold(ONE, request(3), &mut replies);
 
         drain.begin(WriteMode::Refuse, oneshot::channel().0);
         assert!(drain.take_ready(|_| true, &mut replies).is_empty());

@@ -7,6 +7,7 @@
 
 mod batcher;
 mod drain;
+mod events;
 pub(crate) mod expiry;
 mod splits;
 
@@ -26,11 +27,13 @@ use parking_lot::Mutex;
 
 use self::batcher::{WriteBatcher, by_shard};
 use self::drain::WriteDrain;
+use self::events::log_event;
 use self::expiry::ExpiryContext;
 use crate::control::restore_fence::RestoreFence;
 use crate::repair::TransferSlots;
 use crate::replica::{
-    Apply, Event, Handover, Host, Input, MemoryBudget, Outputs, Recovered, Replica, Reply, Timer,
+    Apply, Event, Handover, Host, Input, MemoryBudget, Outputs, Recovered, Replica, Reply, Startup,
+    Timer,
 };
 use crate::runtime::base::clock::{self, ReusableTimer};
 use crate::runtime::base::identity::NodeIdentity;
@@ -164,7 +167,10 @@ impl Driver {
                     Work::LinkLost { to } => self.step_all(|| Input::LinkLost { to }),
                     Work::Config(config) => self.on_config(&config),
                     Work::DiskSpace => self.on_disk_space(),
-                    Work::Leave(mode, done) => self.drain.begin(mode, done),
+                    Work::Leave(mode, done) => {
+                        self.drain.begin(mode, done);
+                        self.release_drained();
+                    }
                     Work::Stop => stop = true,
                 }
             }
@@ -173,7 +179,9 @@ impl Driver {
             let waiting = self.transfer_slots.waiting();
             let gauge = &self.ctx.throttle.transfers_waiting;
             gauge.store(waiting, Ordering::Relaxed);
-            self.release_drained();
+            if self.drain.mode != WriteMode::Accept {
+                self.release_drained();
+            }
             self.dispatch();
             self.drain.notify_if_drained(|| {
                 let mut shards = self.shards.values();
@@ -215,9 +223,6 @@ impl Driver {
     /// During shutdown, passes held writes to replicas that are no longer head. Those refuse them
     /// with the new route.
     fn release_drained(&mut self) {
-        if self.drain.mode == WriteMode::Accept {
-            return;
-        }
         let (shards, me) = (&self.shards, self.ctx.identity.node);
         let heads = |shard| {
             let handle = shards.get(&shard);
@@ -230,11 +235,13 @@ impl Driver {
     }
 
     /// Starts a replica, and returns its first requests to other replicas.
-    fn start(&mut self, shard: ShardId, recovered: Recovered) -> Vec<Handover> {
+    fn start(&mut self, shard: ShardId, found: (Recovered, Startup)) -> Vec<Handover> {
         let id = self.ctx.identity.replica_identity(shard);
         let settings = self.ctx.settings.for_replica();
-        let replica = Replica::recover(id, settings, recovered, clock::now(), &mut self.round.out);
+        let replica = Replica::start(id, settings, found, None, clock::now(), &mut self.round.out);
+        let recovered = replica.newest_config().map(|chain| chain.recovered);
         let handle = Arc::new(Shard::new(shard, replica));
+        (self.ctx.topology).record_recovery(&handle, recovered.unwrap_or_default());
         self.ctx
             .topology
             .shards
@@ -262,6 +269,13 @@ impl Driver {
             }
             self.step(chain.shard, Input::Learn(learns));
             self.step(chain.shard, Input::Config(chain.clone()));
+        }
+        if self
+            .shards
+            .keys()
+            .any(|shard| !config.chains.contains_key(shard))
+        {
+            self.stop_orphans();
         }
         let settings = self.ctx.settings.for_replica();
         self.step_all(|| Input::Settings(settings));
@@ -316,6 +330,11 @@ impl Driver {
             let (before, last) = (mark(&replica), replica.last());
             let wall_ms = self.ctx.stamps_records.then(clock::wall_ms);
             replica.step_stamped(clock::now(), wall_ms, input, &mut self.round.out);
+            if let Some(chain) = replica.newest_config()
+                && chain.recovered != shard.recovered()
+            {
+                self.ctx.topology.record_recovery(shard, chain.recovered);
+            }
             // After a truncation, the record that a read waits for may never commit.
             let moved = mark(&replica) != before || replica.last() < last;
             (moved, replica.commit())
@@ -364,15 +383,14 @@ impl Driver {
             let range = match apply {
                 Apply::Wipe => {
                     let replica = self.shards.get(&id).map(|shard| shard.replica.read());
-                    replica.and_then(|r| r.chain().map(|chain| Box::new(chain.range.clone())))
+                    // An orphan has no config in force.
+                    replica.and_then(|r| {
+                        Some(Box::new(r.chain().or(r.newest_config())?.range.clone()))
+                    })
                 }
                 _ => None,
             };
-            round.apply.push(ApplyWork {
-                shard: id,
-                range,
-                apply,
-            });
+            round.apply.push(self.apply.work(id, range, apply));
         }
         for send in out.send.drain(..) {
             if matches!(send.message.body, Body::PullPage(_))
@@ -514,54 +532,4 @@ async fn yield_to_ready_tasks() {
         Poll::Pending
     })
     .await;
-}
-
-/// Logs a replica event for operators.
-fn log_event(shard: ShardId, event: &Event) {
-    let shard = shard.get();
-    match event {
-        Event::EpochEntered { epoch } => tracing::info!(shard, %epoch, "epoch entered"),
-        Event::ConfigRefused(why) => tracing::warn!(shard, %why, "config refused"),
-        Event::InSync {
-            epoch,
-            joined_epoch,
-        } => {
-            tracing::info!(shard, %epoch, %joined_epoch, "in sync");
-        }
-        Event::DebtsPaid { epoch } => {
-            tracing::info!(shard, %epoch, "leases of older epochs have expired")
-        }
-        Event::LogCut { from, to } => {
-            tracing::info!(shard, %from, %to, "log truncated to match the predecessor")
-        }
-        Event::LinkUp { to, learner } => tracing::info!(shard, %to, learner, "link up"),
-        Event::Scan { done } => {
-            tracing::info!(shard, done, "state transfer from the predecessor")
-        }
-        Event::Deleting => tracing::info!(shard, "deleting the removed replica (rule M5)"),
-        Event::Split { child, at } => tracing::info!(shard, %child, %at, "shard split"),
-        Event::Ceded => tracing::info!(shard, "gave up keys that were split off (rule P5)"),
-        Event::PeerRefused { from, why } => tracing::warn!(shard, %from, why, "message refused"),
-        Event::Fenced { evidence } => {
-            tracing::error!(
-                shard,
-                evidence,
-                "ALARM: the replica is fenced; it stops serving and keeps its data"
-            );
-        }
-        Event::Unfenced { evidence } => {
-            tracing::warn!(
-                shard,
-                evidence,
-                "the replica is no longer fenced: an operator selected its data"
-            );
-        }
-        Event::Damaged { what } => {
-            tracing::error!(
-                shard,
-                what,
-                "corrupt data: the replica is unsynced until it is repaired from a peer"
-            );
-        }
-    }
 }

@@ -1,11 +1,11 @@
 //! The driver as the [`Host`] of its replicas, which need each other during a split.
 
-use bytes::Bytes;
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::level::Level;
 
 use super::Driver;
-use crate::replica::{Handover, Host, Input, MemoryBudget, Recovered, Replica};
+use crate::replica::{Handover, Host, Input, MemoryBudget, Recovered, Replica, Startup};
 use crate::runtime::base::clock;
 use crate::runtime::storage::disk_space::SpaceLevel;
 
@@ -20,7 +20,7 @@ impl Host for Driver {
         self.shards.get(&shard).map(|it| query(&it.replica.read()))
     }
 
-    fn start_replica(&mut self, shard: ShardId, found: Recovered) -> Vec<Handover> {
+    fn start_replica(&mut self, shard: ShardId, found: (Recovered, Startup)) -> Vec<Handover> {
         self.start(shard, found)
     }
 
@@ -40,10 +40,14 @@ impl Host for Driver {
         self.step(shard, input);
     }
 
-    fn listed_chain(&self, start: &Bytes) -> Option<ChainConfig> {
-        let config = self.ctx.topology.config();
-        let mut chains = config.chains.values();
-        chains.find(|chain| chain.range.start == *start).cloned()
+    fn listed_chain(&self, key: &[u8]) -> Option<ChainConfig> {
+        let topology = &self.ctx.topology;
+        let shard = topology.listed_shard(key)?;
+        topology.config().chains.get(&shard).cloned()
+    }
+
+    fn level(&self) -> Level {
+        self.ctx.topology.config().level
     }
 
     fn admits_peer_config(&self, from: NodeId, replica: &Replica) -> bool {

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use super::shutdown::ShutdownContext;
 use crate::control::restore_fence::RestoreFence;
 use crate::runtime::access::AccessStore;
-use crate::runtime::backup::BackupSource;
+use crate::runtime::backup::{BackupSource, read_state_file};
 use crate::runtime::base::identity::{AdvertisedInfo, NodeIdentity};
 use crate::runtime::base::limits::INBOX_BYTES_MAX;
 use crate::runtime::base::metrics::Metrics;
@@ -28,8 +28,10 @@ use crate::runtime::peer::liveness::Peers;
 use crate::runtime::read::ReadPath;
 use crate::runtime::repair::RepairContext;
 use crate::runtime::server::ServerContext;
-use crate::runtime::server::scans::ScanPermits;
+use crate::runtime::server::budget::ResponseBudget;
+use crate::runtime::server::unary::scans::ScanPermits;
 use crate::runtime::server::watch::Watches;
+use crate::runtime::state::audit::AuditTrail;
 use crate::runtime::state::lifecycle::{AliveGuard, Lifecycle};
 use crate::runtime::state::misrouted::Refusals;
 use crate::runtime::state::replies::ReplyRouter;
@@ -77,6 +79,7 @@ pub(super) struct Components {
     pub(super) peers: Arc<Peers>,
     pub(super) duplicates: Arc<Duplicates>,
     pub(super) watches: Arc<Watches>,
+    pub(super) audit: Arc<AuditTrail>,
     pub(super) backup: Option<Arc<Shipper>>,
 }
 
@@ -128,6 +131,7 @@ impl Components {
             peers: Arc::default(),
             duplicates: Arc::default(),
             watches: Arc::new(watches),
+            audit: Arc::default(),
             backup: None,
         }
     }
@@ -143,6 +147,9 @@ impl Components {
             watches: Arc::clone(&self.watches),
             storage: Arc::clone(&self.storage),
             corruption: Arc::clone(&self.corruption),
+            audit: Arc::clone(&self.audit),
+            saved: read_state_file(&self.storage),
+            saving: Arc::default(),
         });
         let backup = Arc::new(Shipper::new(store, cluster, node, source, options));
         self.metrics.register_collector(backup.metrics());
@@ -228,6 +235,8 @@ impl Components {
             reads: self.read_path(),
             watches: Arc::clone(&self.watches),
             scan_permits: ScanPermits::default(),
+            responses: ResponseBudget::for_caches(self.storage.cache_bytes),
+            audit: Arc::clone(&self.audit),
         })
     }
 

@@ -24,8 +24,8 @@ use tokio::sync::{mpsc, watch};
 use self::components::{Components, Loaded};
 use self::shutdown::ShutdownContext;
 use self::startup::{
-    advertised_info, check_level, check_no_duplicate, first_config, identity, listen, local,
-    lock_data_dir, open_engine, open_log,
+    advertised_info, check_level, check_no_duplicate, engine_options, first_config, identity,
+    listen, local, lock_data_dir, open_engine, open_log,
 };
 use crate::engine::{EngineError, EngineKind};
 use crate::runtime::access::AccessStore;
@@ -227,12 +227,8 @@ impl Node {
         let (log, found, options) = open_log(&mut data_dir)?;
         let me = identity(&data_dir, &config);
         tracing::info!(node = %me.node, disk = %me.disk, incarnation = %me.incarnation, %addr, "starting");
-        let engine = open_engine(
-            &mut data_dir,
-            config.engine,
-            &found,
-            limits.memory_budget_bytes,
-        )?;
+        let memory = engine_options(limits.memory_budget_bytes);
+        let engine = open_engine(&mut data_dir, config.engine, &found, memory)?;
         let (alive, gone) = mpsc::channel(1);
         let advertised = advertised_info(&config, addr, http);
         let loaded = Loaded {
@@ -240,7 +236,7 @@ impl Node {
             settings_store,
             access,
         };
-        let storage = Storage::new(engine, data_dir, alive.clone());
+        let storage = Storage::new(engine, memory, data_dir, alive.clone());
         let mut parts = Components::new(me, advertised, started, loaded, storage, alive);
         if let Some((store, options)) = limits.backup {
             parts.add_backup(&store, options);
@@ -254,7 +250,10 @@ impl Node {
         )?;
 
         let configs = parts.config_store();
-        tasks::start_background(&parts, &configs, store, config.masters.clone());
+        tasks::start_background(&parts, &configs, store.clone());
+        let control = tasks::new_control(&parts, &configs, store, config.masters.clone());
+        let running = super::control::thread::start(control).await;
+        running.map_err(StartError::Thread)?;
 
         let (stop, stopping) = watch::channel(false);
         let extras = (limits.http_routes, limits.metrics);
@@ -291,6 +290,13 @@ impl RunningNode {
                 _ = essential::panicked() => self.ctx.lifecycle.fail(Fatal::Bug),
             }
         }
+    }
+
+    /// Returns a flag that is true while no replica serves and no other member can be reached.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_cut_off(&self) -> watch::Receiver<bool> {
+        self.ctx.lifecycle.is_cut_off.subscribe()
     }
 
     /// Returns true if the node failed on a corrupt state that its next start rebuilds from healthy

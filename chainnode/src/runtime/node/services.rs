@@ -22,11 +22,11 @@ use crate::runtime::base::limits::STREAMS_MAX;
 use crate::runtime::config::store::ConfigStore;
 use crate::runtime::peer::inbound::ChainService;
 use crate::runtime::server::forward::Forwarder;
-use crate::runtime::server::kv::KvService;
 use crate::runtime::server::listener;
 use crate::runtime::server::measured::Measured;
 use crate::runtime::server::pipe::PipeService;
-use crate::runtime::server::small_calls::SmallCalls;
+use crate::runtime::server::unary::kv::KvService;
+use crate::runtime::server::unary::small_calls::SmallCalls;
 
 /// The HTTP/2 frame size. Each HTTP/2 frame is one socket write, so a pipe frame or a typical link
 /// frame should fit into one.
@@ -108,6 +108,7 @@ pub(super) fn serve_grpc(
     let kv = KvService { ctx, forwarder };
     let restore = wire::restore_server::RestoreServer::new(kv.clone())
         .max_decoding_message_size(limits::UNARY_BYTES_MAX);
+    let audit = wire::audit_server::AuditServer::new(kv.clone());
     let kv = SmallCalls(Arc::new(kv));
     let links = ChainService::new(
         parts.peer_context(),
@@ -156,6 +157,7 @@ pub(super) fn serve_grpc(
             admission.guard(pipe.clone(), Callers::Pipes),
             requests(),
         ))
+        .add_service(admission.guard(audit, Callers::Clients))
         .add_service(health.grpc_service())
         .add_service(admission.guard(chain, Callers::Peers))
         .add_service(admission.guard(access, Callers::Peers))

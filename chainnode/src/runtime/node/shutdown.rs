@@ -9,8 +9,10 @@
 //!    until then (R3), and clients with an old route learn the new one.
 //! 5. The backup uploads the last writes.
 //!
-//! Without a master, or without another member, steps 2 to 4 do not happen. Held writes then fail
-//! definitely, so a shutdown causes no unknown outcomes.
+//! While the masters elect a leader, the node serves as usual, and then starts again at step 1: the
+//! old leader often stops with it, on the same host. Without a master, or without another member,
+//! steps 2 to 4 do not happen. Held writes then fail definitely, so a shutdown causes no unknown
+//! outcomes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,6 +36,8 @@ use crate::runtime::storage::Storage;
 /// with a thousand chains needs longer, and the masters handle the rest as failures. Clients time
 /// out after two seconds, and a write held for longer would have an unknown outcome.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The time after the start of a shutdown until which the node waits for a new leader.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest wait for the backup of the last writes. Another member or the next start continues it.
 const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between checks whether the handover is complete.
@@ -64,38 +68,62 @@ impl ShutdownContext {
 
 /// Hands this node's chains over to the other members, within a time limit. The node may then stop.
 pub(crate) async fn leave(ctx: &ShutdownContext) {
-    let began = clock::now();
-    let late = || clock::now().since(began) >= HANDOVER_TIMEOUT;
-    set_write_mode(ctx, WriteMode::Hold).await;
-    let is_connected = ctx.signals.master_connected.load(Ordering::Relaxed);
     // Masters of release 0.1 ignore the `leaving` flag.
-    if is_connected && ctx.topology.config().level >= Level::RELEASE_0_2 && is_needed(ctx) {
-        ctx.lifecycle.leaving.store(true, Ordering::SeqCst);
-        ctx.signals.report_wanted.notify_one();
-        while is_needed(ctx) && !late() && ctx.signals.master_connected.load(Ordering::Relaxed) {
-            ctx.lifecycle.sleep(POLL_EVERY).await;
-        }
-        let took = clock::now().since(began);
-        if is_needed(ctx) {
-            tracing::warn!(
-                ?took,
-                "stopping while still a chain member; the chains wait for this node or exclude it"
-            );
-        } else {
-            tracing::info!(?took, "handover complete");
-            let lease = ctx.settings.current().get().lease_ms;
-            ctx.lifecycle.sleep(Duration::from_millis(lease)).await;
-        }
+    if ctx.topology.config().level >= Level::RELEASE_0_2 && is_needed(ctx) {
+        hand_over(ctx).await;
     }
     set_write_mode(ctx, WriteMode::Refuse).await;
     if let Some(backup) = &ctx.backup {
-        let upload = async { while backup.ship_logs().await {} };
+        let upload = async { while backup.ship_logs().await || backup.check().await {} };
         if tokio::time::timeout(LAST_UPLOAD_TIMEOUT, upload)
             .await
             .is_err()
         {
             tracing::warn!("stopping before the last writes are in the backup");
         }
+    }
+}
+
+/// Performs steps 1 to 4.
+async fn hand_over(ctx: &ShutdownContext) {
+    let began = clock::now();
+    let is_connected = || ctx.signals.master_connected.load(Ordering::Relaxed);
+    let awaits_leader = || {
+        !is_connected()
+            && ctx.signals.master_expected.load(Ordering::Relaxed)
+            && clock::now().since(began) < ELECTION_TIMEOUT
+    };
+    loop {
+        while awaits_leader() && is_needed(ctx) {
+            ctx.lifecycle.sleep(POLL_EVERY).await;
+        }
+        if !is_connected() {
+            break;
+        }
+        let asked = clock::now();
+        set_write_mode(ctx, WriteMode::Hold).await;
+        ctx.lifecycle.leaving.store(true, Ordering::SeqCst);
+        ctx.signals.report_wanted.notify_one();
+        while is_needed(ctx) && is_connected() && clock::now().since(asked) < HANDOVER_TIMEOUT {
+            ctx.lifecycle.sleep(POLL_EVERY).await;
+        }
+        if !is_needed(ctx) || !awaits_leader() {
+            break;
+        }
+        ctx.lifecycle.leaving.store(false, Ordering::SeqCst);
+        // Nobody waits for the earlier writes.
+        (ctx.inbox).push(Work::Leave(WriteMode::Accept, oneshot::channel().0));
+    }
+    let took = clock::now().since(began);
+    if is_needed(ctx) {
+        tracing::warn!(
+            ?took,
+            "stopping while still a chain member; the chains wait for this node or exclude it"
+        );
+    } else {
+        tracing::info!(?took, "handover complete");
+        let lease = ctx.settings.current().get().lease_ms;
+        ctx.lifecycle.sleep(Duration::from_millis(lease)).await;
     }
 }
 

@@ -178,20 +178,29 @@ fn restore_spare(
     }
 }
 
+/// Divides the memory budget, or the default one.
+pub(crate) fn engine_options(memory_budget_bytes: Option<u64>) -> EngineOptions {
+    let budget_bytes =
+        memory_budget_bytes.unwrap_or_else(crate::runtime::base::memory::default_memory_budget);
+    let options = EngineOptions::for_budget(budget_bytes);
+    tracing::info!(budget_bytes, ?options, "memory budget");
+    options
+}
+
 /// Opens the engine, and marks the directory so that catena 0.2, which would see an empty state,
 /// refuses it.
 pub(crate) fn open_engine(
     data_dir: &mut DataDir,
     kind: EngineKind,
     log: &LogContents,
-    memory_budget_bytes: Option<u64>,
+    options: EngineOptions,
 ) -> Result<SharedEngine, StartError> {
     if kind == EngineKind::Memory {
-        return open_or_rebuild(data_dir, kind, log, memory_budget_bytes);
+        return open_or_rebuild(data_dir, kind, log, options);
     }
     // Before the migration, so that no crash leaves a migrated state without the mark.
     data_dir.set_requires_0_3(true)?;
-    let opened = open_or_rebuild(data_dir, kind, log, memory_budget_bytes);
+    let opened = open_or_rebuild(data_dir, kind, log, options);
     // If the migration failed, for example for lack of space, a downgrade must remain possible.
     if opened.is_err() && engine::open::needs_migration(kind, &data_dir.state_dir()) {
         data_dir.set_requires_0_3(false)?;
@@ -205,12 +214,8 @@ fn open_or_rebuild(
     data_dir: &DataDir,
     kind: EngineKind,
     log: &LogContents,
-    memory_budget_bytes: Option<u64>,
+    options: EngineOptions,
 ) -> Result<SharedEngine, StartError> {
-    let budget_bytes =
-        memory_budget_bytes.unwrap_or_else(crate::runtime::base::memory::default_memory_budget);
-    let options = EngineOptions::for_budget(budget_bytes);
-    tracing::info!(budget_bytes, ?options, "memory budget");
     let open = || -> Result<SharedEngine, EngineError> {
         let engine = engine::open::open(kind, &data_dir.state_dir(), options)?;
         let view = engine.view()?;

@@ -23,7 +23,7 @@ use crate::runtime::control::subscription::{Control, ControlContext};
 use crate::runtime::driver::{Driver, DriverContext, expiry};
 use crate::runtime::peer::outbound::Links;
 use crate::runtime::peer::state_transfer::{TransferSender, Transfers};
-use crate::runtime::peer::{access_gossip, duplicates, liveness};
+use crate::runtime::peer::{access_gossip, duplicates, isolation, liveness};
 use crate::runtime::read::probe;
 use crate::runtime::repair::scrub;
 use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyThread, PendingInputs};
@@ -94,7 +94,7 @@ pub(super) fn start_data_path(
     }
     let shards = replicas.len();
 
-    let apply_queue = Arc::new(ApplyQueue::new());
+    let apply_queue = Arc::new(ApplyQueue::new(Arc::clone(&parts.storage.backlog)));
     let driver = new_driver(parts, Arc::clone(&apply_queue));
     let log_thread = LogThread {
         lifecycle: Arc::clone(&parts.lifecycle),
@@ -163,21 +163,19 @@ fn new_driver(parts: &Components, apply_queue: Arc<ApplyQueue>) -> Driver {
     Driver::new(ctx, links, Arc::clone(&parts.log), apply_queue)
 }
 
-/// Starts the tasks that follow the masters, check for duplicates, probe, scrub, back up and
+/// Starts the tasks that follow the snapshot store, check for duplicates, probe, scrub, back up and
 /// collect garbage.
 pub(super) fn start_background(
     parts: &Components,
     configs: &Arc<ConfigStore>,
     store: Option<SnapshotStore>,
-    masters: Vec<String>,
 ) {
     duplicates::spawn(&parts.peer_context());
     update_own_address(parts, configs);
     start_access_tasks(parts);
-    if let Some(store) = store.clone() {
+    if let Some(store) = store {
         essential::spawn("snapshot store", Arc::clone(configs).follow_store(store));
     }
-    essential::spawn("control", new_control(parts, configs, store, masters).run());
     let watch_settings = settings::watch(
         Arc::clone(&parts.settings_store),
         Arc::clone(&parts.lifecycle),
@@ -190,6 +188,13 @@ pub(super) fn start_background(
         Arc::clone(&parts.lifecycle),
     );
     essential::spawn("probe", probing);
+    let isolation = isolation::run(
+        parts.identity.node,
+        Arc::clone(&parts.topology),
+        parts.security.clone(),
+        Arc::clone(&parts.lifecycle),
+    );
+    essential::spawn("isolation", isolation);
     let measuring = load_monitor::run(
         Arc::clone(&parts.topology),
         Arc::clone(&parts.storage),
@@ -211,12 +216,11 @@ pub(super) fn start_background(
         });
     }
     let lifecycle = Arc::clone(&parts.lifecycle);
-    let (peers, disk) = (Arc::clone(&parts.peers), Arc::clone(&parts.disk));
+    let peers = Arc::clone(&parts.peers);
+    peers.tick(clock::now());
     essential::spawn("peer liveness", async move {
         while !lifecycle.is_stopping() {
-            let now = clock::now();
-            peers.tick(now);
-            disk.check(now);
+            peers.tick(clock::now());
             lifecycle
                 .sleep(clock::until_next(liveness::TICK_EVERY))
                 .await;
@@ -238,7 +242,7 @@ fn start_access_tasks(parts: &Components) {
     }
 }
 
-fn new_control(
+pub(super) fn new_control(
     parts: &Components,
     configs: &Arc<ConfigStore>,
     store: Option<SnapshotStore>,
@@ -256,6 +260,10 @@ fn new_control(
         restore_fence: Arc::clone(&parts.restore_fence),
         peers: Arc::clone(&parts.peers),
         duplicates: Arc::clone(&parts.duplicates),
+        audit: Arc::clone(&parts.audit),
+        space: Arc::clone(&parts.space),
+        backup: parts.backup.clone(),
+        master_heard: Default::default(),
     };
     let reporter = Reporter::new(ReportContext {
         identity: parts.identity,
@@ -268,6 +276,7 @@ fn new_control(
         corruption: Arc::clone(&parts.corruption),
         backup: parts.backup.clone(),
         peers: Arc::clone(&parts.peers),
+        disk: Arc::clone(&parts.disk),
     });
     Control {
         ctx: Arc::new(ctx),

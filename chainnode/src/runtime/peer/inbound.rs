@@ -171,7 +171,7 @@ impl ChainService {
 
     /// Passes frames to the driver until the stream ends or a newer one replaces it.
     async fn receive(&self, caller: &Caller, frames: &mut impl Incoming) -> Result<(), Status> {
-        let first = tokio::time::timeout(OPEN_TIMEOUT, frames.frame()).await;
+        let first = tokio::time::timeout(OPEN_TIMEOUT, frames.frame(|| ())).await;
         let first = first.map_err(|_| invalid("timed out waiting for the first frame"))?;
         let first = first?.and_then(|f| f.open);
         let open = *first.ok_or_else(|| invalid("the first frame must name its sender"))?;
@@ -259,7 +259,11 @@ impl ChainService {
                 tracing::warn!(%from, why = why.message(), "invalid frame from a peer");
             }
         };
-        while let Some(frame) = frames.frame().await.inspect_err(log_invalid)? {
+        // A large frame on a slow network takes longer than the link's silence timeout.
+        let on_progress = || {
+            link.on_frame(clock::now());
+        };
+        while let Some(frame) = frames.frame(on_progress).await.inspect_err(log_invalid)? {
             // Frames still queued on an older stream must not interleave with those of a newer one.
             let now = clock::now();
             if !self.on_frame(now, from, stream) {
@@ -284,6 +288,7 @@ impl ChainService {
                 messages.retain(|m| !matches!(m.body, Body::Refuse(_)));
             }
             let weight = messages.iter().map(weight).sum();
+            link.on_traffic(weight);
             let mut work = Work::Messages { from, messages };
             while let Err(full) = self.ctx.inbox.offer(work, weight) {
                 work = full.0;
@@ -339,15 +344,19 @@ impl ChainService {
 
 /// A source of a peer's frames: gRPC or plain TCP.
 trait Incoming: Send {
-    /// Returns the next frame, or `None` at the end of the stream. Not cancel-safe.
-    fn frame(&mut self) -> impl Future<Output = Result<Option<LinkFrame>, Status>> + Send;
+    /// Returns the next frame, or `None` at the end of the stream. Calls `on_progress` for its parts
+    /// if the transport shows them. Not cancel-safe.
+    fn frame(
+        &mut self,
+        on_progress: impl Fn() + Send,
+    ) -> impl Future<Output = Result<Option<LinkFrame>, Status>> + Send;
 
     /// Returns true if the sender is still connected. Call it often while no frames are being read.
     fn is_sender_alive(&mut self) -> impl Future<Output = bool> + Send;
 }
 
 impl Incoming for Streaming<wire::LinkFrame> {
-    async fn frame(&mut self) -> Result<Option<LinkFrame>, Status> {
+    async fn frame(&mut self, _: impl Fn() + Send) -> Result<Option<LinkFrame>, Status> {
         let frame = self.message().await?.map(LinkFrame::try_from);
         frame.transpose().map_err(|why| invalid(&why.to_string()))
     }
@@ -360,8 +369,8 @@ impl Incoming for Streaming<wire::LinkFrame> {
 }
 
 impl Incoming for Receiver<Connection> {
-    async fn frame(&mut self) -> Result<Option<LinkFrame>, Status> {
-        match self.read().await {
+    async fn frame(&mut self, on_progress: impl Fn() + Send) -> Result<Option<LinkFrame>, Status> {
+        match self.read(on_progress).await {
             Ok(frame) => {
                 self.socket().mark_as_peer();
                 Ok(Some(frame))

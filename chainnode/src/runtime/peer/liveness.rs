@@ -33,6 +33,13 @@ const STALL_MIN: Duration = Duration::from_millis(200);
 /// Time after a stall within which the frames queued in the sockets are read.
 const RESUME_GRACE: Duration = Duration::from_millis(100);
 
+/// The time for which a node counts as overloaded after a stall, and over which traffic is measured.
+const LOAD_WINDOW: Duration = Duration::from_secs(3);
+/// The traffic of all links in that time from which their round-trip time may be queuing: 1 MiB/s.
+const BULK_BYTES_MIN: u64 = 3 << 20;
+/// The log latency from which a peer's disk may be hung.
+const PEER_STALL_MIN: Duration = Duration::from_secs(1);
+
 /// The liveness and latency of one link.
 #[derive(Debug, Default)]
 pub(crate) struct LinkHealth {
@@ -40,6 +47,8 @@ pub(crate) struct LinkHealth {
     last_frame: AtomicU64,
     /// True if a stream broke in either direction and no frame has arrived since.
     broken: AtomicBool,
+    /// The bytes sent and received in the current [`LOAD_WINDOW`].
+    bytes: AtomicU64,
     pub(crate) rtt: RttProbe,
 }
 
@@ -50,10 +59,15 @@ impl LinkHealth {
         self.broken.swap(false, Ordering::Relaxed) || before == 0
     }
 
+    /// Records messages that were sent or received.
+    pub(crate) fn on_traffic(&self, bytes: usize) {
+        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
     fn report(&self, peer: NodeId, now: Mono, silence: Duration, stall: Stall) -> LinkReport {
         let last_frame = Mono::from_nanos(self.last_frame.load(Ordering::Relaxed));
         let silent = (last_frame > Mono::ZERO).then(|| now.since(last_frame));
-        // Just after a stall, a link keeps the state that it had before.
+        // During a stall and just after it, a link keeps the state that it had before.
         let just_resumed = now.since(stall.resumed) <= RESUME_GRACE;
         let recent = silent.is_some_and(|silent| {
             silent <= silence || (just_resumed && stall.began.since(last_frame) <= silence)
@@ -81,9 +95,11 @@ pub(crate) struct Peers {
     /// map.
     links: Mutex<BTreeMap<NodeId, Arc<LinkHealth>>>,
     stall: Mutex<Stall>,
+    /// The start of the current [`LOAD_WINDOW`], and the traffic in the one before.
+    traffic: Mutex<(Mono, u64)>,
 }
 
-/// The most recent stall of this process.
+/// The most recent stall of the runtime that serves the links.
 #[derive(Clone, Copy, Debug, Default)]
 struct Stall {
     /// The time of the latest tick.
@@ -92,6 +108,17 @@ struct Stall {
     began: Mono,
     /// The time of the first tick after the stall.
     resumed: Mono,
+}
+
+impl Stall {
+    /// Returns the state after a tick at `now`.
+    fn at(mut self, now: Mono) -> Self {
+        if self.last_tick > Mono::ZERO && now.since(self.last_tick) >= STALL_MIN {
+            (self.began, self.resumed) = (self.last_tick, now);
+        }
+        self.last_tick = self.last_tick.max(now);
+        self
+    }
 }
 
 impl Peers {
@@ -146,14 +173,44 @@ impl Peers {
         link.is_some_and(|link| !link.broken.swap(true, Ordering::Relaxed)) && self.contains(node)
     }
 
-    /// Records that this process is running. After a stall every peer looks silent while its frames
-    /// wait in the sockets, so no link is reported dead until they have been read.
+    /// Records that the runtime of the links is running. After a stall every peer looks silent while
+    /// its frames wait in the sockets, so no link is reported dead until they have been read.
     pub(crate) fn tick(&self, now: Mono) {
-        let mut stall = self.stall.lock();
-        if now.since(stall.last_tick) >= STALL_MIN {
-            (stall.began, stall.resumed) = (stall.last_tick, now);
+        {
+            let mut stall = self.stall.lock();
+            *stall = stall.at(now);
         }
-        stall.last_tick = stall.last_tick.max(now);
+        let mut traffic = self.traffic.lock();
+        if now.since(traffic.0) >= LOAD_WINDOW {
+            let links = self.links.lock();
+            let bytes = links
+                .values()
+                .map(|link| link.bytes.swap(0, Ordering::Relaxed));
+            *traffic = (now, bytes.sum());
+        }
+    }
+
+    /// Returns the time since the last [`Self::tick`].
+    pub(crate) fn since_tick(&self, now: Mono) -> Duration {
+        now.since(self.stall.lock().last_tick)
+    }
+
+    /// Returns true if the runtime of the links is stalled, or has been recently.
+    pub(crate) fn is_overloaded(&self, now: Mono) -> bool {
+        let resumed = self.stall.lock().at(now).resumed;
+        resumed > Mono::ZERO && now.since(resumed) < LOAD_WINDOW
+    }
+
+    /// Returns true if the links have recently carried much data.
+    pub(crate) fn has_bulk_traffic(&self) -> bool {
+        self.traffic.lock().1 >= BULK_BYTES_MIN
+    }
+
+    /// Returns true if this node has peers, and none of them is known to have a working disk.
+    pub(crate) fn are_all_stalled(&self, now: Mono, silence: Duration) -> bool {
+        let works = |link: &LinkReport| link.alive && link.pace.log < Some(PEER_STALL_MIN);
+        let links = self.report(now, silence);
+        !links.is_empty() && !links.iter().any(works)
     }
 
     /// Returns the state of the link with each peer, in node order.
@@ -161,7 +218,7 @@ impl Peers {
         let current = Arc::clone(&self.current.borrow());
         let links = self.links.lock();
         let never = LinkHealth::default();
-        let stall = *self.stall.lock();
+        let stall = self.stall.lock().at(now);
         let of = |node: &NodeId| links.get(node).map_or(&never, |link| &**link);
         current
             .iter()
@@ -236,11 +293,12 @@ mod tests {
         peers.tick(now);
         peers.link(TWO).on_frame(now);
         let resumed = now.plus(SILENCE * 10);
-        assert!(!alive(&peers, resumed));
+        assert!(!peers.is_overloaded(now));
+        assert!(alive(&peers, resumed) && peers.is_overloaded(resumed));
         peers.tick(resumed);
         assert!(alive(&peers, resumed));
         // No frame was queued after all, and a second stall does not extend the grace period.
-        let later = resumed.plus(RESUME_GRACE * 2);
+        let later = resumed.plus(RESUME_GRACE * 3 / 2);
         assert!(!alive(&peers, later));
         peers.tick(later);
         peers.tick(later.plus(STALL_MIN));

@@ -4,6 +4,7 @@
 pub(crate) mod access_gossip;
 pub(crate) mod duplicates;
 pub(crate) mod inbound;
+pub(crate) mod isolation;
 pub(crate) mod liveness;
 pub(crate) mod outbound;
 mod queue;

@@ -208,7 +208,9 @@ impl Stream for Frames {
             queue.writer = Some(context.waker().clone());
             return Poll::Pending;
         }
+        let queued_bytes = queue.bytes;
         frame.messages = queue.pack();
+        this.link.on_traffic(queued_bytes - queue.bytes);
         drop(queue);
         frame.pulse = this.link.rtt.on_send(clock::now());
         Poll::Ready(Some(frame))

@@ -186,11 +186,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiver<S> {
         }
     }
 
-    /// Reads the next frame into its own allocation. Not cancel-safe.
-    pub(crate) async fn read(&mut self) -> Result<LinkFrame, LinkError> {
+    /// Reads the next frame into its own allocation. Calls `on_progress` whenever a part of it has
+    /// arrived and more is missing. Not cancel-safe.
+    pub(crate) async fn read(&mut self, on_progress: impl Fn()) -> Result<LinkFrame, LinkError> {
         let mut length = PING.to_be_bytes();
         while length == PING.to_be_bytes() {
-            self.fill(&mut length[..]).await?;
+            self.fill(&mut length[..], || ()).await?;
         }
         let bytes = u32::from_be_bytes(length) as usize;
         let max = std::mem::replace(&mut self.frame_bytes_max, LINK_FRAME_BYTES_MAX);
@@ -203,11 +204,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiver<S> {
             .into());
         }
         let mut frame = Vec::with_capacity(bytes);
-        self.fill((&mut frame).limit(bytes)).await?;
+        self.fill((&mut frame).limit(bytes), on_progress).await?;
         Ok(LinkFrame::read(&frame.into())?)
     }
 
-    async fn fill(&mut self, mut into: impl BufMut) -> Result<(), LinkError> {
+    async fn fill(
+        &mut self,
+        mut into: impl BufMut,
+        on_progress: impl Fn(),
+    ) -> Result<(), LinkError> {
         while into.has_remaining_mut() {
             tokio::select! {
                 biased;
@@ -215,6 +220,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiver<S> {
                     return Err(LinkError::Closed);
                 },
                 () = &mut self.silence => return Err(LinkError::Silent),
+            }
+            if into.has_remaining_mut() {
+                on_progress();
             }
             self.send_receipt(RECEIPT_EVERY).await?;
         }
@@ -332,9 +340,9 @@ mod tests {
         let sending = tokio::spawn(sender(near, frames.to_vec()));
         let mut receiver = Receiver::new(far);
         for frame in frames {
-            assert_eq!(receiver.read().await.expect("a frame"), frame);
+            assert_eq!(receiver.read(|| ()).await.expect("a frame"), frame);
         }
-        timeout(3 * IDLE_TIMEOUT, receiver.read())
+        timeout(3 * IDLE_TIMEOUT, receiver.read(|| ()))
             .await
             .expect_err("a ping is no frame");
         assert!(!sending.is_finished());
@@ -369,7 +377,7 @@ mod tests {
         assert!(taken > 1);
         let mut receiver = Receiver::new(far);
         for _ in 1..taken {
-            assert_eq!(receiver.read().await.expect("a frame"), sent);
+            assert_eq!(receiver.read(|| ()).await.expect("a frame"), sent);
         }
     }
 
@@ -378,7 +386,7 @@ mod tests {
         let (near, far) = pair();
         let (receipts, mut near) = split(near);
         let listening = tokio::spawn(read_receipts(receipts));
-        let reading = tokio::spawn(async { Receiver::new(far).read().await });
+        let reading = tokio::spawn(async { Receiver::new(far).read(|| ()).await });
         let (mut encoded, mut bytes) = (Frame::default(), Vec::new());
         frame(50).put(&mut encoded);
         write(&mut bytes, &encoded).await.expect("written");
@@ -426,7 +434,7 @@ mod tests {
         let why = timeout(2 * RECEIPT_TIMEOUT, sender(near, vec![frame(999)])).await;
         assert!(matches!(why, Ok(LinkError::Silent)), "{why:?}");
         let (_near, far) = pair();
-        let why = timeout(2 * IDLE_TIMEOUT, Receiver::new(far).read()).await;
+        let why = timeout(2 * IDLE_TIMEOUT, Receiver::new(far).read(|| ())).await;
         assert!(matches!(why, Ok(Err(LinkError::Silent))), "{why:?}");
     }
 
@@ -437,11 +445,11 @@ mod tests {
             let mut receiver = Receiver::new(far);
             for _ in 0..before {
                 write_flushed(&mut near, &[0; 4]).await.expect("written");
-                receiver.read().await.expect("an empty frame");
+                receiver.read(|| ()).await.expect("an empty frame");
             }
             let length = (max as u32 + 1).to_be_bytes();
             write_flushed(&mut near, &length).await.expect("written");
-            let why = receiver.read().await.expect_err("refused").to_string();
+            let why = receiver.read(|| ()).await.expect_err("refused").to_string();
             assert!(why.contains(&format!("at most {max}")), "{why}");
             let ((), Err(received)) = tokio::join!(receiver.refuse(&why), read_receipts(near));
             assert_eq!(received.to_string(), why);

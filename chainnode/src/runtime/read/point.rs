@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::call::{Freshness, StaleBound};
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::ids::Seq;
+use catena_proto::ids::{Epoch, Seq};
 use catena_proto::op::Row;
 use catena_proto::time::Mono;
 
@@ -59,7 +59,7 @@ pub(crate) fn holds(replica: &Replica, key: &[u8]) -> bool {
 }
 
 /// Returns the freshness of a read that has satisfied the bound `seen`. Clients compare the two,
-/// even if `seen` is a position in the other half of a split.
+/// even if `seen` is a position in the other half of a split, or from before a recovery.
 pub(crate) fn at_least(freshness: Freshness, seen: Seq) -> Freshness {
     Freshness {
         applied: freshness.applied.max(seen),
@@ -240,8 +240,9 @@ impl ReadPath {
     /// Returns the position that this replica must have committed for a client that has seen `seen`.
     ///
     /// The halves of a split count on independently, and a client that has missed the split takes
-    /// them for one shard. Under a lease, a position beyond the log is therefore one of the other
-    /// half, and the log has all that the client can have seen of this one (R2).
+    /// them for one shard. A recovery (M3) takes positions back. Under a lease, a position beyond
+    /// the log is therefore one of the other half or of the lost history, and the log has all that
+    /// the client can have seen of this one (R2).
     pub(crate) fn position_for(&self, shard: &Shard, seen: Seq) -> Seq {
         let (view, last) = {
             let replica = shard.replica.read();
@@ -250,7 +251,9 @@ impl ReadPath {
         let topology = &self.topology;
         let is_foreign = seen > last
             && view.admit(clock::now()).is_ok()
-            && (topology.parent(shard.id).is_some() || topology.last_child(shard.id).is_some());
+            && (shard.recovered() > Epoch::ZERO
+                || topology.parent(shard.id).is_some()
+                || topology.last_child(shard.id).is_some());
         if is_foreign { last } else { seen }
     }
 

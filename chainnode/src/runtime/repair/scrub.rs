@@ -42,6 +42,8 @@ const IDLE_VISIT_COST_BYTES: usize = 128 << 10;
 const IDLE_VISITS_PER_CHARGE: usize = 8;
 /// Timeout of a request to a peer. A later pass repeats it.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of a request for a row, which may be large. Keepalive pings notice a silent peer sooner.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(300);
 /// The longest wait for this replica to apply what a peer has applied. After that the key is
 /// retried later.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -67,6 +69,7 @@ async fn scrub_forever(ctx: Arc<RepairContext>) {
         ctx: Arc::clone(&ctx),
         clients: BTreeMap::new(),
         retried: clock::now(),
+        files_handled: None,
         seen: BTreeMap::new(),
         uncharged_bytes: 0,
     };
@@ -98,6 +101,8 @@ struct Scrub {
     clients: BTreeMap<NodeId, (String, Client)>,
     /// The time at which unrepaired keys were last retried.
     retried: Mono,
+    /// The time at which corrupt files that the engine reports were last handled.
+    files_handled: Option<Mono>,
     /// Each shard's applied position at its last visit.
     seen: BTreeMap<ShardId, Seq>,
     /// The cost of finished visits that has not been charged yet.
@@ -153,7 +158,10 @@ impl Scrub {
                 from: Some(from),
             }),
             None => {
-                self.ctx.corruption.on_scrub_pass(cursor.shard);
+                // A pass reads a lost file through its open descriptor without any error.
+                if self.ctx.storage.engine.corruption().is_none() {
+                    self.ctx.corruption.on_scrub_pass(cursor.shard);
+                }
                 self.next_shard(Some(cursor.shard))
             }
         }
@@ -252,6 +260,7 @@ impl Scrub {
             self.repair_suspects().await;
             if clock::now().since(self.retried) >= RETRY_EVERY {
                 self.retried = clock::now();
+                self.handle_corrupt_files().await;
                 for (shard, key) in self.ctx.corruption.unrepaired_keys() {
                     self.check_key(shard, &key).await;
                 }
@@ -261,6 +270,27 @@ impl Scrub {
             }
             let wait = clock::until(end).min(RETRY_EVERY);
             self.ctx.corruption.wait(wait).await;
+        }
+    }
+
+    /// Treats files that the engine itself has found lost or corrupt like a failed read.
+    async fn handle_corrupt_files(&mut self) {
+        let is_recent = |at| clock::now().since(at) < PASS_EVERY;
+        if self.files_handled.is_some_and(is_recent) {
+            return;
+        }
+        let Some(why) = self.ctx.storage.engine.corruption() else {
+            return;
+        };
+        let owner = match &why {
+            EngineError::Damaged { row: Some(key), .. } => self.ctx.topology.chain_of(key),
+            _ => None,
+        };
+        let held: Vec<ShardId> = self.ctx.topology.shards.read().keys().copied().collect();
+        let mut shards = owner.map(|chain| chain.shard).into_iter().chain(held);
+        if let Some(chain) = shards.find_map(|shard| digests::synced_chain(&self.ctx, shard)) {
+            self.files_handled = Some(clock::now());
+            self.on_read_error(&chain, &chain.range, &why.into()).await;
         }
     }
 
@@ -435,7 +465,7 @@ impl Scrub {
 
     async fn fetch(&mut self, peer: Member, call: FetchRowCall) -> Option<FetchedRow> {
         let mut request = Request::new(call.to_wire(self.ctx.identity.cluster));
-        request.set_timeout(RPC_TIMEOUT);
+        request.set_timeout(FETCH_TIMEOUT);
         let response = self.client(peer.node)?.fetch_row(request).await.ok()?;
         response.into_inner().try_into().ok()
     }

@@ -15,25 +15,12 @@ use futures::FutureExt;
 use http_body::Frame;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
-use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::server::NamedService;
 use tonic::{Code, Status};
 
 use crate::runtime::base::clock;
+use crate::runtime::base::grpc::FORWARDED;
 use crate::runtime::base::requests::{Op, RequestMetrics};
-
-/// The header of a forwarded call. The message has `hops`, but is not decoded yet.
-const FORWARDED: &str = "catena-forwarded";
-
-/// Marks a call as forwarded, so that its receiver does not count it.
-pub(super) fn mark_forwarded(metadata: &mut MetadataMap) {
-    metadata.insert(FORWARDED, MetadataValue::from_static("1"));
-}
-
-/// Returns true if another node has forwarded the call.
-pub(super) fn is_forwarded(metadata: &MetadataMap) -> bool {
-    metadata.contains_key(FORWARDED)
-}
 
 fn op_of(path: &str) -> Option<Op> {
     Some(match path.rsplit_once('/')?.1 {

@@ -6,19 +6,15 @@
 //! Each handler authorizes its request right after parsing it, before anything is routed, read or
 //! logged. Functions below the handlers check no rights.
 
+mod audit;
+pub(crate) mod budget;
 pub(crate) mod forward;
-mod forward_pipes;
-pub(crate) mod kv;
 pub(crate) mod listener;
 pub(crate) mod measured;
 pub(crate) mod pipe;
-mod requester;
-mod reroute;
 mod response_size;
 mod restore;
-pub(crate) mod scans;
-mod sessions;
-pub(crate) mod small_calls;
+pub(crate) mod unary;
 pub(crate) mod watch;
 
 use std::sync::Arc;
@@ -26,12 +22,14 @@ use std::sync::Arc;
 use catena_proto::level::ProtocolRange;
 use catena_security::Security;
 
-use self::scans::ScanPermits;
+use self::budget::ResponseBudget;
+use self::unary::scans::ScanPermits;
 use self::watch::Watches;
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::base::metrics::Metrics;
 use crate::runtime::config::failpoints::Slowdown;
 use crate::runtime::read::ReadPath;
+use crate::runtime::state::audit::AuditTrail;
 use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::misrouted::Refusals;
 use crate::runtime::state::replies::ReplyRouter;
@@ -53,4 +51,6 @@ pub(crate) struct ServerContext {
     pub(crate) reads: Arc<ReadPath>,
     pub(crate) watches: Arc<Watches>,
     pub(crate) scan_permits: ScanPermits,
+    pub(crate) responses: Arc<ResponseBudget>,
+    pub(crate) audit: Arc<AuditTrail>,
 }

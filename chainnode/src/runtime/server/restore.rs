@@ -2,6 +2,8 @@
 //!
 //! Its calls are never forwarded: a node other than the head returns the route.
 
+use std::time::Duration;
+
 use catena_proto::access::Action;
 use catena_proto::config::ChainConfig;
 use catena_proto::op::{Command, RequestId};
@@ -9,8 +11,13 @@ use catena_proto::restore::{LoadRowsCall, RaiseVersionsCall};
 use catena_proto::wire;
 use tonic::{Request, Response, Status};
 
-use super::kv::{KvService, invalid};
-use super::requester::Requester;
+use super::unary::kv::{KvService, invalid};
+use super::unary::requester::Requester;
+use crate::runtime::base::clock;
+
+/// The longest wait of a load for the engine to catch up. It is bounded so that an engine that is
+/// stuck, as on a full disk, leads to the replica's refusal rather than to a timeout.
+const BACKLOG_WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl KvService {
     async fn execute_at_head(
@@ -62,6 +69,8 @@ impl wire::restore_server::Restore for KvService {
         let command = Command::LoadRows(call.rows);
         by.caller.authorize(Action::Command(&command))?;
         self.check(call.header.cluster)?;
+        let span = BACKLOG_WAIT_MAX.min(clock::until(by.deadline) / 2);
+        self.ctx.reads.storage.backlog.wait_for_room(span).await;
         let chain = self.chain_of(&first.unwrap_or_default())?;
         self.execute_at_head(&chain, call.request, command, by)
             .await

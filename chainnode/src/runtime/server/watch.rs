@@ -5,7 +5,10 @@
 //! read them, and holds at most one such read at a time. [`Watch`] decides what may be sent and
 //! when; this module does the I/O.
 
+pub(super) mod body;
+mod gap;
 mod parts;
+mod relay;
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -16,23 +19,19 @@ use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::record::Group;
-use catena_proto::watch::{
-    KeyChange, WatchBatch, WatchCall, WatchChange, WatchFrom, WatchPosition,
-};
+use catena_proto::watch::{KeyChange, WatchBatch, WatchCall, WatchChange, WatchPosition};
 use catena_proto::{limits, wire};
-use catena_security::Caller;
 use futures::stream::{FuturesUnordered, StreamExt};
 use futures::{Stream, future};
 use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Status};
+use tonic::Status;
 
-use super::kv::KvService;
-use super::measured::mark_forwarded;
-use super::requester::Requester;
-use super::reroute::SplitWait;
 use super::response_size::add_previous;
+use super::unary::kv::KvService;
+use super::unary::requester::Requester;
+use super::unary::reroute::SplitWait;
 use crate::replica::{WATCH_READ_BYTES, Watch, WatchEnd, WatchStep};
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::WATCH_MESSAGES_MAX;
@@ -310,7 +309,7 @@ impl KvService {
     async fn watch_local(
         &self,
         call: &WatchCall,
-        shard: &Shard,
+        shard: &Arc<Shard>,
         range: &KeyRange,
         subscriber: &mut Subscriber,
     ) -> Refusal {
@@ -327,7 +326,19 @@ impl KvService {
             let made = match step {
                 WatchStep::Records(groups) => watch.consume(&groups, clock::now()),
                 WatchStep::Stored { after, commit } => {
-                    match self.ctx.watches.read_from_log(shard.id, after).await {
+                    // Records from the disk are this watch's own copy, so it waits without them.
+                    let read = loop {
+                        let read = self.ctx.watches.read_from_log(shard.id, after).await;
+                        let bytes = read.iter().flatten().map(Group::weight).sum();
+                        if self.ctx.responses.try_charge(bytes).is_ok() {
+                            break read;
+                        }
+                        drop(read);
+                        if let Err(refusal) = self.ctx.responses.wait_for_room().await {
+                            return refusal;
+                        }
+                    };
+                    match read {
                         Ok(groups) => watch.consume_stored(&groups, commit, clock::now()),
                         Err(end) => Err(end),
                     }
@@ -346,8 +357,6 @@ impl KvService {
             };
             match made {
                 Ok(batches) => {
-                    // Yield, so that filtering a long log does not starve other tasks.
-                    tokio::task::yield_now().await;
                     for batch in batches {
                         if let Err(refusal) = check_client_support(call, &batch) {
                             return refusal;
@@ -357,15 +366,32 @@ impl KvService {
                             None => vec![batch],
                         };
                         for batch in result {
-                            if let Err(refusal) = subscriber.send(batch.into()).await {
+                            let mut message = batch.into();
+                            if let Err(refusal) =
+                                body::charge(&self.ctx.responses, &mut message).await
+                            {
+                                return refusal;
+                            }
+                            if let Err(refusal) = subscriber.send(message).await {
                                 return refusal;
                             }
                         }
                     }
+                    // Yield, so that filtering a long log does not starve other tasks.
+                    tokio::task::yield_now().await;
                 }
                 Err(end) => {
                     if matches!(end, WatchEnd::Damaged { .. }) {
                         tracing::error!(shard = shard.id.get(), why = %end, "a watch hit a corrupt log record; another member may have it intact");
+                    }
+                    match self.skip_gap(shard, range, subscriber.at, &end).await {
+                        Ok(None) => {}
+                        Ok(after_gap) => {
+                            subscriber.at = after_gap;
+                            watch = Watch::new(shard.id, range.clone(), after_gap);
+                            continue;
+                        }
+                        Err(refusal) => return refusal,
                     }
                     if let (WatchEnd::Split { .. }, Some(registration)) = (&end, registration) {
                         self.ctx.watches.linger(registration);
@@ -413,60 +439,6 @@ impl KvService {
             row.map(|row| row.map(|row| row.into_row(log_time)))
         })
     }
-
-    /// Relays a watch from another member.
-    async fn watch_remote(
-        &self,
-        node: NodeId,
-        call: &WatchCall,
-        caller: &Caller,
-        range: &KeyRange,
-        subscriber: &mut Subscriber,
-    ) -> Refusal {
-        let mut call = WatchCall {
-            header: call.header,
-            range: range.clone(),
-            from: WatchFrom::Positions(subscriber.at.into_iter().collect()),
-            previous_wanted: call.previous_wanted,
-            appends_known: call.appends_known,
-        };
-        call.header.forwarded = true;
-        let mut client = match self.forwarder.watch_client(node) {
-            Ok(client) => client,
-            Err(status) => return Refusal::from_status(&status),
-        };
-        let silent = || {
-            let after = limits::WATCH_SILENCE_MAX;
-            Refusal::new(
-                Reason::NotReady,
-                format!("node {node} sent nothing for {after:?}"),
-            )
-        };
-        let relayed = |why| Refusal::from_status(&self.forwarder.relay_access_error(node, why));
-        let mut request = Request::new(call.into());
-        caller.forward(request.metadata_mut());
-        mark_forwarded(request.metadata_mut());
-        let opening = client.watch(request);
-        let mut messages = match tokio::time::timeout(limits::WATCH_SILENCE_MAX, opening).await {
-            Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return relayed(status),
-            Err(_) => return silent(),
-        };
-        loop {
-            let message = tokio::time::timeout(limits::WATCH_SILENCE_MAX, messages.message());
-            let message = match message.await {
-                Ok(Ok(Some(message))) => message,
-                Ok(Ok(None)) => {
-                    return Refusal::interrupted(format!("node {node} ended the watch"));
-                }
-                Ok(Err(status)) => return relayed(status),
-                Err(_) => return silent(),
-            };
-            if let Err(refusal) = subscriber.send(message).await {
-                return refusal;
-            }
-        }
-    }
 }
 
 /// Refuses a batch with an append unless the client supports those. A client of release 0.1 would
@@ -512,6 +484,7 @@ fn final_refusal(refused: BTreeMap<NodeId, Refusal>) -> Option<Refusal> {
 #[cfg(test)]
 mod tests {
     use catena_proto::call::Header;
+    use catena_proto::watch::WatchFrom;
 
     use super::*;
 

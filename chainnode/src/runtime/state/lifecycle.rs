@@ -34,6 +34,8 @@ pub(crate) struct Lifecycle {
     /// Set if the node fails on a corrupt state that the next start rebuilds from its peers.
     pub(crate) restart_rebuilds_state: AtomicBool,
     pub(crate) fatal: watch::Sender<Option<Fatal>>,
+    /// True while the node can serve no request, because it reaches no other member.
+    pub(crate) is_cut_off: watch::Sender<bool>,
     stopping: AtomicBool,
     /// The same as `stopping`, for tasks that await it.
     closing: watch::Sender<bool>,
@@ -51,6 +53,7 @@ impl Lifecycle {
             leaving: AtomicBool::new(false),
             restart_rebuilds_state: AtomicBool::new(false),
             fatal: watch::Sender::new(None),
+            is_cut_off: watch::Sender::new(false),
             stopping: AtomicBool::new(false),
             closing: watch::Sender::new(false),
             replies,

@@ -64,6 +64,22 @@ impl Refusals {
         self.redirect(shard, route.or_else(|| self.topology.chain(shard)))
     }
 
+    /// Returns the refusal for a request whose route is older than the shard's latest recovery (M3).
+    ///
+    /// Positions are used again after a recovery. A client that kept its route could take one of the
+    /// new history to a former member, which would accept it for a read of the lost history.
+    pub(crate) fn recovered_since(&self, shard: ShardId) -> Refusal {
+        let why =
+            format!("shard {shard} was recovered after this route was issued: use the new one");
+        self.metrics.record_refusal(Reason::WrongChain.as_str());
+        let local = self.topology.shard(shard);
+        let accepted = local.and_then(|local| local.replica.read().newest_config().cloned());
+        let known = accepted.into_iter().chain(self.topology.chain(shard));
+        let route = known.max_by_key(|chain| chain.epoch);
+        self.topology
+            .with_chain(route, Refusal::new(Reason::WrongChain, why))
+    }
+
     fn redirect(&self, shard: ShardId, route: Option<ChainConfig>) -> Refusal {
         let why = format!(
             "shard {shard}, or the key in it, is not on node {}",

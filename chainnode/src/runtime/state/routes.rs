@@ -77,7 +77,8 @@ pub(crate) fn only(key: &[u8]) -> KeyRange {
 
 fn local_chain(shard: &Shard) -> Option<ChainConfig> {
     let replica = shard.replica.read();
-    replica.chain().or(replica.newest_config()).cloned()
+    let accepted = replica.newest_config().filter(|_| !replica.is_orphan());
+    replica.chain().or(accepted).cloned()
 }
 
 impl Topology {

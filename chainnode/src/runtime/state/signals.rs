@@ -13,4 +13,6 @@ pub(crate) struct ControlSignals {
     pub(crate) resubscribe: Notify,
     /// True once a master has sent a frame on the current subscription.
     pub(crate) master_connected: AtomicBool,
+    /// True while a master is connected, or is likely to be within seconds.
+    pub(crate) master_expected: AtomicBool,
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition, NodeInfo};
-use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
 use catena_proto::load::ShardLoad;
 use catena_proto::time::Mono;
 use parking_lot::{Mutex, RwLock};
@@ -33,6 +33,8 @@ pub(crate) struct Shard {
     /// True if a client has read since the last lease round.
     has_been_read: AtomicBool,
     pub(crate) meter: Meter,
+    /// The recovery epoch of the replica's newest config, which requests read without its lock.
+    recovered: AtomicU64,
     /// The time at which the replica was created; `None` if it was recovered from disk.
     pub(super) created: Option<Mono>,
 }
@@ -43,6 +45,7 @@ impl Shard {
         Self {
             id,
             created: replica.newest_config().is_none().then(clock::now),
+            recovered: AtomicU64::default(),
             replica: RwLock::new(replica),
             moved,
             index_garbage: AtomicU64::new(0),
@@ -50,6 +53,11 @@ impl Shard {
             has_been_read: AtomicBool::new(false),
             meter: Meter::default(),
         }
+    }
+
+    /// Returns the epoch of the chain's latest recovery (M3); zero if there was none.
+    pub(crate) fn recovered(&self) -> Epoch {
+        Epoch::new(self.recovered.load(Ordering::Acquire))
     }
 
     /// Records a client's read. The self-probe does not count.
@@ -97,6 +105,8 @@ pub(crate) struct Topology {
     pub(super) start_index: RwLock<Option<Arc<StartIndex>>>,
     /// The latest result of [`Self::effective_position`].
     effective: Mutex<ConfigPosition>,
+    /// The highest recovery epoch of any local replica.
+    recovered_max: AtomicU64,
 }
 
 impl Topology {
@@ -108,6 +118,7 @@ impl Topology {
             peer_routes: RwLock::default(),
             start_index: RwLock::default(),
             effective: Mutex::default(),
+            recovered_max: AtomicU64::default(),
         }
     }
 
@@ -117,6 +128,21 @@ impl Topology {
 
     pub(crate) fn shard(&self, shard: ShardId) -> Option<Arc<Shard>> {
         self.shards.read().get(&shard).cloned()
+    }
+
+    /// Publishes the recovery epoch of the newest config of `shard`'s replica.
+    pub(crate) fn record_recovery(&self, shard: &Shard, recovered: Epoch) {
+        shard.recovered.store(recovered.get(), Ordering::Release);
+        self.recovered_max
+            .fetch_max(recovered.get(), Ordering::Release);
+    }
+
+    /// Returns true if the local replica of `shard` was recovered after a route of this epoch.
+    #[inline]
+    pub(crate) fn is_recovered_since(&self, shard: ShardId, route: Epoch) -> bool {
+        // Most nodes have seen no recovery, and take no lock.
+        route.get() < self.recovered_max.load(Ordering::Acquire)
+            && (self.shards.read().get(&shard)).is_some_and(|shard| route < shard.recovered())
     }
 
     pub(crate) fn nodes_of(&self, chain: &ChainConfig) -> Vec<NodeInfo> {

@@ -1,28 +1,78 @@
-//! Detection of a hung disk, by a task that does no disk I/O itself.
+//! Measurement of the log's disk, by a task that does no disk I/O itself.
 //!
-//! A hung disk returns no error. The log thread blocks while everything else keeps running, so
-//! peers and masters would see a healthy node. A node that detects a hang therefore closes its
-//! streams to them. It is excluded like a partitioned node and rejoins when the disk recovers.
+//! A slow or hung disk returns no error. The log thread blocks while everything else keeps running,
+//! so the node reports how long it waits, and the masters compare that with the other members. As a
+//! last resort, a node whose disk hangs while a peer's works closes its streams. It is then excluded
+//! like a partitioned node, also by masters of release 0.3 and from a chain of two.
 
+use std::io::Write as _;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use catena_proto::report::NodeHealth;
 use catena_proto::time::Mono;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::runtime::base::clock;
 
-/// Duration after which a disk call counts as hung. Busy disks have been seen to take two seconds,
-/// and an exclusion costs a catch-up. With the masters' own detection time, the chain stalls for
-/// six seconds.
+/// Duration after which a disk call counts as hung. Busy disks have been seen to take two seconds.
 const HANG_TIMEOUT: Duration = Duration::from_secs(4);
+/// The time for which a peer's disk must have worked before a node leaves. A stall that they share
+/// does not end at the same moment for all.
+const ALONE_AFTER: Duration = Duration::from_secs(2);
+/// The shortest disk call that is reported as a stall.
+const STALL_MIN: Duration = Duration::from_millis(250);
+/// The time for which a stall is reported after its end.
+const STALL_REPORTED_FOR: Duration = Duration::from_secs(2);
+/// A gap between checks that means that the process was paused. The disk is not to blame for it.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+/// The number of fsyncs whose median is reported.
+const SAMPLES: usize = 5;
+/// The latency from which an idle disk is probed, so that its recovery is noticed, and the interval.
+const PROBED_FROM: Duration = Duration::from_millis(25);
+const PROBE_EVERY: Duration = Duration::from_millis(900);
+/// The file in the data directory that a probe writes and removes.
+const PROBE_FILE: &str = "disk-probe";
 
 /// The watchdog for the log's disk calls.
 #[derive(Debug, Default)]
 pub(crate) struct DiskWatch {
     /// The start of the current call, in nanoseconds of the node's clock; 0 if there is none.
     since: AtomicU64,
-    hung: watch::Sender<bool>,
+    measured: Mutex<Measured>,
+    has_left: watch::Sender<bool>,
+}
+
+#[derive(Debug, Default)]
+struct Measured {
+    /// The durations of the last fsyncs, newest last, and the end of that one.
+    syncs: [Duration; SAMPLES],
+    synced_at: Mono,
+    /// The duration and the end of the last stall.
+    last_stall: (Duration, Mono),
+    checked_at: Mono,
+    /// The end of the last pause of this process.
+    running_since: Mono,
+    /// The last time at which the node had peers, and none with a working disk.
+    shared_at: Mono,
+}
+
+impl Measured {
+    fn latency(&self) -> Duration {
+        let mut sorted = self.syncs;
+        sorted.sort_unstable();
+        sorted[SAMPLES / 2]
+    }
+
+    /// Returns the part of the time since `began` in which the process is known to have run.
+    fn waited(&self, began: Mono, now: Mono) -> Duration {
+        if now.since(self.checked_at) >= PAUSE_MIN {
+            return Duration::ZERO;
+        }
+        now.since(began.max(self.running_since))
+    }
 }
 
 impl DiskWatch {
@@ -35,43 +85,103 @@ impl DiskWatch {
         done
     }
 
-    /// Updates the hung state. Must be called often, from a thread that does no disk I/O.
-    pub(crate) fn check(&self, now: Mono) {
-        let since = self.since.load(Ordering::Relaxed);
-        let hung = since != 0 && now.since(Mono::from_nanos(since)) >= HANG_TIMEOUT;
-        let changed = self.hung.send_if_modified(|known| {
-            let changed = *known != hung;
-            *known = hung;
-            changed
+    /// Records a write and its fsync.
+    pub(crate) fn record_sync(&self, began: Mono, now: Mono) {
+        let measured = &mut *self.measured.lock();
+        let took = measured.waited(began, now);
+        measured.syncs.rotate_left(1);
+        (measured.syncs[SAMPLES - 1], measured.synced_at) = (took, now);
+        if took >= STALL_MIN {
+            measured.last_stall = (took, now);
+        }
+    }
+
+    /// Measures the disk of `dir` with a small write, if it was slow and has been idle since. Blocks.
+    pub(crate) fn probe_if_due(&self, dir: &Path) {
+        let began = clock::now();
+        {
+            let measured = self.measured.lock();
+            let was_slow = measured.latency().max(measured.syncs[SAMPLES - 1]) >= PROBED_FROM;
+            if !was_slow || began.since(measured.synced_at) < PROBE_EVERY {
+                return;
+            }
+        }
+        let path = dir.join(PROBE_FILE);
+        // A disk that is full or fails is noticed by the log's own calls.
+        let _ = self.track(|| {
+            let mut file = std::fs::File::create(&path)?;
+            let synced = file.write_all(&[0; 512]).and_then(|()| file.sync_data());
+            synced.and(std::fs::remove_file(&path))
         });
-        if changed && hung {
+        self.record_sync(began, clock::now());
+    }
+
+    /// Returns the disk's part of the node's health.
+    pub(crate) fn health(&self, now: Mono) -> NodeHealth {
+        let measured = self.measured.lock();
+        let (last_stall, ended) = measured.last_stall;
+        let only_if = |span, is_reported| if is_reported { span } else { Duration::ZERO };
+        let stall = self.stall(&measured, now);
+        NodeHealth {
+            disk_latency: measured.latency(),
+            disk_stall: only_if(stall, stall >= STALL_MIN),
+            last_stall: only_if(last_stall, now.since(ended) < STALL_REPORTED_FOR),
+            ..NodeHealth::default()
+        }
+    }
+
+    fn stall(&self, measured: &Measured, now: Mono) -> Duration {
+        match self.since.load(Ordering::Relaxed) {
+            0 => Duration::ZERO,
+            since => measured.waited(Mono::from_nanos(since), now),
+        }
+    }
+
+    /// Decides whether the node leaves its peers. Must be called often, from a thread that does no
+    /// disk I/O. `is_shared` returns true if the node has peers, and none with a working disk.
+    pub(crate) fn check(&self, now: Mono, is_shared: impl FnOnce() -> bool) {
+        let mut measured = self.measured.lock();
+        if now.since(measured.checked_at) >= PAUSE_MIN {
+            measured.running_since = now;
+        }
+        measured.checked_at = now;
+        let stall = self.stall(&measured, now);
+        if stall >= STALL_MIN && is_shared() {
+            measured.shared_at = now;
+        }
+        let is_alone = now.since(measured.shared_at) >= ALONE_AFTER;
+        drop(measured);
+        let had_left = *self.has_left.borrow();
+        if !had_left && stall >= HANG_TIMEOUT && is_alone {
             tracing::error!(
                 "the disk is hung: disconnecting from peers and masters until it responds"
             );
-        } else if changed {
+            self.has_left.send_replace(true);
+        } else if had_left && stall < HANG_TIMEOUT {
             tracing::info!("the disk responds again");
+            self.has_left.send_replace(false);
         }
     }
 
     /// Returns true if a disk call is hung now.
     pub(crate) fn is_hung(&self) -> bool {
-        *self.hung.borrow()
+        self.stall(&self.measured.lock(), clock::now()) >= HANG_TIMEOUT
     }
 
-    /// Resolves when the disk is hung; at once if it already is.
+    /// Resolves when the node must close its streams because of a hung disk; at once if it must now.
     pub(crate) fn wait_hung(&self) -> impl Future<Output = ()> + Send + use<> {
         self.wait_for_state(true)
     }
 
-    /// Resolves when the disk is not hung; at once if it already is not.
+    /// Resolves when the node may open streams; at once if it may now.
     pub(crate) fn wait_responsive(&self) -> impl Future<Output = ()> + Send + use<> {
         self.wait_for_state(false)
     }
 
     fn wait_for_state(&self, wanted: bool) -> impl Future<Output = ()> + Send + use<> {
-        let mut hung = self.hung.subscribe();
+        let mut has_left = self.has_left.subscribe();
         async move {
-            if hung.wait_for(|hung| *hung == wanted).await.is_err() {
+            if has_left.wait_for(|now| *now == wanted).await.is_err() {
                 // The node is gone, so the state never changes.
                 std::future::pending::<()>().await;
             }
@@ -83,19 +193,63 @@ impl DiskWatch {
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn hung_call_and_its_recovery_are_detected() {
-        let disk = DiskWatch::default();
-        disk.wait_responsive().await;
+    const STEP: Duration = Duration::from_millis(100);
+
+    /// Checks every 100 ms for `span`, and returns true if the node has then left.
+    fn run(disk: &DiskWatch, now: &mut Mono, span: Duration, is_shared: bool) -> bool {
+        let end = now.plus(span);
+        while *now < end {
+            *now = now.plus(STEP);
+            disk.check(*now, || is_shared);
+        }
+        *disk.has_left.borrow()
+    }
+
+    #[test]
+    fn a_node_leaves_while_its_disk_hangs_and_a_peers_works() {
+        let (disk, mut now) = (DiskWatch::default(), clock::now());
         disk.track(|| {
-            let now = clock::now();
-            disk.check(now);
-            assert!(!*disk.hung.borrow(), "the call has only just started");
-            disk.check(now.plus(HANG_TIMEOUT));
-            assert!(*disk.hung.borrow());
+            assert!(!run(&disk, &mut now, HANG_TIMEOUT - STEP, false));
+            assert!(run(&disk, &mut now, 5 * STEP, false));
         });
-        disk.wait_hung().await;
-        disk.check(clock::now());
-        disk.wait_responsive().await;
+        assert!(!run(&disk, &mut now, STEP, false));
+    }
+
+    #[test]
+    fn a_node_stays_through_a_stall_that_its_peers_share() {
+        let (disk, mut now) = (DiskWatch::default(), clock::now());
+        disk.track(|| {
+            assert!(!run(&disk, &mut now, 3 * HANG_TIMEOUT, true));
+            assert!(disk.health(now).disk_stall > 2 * HANG_TIMEOUT);
+            assert!(!run(&disk, &mut now, ALONE_AFTER - STEP, false));
+            assert!(run(&disk, &mut now, STEP, false));
+        });
+    }
+
+    #[test]
+    fn a_pause_of_the_process_is_not_a_stall() {
+        let (disk, began) = (DiskWatch::default(), clock::now());
+        disk.check(began, || false);
+        let mut now = began.plus(10 * HANG_TIMEOUT);
+        disk.track(|| {
+            assert_eq!(disk.health(now), NodeHealth::default());
+            assert!(!run(&disk, &mut now, STEP, false));
+        });
+        disk.record_sync(began, now);
+        assert_eq!(disk.health(now), NodeHealth::default());
+    }
+
+    #[test]
+    fn one_stall_is_forgotten_and_three_slow_syncs_are_the_latency() {
+        let (disk, mut now) = (DiskWatch::default(), clock::now());
+        run(&disk, &mut now, STEP, false);
+        let latencies = [(); 3].map(|()| {
+            let began = now;
+            run(&disk, &mut now, 3 * STEP, false);
+            disk.record_sync(began, now);
+            assert_eq!(disk.health(now).last_stall, 3 * STEP);
+            disk.health(now.plus(STALL_REPORTED_FOR)).disk_wait()
+        });
+        assert_eq!(latencies, [Duration::ZERO, Duration::ZERO, 3 * STEP]);
     }
 }

@@ -116,6 +116,7 @@ impl LogThread {
                 if clock::now().since(trimmed) >= trim_every {
                     trimmed = clock::now();
                     self.trim()?;
+                    self.disk.probe_if_due(self.storage.data_dir.root());
                 }
                 Ok(())
             });
@@ -145,7 +146,7 @@ impl LogThread {
         }
         let mut persists = &persists[..];
         while !persists.is_empty() {
-            let batch = self.append(persists)?;
+            let (batch, write_begun) = self.append(persists)?;
             persists = &persists[batch.len()..];
             let bytes = batch.records().map(|(_, amount)| amount.bytes);
             self.metrics.record_logged(bytes.sum());
@@ -153,10 +154,11 @@ impl LogThread {
             let (groups, metas) = (batch.len(), batch.metas().clone());
             let begun = clock::now();
             let inputs = self.disk.track(|| self.log.sync(batch))?;
-            let metrics = &self.metrics;
+            let (metrics, ended) = (&self.metrics, clock::now());
+            self.disk.record_sync(write_begun, ended);
             metrics
                 .sync_seconds
-                .observe(clock::now().since(begun).as_secs_f64());
+                .observe(ended.since(begun).as_secs_f64());
             metrics.sync_groups.observe(groups as f64);
             if !metas.is_empty() && !self.storage.data_dir.is_log_used() {
                 // Record this before the replica acts on the metadata: from now on an empty log is
@@ -191,10 +193,11 @@ impl LogThread {
     }
 
     /// Appends the longest prefix of `persists` that fits. On a full disk it waits for space and
-    /// drops nothing.
-    fn append(&mut self, persists: &[(ShardId, Persist)]) -> Result<Batch, LogError> {
+    /// drops nothing. Also returns the start of the write, which goes to the disk directly.
+    fn append(&mut self, persists: &[(ShardId, Persist)]) -> Result<(Batch, Mono), LogError> {
         let mut is_stalled = false;
         loop {
+            let begun = clock::now();
             match self.disk.track(|| self.log.append_prefix(persists)) {
                 Err(LogError::Full { .. }) if !self.lifecycle.is_stopping() => {
                     if std::mem::replace(&mut is_stalled, true) {
@@ -206,7 +209,7 @@ impl LogThread {
                 }
                 done => {
                     self.space.log_stalled.store(false, Ordering::Relaxed);
-                    return done;
+                    return done.map(|batch| (batch, begun));
                 }
             }
         }

@@ -4,6 +4,7 @@
 //! Results reach the replicas only through the driver's inbox.
 
 pub(crate) mod apply_thread;
+pub(crate) mod backlog;
 pub(crate) mod corruption;
 pub mod data_dir;
 pub(crate) mod disk_space;
@@ -18,9 +19,12 @@ pub(crate) mod reserve;
 pub(crate) mod spare_segment;
 pub(crate) mod throttle;
 
+use std::sync::Arc;
+
+use self::backlog::ApplyBacklog;
 use self::data_dir::DataDir;
 use self::read_pool::ReadPool;
-use crate::engine::SharedEngine;
+use crate::engine::{EngineOptions, SharedEngine};
 use crate::runtime::state::lifecycle::AliveGuard;
 
 /// The engine, the threads that may block on it, and the locked data directory.
@@ -28,7 +32,10 @@ use crate::runtime::state::lifecycle::AliveGuard;
 /// Every task that writes to the directory holds this, so the lock outlives all of them.
 pub(crate) struct Storage {
     pub(crate) engine: SharedEngine,
+    /// The size of the engine's caches together.
+    pub(crate) cache_bytes: u64,
     pub(crate) read_pool: ReadPool,
+    pub(crate) backlog: Arc<ApplyBacklog>,
     /// The locked data directory. Declared after `engine`, so that the lock is released only when
     /// the engine is closed.
     pub(crate) data_dir: DataDir,
@@ -38,10 +45,17 @@ pub(crate) struct Storage {
 }
 
 impl Storage {
-    pub(crate) fn new(engine: SharedEngine, data_dir: DataDir, alive: AliveGuard) -> Self {
+    pub(crate) fn new(
+        engine: SharedEngine,
+        options: EngineOptions,
+        data_dir: DataDir,
+        alive: AliveGuard,
+    ) -> Self {
         Self {
             engine,
+            cache_bytes: options.cache_bytes + options.row_cache_bytes,
             read_pool: ReadPool::default(),
+            backlog: Arc::new(ApplyBacklog::new(options.write_buffer_bytes as usize)),
             data_dir,
             _alive: alive,
         }

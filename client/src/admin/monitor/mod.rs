@@ -55,7 +55,7 @@ pub struct ClusterMonitor {
 impl ClusterMonitor {
     /// Creates a monitor from the `host:port` addresses of any nodes or masters.
     ///
-    /// `timeout` applies to each request. Status requests use at most one second of it, or four
+    /// `timeout` applies to each request and name lookup. Status requests use at most one second of it, or four
     /// with TLS.
     #[must_use]
     pub fn new(endpoints: impl IntoIterator<Item = impl Into<String>>, timeout: Duration) -> Self {
@@ -95,14 +95,11 @@ impl ClusterMonitor {
     /// # Errors
     /// The same as [`ClusterView::from_responses`]. A single response is enough to succeed.
     pub async fn poll(&self) -> Result<ClusterView, Error> {
-        let timeout = self
-            .timeout
-            .min(self.connector.with_handshake(STATUS_TIMEOUT_MAX));
         let mut responses = Responses::new();
         let mut next = self.endpoints.clone();
         // A process may name others that the first ones do not, so repeat until none is new.
         while !next.is_empty() {
-            query_all(&self.connector, next, timeout, &mut responses).await;
+            query_all(&self.connector, next, self.timeout, &mut responses).await;
             let known = responses.values().flatten().flat_map(addresses_in);
             next = known.filter(|addr| !responses.contains_key(addr)).collect();
         }
@@ -148,8 +145,7 @@ async fn query_all(
             responses.insert(addr.clone(), Err(NOT_QUERIED.into()));
             let connector = connector.clone();
             in_flight.spawn(async move {
-                let response = connector.status_at(&addr, timeout).await;
-                let response = response.map_err(|error| failure_reason(&addr, &error));
+                let response = query(&connector, &addr, timeout).await;
                 (addr, response)
             });
         }
@@ -161,6 +157,21 @@ async fn query_all(
             Some(Err(_)) => {}
         }
     }
+}
+
+/// Requests a status. The name's lookup may take all of `timeout`, and the request only a part.
+async fn query(
+    connector: &Connector,
+    addr: &str,
+    timeout: Duration,
+) -> Result<ProcessStatus, String> {
+    if let Some((host, _)) = addr.rsplit_once(':') {
+        let resolved = catena_input::lookup::resolve(host, timeout).await;
+        resolved.map_err(|why| why.to_string())?;
+    }
+    let timeout = timeout.min(connector.with_handshake(STATUS_TIMEOUT_MAX));
+    let response = connector.status_at(addr, timeout).await;
+    response.map_err(|error| failure_reason(addr, &error))
 }
 
 /// Returns the error's text without the address, which the view already has.

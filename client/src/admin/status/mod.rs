@@ -3,6 +3,7 @@
 //! The summary is a pure function of a [`ClusterView`](super::ClusterView). It prefers the leader's
 //! view, and falls back to each node's own report while the masters have no leader.
 
+mod backup;
 mod chain;
 mod summarize;
 #[cfg(test)]
@@ -40,6 +41,23 @@ pub struct ClusterStatus {
     /// The policy of automatic splitting, and the shards that are too large or hot. `None` without
     /// a leader, or with one before catena 0.3.
     pub scaling: Option<wire::ScalingStatus>,
+    /// The state of the continuous backup.
+    pub backup: BackupSummary,
+}
+
+/// The state of the continuous backup of all shards, according to the nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BackupSummary {
+    /// The worst state of any shard.
+    pub state: BackupState,
+    /// The latest Unix time in milliseconds to which every shard can be restored; `None` unless the
+    /// state is current or stale.
+    pub restorable_until_ms: Option<u64>,
+    /// The time that has passed since then.
+    pub age: Option<Duration>,
+    /// The reason for the state, or a problem that may cause a worse one. Empty if there is none.
+    pub reason: String,
 }
 
 /// The health of one master.
@@ -272,5 +290,21 @@ named_enum! {
         Low = "low",
         /// The node refuses writes for lack of space.
         Full = "full",
+    }
+}
+
+named_enum! {
+    /// The state of a cluster's continuous backup.
+    BackupState {
+        /// No node has a `backup_store`.
+        Off = "none",
+        /// Every shard can be restored to a recent time.
+        Current = "current",
+        /// A shard's backup is older than `backup_max_age`.
+        Stale = "stale",
+        /// A shard has nothing to restore from, or its tail has no `backup_store`.
+        Incomplete = "incomplete",
+        /// No node reports on some shard, because its tail is down or runs catena 0.3.
+        Unknown = "unknown",
     }
 }

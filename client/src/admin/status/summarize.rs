@@ -10,7 +10,7 @@ use catena_proto::report::{
 use catena_proto::wire;
 
 use super::{
-    Alarm, ClusterStatus, ControlPlaneState, DiskState, MasterSummary, NodeSummary, chain,
+    Alarm, ClusterStatus, ControlPlaneState, DiskState, MasterSummary, NodeSummary, backup, chain,
 };
 use crate::admin::{ClusterView, MasterResponse, NodeResponse};
 
@@ -24,6 +24,7 @@ impl ClusterView {
         let leader = self.leader();
         let masters = self.masters.iter();
         let nodes = self.nodes.iter();
+        let chains = chain::summarize_all(self);
         ClusterStatus {
             cluster: self.cluster,
             config_version: self.config.position.map_or(0, |p| p.version),
@@ -31,7 +32,8 @@ impl ClusterView {
             control_plane: control_plane(self),
             masters: masters.map(|(id, it)| master(self, *id, it)).collect(),
             nodes: nodes.map(|(id, it)| node(*id, it, leader)).collect(),
-            chains: chain::summarize_all(self),
+            backup: backup::summarize(self, &chains),
+            chains,
             alarms: alarms(self),
             paused_controllers: leader.map_or_else(Vec::new, |l| l.paused_controllers.clone()),
             scaling: leader.and_then(|leader| leader.scaling.clone()),
@@ -85,6 +87,7 @@ fn alarms(view: &ClusterView) -> Vec<Alarm> {
 /// Returns the reason why a master takes no part in the quorum, if there is one.
 fn master_fault(view: &ClusterView, id: u64, master: &MasterResponse) -> Option<String> {
     let status = match &master.status {
+        Ok(status) if status.role == "stalled" => return Some("its disk does not respond".into()),
         Ok(status) => status,
         Err(reason) => return Some(reason.clone()),
     };
@@ -115,7 +118,10 @@ fn node(id: u64, node: &NodeResponse, leader: Option<&wire::MasterStatusResponse
         return summary;
     };
     let version = |position: Option<wire::ConfigPosition>| position.map(|p| p.version);
-    summary.state.clone_from(&view.state);
+    // A new leader knows less than the node's own response shows.
+    if view.state != "unknown" {
+        summary.state.clone_from(&view.state);
+    }
     summary.sent_version = version(view.sent).filter(|sent| *sent > 0);
     summary.acked_version = version(view.acked).or(summary.acked_version);
     summary.effective_version = version(view.effective).or(summary.effective_version);
@@ -134,6 +140,11 @@ fn node(id: u64, node: &NodeResponse, leader: Option<&wire::MasterStatusResponse
     }
     if summary.reason.is_empty() && !view.refusal.is_empty() {
         summary.reason = format!("refused a config: {}", view.refusal);
+    }
+    // The node has responded to this client, or it would have a reason.
+    if summary.reason.is_empty() && matches!(&*summary.state, "down" | "suspect") {
+        summary.reason =
+            "it runs, but the leader gets no reports: see its /readyz and its log".into();
     }
     summary
 }

@@ -239,6 +239,29 @@ fn master_partitioned_from_the_leader_degrades_the_control_plane() {
 }
 
 #[test]
+fn node_that_only_the_leader_misses_has_a_reason() {
+    let mut view = healthy();
+    let status = Ok(wire::MasterStatusResponse {
+        master_id: 1,
+        role: "leader".to_owned(),
+        nodes: vec![wire::NodeView {
+            node_id: 1,
+            state: "down".to_owned(),
+            ..Default::default()
+        }],
+        ..Default::default()
+    });
+    let addr = "m:1".to_owned();
+    view.masters.insert(1, MasterResponse { addr, status });
+    let nodes = view.status().nodes;
+    assert!(
+        nodes[0].reason.contains("the leader gets no reports"),
+        "{nodes:?}"
+    );
+    assert_eq!(nodes[1].reason, "");
+}
+
+#[test]
 fn chain_whose_members_all_lost_their_data_is_blocked() {
     let mut view = healthy();
     for node in view.nodes.values_mut() {

@@ -253,6 +253,13 @@ impl Kv for Node {
         &self,
         request: Request<wire::ScanRequest>,
     ) -> Result<Response<Self::ScanStream>, Status> {
+        let has_route = request
+            .metadata()
+            .contains_key(catena_proto::call::ROUTE_EPOCH_METADATA);
+        assert!(
+            has_route,
+            "a node could not refuse a scan that missed a recovery"
+        );
         let call = ScanCall::try_from(request.into_inner()).map_err(Refusal::from)?;
         let world = self.world();
         let chain = (world.chains_of(self.id).iter())
@@ -276,11 +283,14 @@ impl Kv for Node {
         }
         rows.truncate(call.limit.map_or(usize::MAX, |l| l as usize));
         let (send, receive) = mpsc::channel(1);
-        let page_rows = world.scan_page_rows;
+        let (page_rows, pause) = (world.scan_page_rows, world.scan_pause);
         drop(world);
         let node = self.clone();
         tokio::spawn(async move {
-            for page in rows.chunks(page_rows) {
+            for (no, page) in rows.chunks(page_rows).enumerate() {
+                if no > 0 && !pause.is_zero() {
+                    tokio::time::sleep(pause).await;
+                }
                 let rows = page.to_vec();
                 let mut page = wire::ScanResponse::from(ScanPage {
                     shard,
@@ -288,21 +298,16 @@ impl Kv for Node {
                     freshness: Freshness::default(),
                 });
                 page.as_asked = !node.world().is_old;
+                let fault = node.world().node(node.id.get()).script.pop_front();
                 if send.send(Ok(page)).await.is_err() {
                     return;
                 }
-                let fault = node
-                    .world()
-                    .nodes
-                    .entry(node.id)
-                    .or_default()
-                    .script
-                    .pop_front();
-                if fault.is_some() {
-                    drop(
-                        send.send(Err(Status::unavailable("broken on purpose")))
-                            .await,
-                    );
+                if let Some(fault) = fault {
+                    let status = match fault {
+                        Fault::Refuse(refusal) => refusal.to_status(),
+                        _ => Status::unavailable("broken on purpose"),
+                    };
+                    drop(send.send(Err(status)).await);
                     return;
                 }
             }

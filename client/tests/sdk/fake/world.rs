@@ -1,6 +1,7 @@
 //! The state that all fake nodes share, and the faults scripted for each.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::batch::*;
@@ -64,6 +65,8 @@ pub struct World {
     /// Values larger than this many bytes are refused on the pipe with `USE_UNARY`.
     pub pipe_value_max: usize,
     pub scan_page_rows: usize,
+    /// The time that a scan takes between two of its pages.
+    pub scan_pause: Duration,
     /// True if nodes behave like catena 0.1.
     pub is_old: bool,
     /// The change log for watches. It is recorded only if a test sets it to `Some`.
@@ -94,6 +97,7 @@ impl World {
             opened_in: Vec::new(),
             pipe_value_max: 64 << 10,
             scan_page_rows: 10,
+            scan_pause: Duration::ZERO,
             is_old: false,
             log: None,
             lose_batch_responses: VecDeque::new(),

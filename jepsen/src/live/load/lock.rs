@@ -22,8 +22,8 @@ use tokio::sync::oneshot;
 
 use super::keys::Keys;
 use super::worker::Worker;
+use crate::check::format::json_lock::{lock_end_line, lock_invoke_line};
 use crate::check::json_lines::{end_line, invoke_line};
-use crate::check::json_lock::{lock_end_line, lock_invoke_line};
 use crate::check::lock::{LockOp, LockResponse};
 use crate::check::operation::{Expect, Op, Outcome, Response};
 use crate::live::timeline::OpOutcome;

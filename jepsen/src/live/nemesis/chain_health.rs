@@ -15,29 +15,31 @@ use crate::live::testbed::{Member, Testbed};
 
 /// Timeout of a status request to one node.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The length of a chain at rest, if there are enough nodes.
+const REPLICAS: usize = 3;
 
 /// A chain in the newest config that any node has.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Chain {
+pub(in crate::live) struct Chain {
     /// The shard id.
-    pub(super) shard: u64,
+    pub(in crate::live) shard: u64,
     /// The shard's first key.
-    pub(super) start: Bytes,
+    pub(in crate::live) start: Bytes,
     /// The members' node ids, from head to tail.
-    pub(super) members: Vec<u64>,
+    pub(in crate::live) members: Vec<u64>,
     /// The members that are in sync and serving in the chain's newest epoch.
     pub(super) serving: BTreeSet<u64>,
 }
 
 /// The members and health of all chains at one point in time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct ChainHealth {
+pub(in crate::live) struct ChainHealth {
     pub(super) chains: Vec<Chain>,
 }
 
 impl ChainHealth {
     /// Requests the status of every node, and builds the chains' health from the responses.
-    pub(super) async fn new(testbed: &Testbed) -> Self {
+    pub(in crate::live) async fn new(testbed: &Testbed) -> Self {
         let nodes = testbed.members().filter(|m| matches!(m, Member::Node(_)));
         let connector = testbed.connector();
         let statuses = join_all(nodes.map(async |node| {
@@ -91,16 +93,26 @@ impl ChainHealth {
             })
     }
 
-    /// Returns true if no chain has fewer members than in `before`.
+    /// Returns true if every chain serves, and has its full length.
+    pub(super) fn is_whole(&self) -> bool {
+        self.all_serve()
+            && self
+                .chains
+                .iter()
+                .all(|chain| chain.members.len() >= REPLICAS)
+    }
+
+    /// Returns true if no chain has fewer members than in `before`. One that was in the middle of a
+    /// move then had more than it keeps.
     pub(super) fn is_as_long_as(&self, before: &Self) -> bool {
         before.chains.iter().all(|before| {
             let mut now = self.chains.iter().filter(|now| now.shard == before.shard);
-            now.any(|now| now.members.len() >= before.members.len())
+            now.any(|now| now.members.len() >= before.members.len().min(REPLICAS))
         })
     }
 
     /// Returns the chain whose range contains `key`.
-    pub(super) fn chain_of(&self, key: &[u8]) -> Option<&Chain> {
+    pub(in crate::live) fn chain_of(&self, key: &[u8]) -> Option<&Chain> {
         let before = self.chains.iter().filter(|chain| chain.start <= key);
         before.max_by_key(|chain| &chain.start)
     }

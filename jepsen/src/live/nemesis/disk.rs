@@ -22,6 +22,8 @@ use crate::live::testbed::Member;
 
 /// The fsync delays of a slow disk in milliseconds, from a busy disk to a dying one.
 const SLOW_MS: [u64; 3] = [2, 20, 200];
+/// The fsync delay of a master's slow disk. It is most of an election timeout.
+const MASTER_SLOW: Duration = Duration::from_millis(300);
 
 /// The state needed to end an active disk fault.
 #[derive(Debug)]
@@ -47,6 +49,27 @@ pub(super) async fn cut_power(context: &FaultContext<'_>, victims: &[Member]) {
         disks.for_each(|(_, disk)| disk.cut_power());
     };
     join(context.lab.kill_all(victims), cut).await;
+}
+
+/// Makes the disks of all victims hang or slow, for the faults that involve a master.
+pub(super) fn impair_all(context: &FaultContext<'_>, fault: &Fault) -> Result<(), String> {
+    let disks = fault.victims.iter().map(|victim| context.disks.get(victim));
+    let disks: Option<Vec<_>> = disks.collect();
+    for disk in disks.ok_or("a victim has no faulty disk")? {
+        disk.set(match fault.kind {
+            Kind::MasterDiskSlow => DiskFault::Slow(MASTER_SLOW),
+            _ => DiskFault::WritesHang,
+        });
+    }
+    Ok(())
+}
+
+/// Heals the disks of the victims.
+pub(super) fn heal_all(context: &FaultContext<'_>, victims: &[Member]) {
+    let disks = victims
+        .iter()
+        .filter_map(|victim| context.disks.get(victim));
+    disks.for_each(FaultyDisk::heal);
 }
 
 /// Restores the power of all disks.
@@ -116,13 +139,7 @@ pub(super) async fn end(
     active: Active,
 ) -> Result<(), String> {
     let victim = *fault.victims.first().ok_or("there is no victim")?;
-    let heal = || {
-        context
-            .disks
-            .get(&victim)
-            .into_iter()
-            .for_each(FaultyDisk::heal)
-    };
+    let heal = || heal_all(context, &[victim]);
     let mut done = Ok(());
     match active {
         Active::Faulty => heal(),
@@ -134,6 +151,10 @@ pub(super) async fn end(
                 restore_power(context);
             }
             heal();
+            // Otherwise the next power cut would lose what this fault has spared.
+            if let Some(disk) = context.disks.get(&victim).filter(|_| done.is_err()) {
+                disk.sync_all();
+            }
         }
         Active::Old(old_copy) => {
             done = check_loss_is_safe(context, victim).await;

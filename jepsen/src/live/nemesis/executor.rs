@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::chain_health::ChainHealth;
+use super::heal_bound::{Activity, HealCheck};
 use super::{Fault, Kind, Planned, disk, split};
 use crate::live::disks::FaultyDisk;
 use crate::live::testbed::{Member, NetFaultHandle, Testbed};
@@ -84,6 +85,7 @@ pub async fn execute(
 ) {
     let (stop_sender, stopping) = watch::channel(false);
     let (began, on_event) = (Instant::now(), &on_event);
+    let activity = &Activity::default();
     let all = planned.iter().enumerate().map(|(number, planned)| {
         let report = move |phase| {
             on_event(FaultEvent {
@@ -95,6 +97,7 @@ pub async fn execute(
         };
         let run = Execution {
             context,
+            activity,
             fault: &planned.fault,
             stopping: stopping.clone(),
             report,
@@ -142,6 +145,7 @@ enum Active {
 /// The execution of one fault.
 struct Execution<'a, T> {
     context: &'a FaultContext<'a>,
+    activity: &'a Activity,
     fault: &'a Fault,
     stopping: watch::Receiver<bool>,
     report: T,
@@ -153,10 +157,17 @@ impl<T: Fn(Phase)> Execution<'_, T> {
         if *self.stopping.borrow() {
             return;
         }
+        let _active = self.activity.begin(self.fault.kind);
+        let check = HealCheck::prepare(self.context.lab, self.activity, self.fault, lasts).await;
         (self.report)(Phase::Begins);
         let until = Instant::now() + lasts;
         match self.begin(until).await {
             Ok(active) => {
+                if let Some(check) = check
+                    && let Some(finding) = check.run(|| *self.stopping.borrow()).await
+                {
+                    (self.report)(Phase::Finding(finding));
+                }
                 self.pause_until(until).await;
                 if let Err(why) = self.end(active).await {
                     (self.report)(Phase::LeftOut(why));
@@ -181,7 +192,10 @@ impl<T: Fn(Phase)> Execution<'_, T> {
         match self.fault.kind {
             Kind::Kill | Kind::MastersDead => testbed.kill_all(victims).await,
             Kind::PowerCut => disk::cut_power(self.context, victims).await,
-            Kind::Stop => victims.iter().for_each(|victim| testbed.stop(*victim)),
+            Kind::Stop | Kind::HostStop => victims.iter().for_each(|victim| testbed.stop(*victim)),
+            Kind::HostDiskHangs | Kind::MasterDiskHangs | Kind::MasterDiskSlow => {
+                disk::impair_all(self.context, self.fault)?;
+            }
             Kind::RollingRestart => self.restart_each(until).await,
             Kind::Churn => return self.remove().await.map(Active::Removed),
             Kind::StoreGone => return self.move_store().map(Active::StoreMoved),
@@ -219,7 +233,10 @@ impl<T: Fn(Phase)> Execution<'_, T> {
             Active::Nothing => {}
         }
         match self.fault.kind {
-            Kind::Stop => victims.iter().for_each(|victim| testbed.resume(*victim)),
+            Kind::Stop | Kind::HostStop => {
+                victims.iter().for_each(|victim| testbed.resume(*victim))
+            }
+            kind if kind.hits_master_disks() => disk::heal_all(self.context, victims),
             Kind::Clock => self.set_clocks(0)?,
             Kind::PowerCut => self.restart_without_masters().await?,
             _ => {}
@@ -277,6 +294,7 @@ impl<T: Fn(Phase)> Execution<'_, T> {
             if Instant::now() > until || *self.stopping.borrow() {
                 return;
             }
+            let begun = self.activity.begun();
             let exit = self.context.lab.terminate(*victim, SHUTDOWN_TIMEOUT).await;
             if !exit.is_some_and(|status| status.success()) {
                 (self.report)(Phase::Finding(format!(
@@ -287,6 +305,11 @@ impl<T: Fn(Phase)> Execution<'_, T> {
             let _ = self.context.lab.ensure_running(*victim).await;
             let recovered = |now: &ChainHealth| now.all_serve() && now.is_as_long_as(&before);
             if !self.until(recovered).await {
+                if self.activity.begun() != begun {
+                    // They may keep a chain short for longer. The final checks wait for it.
+                    let why = format!("other faults began while {victim} was rejoining");
+                    return (self.report)(Phase::LeftOut(why));
+                }
                 let now = ChainHealth::new(self.context.lab).await;
                 (self.report)(Phase::Finding(format!(
                     "not every chain has recovered {RECOVERY_TIMEOUT:?} after {victim} was restarted: {now:?}"

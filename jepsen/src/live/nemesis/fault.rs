@@ -82,6 +82,8 @@ impl Fault {
                     fault.victims.push(Member::Node(next));
                 }
             }
+            Kind::HostStop | Kind::HostDiskHangs => fault.victims.extend([node, master?]),
+            Kind::MasterDiskHangs | Kind::MasterDiskSlow => fault.victims.push(master?),
             Kind::StoreGone => {}
             Kind::Split => return master.map(|_| fault),
             Kind::SplitKill => match victim {
@@ -190,7 +192,9 @@ impl fmt::Display for Fault {
         let mut shown = BTreeSet::new();
         for net_fault in &self.net_faults {
             let (link, how) = match net_fault {
-                NetFault::Cut(link) => (link, String::new()),
+                NetFault::Cut(link) | NetFault::Refuse(link) | NetFault::Reset(link) => {
+                    (link, String::new())
+                }
                 NetFault::Loss(link, percent) => (link, format!(" {percent} %")),
                 NetFault::Late(link, delay) => (link, format!(" {} ms", delay.by.as_millis())),
                 NetFault::Narrow(_, rate) => {
@@ -206,7 +210,7 @@ impl fmt::Display for Fault {
             shown.insert(*link);
             let both = self.net_faults.iter().any(|other| match other {
                 NetFault::Cut(l) | NetFault::Loss(l, _) | NetFault::Late(l, _) => *l == back,
-                NetFault::Narrow(..) => false,
+                NetFault::Narrow(..) | NetFault::Refuse(_) | NetFault::Reset(_) => false,
             });
             let arrow = if both { "<->" } else { "->" };
             write!(f, ", {} {arrow} {}{how}", link.from, link.to)?;

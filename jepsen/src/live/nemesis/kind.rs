@@ -81,12 +81,25 @@ kinds! {
     OldDisk "old-disk" Nothing "a node restarts with an old copy of its data directory"
     Split "split" Nothing "a shard is split among the keys that a workload is using"
     SplitKill "split-kill" Nothing "a shard is split, and a node or all masters are killed meanwhile"
+    HostStop "host-stop" Nothing "a node and a master are paused together, as on a silent host"
+    HostDiskHangs "host-disk-hangs" Disks "the disks of a node and a master hang together"
+    MasterDiskHangs "master-disk-hangs" Disks "a master's disk hangs without returning errors"
+    MasterDiskSlow "master-disk-slow" Disks "every fsync on a master's disk is slow"
 }
 
 impl Kind {
     /// Returns true if the fault adds a shard.
     pub(super) const fn is_split(self) -> bool {
         matches!(self, Self::Split | Self::SplitKill)
+    }
+
+    /// Returns true if the fault needs faulty disks under the masters.
+    #[must_use]
+    pub const fn hits_master_disks(self) -> bool {
+        matches!(
+            self,
+            Self::HostDiskHangs | Self::MasterDiskHangs | Self::MasterDiskSlow
+        )
     }
 
     /// Returns the reason why this machine cannot inject the fault, or `None` if it can.

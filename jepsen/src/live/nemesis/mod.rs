@@ -8,16 +8,19 @@
 //! | `executor` | starts and heals the scheduled faults |
 //! | `disk` | the executor's disk and data directory faults |
 //! | `split` | the executor's shard splits |
+//! | `heal_bound` | checks that the chains heal in time from a single fault |
 //! | `chain_health` | checks whether every chain can tolerate the loss of a node |
 
 mod chain_health;
 mod disk;
 mod executor;
 mod fault;
+mod heal_bound;
 mod kind;
 mod plan;
 mod split;
 
+pub(super) use chain_health::ChainHealth;
 pub(super) use executor::SHUTDOWN_TIMEOUT;
 pub use executor::{FaultContext, FaultEvent, Phase, execute};
 pub use fault::{Fault, Topology};

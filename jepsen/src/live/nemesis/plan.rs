@@ -70,6 +70,8 @@ impl Planned {
                 | Kind::OneWay
                 | Kind::DiskFull
                 | Kind::DiskSlow
+                | Kind::MasterDiskHangs
+                | Kind::MasterDiskSlow
                 | Kind::Split
                 | Kind::SplitKill
         )
@@ -83,6 +85,8 @@ const fn lasts_ms(kind: Kind) -> (u64, u64) {
         // Long enough to restart every node and wait for each.
         Kind::RollingRestart => (15_000, 30_000),
         Kind::MastersDead => (5_000, 20_000),
+        // Longer than the time within which the chains must heal.
+        Kind::HostStop | Kind::HostDiskHangs => (6_500, 9_000),
         Kind::PowerCut => (500, 4_000),
         Kind::Clock | Kind::StoreGone => (2_000, 15_000),
         Kind::DiskLies | Kind::OldDisk | Kind::Churn => (2_000, 8_000),

@@ -133,6 +133,10 @@ impl Hosts {
         self.apply().await
     }
 
+    pub(super) fn has_faults(&self) -> bool {
+        !self.faults.is_empty()
+    }
+
     async fn apply(&mut self) -> Result<(), TestbedError> {
         let delays = self.faults.delays();
         if !delays.is_empty() && self.relay.is_none() {

@@ -330,6 +330,14 @@ impl Testbed {
         }
     }
 
+    /// Returns true while a network fault is in effect.
+    pub(super) async fn has_net_faults(&self) -> bool {
+        match &self.hosts {
+            Some(hosts) => hosts.lock().await.has_faults(),
+            None => false,
+        }
+    }
+
     /// Ends all network faults.
     ///
     /// # Errors

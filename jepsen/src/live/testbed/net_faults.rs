@@ -11,6 +11,9 @@ use std::time::Duration;
 use super::member::{Member, Peer};
 use super::relay;
 
+/// The nftables verdict that answers a packet with a TCP reset.
+const RESET: &str = "reject with tcp reset";
+
 /// A directed link between two peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Link {
@@ -56,6 +59,10 @@ pub enum NetFault {
     Late(Link, Delay),
     /// The host's bandwidth is limited to this many bytes per second in each direction.
     Narrow(Member, u32),
+    /// The link's TCP connections are reset, and new ones are refused.
+    Refuse(Link),
+    /// The link's TCP connections are accepted and then reset, as by a proxy without a backend.
+    Reset(Link),
 }
 
 /// Identifies faults that were injected together and are healed together.
@@ -83,6 +90,10 @@ impl NetFaults {
 
     pub(super) fn end_all(&mut self) {
         self.active.clear();
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.active.is_empty()
     }
 
     fn all(&self) -> impl Iterator<Item = &NetFault> {
@@ -124,6 +135,8 @@ impl NetFaults {
         {
             let (link, verdict) = match (rank, fault) {
                 (0, NetFault::Cut(link)) => (link, "drop".to_owned()),
+                (0, NetFault::Refuse(link)) => (link, format!("meta l4proto tcp {RESET}")),
+                (0, NetFault::Reset(link)) => (link, format!("tcp flags & psh == psh {RESET}")),
                 (1, NetFault::Loss(link, percent)) => {
                     (link, format!("numgen random mod 100 < {percent} drop"))
                 }

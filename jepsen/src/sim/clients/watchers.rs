@@ -55,6 +55,11 @@ impl Watchers {
         }
     }
 
+    /// Ends all watchers.
+    pub(in crate::sim) fn clear(&mut self) {
+        self.all.clear();
+    }
+
     /// Connects a watcher of the current shard to node `n`, creating the watcher if necessary.
     pub(in crate::sim) fn connect(&mut self, world: &mut World, watcher: u64, n: u64) {
         let (shard, mutant) = (world.shard(), self.mutant);

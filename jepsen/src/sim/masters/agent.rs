@@ -12,7 +12,8 @@ use catena_proto::config::{ClusterConfig, ConfigPosition, Delta};
 use catena_proto::ids::{DiskId, Incarnation, NodeId, Seq, ShardId};
 use catena_proto::level::ProtocolRange;
 use catena_proto::report::{
-    Deletion, ItemRefused, LinkReport, NodeOpen, PeerLatency, RANGE_CEDED, ReplicaReport, Report,
+    Deletion, ItemRefused, LinkReport, NodeHealth, NodeOpen, PeerLatency, RANGE_CEDED,
+    ReplicaReport, Report,
 };
 use catena_proto::stats::RequestStats;
 use catena_proto::time::Mono;
@@ -76,6 +77,8 @@ pub(super) struct Agent {
     pub(super) last_ran: Mono,
     awake: Mono,
     asleep: Mono,
+    /// The time since which the log's disk has been hung.
+    stalled_since: Option<Mono>,
     /// The last time at which the link to each peer was found broken: the ground truth for
     /// exclusions.
     pub(super) found_broken: BTreeMap<u64, Mono>,
@@ -107,6 +110,7 @@ impl Agent {
             last_ran: Mono::ZERO,
             awake: Mono::ZERO,
             asleep: Mono::ZERO,
+            stalled_since: None,
             found_broken: BTreeMap::new(),
         }
     }
@@ -313,6 +317,15 @@ impl Agent {
         links
     }
 
+    fn health(&mut self, n: u64, world: &World) -> NodeHealth {
+        let since = self.stalled_since.unwrap_or(world.now).max(self.awake);
+        self.stalled_since = world.is_held(n).then_some(since);
+        NodeHealth {
+            disk_stall: world.now.since(self.stalled_since.unwrap_or(world.now)),
+            ..NodeHealth::default()
+        }
+    }
+
     fn replicas(n: u64, world: &World) -> Vec<ReplicaReport> {
         let now = world.clock(n);
         let replicas = world.replicas(n).into_values();
@@ -357,12 +370,14 @@ impl Agent {
             settings: self.crash_guard.report(now),
             leaving: false,
             load: Default::default(),
+            health: Some(self.health(n, world)),
         };
+        let silence = Duration::from_millis(self.config.settings.link_silence_ms);
         let due = now.since(self.reported) >= Duration::from_secs(1);
-        if !due && self.last_report.as_ref() == Some(&stable_fields(&report)) {
+        if !due && self.last_report.as_ref() == Some(&stable_fields(&report, silence)) {
             return None;
         }
-        self.last_report = Some(stable_fields(&report));
+        self.last_report = Some(stable_fields(&report, silence));
         self.reported = now;
         self.no += 1;
         report.no = self.no;
@@ -376,14 +391,15 @@ impl Agent {
 }
 
 /// Returns the report without the fields that change continuously.
-fn stable_fields(report: &Report) -> Report {
+fn stable_fields(report: &Report, link_silence: Duration) -> Report {
     let mut stable = report.clone();
     stable.no = 0;
     stable.uptime = Duration::ZERO;
     stable.figures = RequestStats::default();
     for link in &mut stable.links {
-        link.silent = None;
+        link.silent = link.is_lost(link_silence).then_some(Duration::MAX);
     }
+    stable.health = report.health.map(|health| health.urgent_part());
     for replica in &mut stable.replicas {
         replica.last = Seq::ZERO;
         replica.durable = replica.last;

@@ -16,6 +16,10 @@ use crate::sim::mutants::ControlMutant;
 
 /// A node disconnects from a master that is silent for this long.
 const MASTER_SILENCE_MAX: Duration = Duration::from_secs(3);
+/// After this silence, a node moves to another master that leads; after the second if it has lost a
+/// peer.
+const SEARCH_AFTER: Duration = Duration::from_millis(1_500);
+const URGENT_SEARCH_AFTER: Duration = Duration::from_millis(500);
 /// The delay between attempts to connect to a master.
 const RECONNECT_DELAY: Duration = Duration::from_millis(150);
 /// The interval at which a node without a master polls the snapshot store.
@@ -84,6 +88,7 @@ impl Masters {
         }
         for n in running {
             self.receive_frames(n, world);
+            self.find_other_leader(n, world.now);
             self.subscribe(n, world);
             self.report(n, world);
             self.read_store(n, world);
@@ -190,6 +195,33 @@ impl Masters {
                 .send_to_master(subscribed.stream, now, ToMaster::Closed);
         }
         agent.retry_at = now.plus(RECONNECT_DELAY);
+    }
+
+    /// Leaves a silent master for another one that leads.
+    fn find_other_leader(&mut self, n: u64, now: Mono) {
+        let Some((agent, subscribed)) = self.agents.get(&n).and_then(|a| Some((a, a.subscribed?)))
+        else {
+            return;
+        };
+        let has_lost_peer = agent
+            .found_broken
+            .values()
+            .any(|at| now.since(*at) < URGENT_SEARCH_AFTER);
+        let limit = if has_lost_peer {
+            URGENT_SEARCH_AFTER
+        } else {
+            SEARCH_AFTER
+        };
+        let leads = |m: &usize| {
+            *m != subscribed.master && self.reaches(n, *m) && self.masters[*m].term.is_some()
+        };
+        let leader = (0..self.masters.len()).find(leads);
+        if let Some(leader) = leader.filter(|_| now.since(subscribed.last_received) >= limit) {
+            self.disconnect(n, now);
+            if let Some(agent) = self.agents.get_mut(&n) {
+                (agent.cursor, agent.retry_at) = (leader, now);
+            }
+        }
     }
 
     fn subscribe(&mut self, n: u64, world: &World) {

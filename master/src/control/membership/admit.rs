@@ -7,7 +7,7 @@ use catena_proto::ids::{NodeId, ShardId};
 
 use super::budget::TransferBudget;
 use super::candidates::{choose, is_free};
-use super::full_disk;
+use super::{full_disk, slow};
 use crate::control::discrepancy::Discrepancy;
 use crate::control::limits::SPARE_AFTER;
 use crate::control::round::Round;
@@ -24,7 +24,8 @@ enum Need {
 
 /// Drops useless learners, appends those that have caught up, and adds learners to short chains.
 pub(crate) fn run(round: &mut Round<'_>) {
-    let dropped = drop_useless(round);
+    let mut dropped = drop_useless(round);
+    drop_slow(round, &mut dropped);
     append(round);
     let mut budget = TransferBudget::of(round, dropped);
     wanted(round, &mut budget);
@@ -45,6 +46,31 @@ fn drop_useless(round: &mut Round<'_>) -> BTreeSet<(ShardId, NodeId)> {
     dropped
 }
 
+/// Drops a learner that is too slow to be appended, if another node can fill its chain instead.
+fn drop_slow(round: &mut Round<'_>, dropped: &mut BTreeSet<(ShardId, NodeId)>) {
+    for learner in &round.config.learners {
+        let (shard, node) = (learner.shard, learner.node);
+        let Some((slow, (chain, record))) = round.too_slow.get(&node).zip(round.shard(shard))
+        else {
+            continue;
+        };
+        let is_requested =
+            record.wanted().contains(&node) || record.moves().values().any(|to| *to == node);
+        if is_requested || !slow::is_slow_by_itself(round, node) || dropped.contains(&(shard, node))
+        {
+            continue;
+        }
+        let budget = TransferBudget::of(round, BTreeSet::new()).without_budget();
+        let other = choose(round, chain, record, &budget, true).map(|(other, _)| other);
+        let is_better =
+            |other| !round.too_slow.contains_key(&other) && !round.history.is_evicted(other);
+        if other.is_some_and(is_better) {
+            dropped.insert((shard, node));
+            round.propose(slow.to_string(), Change::DropLearner { shard, node });
+        }
+    }
+}
+
 fn append(round: &mut Round<'_>) {
     for discrepancy in round.found {
         let Discrepancy::CaughtUp {
@@ -53,7 +79,7 @@ fn append(round: &mut Round<'_>) {
         else {
             continue;
         };
-        if round.is_healthy(*node) {
+        if round.is_healthy(*node) && slow::may_append(round, *shard, *node) {
             let step = ChainStep::Append {
                 node: *node,
                 disk: *disk,

@@ -26,6 +26,8 @@ pub(crate) enum Ineligible {
     Unhealthy,
     /// The node's disk is almost full, and it would need a full state transfer.
     LowSpace,
+    /// The node's disk or link is too slow, or was recently.
+    Slow,
     /// The node was excluded repeatedly, and must wait for this long.
     Flapping(Duration),
     /// The transfer budget of the node or of the cluster is used up.
@@ -40,6 +42,7 @@ impl fmt::Display for Ineligible {
             Self::Unwanted => f.write_str("was removed from the chain by an operator"),
             Self::Unhealthy => f.write_str("is not reporting, is stale or has a full disk"),
             Self::LowSpace => f.write_str("is low on disk space"),
+            Self::Slow => f.write_str("has a slow disk or link, or was just evicted for one"),
             Self::Flapping(left) => write!(
                 f,
                 "is flapping and must wait another {} s",
@@ -68,6 +71,8 @@ pub(crate) fn ineligibility(
         Some(Ineligible::Unhealthy)
     } else if round.is_short_of_space(node) && !is_returning(round, chain, record, node) {
         Some(Ineligible::LowSpace)
+    } else if super::slow::is_distrusted(round, record, node) {
+        Some(Ineligible::Slow)
     } else if let Some(left) = round.history.flap_backoff(node, round.wall) {
         Some(Ineligible::Flapping(left))
     } else {
@@ -141,7 +146,7 @@ impl SelectionReason {
 
 /// Selects the best node to join the chain. Recent members come first. Spares are ranked by whether
 /// they add a new zone, then by their load and data, then by their number of chains. Nodes that are
-/// short of disk space come last.
+/// slow or short of disk space come last.
 pub(crate) fn choose(
     round: &Round<'_>,
     chain: &ChainConfig,
@@ -171,6 +176,7 @@ pub(crate) fn choose(
         ineligibility(round, chain, record, budget, node)
             .is_none()
             .then_some((
+                round.too_slow.contains_key(&node) || round.history.is_evicted(node),
                 reason != SelectionReason::Reordering && !round.has_capacity(node),
                 reason,
                 Reverse(left),
@@ -180,7 +186,7 @@ pub(crate) fn choose(
                 node,
             ))
     });
-    let (_, reason, .., node) = candidates.min()?;
+    let (_, _, reason, .., node) = candidates.min()?;
     Some((node, reason))
 }
 

@@ -11,7 +11,8 @@ use catena_proto::config::{ChainConfig, ChainPhase, Member};
 use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::level::Level;
 use catena_proto::report::{
-    Deletion, ReplicaReport, ReplicaRole, STATE_INCOMPLETE, is_disk_alarm, is_security_alarm,
+    BACKUP_GAP, Deletion, ReplicaReport, ReplicaRole, STATE_INCOMPLETE, is_disk_alarm,
+    is_security_alarm,
 };
 use catena_proto::time::Mono;
 
@@ -29,6 +30,8 @@ pub(crate) enum KeepReason {
     Joining,
     #[error("the replica is not in the newest epoch yet")]
     Behind,
+    #[error("restored masters have lost the split that created its shard (P9)")]
+    Orphan,
     #[error("the replica is fenced, and its data is evidence")]
     Fenced,
     #[error("a split of the chain is pending")]
@@ -105,7 +108,7 @@ fn check_chain(
     let (config, record) = desired
         .config()
         .zip(desired.shard(shard))
-        .ok_or(KeepReason::Behind)?;
+        .ok_or(KeepReason::Orphan)?;
     let chain = config
         .chains
         .get(&shard)
@@ -160,7 +163,8 @@ fn check_member(
     let replica = replica.filter(|replica| replica.epoch == chain.epoch && replica.in_sync);
     let replica = replica.ok_or(KeepReason::NotInSync(node))?;
     let mut alarms = seen.last.iter().flat_map(|last| &last.report.alarms);
-    if alarms.any(|(name, _)| !is_disk_alarm(name) && !is_security_alarm(name)) {
+    let is_harmless = |name| is_disk_alarm(name) || is_security_alarm(name) || name == BACKUP_GAP;
+    if alarms.any(|(name, _)| !is_harmless(name)) {
         return Err(KeepReason::Corrupt(node));
     }
     // After `chain recover` or a forced thaw, the chain may lack writes that only this replica has.

@@ -8,14 +8,16 @@ use catena_proto::config::NodeInfo;
 use catena_proto::ids::{NodeId, ShardId};
 
 use super::evidence::{NoEvidence, evidence};
-use super::full_disk;
 use super::stale::describe_lag;
+use super::{full_disk, slow};
 use crate::control::discrepancy::{AbsenceReason, Discrepancy};
 use crate::control::limits::{
-    ALARM_AFTER, EXCLUSION_INTERVAL, LINK_BROKEN_AFTER, NEW_LEADER_GRACE, STALE_EXCLUDED_AFTER,
-    UNFORKED_EXCLUDED_AFTER, out_of_service_max,
+    ALARM_AFTER, EXCLUSION_INTERVAL, LINK_BROKEN_AFTER, NEW_LEADER_GRACE, OVERLOAD_PATIENCE,
+    STALE_EXCLUDED_AFTER, UNFORKED_EXCLUDED_AFTER, out_of_service_max,
 };
-use crate::control::observe::failure_detector::{Unconfirmed, choose_link_end, confirming_peer};
+use crate::control::observe::failure_detector::{
+    Unconfirmed, choose_link_end, confirming_peer, is_lost_to_all_peers,
+};
 use crate::control::observe::history::wall_distance;
 use crate::control::round::Round;
 use crate::control::split;
@@ -26,14 +28,14 @@ const HOLD: &str = "SUSPICION_HOLD";
 pub(crate) const OVERRIDE: &str = "`catena chain remove-member SHARD NODE` overrides this";
 
 /// A node that should be excluded.
-struct Suspect {
-    node: NodeId,
+pub(super) struct Suspect {
+    pub(super) node: NodeId,
     /// The cause, for the event log.
-    why: String,
+    pub(super) why: String,
     /// The age of the discrepancy.
-    age: Duration,
+    pub(super) age: Duration,
     /// The shards to remove the node from; `None` means all.
-    shards: Option<BTreeSet<ShardId>>,
+    pub(super) shards: Option<BTreeSet<ShardId>>,
 }
 
 /// Excludes at most one node, from every chain that can spare it. Raises a hold for each exclusion
@@ -44,6 +46,7 @@ pub(crate) fn run(round: &mut Round<'_>) {
     suspects.extend(partitioned(round));
     suspects.extend(stale(round));
     suspects.extend(full(round));
+    suspects.extend(slow::suspects(round));
     blocked(round);
     let mut named = BTreeSet::new();
     let mut excluded = false;
@@ -88,9 +91,7 @@ fn unrecoverable(round: &Round<'_>) -> Vec<Suspect> {
 
 /// Returns the unreachable nodes whose failure a peer confirms.
 fn dead(round: &mut Round<'_>) -> Vec<Suspect> {
-    if !is_grace_over(round) {
-        return Vec::new();
-    }
+    let is_early = !is_grace_over(round);
     let gone: Vec<(NodeId, AbsenceReason, Duration)> = round
         .found
         .iter()
@@ -102,7 +103,7 @@ fn dead(round: &mut Round<'_>) -> Vec<Suspect> {
     let serving = round.serving.len();
     // If most nodes are unreachable at once, this master is more likely the partitioned one.
     if gone.len() * 2 > serving {
-        if gone.iter().any(|(_, _, age)| *age >= ALARM_AFTER) {
+        if !is_early && gone.iter().any(|(_, _, age)| *age >= ALARM_AFTER) {
             let nodes = join_ids(gone.iter().map(|(node, _, _)| *node));
             let cause = format!(
                 "{HOLD}: this leader cannot reach {} of {serving} nodes in service ({nodes}): \
@@ -115,6 +116,13 @@ fn dead(round: &mut Round<'_>) -> Vec<Suspect> {
     }
     let mut suspects = Vec::new();
     for (node, sign, age) in gone {
+        let is_lost = || {
+            is_lost_to_all_peers(round.config, round.observed, node, round.now)
+                && !round.desired.has_mutant(Mutant::LostNodeAwaited)
+        };
+        if is_early && !is_lost() {
+            continue;
+        }
         let missed = format!("node {node} {}", sign.as_str());
         match confirming_peer(round.config, round.observed, node, round.now) {
             Ok(by) => suspects.push(Suspect {
@@ -131,7 +139,7 @@ fn dead(round: &mut Round<'_>) -> Vec<Suspect> {
                     shards: None,
                 })
             }
-            Err(why) if age >= ALARM_AFTER => {
+            Err(why) if age >= ALARM_AFTER && !is_early => {
                 let why = match why {
                     Unconfirmed::StillReachable(by) => format!("node {by} can still reach it"),
                     Unconfirmed::NoPeer => "no peer confirms the failure".to_owned(),
@@ -158,10 +166,12 @@ fn partitioned(round: &Round<'_>) -> Vec<Suspect> {
     let age: Vec<(&Discrepancy, (NodeId, NodeId))> = round
         .found
         .iter()
-        .filter(|d| round.age(d) >= LINK_BROKEN_AFTER)
         .filter_map(|d| match d {
             Discrepancy::LinkBroken { low, high } => Some((d, (*low, *high))),
             _ => None,
+        })
+        .filter(|(d, (low, high))| {
+            round.age(d) >= LINK_BROKEN_AFTER + patience(round, *low).max(patience(round, *high))
         })
         .collect();
     let broken: BTreeSet<(NodeId, NodeId)> = age.iter().map(|(_, link)| *link).collect();
@@ -181,6 +191,15 @@ fn partitioned(round: &Round<'_>) -> Vec<Suspect> {
     suspects.collect()
 }
 
+/// Returns the additional time that a node gets because it is overloaded.
+fn patience(round: &Round<'_>, node: NodeId) -> Duration {
+    if round.health(node).is_overloaded {
+        OVERLOAD_PATIENCE
+    } else {
+        Duration::ZERO
+    }
+}
+
 /// Returns the connected nodes that are stale or refuse pushes, after repeated attempts.
 fn stale(round: &mut Round<'_>) -> Vec<Suspect> {
     let mut suspects: Vec<Suspect> = Vec::new();
@@ -192,7 +211,8 @@ fn stale(round: &mut Round<'_>) -> Vec<Suspect> {
             continue;
         };
         let age = round.age(discrepancy);
-        let late = age >= STALE_EXCLUDED_AFTER && had_time_to_accept(round, node);
+        let late =
+            age >= STALE_EXCLUDED_AFTER + patience(round, node) && had_time_to_accept(round, node);
         if late && suspects.iter().all(|s| s.node != node) {
             suspects.push(Suspect {
                 node,
@@ -441,11 +461,12 @@ fn is_out(round: &Round<'_>, unhealed: &BTreeSet<NodeId>, node: NodeId) -> bool 
     let well = round.is_healthy(node);
     let excluded = round.history.out.contains(&node);
     let serving = round.serving.contains(&node);
-    (excluded && (!well || unhealed.contains(&node))) || (!serving && !well)
+    let is_missed = unhealed.contains(&node) && !slow::is_resting(round, node);
+    (excluded && (!well || is_missed)) || (!serving && !well)
 }
 
 /// Returns true if the chain has its desired length again, with every member in sync.
-fn has_healed(round: &Round<'_>, shard: ShardId) -> bool {
+pub(super) fn has_healed(round: &Round<'_>, shard: ShardId) -> bool {
     round.shard(shard).is_none_or(|(chain, record)| {
         chain.members.len() >= round.desired.replicas_wanted()
             && chain

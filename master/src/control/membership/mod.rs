@@ -12,9 +12,10 @@ pub(super) mod evidence;
 pub(super) mod exclude;
 pub(super) mod full_disk;
 mod leave;
+mod lost_split;
 pub(crate) mod recovery;
 pub(super) mod register;
-mod slow;
+pub(super) mod slow;
 mod stale;
 pub(super) mod sync;
 

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::level::Level;
-use catena_proto::report::STATE_INCOMPLETE;
+use catena_proto::report::{ReplicaReport, ReplicaRole, STATE_INCOMPLETE};
 use catena_proto::time::Mono;
 
 use super::deletion::lacks_replica;
@@ -21,6 +21,13 @@ use crate::state::MasterState;
 pub(crate) enum RemainingData {
     /// The node's replica, whose log ends at this position.
     Data(Seq),
+    /// The shard's rows from before it was split off, in the node's replica of another shard (P8).
+    Unsplit {
+        /// The shard of that replica.
+        holder: ShardId,
+        /// The end of its log.
+        last: Seq,
+    },
     /// No data: the shard starts empty.
     Empty,
     /// The node is a member that does not report, so the contents of its replica are unknown.
@@ -33,7 +40,7 @@ pub(crate) enum Ineligible {
     #[error("node {0} does not report, so its data is unknown: start it, or choose another node")]
     Silent(NodeId),
     #[error(
-        "node {node} has no replica of shard {shard} with data, and node {better} has one: \
+        "node {node} has no data of shard {shard}, and node {better} has some: \
          use `catena chain recover {shard} {better}`"
     )]
     BetterCandidate {
@@ -49,8 +56,8 @@ pub(crate) enum Ineligible {
     )]
     Listed(NodeId),
     #[error(
-        "shard {shard} gets its data from shard {parent}, whose split is pending: recover shard \
-         {parent} first, and wait until it serves"
+        "shard {shard} gets its data from shard {parent}, which has not completed their split: \
+         see `catena why chain/{parent}`, and wait until it serves"
     )]
     ParentFirst { shard: ShardId, parent: ShardId },
 }
@@ -74,6 +81,9 @@ impl Recovery<'_> {
         if let Some(last) = self.data(node) {
             return Ok(RemainingData::Data(last));
         }
+        if let Some((holder, last)) = self.unsplit_data(node) {
+            return Ok(RemainingData::Unsplit { holder, last });
+        }
         let Some(seen) = self.reporting(node) else {
             return match self.is_member(node) {
                 true => Ok(RemainingData::Unknown),
@@ -81,7 +91,7 @@ impl Recovery<'_> {
             };
         };
         // A recovery on this empty node would discard the other node's data.
-        if let Some((better, _)) = self.best_data() {
+        if let Some((better, _)) = self.best_remains() {
             return Err(Ineligible::BetterCandidate {
                 shard,
                 node,
@@ -94,8 +104,8 @@ impl Recovery<'_> {
     /// Returns the node that loses the least data. If none has any, it is a node with free space
     /// that is not drained.
     pub(crate) fn best(&self) -> Option<(NodeId, RemainingData)> {
-        if let Some((node, last)) = self.best_data() {
-            return Some((node, RemainingData::Data(last)));
+        if let Some(best) = self.best_remains() {
+            return Some(best);
         }
         let fit = self.observed.nodes().filter(|(node, seen)| {
             self.reporting(*node).is_some() && self.check_empty(*node, seen).is_ok()
@@ -110,6 +120,21 @@ impl Recovery<'_> {
     /// Returns the parent from which this chain may still get its data: one that has not been
     /// recovered since the split, or whose recovered member does not serve yet (P1).
     pub(crate) fn awaited_parent(&self) -> Option<ShardId> {
+        self.parent_of_pending_split()
+            .or_else(|| self.unforked_member())
+    }
+
+    /// Returns the shard of a member that has this shard's last rows and cannot commit. Only a
+    /// replica outside its chain hands them over by itself (P8).
+    fn unforked_member(&self) -> Option<ShardId> {
+        let nodes = self.observed.nodes();
+        let mut holders = nodes.flat_map(|(node, _)| self.holders(node));
+        let member =
+            holders.find(|replica| is_member_replica(replica) && !replica.serving_reads)?;
+        self.best_remains().is_none().then_some(member.shard)
+    }
+
+    fn parent_of_pending_split(&self) -> Option<ShardId> {
         let shard = self.chain.shard;
         let parent = split::creating(self.desired, shard)?.parent;
         let chain = self.desired.config()?.chains.get(&parent)?;
@@ -135,12 +160,60 @@ impl Recovery<'_> {
         Ok(())
     }
 
+    /// Returns the node that has the most of the shard's data. A replica of the shard itself has
+    /// everything up to the split, and so more than one that has missed it.
+    fn best_remains(&self) -> Option<(NodeId, RemainingData)> {
+        if let Some((node, last)) = self.best_data() {
+            return Some((node, RemainingData::Data(last)));
+        }
+        let nodes = self.observed.nodes();
+        let holders = nodes.filter_map(|(node, _)| Some((node, self.unsplit_data(node)?)));
+        let (node, (holder, last)) =
+            holders.max_by_key(|(node, (_, last))| (*last, Reverse(*node)))?;
+        Some((node, RemainingData::Unsplit { holder, last }))
+    }
+
+    /// Returns the shard and the log end of a replica that will hand over this shard's rows.
+    fn unsplit_data(&self, node: NodeId) -> Option<(ShardId, Seq)> {
+        let mut holders = self.holders(node);
+        let holder =
+            holders.find(|replica| !is_member_replica(replica) || replica.serving_reads)?;
+        Some((holder.shard, holder.last))
+    }
+
+    /// Iterates over a node's replicas of other shards that still have this shard's rows.
+    fn holders(&self, node: NodeId) -> impl Iterator<Item = &ReplicaReport> {
+        let start = &self.chain.range.start;
+        self.replicas(node).filter(move |replica| {
+            let rows = replica.data_range.as_ref();
+            rows.is_some_and(|rows| rows.start < *start && rows.contains(start))
+                && replica.last > Seq::ZERO
+                && self.desired.shard(replica.shard).is_some()
+        })
+    }
+
+    /// Iterates over the replicas that a node reports.
+    pub(super) fn replicas(&self, node: NodeId) -> impl Iterator<Item = &ReplicaReport> {
+        let last = self.reporting(node).and_then(|seen| seen.last.as_ref());
+        last.into_iter().flat_map(|last| &last.report.replicas)
+    }
+
+    /// Returns the running node with the longest log, if that is longer than the one of `node`.
+    pub(crate) fn ahead_of(&self, node: NodeId) -> Option<(NodeId, Seq)> {
+        let (best, last) = self.best_data()?;
+        (self.data(node) < Some(last)).then_some((best, last))
+    }
+
     /// Returns the node with the best surviving replica, and the end of its log. Members are
     /// preferred, because a longer log on another node may predate an earlier recovery.
     fn best_data(&self) -> Option<(NodeId, Seq)> {
         let nodes = self.observed.nodes();
         let holders = nodes.filter_map(|(node, _)| Some((node, self.data(node)?)));
-        holders.max_by_key(|(node, last)| (self.is_member(*node), *last, Reverse(*node)))
+        holders.max_by_key(|(node, last)| {
+            // Only a node that has completed a lost split has the later writes of its upper half.
+            let has_forked = self.lost_split_key(*node).is_some();
+            (self.is_member(*node), has_forked, *last, Reverse(*node))
+        })
     }
 
     /// Returns the end of a node's log if it reports a complete replica that is not empty.
@@ -148,7 +221,7 @@ impl Recovery<'_> {
         let shard = self.chain.shard;
         let replica = self.reporting(node)?.replica(shard)?;
         let is_usable = replica.last > Seq::ZERO
-            && replica.why != STATE_INCOMPLETE
+            && (replica.why != STATE_INCOMPLETE || self.lost_split_key(node).is_some())
             && !lacks_replica(self.desired, self.observed, (node, shard), self.now);
         is_usable.then_some(replica.last)
     }
@@ -165,4 +238,8 @@ impl Recovery<'_> {
         let registered = self.desired.config().and_then(|c| c.nodes.get(&node));
         registered.is_some_and(|info| self.chain.member(node, info.disk).is_some())
     }
+}
+
+const fn is_member_replica(replica: &ReplicaReport) -> bool {
+    matches!(replica.standing, ReplicaRole::Member(_))
 }

@@ -2,9 +2,11 @@
 //! and chooses the end of a broken link to exclude.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use catena_proto::config::ClusterConfig;
 use catena_proto::ids::NodeId;
+use catena_proto::report::LinkReport;
 use catena_proto::time::Mono;
 
 use super::observed::Observed;
@@ -57,6 +59,59 @@ pub(crate) fn confirming_peer(
         }
     }
     found.ok_or(Unconfirmed::NoPeer)
+}
+
+/// Returns the nodes that still count as reporting, but have sent this leader nothing since all their
+/// peers stopped hearing from them, long enough ago for those links to be lost. A node that is only
+/// overloaded or cut off from its peers reports within that time, from release 0.4 on.
+pub(super) fn lost_nodes(
+    config: &ClusterConfig,
+    observed: &Observed,
+    now: Mono,
+) -> BTreeSet<NodeId> {
+    let link_silence = Duration::from_millis(config.settings.link_silence_ms);
+    let reports = observed.nodes().filter_map(|(_, seen)| seen.last.as_ref());
+    let lost_links = reports.flat_map(|last| {
+        let links = last.report.links.iter();
+        let lost = links.filter(|link| link.is_lost(link_silence));
+        lost.map(move |link| (last.at, link))
+    });
+    let suspects = lost_links.filter_map(|(reported_at, link)| {
+        let seen = observed.node(link.fellow)?;
+        // The last frame on an idle link precedes a failure by up to two heartbeats.
+        let is_simultaneous =
+            reported_at.since(seen.last_sign) + link_silence * 3 / 4 >= link.silent?;
+        let is_silent = now.since(seen.last_sign) >= LinkReport::lost_after(link_silence);
+        (seen.health().is_some() && is_simultaneous && is_silent).then_some(link.fellow)
+    });
+    let mut lost: BTreeSet<NodeId> = suspects.collect();
+    lost.retain(|node| {
+        observed.is_reporting(*node, now)
+            && is_lost_to_all_peers(config, observed, *node, now)
+            && confirming_peer(config, observed, *node, now).is_ok()
+    });
+    lost
+}
+
+/// Returns true if every other member of the suspect's chains reports that it has lost it.
+pub(crate) fn is_lost_to_all_peers(
+    config: &ClusterConfig,
+    observed: &Observed,
+    suspect: NodeId,
+    now: Mono,
+) -> bool {
+    let link_silence = Duration::from_millis(config.settings.link_silence_ms);
+    let chains = config.chains.values();
+    let chains = chains.filter(|chain| chain.position(suspect).is_some());
+    let members = chains.flat_map(|chain| &chain.members);
+    let mut peers = members.filter(|member| member.node != suspect);
+    peers.all(|peer| {
+        let seen = observed
+            .node(peer.node)
+            .filter(|seen| seen.is_reporting(now));
+        let link = seen.and_then(|seen| seen.link(suspect));
+        link.is_some_and(|link| link.is_lost(link_silence))
+    })
 }
 
 fn are_neighbors(config: &ClusterConfig, a: NodeId, b: NodeId) -> bool {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition, NodeInfo};
-use catena_proto::ids::{DiskId, Generation, NodeId, SettingsVersion, ShardId};
+use catena_proto::ids::{DiskId, Epoch, Generation, NodeId, SettingsVersion, ShardId};
 use catena_proto::time::Mono;
 
 /// The configs that nodes have returned to this leader, merged.
@@ -20,6 +20,7 @@ pub struct HeldConfigs {
     pub(crate) nodes: BTreeMap<NodeId, NodeInfo>,
     pub(crate) newest: ConfigPosition,
     pub(crate) settings: SettingsVersion,
+    pub(crate) forced_thaw: Epoch,
     /// The generation that these masters announced to the nodes. They must thaw in a higher one.
     beyond: Option<Generation>,
 }
@@ -45,6 +46,7 @@ impl HeldConfigs {
             }
         }
         self.newest = self.newest.max(config.position);
+        self.forced_thaw = self.forced_thaw.max(config.forced_thaw);
         let candidate = config.candidate.as_ref().map(|it| it.settings.version);
         let newest = candidate.unwrap_or_default().max(config.settings.version);
         self.settings = self.settings.max(newest);

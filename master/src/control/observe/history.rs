@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use catena_proto::ids::{NodeId, ShardId};
 
-use crate::control::limits::{FLAP_WAIT_FIRST, FLAP_WAIT_MAX, FLAP_WINDOW, FLAPS_MIN, FULL_WINDOW};
+use crate::control::limits::{
+    FLAP_WAIT_FIRST, FLAP_WAIT_MAX, FLAP_WINDOW, FLAPS_MIN, FULL_WINDOW, SLOW_WAIT_FIRST,
+};
 use crate::state::{Controller, Event, WallMs};
 
 /// The kind of condition that the control loop reports to operators.
@@ -69,6 +71,8 @@ pub(crate) struct History {
     /// The times at which each node went out of service, once per outage regardless of its number
     /// of chains.
     outages: BTreeMap<NodeId, Vec<WallMs>>,
+    /// The times of those outages that were evictions for slowness.
+    evictions: BTreeMap<NodeId, Vec<WallMs>>,
     /// The times at which an alarm about a node's full disk began.
     filled: BTreeMap<NodeId, Vec<WallMs>>,
     /// The time at which a chain last lost a member to a failure, a restart or an operator.
@@ -83,6 +87,9 @@ pub(crate) struct History {
 
 /// The prefix of a full-disk alarm's subject. The node ID follows it.
 pub(crate) const DISK_OF_NODE: &str = "disk of node ";
+
+/// The prefix of the cause of an eviction for slowness.
+pub(crate) const SLOW_MEMBER: &str = "SLOW_MEMBER";
 
 /// Returns the absolute difference between two wall-clock times.
 pub(crate) fn wall_distance(a: WallMs, b: WallMs) -> Duration {
@@ -127,6 +134,9 @@ impl History {
                 });
                 if self.out.insert(node) {
                     self.outages.entry(node).or_default().push(event.at);
+                    if event.cause.starts_with(SLOW_MEMBER) {
+                        self.evictions.entry(node).or_default().push(event.at);
+                    }
                 }
             }
             "append-member" => {
@@ -179,19 +189,31 @@ impl History {
 
     /// Returns the remaining backoff before a flapping node may rejoin, or `None` if there is none.
     pub(crate) fn flap_backoff(&self, node: NodeId, wall: WallMs) -> Option<Duration> {
-        let outages = self.outages.get(&node)?.iter();
-        let recent: Vec<WallMs> = outages
-            .filter(|at| wall_distance(wall, **at) < FLAP_WINDOW)
-            .copied()
-            .collect();
-        let last = *recent.last()?;
-        let count = u32::try_from(recent.len()).unwrap_or(u32::MAX);
-        let beyond = count.checked_sub(FLAPS_MIN)?;
-        let factor = 2_u32.saturating_pow(beyond);
-        let wait = FLAP_WAIT_FIRST.saturating_mul(factor).min(FLAP_WAIT_MAX);
-        wait.checked_sub(wall_distance(wall, last))
-            .filter(|left| !left.is_zero())
+        backoff(self.outages.get(&node)?, FLAPS_MIN, FLAP_WAIT_FIRST, wall)
     }
+
+    /// Like [`Self::flap_backoff`], for a node that was evicted as slow.
+    pub(crate) fn slow_backoff(&self, node: NodeId, wall: WallMs) -> Option<Duration> {
+        backoff(self.evictions.get(&node)?, 1, SLOW_WAIT_FIRST, wall)
+    }
+
+    /// Returns true if the node was evicted as slow, and has not been appended to a chain since.
+    pub(crate) fn is_evicted(&self, node: NodeId) -> bool {
+        let last = |times: &BTreeMap<NodeId, Vec<WallMs>>| times.get(&node)?.last().copied();
+        self.out.contains(&node) && last(&self.evictions) == last(&self.outages)
+    }
+}
+
+/// Returns the rest of a wait that begins with number `from` of the recent `times`, and doubles with
+/// each further one.
+fn backoff(times: &[WallMs], from: u32, first: Duration, wall: WallMs) -> Option<Duration> {
+    let is_recent = |at: &&WallMs| wall_distance(wall, **at) < FLAP_WINDOW;
+    let last = *times.iter().rfind(is_recent)?;
+    let count = u32::try_from(times.iter().filter(is_recent).count()).unwrap_or(u32::MAX);
+    let factor = 2_u32.saturating_pow(count.checked_sub(from)?);
+    let wait = first.saturating_mul(factor).min(FLAP_WAIT_MAX);
+    wait.checked_sub(wall_distance(wall, last))
+        .filter(|left| !left.is_zero())
 }
 
 /// Parses an event subject of the form `shard 1 node 3`.

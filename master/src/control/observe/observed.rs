@@ -11,7 +11,7 @@ use catena_proto::ids::{DiskId, Generation, Incarnation, NodeId, Seq, ShardId};
 use catena_proto::level::ProtocolRange;
 use catena_proto::limits::NODES_MAX;
 use catena_proto::report::{
-    LinkReport, NodeOpen, PushOutcome, ReplicaReport, Report, is_disk_alarm,
+    LinkReport, NodeHealth, NodeOpen, PushOutcome, ReplicaReport, Report, is_disk_alarm,
 };
 use catena_proto::time::Mono;
 
@@ -109,6 +109,9 @@ pub struct ObservedNode {
     pub refusal: Option<PushRefusal>,
     /// The time of the last frame of any kind from the node.
     pub last_sign: Mono,
+    /// True if the node fell silent toward this leader and its peers at the same time. It then counts
+    /// as silent before [`SILENT_AFTER`].
+    is_lost: bool,
 }
 
 impl ObservedNode {
@@ -122,7 +125,12 @@ impl ObservedNode {
     #[must_use]
     pub fn is_reporting(&self, now: Mono) -> bool {
         let fresh = |seen: &ReceivedReport| now.since(seen.at) < SILENT_AFTER;
-        self.is_connected() && self.last.as_ref().is_some_and(fresh)
+        self.is_connected() && !self.is_lost && self.last.as_ref().is_some_and(fresh)
+    }
+
+    /// Returns the node's own measurements, if its release reports them.
+    pub(crate) fn health(&self) -> Option<NodeHealth> {
+        self.last.as_ref()?.report.health
     }
 
     /// Returns true if the node is shutting down and waits to be removed from its chains.
@@ -144,11 +152,11 @@ impl ObservedNode {
         self.is_full() || alarms.any(|(name, _)| is_disk_alarm(name))
     }
 
-    /// Returns true if the node is connected but has not reported for [`SILENT_AFTER`], as when it
-    /// is stopped or hung.
+    /// Returns true if the node is connected but has not reported for [`SILENT_AFTER`], or for less if
+    /// its peers have lost it too, as when it is stopped or hung.
     #[must_use]
     pub fn is_silent(&self, now: Mono) -> bool {
-        self.silent_at().is_some_and(|at| at <= now)
+        self.silent_at().is_some_and(|at| at <= now || self.is_lost)
     }
 
     /// Returns the time at which the node becomes silent unless it reports, or `None` if it is not
@@ -237,6 +245,12 @@ impl Observed {
         self.leader_since
     }
 
+    /// Returns true if `node` has not reported in this term, and may still be looking for its leader.
+    pub(crate) fn is_unknown(&self, node: NodeId, now: Mono) -> bool {
+        self.time_in_term(now) < crate::control::limits::LEADER_SEARCH_MAX
+            && self.node(node).is_none_or(|seen| seen.last.is_none())
+    }
+
     /// Returns `at` as an offset from the start of this term, the form that evidence uses.
     #[must_use]
     pub const fn time_in_term(&self, at: Mono) -> Duration {
@@ -293,6 +307,7 @@ impl Observed {
             effective: ConfigPosition::default(),
             refusal: None,
             last_sign: now,
+            is_lost: false,
         };
         if let Some(before) = before {
             seen.sent = seen.sent.max(before.sent);
@@ -321,7 +336,7 @@ impl Observed {
         let Some(seen) = self.nodes.get_mut(&node) else {
             return;
         };
-        seen.last_sign = now;
+        (seen.last_sign, seen.is_lost) = (now, false);
         if let Some(held) = &seen.last {
             if report.no <= held.report.no {
                 return;
@@ -379,6 +394,16 @@ impl Observed {
         let mut history = std::mem::take(&mut self.load_history);
         history.record(config, now, |chain| self.shard_load(chain));
         self.load_history = history;
+    }
+
+    /// Marks the nodes that both this leader and their peers have lost, until their next report. Call
+    /// it before each comparison.
+    pub(crate) fn record_lost(&mut self, config: &ClusterConfig, now: Mono) {
+        for node in super::failure_detector::lost_nodes(config, self, now) {
+            self.nodes
+                .entry(node)
+                .and_modify(|seen| seen.is_lost = true);
+        }
     }
 
     /// Returns the configs that nodes have returned after a restore.

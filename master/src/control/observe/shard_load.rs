@@ -90,6 +90,7 @@ mod tests {
             applied: Default::default(),
             fenced: false,
             serving_reads: true,
+            data_range: None,
             copying: false,
             why: String::new(),
         };
@@ -101,6 +102,7 @@ mod tests {
             ..ShardLoad::default()
         };
         let report = Report {
+            health: None,
             no: 1,
             acked: open.position,
             effective: open.position,

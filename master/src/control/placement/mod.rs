@@ -192,7 +192,8 @@ fn begin(round: &mut Round<'_>) {
             Discrepancy::Uneven { .. } | Discrepancy::Imbalanced { .. }
         );
         // One step per round, so that the next one accounts for it. A slow node gets no more load.
-        let burdens = |step: &RebalanceStep| step.gaining_node().is_some_and(|n| slow.contains(&n));
+        let is_slow = |n| slow.contains(&n) || round.history.slow_backoff(n, round.wall).is_some();
+        let burdens = |step: &RebalanceStep| step.gaining_node().is_some_and(is_slow);
         if balances && (rebalanced || steps.iter().any(burdens)) {
             continue;
         }
@@ -243,7 +244,8 @@ fn remedy(round: &Round<'_>, discrepancy: &Discrepancy) -> Option<(Vec<Rebalance
             (step.changes.clone(), wait)
         }
         Discrepancy::Slow { node, .. } => {
-            let step = demote_slow_head(round, discrepancy, *node)?;
+            let step = super::membership::slow::replacement(round, *node)
+                .or_else(|| demote_slow_head(round, discrepancy, *node))?;
             (vec![step], Duration::ZERO)
         }
         _ => return None,
@@ -269,7 +271,9 @@ fn wait_for_load(round: &Round<'_>, step: &BalanceStep) -> Duration {
 /// acknowledges every write. Other positions gain nothing from a reordering, because a write waits
 /// for every member.
 fn demote_slow_head(round: &Round<'_>, slow: &Discrepancy, node: NodeId) -> Option<RebalanceStep> {
-    if round.age(slow) < SLOW_HEAD_DEMOTED_AFTER || !is_clearly_slow(slow) {
+    // A node that is too slow would not be appended again.
+    let may_rejoin = !round.too_slow.contains_key(&node);
+    if round.age(slow) < SLOW_HEAD_DEMOTED_AFTER || !is_clearly_slow(slow) || !may_rejoin {
         return None;
     }
     let slow = slow_nodes(round);

@@ -10,7 +10,9 @@ use crate::control::discrepancy::Discrepancy;
 use crate::control::limits::SPARE_AFTER;
 use crate::control::membership::MEMBERSHIP;
 use crate::control::membership::budget::TransferBudget;
-use crate::control::membership::candidates::{choose, describe_no_candidate};
+use crate::control::membership::candidates::{
+    Ineligible, choose, describe_no_candidate, ineligibility,
+};
 use crate::control::membership::full_disk::has_lost_full_member;
 use crate::control::membership::recovery::{Recovery, RemainingData};
 use crate::control::round::Round;
@@ -123,10 +125,13 @@ fn recovery(
         RemainingData::Data(last) => {
             format!("the shard keeps what node {node} has, up to seq {last}")
         }
+        RemainingData::Unsplit { holder, last } => format!(
+            "the shard keeps the rows that node {node} has from before the split, up to seq {last} of shard {holder}"
+        ),
         RemainingData::Empty | RemainingData::Unknown => "the shard starts empty".to_owned(),
     };
     explanation.to_do.push(format!(
-        "if no disk that was in sync can be brought back: `catena chain recover {} {node} --yes` (data loss: {loss})",
+        "if no disk that was in sync can be brought back: `catena chain recover {} {node}` (data loss: {loss})",
         chain.shard
     ));
 }
@@ -165,7 +170,13 @@ pub(super) fn explain_join(
             &mut explanation.blocked_by,
             format!("shard {shard}: {line}"),
         );
-        let line = "start another node, or one that is down";
+        let is_slow =
+            |node| ineligibility(round, chain, record, &unbounded, node) == Some(Ineligible::Slow);
+        let line = if round.config.nodes.keys().copied().any(is_slow) {
+            "start another node, or check the disk and the link of the slow one"
+        } else {
+            "start another node, or one that is down"
+        };
         Explanation::add(&mut explanation.to_do, line.to_owned());
     } else if choose(round, chain, record, budget, true).is_none()
         || (is_full_length && !budget.allows_move())

@@ -49,6 +49,16 @@ pub(super) fn explain(round: &Round<'_>, node: NodeId) -> Option<Explanation> {
             left.as_secs() + 1
         ));
     }
+    let is_evicted = lives && round.history.is_evicted(node);
+    if is_evicted {
+        let left = round.history.slow_backoff(node, round.wall);
+        let earliest = left.map_or_else(String::new, |left| {
+            format!(", in {} s at the earliest", left.as_secs() + 1)
+        });
+        explanation.waits_for.push(format!(
+            "it was evicted as slow, and can rejoin once it is fast{earliest}"
+        ));
+    }
     let blocked = blocked_shard_of(round, node);
     match round.desired.desired_state(node) {
         _ if blocked.is_some() => {}
@@ -57,13 +67,17 @@ pub(super) fn explain(round: &Round<'_>, node: NodeId) -> Option<Explanation> {
             explanation.waits_for.push(line.to_owned());
         }
         Some(_) => explanation.to_do.push(format!("`catena why drain/{node}`")),
+        None if round.observed.is_unknown(node, round.now) => {
+            let line = "the leader is new, and has had no report from it yet";
+            explanation.waits_for.push(line.to_owned());
+        }
         None if !lives && member == 0 => explanation.to_do.push(format!(
             "start it; if it is lost permanently: `catena node forget {node}`"
         )),
         None if !lives => explanation.to_do.push(format!(
             "start it; if it is lost permanently: `catena node decommission {node}`"
         )),
-        None if round.is_short_of_space(node) => {}
+        None if is_evicted || round.is_short_of_space(node) => {}
         None if !round.serving.contains(&node) && follows == 0 && flap_backoff.is_none() => {
             let line = "no chain needs a member: it is a spare";
             explanation.waits_for.push(line.to_owned());

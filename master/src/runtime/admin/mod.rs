@@ -1,5 +1,6 @@
 //! The gRPC service `Admin` of a master, which handles operators' requests.
 
+pub(super) mod audit_log;
 pub(super) mod masters;
 mod propose;
 mod rollouts;

@@ -3,6 +3,7 @@
 
 use catena_proto::config::{ChainConfig, ConfigPosition, Member};
 use catena_proto::ids::{Epoch, NodeId, ShardId};
+use catena_proto::range::printable;
 use catena_proto::redirect::{change_refused, no_such};
 use catena_proto::time::Mono;
 use catena_proto::wire;
@@ -187,13 +188,22 @@ fn recovery(
     };
     let remains = recovery.check(node);
     let remains = remains.map_err(|unfit| change_refused(unfit.to_string()))?;
-    let step = ChainStep::Recover { node };
-    let change = Change::ReconfigureChain {
-        shard,
-        expected_epoch: chain.epoch,
-        step,
-    };
-    let cause = "an operator accepts data loss".to_owned();
+    let lost_shards = recovery.lost_shards(node);
+    let (mut changes, mut expected_epoch) = (Vec::new(), chain.epoch);
+    if !lost_shards.is_empty() {
+        changes.push(recovery.adopt(&lost_shards));
+        expected_epoch = expected_epoch.next();
+    }
+    let children = lost_shards
+        .iter()
+        .map(|child| (child.shard, child.node.unwrap_or(node)));
+    for (shard, node) in std::iter::once((shard, node)).chain(children) {
+        changes.push(Change::ReconfigureChain {
+            shard,
+            expected_epoch,
+            step: ChainStep::Recover { node },
+        });
+    }
     let others = chain.members.iter().any(|member| member.node != node);
     let lost = match others {
         true => "writes that only other nodes have are lost",
@@ -209,12 +219,33 @@ fn recovery(
         RemainingData::Data(_) if chain.position(node).is_none() => effects.push(format!(
             "node {node} is not a member: its data is as old as its removal"
         )),
+        RemainingData::Unsplit { holder, .. } => effects.push(format!(
+            "node {node} has missed the split: its rows are those of its replica of shard {holder}, \
+             and as old as its removal from there; shard {holder} itself loses nothing"
+        )),
         RemainingData::Unknown => effects.push(format!(
             "node {node} does not report: the chain waits until it is started"
         )),
         _ => {}
     }
-    Ok((vec![(cause, change)], effects))
+    if let Some((other, last)) = recovery.ahead_of(node) {
+        effects.push(format!(
+            "node {other} is running and has more of shard {shard}, up to seq {last}, which it will discard: see `catena why chain/{shard}`"
+        ));
+    }
+    effects.extend(lost_shards.iter().map(|child| {
+        let data = match child.node {
+            Some(holder) => format!("continues with the data of node {holder}"),
+            None => format!("starts EMPTY on node {node}"),
+        };
+        format!(
+            "the restored masters had lost a split: shard {} takes the keys from `{}`, and {data}",
+            child.shard,
+            printable(&child.start)
+        )
+    }));
+    let with_cause = |change| ("an operator accepts data loss".to_owned(), change);
+    Ok((changes.into_iter().map(with_cause).collect(), effects))
 }
 
 /// Returns the chain as it will be once the node has been appended.

@@ -69,6 +69,7 @@ impl LeaderView {
                     }
                 }
                 Some(seen) if seen.is_reporting(now) => idle_status(state, &left, *node),
+                _ if observed.is_unknown(*node, now) => "unknown",
                 _ if is_member || dead.contains(node) && is_learner => "suspect",
                 _ => "down",
             };

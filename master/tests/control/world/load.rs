@@ -14,9 +14,9 @@ use super::World;
 const CATCH_UP_MS: u64 = 5_000;
 
 impl World {
-    /// Raises the level, which splits need.
+    /// Raises the level to the lowest one that allows splits.
     pub(crate) fn upgrade(&mut self) {
-        let level = Level::NEWEST;
+        let level = Level::RELEASE_0_3;
         self.propose(Change::RaiseLevel { level });
     }
 

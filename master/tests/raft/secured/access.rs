@@ -242,6 +242,9 @@ async fn an_old_backup_revives_no_token() {
     assert_eq!(refusal(&leader, "bob").await, Some(Reason::NotReady));
 
     let node = Exchange::open(&leader, Some(&newest)).await.expect("open");
+    // The leader stops waiting for a node whose table is forged. This one keeps the state frozen.
+    let other = Exchange::open(&cluster.channel("node/2", 1), Some(&newest)).await;
+    assert_eq!(refusal(&leader, "bob").await, Some(Reason::NotReady));
     // A table that the node has signed itself neither takes effect nor blocks the genuine one.
     node.send(&after(&newest, &add("bob")), &cluster.security("node/9"))
         .await;
@@ -262,6 +265,6 @@ async fn an_old_backup_revives_no_token() {
     let of_node = versions.await.expect("allowed").into_inner().nodes[0];
     assert_eq!(of_node.version, Some(newest.version.into()));
     assert!(of_node.connected);
-    drop((node, subscription));
+    drop((node, other.expect("open"), subscription));
     running.shutdown().await;
 }

@@ -33,7 +33,10 @@ struct Cluster {
 
 fn validity() -> Validity {
     // Within the warning period, so that every process raises `CERT_EXPIRING`.
-    Validity::from_now(Duration::from_secs(86_400))
+    Validity {
+        from: std::time::UNIX_EPOCH,
+        ..Validity::from_now(Duration::from_secs(86_400))
+    }
 }
 
 impl Cluster {

@@ -91,6 +91,7 @@ async fn a_node_cannot_speak_for_another_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn the_leader_reports_an_expiring_certificate_and_signs_with_its_replacement() {
     let cluster = Cluster::new(1);
     let running = cluster.start(1, bootstrap()).await;

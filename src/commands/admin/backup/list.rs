@@ -1,12 +1,19 @@
-//! `catena backup list`: the restorable times and the size of each backup in a store.
+//! `catena backup list`: the restorable times, the size and the recorded range deletes and restores
+//! of each backup in a store.
 
 use catena_backup::read::{Backup, ShardSummary};
+use catena_proto::audit;
+use catena_proto::wire::RecordedOperation;
 use serde::Serialize;
 
 use super::store::{StoreArgs, describe_windows, failure, time};
+use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, format_bytes};
 use crate::commands::admin::timestamp::rfc3339;
+
+/// The newest operations that the table shows. The JSON output has all.
+const OPERATIONS_SHOWN_MAX: usize = 20;
 
 /// The JSON output for one cluster.
 #[derive(Serialize)]
@@ -14,6 +21,70 @@ struct ClusterLine {
     cluster_id: String,
     restorable: Vec<Window>,
     shards: Vec<ShardLine>,
+    operations: Vec<OperationLine>,
+}
+
+/// A range delete or a restore.
+#[derive(Serialize)]
+struct OperationLine {
+    /// The last time before its first change.
+    at: Option<String>,
+    at_ms: u64,
+    action: &'static str,
+    range: String,
+    keys: u64,
+    /// False if it failed or still runs; it may then have changed more keys.
+    complete: bool,
+    actor: Option<String>,
+}
+
+fn operation_line(operation: &RecordedOperation) -> OperationLine {
+    OperationLine {
+        at: rfc3339(operation.started_ms),
+        at_ms: operation.started_ms,
+        action: audit::action(operation),
+        range: operation.range.clone(),
+        keys: operation.keys,
+        complete: operation.complete,
+        actor: Some(operation.actor.clone()).filter(|actor| !actor.is_empty()),
+    }
+}
+
+/// Prints the newest operations, and the largest older ones.
+fn print_operations(
+    mut operations: Vec<RecordedOperation>,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let count = operations.len();
+    audit::trim(&mut operations, OPERATIONS_SHOWN_MAX, |operation| {
+        operation.keys
+    });
+    let rows = operations.iter().map(|operation| {
+        let OperationLine {
+            action,
+            range,
+            actor,
+            ..
+        } = operation_line(operation);
+        let actor = actor.unwrap_or_else(|| "anonymous".into());
+        vec![
+            time(operation.started_ms),
+            action.into(),
+            range,
+            actor,
+            audit::describe(operation),
+        ]
+    });
+    output.line(b"")?;
+    output.table(
+        &["at", "action", "range", "actor", "effect"],
+        rows.collect(),
+    )?;
+    if count > OPERATIONS_SHOWN_MAX {
+        let hidden = count - OPERATIONS_SHOWN_MAX;
+        output.line(format!("{hidden} smaller ones are shown with --output json").as_bytes())?;
+    }
+    Ok(())
 }
 
 #[derive(Serialize)]
@@ -74,18 +145,24 @@ fn shard_row(shard: &ShardSummary) -> Vec<String> {
     ]
 }
 
-pub(super) async fn run(args: &StoreArgs, output: &mut Output) -> Result<(), Failure> {
+pub(super) async fn run(
+    args: &StoreArgs,
+    global: &Global,
+    output: &mut Output,
+) -> Result<(), Failure> {
     let what = args.what("list");
     let failed = |why| failure(&what, &why);
-    let (store, clusters) = args.open(&what).await?;
+    let (store, clusters) = args.open(&what, global).await?;
     for cluster in clusters {
         let backup = Backup::open(&store, cluster).await.map_err(failed)?;
         let summary = backup.summarize().await.map_err(failed)?;
+        let operations = backup.operations();
         if output.is_json() {
             output.json(&ClusterLine {
                 cluster_id: cluster.to_string(),
                 restorable: windows(&summary.windows),
                 shards: summary.shards.iter().map(shard_line).collect(),
+                operations: operations.iter().map(operation_line).collect(),
             })?;
             continue;
         }
@@ -100,6 +177,9 @@ pub(super) async fn run(args: &StoreArgs, output: &mut Output) -> Result<(), Fai
             "log_size",
         ];
         output.table(&headers, summary.shards.iter().map(shard_row).collect())?;
+        if !operations.is_empty() {
+            print_operations(operations, output)?;
+        }
     }
     Ok(())
 }

@@ -3,8 +3,6 @@
 mod list;
 mod masters;
 mod restore;
-mod restore_metadata;
-mod restore_report;
 mod store;
 mod verify;
 
@@ -21,16 +19,19 @@ use crate::cli::{Global, arguments};
 pub(super) const HELP: &str = "\
 Nodes back up keys, settings and users continuously once their config has `backup_store`.
 
+A request to the store is retried until it has made no progress for --timeout.
+
 Examples:
   catena backup list s3://bucket/catena
   catena backup verify s3://bucket/catena
   catena backup restore s3://bucket/catena --to 2026-03-01T12:00:00Z
+  catena backup restore s3://bucket/catena --to '15m ago' --prefix user/
   catena backup create masters.json    # only the masters' state";
 
 /// Subcommands of `catena backup`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Show the times to which a backup store can restore; needs no cluster
+    /// Show the times to which a backup store can restore, and recent range deletes; needs no cluster
     #[command(after_help = "\
 Examples:
   catena backup list /mnt/backup
@@ -52,7 +53,7 @@ Examples:
         #[arg(long, value_name = "ID", value_parser = store::cluster_id)]
         from_cluster: Option<catena_proto::ids::ClusterId>,
     },
-    /// Restore keys, settings and users from a backup store into an empty cluster
+    /// Restore a cluster from a backup store, put old keys back, or export a past state
     Restore(restore::Args),
     /// Write the masters' state to a file
     #[command(after_help = "\
@@ -75,7 +76,7 @@ pub(crate) async fn run(
     output: &mut Output,
 ) -> Result<(), Failure> {
     match command {
-        Command::List(args) => list::run(&args, output).await,
+        Command::List(args) => list::run(&args, global, output).await,
         Command::Verify { file, from_cluster } => {
             let usage = |why| Failure::usage("backup verify", why, "pass a store or a file");
             let path = arguments::resolve_path(&file).map_err(usage)?;
@@ -90,6 +91,7 @@ pub(crate) async fn run(
                             store,
                             from_cluster,
                         },
+                        global,
                         output,
                     )
                     .await

@@ -11,9 +11,9 @@ use catena_backup::read::Backup;
 use catena_backup::{BackupError, BackupStore};
 use catena_proto::ids::ClusterId;
 
-use crate::cli::arguments;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::format_bytes;
+use crate::cli::{Global, arguments};
 use crate::commands::admin::progress::Spinner;
 use crate::commands::admin::timestamp::rfc3339;
 
@@ -46,11 +46,14 @@ impl StoreArgs {
     }
 
     /// Opens the store, and returns the selected clusters: at least one.
-    pub(super) async fn open(&self, what: &str) -> Result<(BackupStore, Vec<ClusterId>), Failure> {
+    pub(super) async fn open(
+        &self,
+        what: &str,
+        global: &Global,
+    ) -> Result<(BackupStore, Vec<ClusterId>), Failure> {
         let not_found =
             |why: String, help| Failure::new(Exit::NotFound, "not_found", what, why, help);
         let help = "pass the `backup_store` of the nodes' config; it contains a directory for each cluster id";
-        // Accessing a store would create its directory.
         if let Some(dir) = catena_snapshots::directory_of(&self.store)
             && let Err(why) = std::fs::read_dir(&dir)
         {
@@ -60,6 +63,7 @@ impl StoreArgs {
             ));
         }
         let store = BackupStore::open(&self.store).map_err(|why| failure(what, &why))?;
+        let store = store.for_reading(global.timeout);
         let clusters = store.clusters().await.map_err(|why| failure(what, &why))?;
         match self.from_cluster {
             _ if clusters.is_empty() => Err(not_found("the store holds no backup".into(), help)),
@@ -86,8 +90,8 @@ pub(super) fn failure(what: &str, error: &BackupError) -> Failure {
             "use a directory, or a URL such as s3://bucket/prefix",
         ),
         BackupError::Unavailable(_) => {
-            let help =
-                "check the address, the permissions, and the AWS_*, AZURE_* or GOOGLE_* variables";
+            let help = "check the address, the permissions, and the AWS_*, AZURE_* or GOOGLE_* variables; \
+                 a longer --timeout waits out a longer outage";
             Failure {
                 retryable: true,
                 ..Failure::new(Exit::Unavailable, "unavailable", what, why, help)

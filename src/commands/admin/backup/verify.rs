@@ -4,6 +4,7 @@ use catena_backup::read::Backup;
 use serde::Serialize;
 
 use super::store::{StoreArgs, describe_windows, failure, incomplete, with_progress};
+use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, format_bytes};
 
@@ -24,10 +25,14 @@ struct ProblemLine<'a> {
     problem: String,
 }
 
-pub(super) async fn run(args: &StoreArgs, output: &mut Output) -> Result<(), Failure> {
+pub(super) async fn run(
+    args: &StoreArgs,
+    global: &Global,
+    output: &mut Output,
+) -> Result<(), Failure> {
     let what = args.what("verify");
     let failed = |why| failure(&what, &why);
-    let (store, clusters) = args.open(&what).await?;
+    let (store, clusters) = args.open(&what, global).await?;
     let mut all_problems = Vec::new();
     for cluster in clusters {
         let backup = Backup::open(&store, cluster).await.map_err(failed)?;

@@ -80,11 +80,11 @@ Examples:
 Use this when every in-sync member is permanently lost, or when a replica is fenced. The chain
 continues with this node's data; writes that only other members had are lost. If no running node has
 any of the shard's data, the shard restarts empty. `catena why chain/SHARD` suggests the best node.
-The command asks for confirmation; scripts must pass --yes.
+The command shows what will be lost, and asks for confirmation.
 
 Examples:
   catena chain recover 1 2 --dry-run
-  catena chain recover 1 2 --yes            # restart shard 1 from node 2")]
+  catena chain recover 1 2                  # restart shard 1 from node 2")]
     Recover(change::Args),
 }
 

@@ -30,6 +30,17 @@ pub(crate) struct StatusLine<'a> {
     /// Automatic splitting and its findings; absent if no leader reports them.
     #[serde(skip_serializing_if = "Option::is_none")]
     scaling: Option<ScalingLine<'a>>,
+    backup: BackupLine<'a>,
+}
+
+/// The state of the continuous backup.
+#[derive(Debug, Serialize)]
+struct BackupLine<'a> {
+    state: &'static str,
+    /// The latest time to which every shard can be restored; null if none is known, like `age_ms`.
+    restorable_until: Option<String>,
+    age_ms: Option<u128>,
+    why: &'a str,
 }
 
 /// The JSON status of one master, also printed by `catena master list`.
@@ -138,6 +149,12 @@ impl<'a> From<&'a ClusterStatus> for StatusLine<'a> {
             alarms: alarms.collect(),
             paused_controllers: &status.paused_controllers,
             scaling: status.scaling.as_ref().map(Into::into),
+            backup: BackupLine {
+                state: status.backup.state.as_str(),
+                restorable_until: status.backup.restorable_until_ms.and_then(rfc3339),
+                age_ms: status.backup.age.map(|age| age.as_millis()),
+                why: &status.backup.reason,
+            },
         }
     }
 }

@@ -43,6 +43,7 @@ pub(crate) async fn run(_args: Args, global: &Global, output: &mut Output) -> Re
         if let Some(warning) = table::control_plane_warning(&status) {
             output.line(warning.as_bytes())?;
         }
+        output.line(table::backup_line(&status.backup).as_bytes())?;
     } else {
         output.line(bootstrap::headline(&status, &waiting_for).as_bytes())?;
     }

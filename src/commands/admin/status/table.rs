@@ -1,13 +1,14 @@
 //! The human-readable form of the cluster status.
 
 use catena_client::admin::{
-    ChainState, ChainSummary, ClusterStatus, ControlPlaneState, LearnerSummary, MasterSummary,
-    NodeSummary,
+    BackupSummary, ChainState, ChainSummary, ClusterStatus, ControlPlaneState, LearnerSummary,
+    MasterSummary, NodeSummary,
 };
 use catena_proto::wire;
 
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, format_bytes, printable};
+use crate::commands::admin::timestamp::rfc3339;
 
 /// Formats a number, or `-` if it is unknown.
 pub(crate) fn number_or_dash(number: Option<u64>) -> String {
@@ -51,6 +52,18 @@ pub(super) fn control_plane_warning(status: &ClusterStatus) -> Option<&'static s
              until a majority of the masters is back, and under-replicated chains are not detected"
         }
     })
+}
+
+/// Returns the line with the age of the backup, or the reason why it has none.
+pub(super) fn backup_line(backup: &BackupSummary) -> String {
+    let mut line = format!("backup: {}", backup.state);
+    if let Some((until, age)) = backup.restorable_until_ms.and_then(rfc3339).zip(backup.age) {
+        line += &format!(", restorable up to {until}, age {:.1} s", age.as_secs_f64());
+    }
+    if !backup.reason.is_empty() {
+        line += &format!(" ({})", backup.reason);
+    }
+    line
 }
 
 /// Prints a table with one row per master.

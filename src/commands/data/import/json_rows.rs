@@ -82,6 +82,10 @@ impl State {
                         .text("cluster_id")?
                         .ok_or("`cluster_id` is missing")?,
                 );
+                if object.has("partial") {
+                    let why = "the export comes from a restore with --partial, and may lack keys";
+                    summary.warnings.push(why.into());
+                }
                 *self = Self::Export {
                     as_written: RowChecksum::default(),
                     canonical: RowChecksum::default(),

@@ -167,7 +167,7 @@ async fn write_all(file: File, rows: u64, what: &str, global: &Global) -> Result
     };
     let client = global.connect(options).await?;
     let written = ProgressBar::new(rows);
-    let result = write_chunks(&client, file, what, &written).await;
+    let result = write_chunks(&client, file, rows, what, &written).await;
     let count = written.position();
     written.finish_and_clear();
     client.close().await;
@@ -175,9 +175,11 @@ async fn write_all(file: File, rows: u64, what: &str, global: &Global) -> Result
 }
 
 /// Writes the rows of `file` one chunk at a time, and counts each acknowledged write in `written`.
+/// Fails if the file no longer has the `checked` rows that its validation counted.
 async fn write_chunks(
     client: &Client,
     file: File,
+    checked: u64,
     what: &str,
     written: &ProgressBar,
 ) -> Result<(), Failure> {
@@ -185,6 +187,14 @@ async fn write_chunks(
     let mut rows = Rows::new(file, limits::IMPORT).map_err(unreadable)?;
     loop {
         let chunk = next_chunk(&mut rows).map_err(unreadable)?;
+        if chunk.is_empty() && rows.count() != checked {
+            let why = format!(
+                "it had {checked} rows at first, and now has {}",
+                rows.count()
+            );
+            let help = "the file changed during the import; import it again when it is complete";
+            return Err(Failure::local(what, why, help));
+        }
         if chunk.is_empty() {
             return Ok(());
         }

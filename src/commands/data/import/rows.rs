@@ -110,6 +110,11 @@ impl<R: Read> Rows<R> {
         Ok(row)
     }
 
+    /// Returns the number of rows read so far.
+    pub(super) const fn count(&self) -> u64 {
+        self.summary.rows
+    }
+
     /// Validates all remaining rows, and returns the summary of the input.
     pub(super) fn check(mut self) -> io::Result<Summary> {
         while self.next_row()?.is_some() {}

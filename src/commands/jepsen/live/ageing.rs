@@ -125,12 +125,15 @@ pub(super) async fn run(
     let settings = format!("log_retained_bytes = {LOG_RETAINED_BYTES}\n{LONG_TIMEOUT_SETTINGS}");
     let path = layout.settings_file();
     std::fs::write(&path, settings).map_err(|why| super::write_failed(&path, &why))?;
-    let mut description = super::cluster(args, &testbed)?;
+    let mut description = super::cluster::describe(args, &testbed)?;
     if let Some(bootstrap) = &mut description.to_bootstrap {
         bootstrap.settings = true;
     }
-    let budget = Some(plan.memory_budget_bytes.saturating_mul(args.nodes.into()));
-    super::start(args, seed, &layout, &description, &testbed, budget, None).await?;
+    let setup = super::cluster::Setup {
+        memory_budget: Some(plan.memory_budget_bytes.saturating_mul(args.nodes.into())),
+        ..Default::default()
+    };
+    super::cluster::start(args, seed, &layout, &description, &testbed, setup).await?;
 
     let progress = |line: &str| note(&format!("{line}\n"));
     let summary = ageing::run(&cluster, &plan, sandbox.stop_requested(), &progress).await;

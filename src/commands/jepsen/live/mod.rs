@@ -2,6 +2,8 @@
 //! history.
 
 mod ageing;
+mod cluster;
+mod copies;
 mod secure;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,26 +19,21 @@ use catena_jepsen::live::nemesis::{FaultContext, Kind, Phase};
 use catena_jepsen::live::outage::Outage;
 use catena_jepsen::live::report;
 use catena_jepsen::live::run::{self, Plan, Progress};
-use catena_jepsen::live::secure::{Mode, Secured};
+use catena_jepsen::live::secure::Mode;
 use catena_jepsen::live::summary::Summary;
-use catena_jepsen::live::testbed::{self, Launch, Member, Sandbox, Testbed};
+use catena_jepsen::live::testbed::{self, Member, Sandbox, Testbed};
 
+pub(super) use self::cluster::launches;
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, note};
-use crate::dev::layout::{BootstrapEntry, ClusterFile, Layout, NodeEntry};
-use crate::dev::{bring_up, commands, randomness, store};
+use crate::dev::layout::Layout;
+use crate::dev::randomness;
 use crate::serve::engine_parser;
 
 /// Replicas per shard, if there are enough nodes.
 const REPLICAS: u32 = 3;
-/// The boundary between the cluster's two shards, whose chains share nodes. The `append`, `bank`
-/// and `counter` workloads use the first shard, and all others the second. A workload may add
-/// a boundary above this one.
-const SPLIT_KEYS: [&str; 1] = ["m"];
 /// The default of `--history`.
 const HISTORY: &str = "live-history.jsonl";
-/// Time that a new cluster may take to start serving.
-const BRING_UP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Arguments of `catena jepsen live`.
 #[derive(Debug, clap::Args)]
@@ -59,6 +56,7 @@ Examples:
   catena jepsen live --seed 7 --dir run7                 # repeat seed 7; keep data and logs
   catena jepsen live --without masters,store --faults kill,power-cut,rolling-restart
   catena jepsen live --workload resp,lock                # Redis clients, and paused lock holders
+  catena jepsen live --workload copies --seconds 1200    # exports, snapshot scans and restores
   catena jepsen live --secure                            # with TLS, users and CA rotations
   catena jepsen live --secure=migrate --seconds 1        # from plaintext, with no failed write
   catena jepsen live --workload ageing --seconds 1200    # deletes, expiry and full disks")]
@@ -85,8 +83,8 @@ pub(crate) struct LiveArgs {
     #[arg(long)]
     list_faults: bool,
     /// Comma-separated client workloads: the default ones; `lock`; `resp-register`, `resp-counter`,
-    /// `resp-bank` and `resp-pipeline`, or `resp` for these four; or `ageing`, which runs alone
-    /// [default: register, counter, append, scan, bank, ttl, watch]
+    /// `resp-bank` and `resp-pipeline`, or `resp` for these four; `copies`; or `ageing`, which runs
+    /// alone [default: register, counter, append, scan, bank, ttl, watch]
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = workload)]
     workload: Option<Vec<WorkloadArg>>,
     /// Clients per workload, each with one operation in flight
@@ -109,11 +107,14 @@ pub(crate) struct LiveArgs {
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=7))]
     masters: u32,
     /// Storage engine of the nodes
-    #[arg(long, value_parser = engine_parser(), value_name = "NAME", default_value_t)]
+    #[arg(long, value_parser = engine_parser(), value_name = "NAME", default_value = "lsm")]
     engine: EngineKind,
     /// Keep the cluster's data and logs in this new directory [default: a temporary directory]
     #[arg(long, value_name = "DIR", value_parser = crate::cli::arguments::path())]
     dir: Option<PathBuf>,
+    /// Test this `catena` executable, such as an older release [default: the running one]
+    #[arg(long, value_name = "FILE", value_parser = executable)]
+    binary: Option<String>,
     #[command(flatten)]
     ageing: ageing::AgeingArgs,
 }
@@ -132,7 +133,11 @@ impl LiveArgs {
         let recorded = chosen.iter().flat_map(|workload| match workload {
             WorkloadArg::Recorded(workload) => std::slice::from_ref(workload),
             WorkloadArg::Resp => &Workload::RESP,
-            WorkloadArg::Ageing => &[],
+            // A run needs a history of its own.
+            WorkloadArg::Copies if chosen.iter().all(|other| other == workload) => {
+                &[Workload::Register]
+            }
+            WorkloadArg::Copies | WorkloadArg::Ageing => &[],
         });
         // Two groups of clients of one workload would share keys, and both count as its only
         // writer.
@@ -150,21 +155,30 @@ impl LiveArgs {
 }
 
 /// One entry of the `--workload` list: a workload that records a history, all those of Redis
-/// clients, or `ageing`.
+/// clients, `copies` or `ageing`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WorkloadArg {
     Recorded(Workload),
     Resp,
+    Copies,
     Ageing,
 }
 
 fn workload(name: &str) -> Result<WorkloadArg, String> {
     let parsed = match name {
         "resp" => Ok(WorkloadArg::Resp),
+        "copies" => Ok(WorkloadArg::Copies),
         "ageing" => Ok(WorkloadArg::Ageing),
         name => name.parse().map(WorkloadArg::Recorded),
     };
-    parsed.map_err(|why| format!("{why}; or resp, or ageing"))
+    parsed.map_err(|why| format!("{why}; or resp, copies or ageing"))
+}
+
+fn executable(path: &str) -> Result<String, String> {
+    let path = std::fs::canonicalize(path).map_err(|why| why.to_string())?;
+    let text = path.to_str().filter(|_| path.is_file());
+    text.map(String::from)
+        .ok_or_else(|| "expected the path of a `catena` executable".into())
 }
 
 /// The value of `--faults`.
@@ -187,6 +201,7 @@ fn kinds(list: &str) -> Result<FaultKinds, String> {
 pub(crate) fn run(args: LiveArgs, output: &mut Output) -> Result<ExitCode, Failure> {
     ageing::check_flags(&args)?;
     secure::check_flags(&args)?;
+    copies::check_flags(&args)?;
     // This may re-execute the program inside new namespaces, which end when that child exits.
     match testbed::enter().map_err(|why| testbed_failed(&why))? {
         testbed::Entered::Outside(status) => Ok(ExitCode::from(status)),
@@ -240,10 +255,16 @@ async fn live(args: LiveArgs, sandbox: Sandbox, output: &mut Output) -> Result<E
         testbed = testbed.with_clocks().map_err(|why| testbed_failed(&why))?;
     }
     let disks = disks(&args, &kinds, &layout, seed)?;
-    let cluster = cluster(&args, &testbed)?;
+    let cluster = cluster::describe(&args, &testbed)?;
     let secured = secure::create(&args, &layout, &cluster, &testbed)?;
     let secured = secured.as_ref();
-    start(&args, seed, &layout, &cluster, &testbed, None, secured).await?;
+    let copies = copies::create(&args, &layout, &testbed, seed)?;
+    let setup = cluster::Setup {
+        memory_budget: None,
+        secured,
+        copies: copies.as_ref(),
+    };
+    cluster::start(&args, seed, &layout, &cluster, &testbed, setup).await?;
     let tools = FaultContext {
         lab: &testbed,
         cluster: cluster.cluster_id,
@@ -264,7 +285,10 @@ async fn live(args: LiveArgs, sandbox: Sandbox, output: &mut Output) -> Result<E
         history: args.history.clone().unwrap_or_else(|| HISTORY.into()),
     };
     let stop = sandbox.stop_requested();
-    let summary = run::run_with(secured, &tools, &plan, stop, &print_progress).await;
+    let summary = match &copies {
+        Some(copies) => Box::pin(copies.run(&tools, &plan, &print_progress)).await,
+        None => Box::pin(run::run_with(secured, &tools, &plan, stop, &print_progress)).await,
+    };
     let summary = summary.map_err(|why| {
         Failure::local(
             "jepsen live",
@@ -307,7 +331,7 @@ fn dir(layout: &Layout, member: Member) -> PathBuf {
     }
 }
 
-/// Mounts a faulty disk for each node, but only if a disk fault is selected: these disks use memory
+/// Mounts a faulty disk for each node and master, but only if a fault needs it: these disks use memory
 /// and are slower than real ones.
 fn disks(
     args: &LiveArgs,
@@ -315,163 +339,24 @@ fn disks(
     layout: &Layout,
     seed: u64,
 ) -> Result<BTreeMap<Member, FaultyDisk>, Failure> {
-    let is_needed = kinds.iter().any(|kind| kind.name().starts_with("disk-"));
-    let nodes = (1..=u64::from(args.nodes)).filter(|_| is_needed);
-    let mount = |id| {
-        let dir = layout.node_dir(id);
-        let mounted =
-            std::fs::create_dir_all(&dir).and_then(|()| FaultyDisk::mount(&dir, seed ^ id));
+    let for_nodes = |kind: &Kind| kind.name().starts_with("disk-") || *kind == Kind::HostDiskHangs;
+    let nodes = (1..=u64::from(args.nodes)).filter(|_| kinds.iter().any(for_nodes));
+    let nodes = nodes.map(|id| (Member::Node(id), layout.node_dir(id), seed ^ id));
+    let for_masters = kinds.iter().any(|kind| kind.hits_master_disks());
+    let masters = (1..=u64::from(args.masters)).filter(|_| for_masters);
+    let masters = masters.map(|id| (Member::Master(id), layout.master_dir(id), !seed ^ id));
+    let mount = |(member, dir, seed): (Member, PathBuf, u64)| {
+        let mounted = std::fs::create_dir_all(&dir).and_then(|()| FaultyDisk::mount(&dir, seed));
         let mounted = mounted.map_err(|why| {
             Failure::local(
-                format!("mounting a disk for node {id}"),
+                format!("mounting a disk for {member}"),
                 why,
-                "omit the faults whose names start with disk-",
+                "omit the faults whose names contain disk-",
             )
         })?;
-        Ok((Member::Node(id), mounted))
+        Ok((member, mounted))
     };
-    nodes.map(mount).collect()
-}
-
-/// Describes the cluster in the format of `catena dev`, with the testbed's addresses.
-fn cluster(args: &LiveArgs, testbed: &Testbed) -> Result<ClusterFile, Failure> {
-    let entry = |member: Member, id: u64| {
-        let addresses = testbed.address(member);
-        let has_listener = args.has_resp() && matches!(member, Member::Node(_));
-        NodeEntry {
-            id,
-            addr: addresses.grpc,
-            http: addresses.http,
-            resp: has_listener.then(|| testbed::resp_address(addresses.grpc)),
-            zone: String::new(),
-        }
-    };
-    let workloads = args.recorded_workloads().into_iter();
-    let split_keys = SPLIT_KEYS
-        .into_iter()
-        .chain(workloads.filter_map(Workload::split_key));
-    Ok(ClusterFile {
-        secure: false,
-        cluster_id: randomness::cluster_id()?,
-        engine: args.engine.to_string(),
-        masters: (1..=u64::from(args.masters))
-            .map(|id| entry(Member::Master(id), id))
-            .collect(),
-        nodes: (1..=u64::from(args.nodes))
-            .map(|id| entry(Member::Node(id), id))
-            .collect(),
-        to_bootstrap: Some(BootstrapEntry {
-            replicas: REPLICAS.min(args.nodes),
-            // Use only the first three nodes, and leave the others as spares.
-            nodes: 0,
-            split_keys: split_keys.map(String::from).collect(),
-            settings: false,
-        }),
-    })
-}
-
-/// Starts the cluster, whose nodes share `memory_budget`, and applies `--without`.
-async fn start(
-    args: &LiveArgs,
-    seed: u64,
-    layout: &Layout,
-    cluster: &ClusterFile,
-    testbed: &Testbed,
-    memory_budget: Option<u64>,
-    secured: Option<&Secured<'_>>,
-) -> Result<(), Failure> {
-    store::create(layout)?;
-    note(&format!(
-        "seed {seed}: {} nodes, {} masters\n",
-        args.nodes, args.masters
-    ));
-    tokio::select! {
-        served = bring_up(layout, cluster, testbed, memory_budget, secured) => served?,
-        () = testbed.sandbox().stop_requested() => return Err(stopped()),
-    }
-    for outage in &args.without {
-        let applied = outage.apply(testbed, &layout.store_dir()).await;
-        applied.map_err(|why| write_failed(&layout.store_dir(), &why))?;
-        note(&format!("removed for the whole run: {outage}\n"));
-    }
-    Ok(())
-}
-
-/// Starts every process, and returns when every chain serves.
-async fn bring_up(
-    layout: &Layout,
-    cluster: &ClusterFile,
-    testbed: &Testbed,
-    memory_budget: Option<u64>,
-    secured: Option<&Secured<'_>>,
-) -> Result<(), Failure> {
-    let launches = |cluster| {
-        let mut all = launches(layout, cluster, memory_budget)?;
-        for (member, launch) in &mut all {
-            let flags = secured.map(|secured| secured.initial_flags(*member));
-            launch.cmd.extend(flags.unwrap_or_default());
-        }
-        Ok::<_, Failure>(all)
-    };
-    for (member, launch) in launches(cluster)? {
-        let started = testbed.start(member, launch).await;
-        started.map_err(|why| testbed_failed(&why))?;
-    }
-    let connector = testbed.connector();
-    let serving = bring_up::under_masters(cluster, &connector);
-    let serving = tokio::time::timeout(BRING_UP_TIMEOUT, serving);
-    if serving.await.is_err() {
-        let unexpected_exits = testbed.unexpected_exits();
-        let exit = unexpected_exits.first().map(|exit| {
-            format!(
-                "{} exited: {}\n{}",
-                exit.member, exit.status, exit.last_words
-            )
-        });
-        return Err(Failure::local(
-            "starting the cluster",
-            exit.unwrap_or_else(|| {
-                format!("the cluster is not serving after {BRING_UP_TIMEOUT:?}")
-            }),
-            "pass --dir DIR to keep the logs of its processes",
-        ));
-    }
-    // A restarted master must never bootstrap a new cluster.
-    let restarted = ClusterFile {
-        to_bootstrap: None,
-        ..cluster.clone()
-    };
-    for (member, launch) in launches(&restarted)? {
-        testbed.set_launch(member, launch);
-    }
-    match secured {
-        Some(secured) => secured
-            .prepare()
-            .await
-            .map_err(|why| secure::setup_failed(&why)),
-        None => Ok(()),
-    }
-}
-
-/// Returns the command line and log file of each process of the cluster.
-pub(super) fn launches(
-    layout: &Layout,
-    cluster: &ClusterFile,
-    memory_budget: Option<u64>,
-) -> Result<Vec<(Member, Launch)>, Failure> {
-    let masters = cluster.masters.iter();
-    let masters = masters.map(|master| (Member::Master(master.id), layout.master_log(master.id)));
-    let nodes = cluster.nodes.iter();
-    let nodes = nodes.map(|node| (Member::Node(node.id), layout.node_log(node.id)));
-    let processes = commands::processes(layout, cluster, memory_budget)?;
-    let launches = masters
-        .chain(nodes)
-        .zip(processes)
-        .map(|((member, log), process)| {
-            let cmd = process.cmd;
-            (member, Launch { cmd, log })
-        });
-    Ok(launches.collect())
+    nodes.chain(masters).map(mount).collect()
 }
 
 /// Returns the selected faults that this machine and cluster support, and prints which ones are
@@ -551,13 +436,5 @@ pub(super) fn testbed_failed(why: &testbed::TestbedError) -> Failure {
         "setting up the testbed",
         why,
         "run as root, or as an unprivileged user, for whom everything runs on loopback",
-    )
-}
-
-fn stopped() -> Failure {
-    Failure::local(
-        "jepsen live",
-        "interrupted before the cluster was serving",
-        "",
     )
 }

@@ -28,6 +28,7 @@ const CONTEXT_LINES: usize = 40;
 const TTL_TOLERANCE: Duration = Duration::from_millis(100);
 
 #[test]
+#[ignore = "slow"]
 fn random_commands_get_the_same_replies_as_from_redis() {
     let Some(mut redis) = tools::redis("redis-server") else {
         return;

@@ -96,7 +96,8 @@ const fn weight(get: &Get) -> usize {
 impl Connection {
     /// Starts jobs and takes their results, while there is room for responses.
     pub(super) fn poll_misses(&mut self, context: &mut Context<'_>) {
-        while !self.misses.is_empty() && self.responses.bytes < limits::PIPE_RESPONSES_BYTES_MAX {
+        while !self.misses.is_empty() && self.responses.bytes < self.ctx.responses.pipe_bytes_max()
+        {
             self.start_jobs();
             match self.misses.jobs.poll_next_unpin(context) {
                 Poll::Ready(Some(Finished::Gets(gets, result))) => self.on_gets(&gets, result),

@@ -44,6 +44,7 @@ use self::pending::{PendingWrite, PendingWrites};
 use self::queue_delay::QueueDelay;
 use self::tally::{Tally, Ticket};
 use super::ServerContext;
+use super::budget::Charge;
 use crate::replica::{PrereadRows, Refusal as ReplicaRefusal, Reply, ReplyTo, Request, Submission};
 use crate::runtime::base::clock;
 use crate::runtime::base::inbox::Full;
@@ -127,6 +128,8 @@ struct Connection {
     held: HeldWrites,
     replies: Vec<Reply>,
     responses: ResponseQueue,
+    /// Pays for the responses that the last frame left in the queue.
+    charge: Charge,
     tally: Tally,
     /// The error that ends the stream once every accepted request has its response. A request
     /// without a response was therefore not executed.
@@ -206,6 +209,7 @@ impl Connection {
             commit_waits: FuturesUnordered::new(),
             replies: Vec::new(),
             responses: ResponseQueue::default(),
+            charge: Charge::default(),
             misses: Misses::default(),
             held: HeldWrites::default(),
             ended: None,
@@ -283,6 +287,11 @@ impl Connection {
             }
             let deadline = now.plus(timeout - delay);
             let shard = call.shard;
+            if (call.epoch).is_some_and(|route| self.ctx.topology.is_recovered_since(shard, route))
+            {
+                self.refuse(ticket, self.ctx.refusals.recovered_since(shard));
+                continue;
+            }
             match call.body {
                 CallBody::Get { key, stale } => {
                     gets.reserve(count - gets.len());
@@ -361,7 +370,7 @@ impl Connection {
         // Responses without a value count too, or a stream of them would queue without a bound.
         let overhead = self.responses.queue.len() * RESPONSE_OVERHEAD_BYTES;
         self.reads.is_empty()
-            && self.responses.bytes + overhead < limits::PIPE_RESPONSES_BYTES_MAX
+            && self.responses.bytes + overhead < self.ctx.responses.pipe_bytes_max()
             && !self.misses.is_full()
     }
 
@@ -509,6 +518,7 @@ impl Connection {
             put_response(&mut frame, call.id, &response);
         }
         self.tally.record(now);
+        self.charge = self.ctx.responses.charge(self.responses.bytes);
         frame
     }
 }

@@ -11,7 +11,6 @@ use catena_proto::access::Action;
 use catena_proto::call::{CallResponse, Freshness, StaleBound};
 use catena_proto::errors::Refusal;
 use catena_proto::ids::Seq;
-use catena_proto::limits;
 use catena_proto::op::Row;
 use catena_security::AuthMode;
 use futures::{FutureExt, StreamExt};
@@ -100,7 +99,7 @@ impl Connection {
             path: &self.ctx.reads,
             source: Source::Memory,
             responses: &mut self.responses,
-            response_bytes_max: limits::PIPE_RESPONSES_BYTES_MAX,
+            response_bytes_max: self.ctx.responses.pipe_bytes_max(),
             waits: Vec::new(),
             misses: Vec::new(),
         };

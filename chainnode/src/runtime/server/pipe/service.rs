@@ -20,9 +20,9 @@ use tonic::server::{Grpc, NamedService, StreamingService};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Connection;
+use crate::runtime::base::grpc::is_forwarded;
 use crate::runtime::base::requests::Op;
 use crate::runtime::server::ServerContext;
-use crate::runtime::server::measured::is_forwarded;
 use crate::runtime::state::lifecycle::Closed;
 
 /// The `KvStream` service.

@@ -13,8 +13,8 @@ use catena_proto::wire;
 use tokio::sync::mpsc;
 
 use super::{ShardWatch, Subscriber, WatchRequest};
-use crate::runtime::server::kv::KvService;
-use crate::runtime::server::reroute::SplitWait;
+use crate::runtime::server::unary::kv::KvService;
+use crate::runtime::server::unary::reroute::SplitWait;
 use crate::runtime::state::routes::only;
 
 type Sender = mpsc::Sender<wire::WatchResponse>;

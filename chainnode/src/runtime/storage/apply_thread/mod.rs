@@ -22,6 +22,7 @@ use newest_rows::NewestRows;
 use session_rows::SessionRows;
 
 use super::Storage;
+use super::backlog::{ApplyBacklog, BacklogShare};
 use super::corruption::CorruptRows;
 use super::disk_space::SpaceState;
 use super::prev_values::PrevValues;
@@ -42,25 +43,49 @@ pub(crate) struct ApplyWork {
     /// The shard's key range; set for a wipe.
     pub(crate) range: Option<Box<KeyRange>>,
     pub(crate) apply: Apply,
+    _share: BacklogShare,
 }
 
 /// The queue of the apply thread.
 #[derive(Debug)]
-pub(crate) struct ApplyQueue(Inbox<Vec<ApplyWork>>);
+pub(crate) struct ApplyQueue {
+    inbox: Inbox<Vec<ApplyWork>>,
+    backlog: Arc<ApplyBacklog>,
+}
 
 impl ApplyQueue {
     /// Creates an empty queue. Backpressure bounds it: when too much is unapplied, followers stop
     /// acknowledging and heads stop accepting writes.
-    pub(crate) const fn new() -> Self {
-        Self(Inbox::new(usize::MAX))
+    pub(crate) const fn new(backlog: Arc<ApplyBacklog>) -> Self {
+        let inbox = Inbox::new(usize::MAX);
+        Self { inbox, backlog }
+    }
+
+    /// Creates a unit of work, whose records count toward the backlog until it is dropped.
+    pub(crate) fn work(
+        &self,
+        shard: ShardId,
+        range: Option<Box<KeyRange>>,
+        apply: Apply,
+    ) -> ApplyWork {
+        let bytes = match &apply {
+            Apply::Groups { groups, .. } => groups.iter().map(Group::weight).sum(),
+            Apply::Wipe | Apply::Page { .. } | Apply::Split { .. } => 0,
+        };
+        ApplyWork {
+            shard,
+            range,
+            apply,
+            _share: self.backlog.add(bytes),
+        }
     }
 
     pub(crate) fn push(&self, batch: Vec<ApplyWork>) {
-        self.0.push(batch);
+        self.inbox.push(batch);
     }
 
     pub(crate) fn close(&self) {
-        self.0.close();
+        self.inbox.close();
     }
 }
 
@@ -149,7 +174,7 @@ impl ApplyThread {
         }
         let mut taken = Vec::new();
         let mut flushed_at = clock::now();
-        while self.queue.0.take(&mut taken, Some(self.idle_timeout())) {
+        while self.queue.inbox.take(&mut taken, Some(self.idle_timeout())) {
             let mut work: Vec<ApplyWork> = taken.drain(..).flatten().collect();
             if !work.is_empty() {
                 self.wait_for_more(&mut work, &mut taken);
@@ -205,7 +230,7 @@ impl ApplyThread {
                 return;
             }
             std::thread::sleep(BATCH_POLL);
-            if !self.queue.0.take(taken, Some(Duration::ZERO)) {
+            if !self.queue.inbox.take(taken, Some(Duration::ZERO)) {
                 return;
             }
             work.extend(taken.drain(..).flatten());
@@ -226,7 +251,7 @@ impl ApplyThread {
         shard: ShardId,
         group: &Group,
         merge_until: Seq,
-        data_end: Option<&Bytes>,
+        is_own: impl Fn(&Effect) -> bool,
         into: &mut BatchBuilder,
     ) -> Result<(), EngineError> {
         let merge = group.first <= merge_until;
@@ -239,8 +264,7 @@ impl ApplyThread {
         let mut log_time = LogTime::ZERO;
         for view in group.views() {
             let (seq, record) = (view.seq, view.header);
-            let is_own = |effect: &Effect| data_end.is_none_or(|end| effect.key < *end);
-            for effect in view.effects().filter(is_own) {
+            for effect in view.effects().filter(&is_own) {
                 into.index_garbage += index_gc::garbage_weight(&effect);
                 let prev_values = &self.prev_values;
                 // After a state transfer the engine may be past this record, so its row is not the

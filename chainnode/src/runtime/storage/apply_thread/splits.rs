@@ -47,9 +47,10 @@ impl ApplyThread {
             return own;
         }
         let shards = self.topology.shards.read();
-        let starts = shards.values().map(|shard| {
+        let starts = shards.values().filter_map(|shard| {
             let replica = shard.replica.read();
-            replica.newest_config().map(|c| c.range.start.clone())
+            let start = replica.newest_config().map(|c| c.range.start.clone());
+            (!replica.is_void()).then_some(start)
         });
         // A replica without a config may have rows anywhere.
         let Some(starts) = starts.collect::<Option<Vec<_>>>() else {

@@ -5,10 +5,11 @@ use std::collections::VecDeque;
 
 use catena_proto::config::KeyRange;
 use catena_proto::ids::ShardId;
+use catena_proto::record::Effect;
 
-use super::{ApplyThread, ApplyWork, BatchBuilder};
+use super::{ApplyThread, ApplyWork, BATCH_BYTES, BatchBuilder};
 use crate::engine::{EngineError, Progress};
-use crate::replica::{Apply, Input};
+use crate::replica::{Apply, Input, is_own_key};
 
 impl ApplyThread {
     /// Does the work that was waiting for space, then `work`.
@@ -88,22 +89,27 @@ impl ApplyThread {
         }
     }
 
-    /// Applies the records at the front of `items`, merged into few batches.
+    /// Applies the records at the front of `items`, until they fill a batch. The memory of a long
+    /// backlog is thus freed as it is applied.
     fn apply_leading_groups(
         &mut self,
         shard: ShardId,
         items: &mut VecDeque<ApplyWork>,
     ) -> Result<(), EngineError> {
         let mut builder = BatchBuilder::with_capacity_for(items);
-        let mut count = 0;
+        let (mut count, mut bytes) = (0, 0);
         while let Some(Apply::Groups {
             groups,
             merge_until,
             data_end,
+            foreign,
         }) = items.get(count).map(|item| &item.apply)
+            && bytes < BATCH_BYTES
         {
+            let is_own = |effect: &Effect| is_own_key(&effect.key, data_end.as_ref(), foreign);
             for group in groups {
-                self.add_group(shard, group, *merge_until, data_end.as_ref(), &mut builder)?;
+                bytes += group.weight();
+                self.add_group(shard, group, *merge_until, is_own, &mut builder)?;
             }
             count += 1;
         }

@@ -1,0 +1,152 @@
+//! Implements [`View`] on a store's snapshot: decodes its rows, progress and sessions.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use catena_proto::access::SessionOwner;
+use catena_proto::config::KeyRange;
+use catena_proto::ids::{LogTime, SessionId, ShardId};
+
+use super::{span_of, walk_prefix};
+use crate::engine::meta::{self, MetaKey};
+use crate::engine::store::{Reads, Space};
+use crate::engine::{EngineError, Page, PageLimit, PageStep, Progress, RowDigests};
+use crate::engine::{StoredRow, StoredSession, View, blocking, rows};
+
+/// A view over a store's snapshot.
+pub(super) struct StoreView<R>(pub(super) R);
+
+impl<R: Reads> StoreView<R> {
+    /// Returns a page, and the tombstone at which it stopped if it met `tombstones_max` of them.
+    fn read_page(
+        &self,
+        range: &KeyRange,
+        limit: PageLimit,
+        reverse: bool,
+        tombstones_max: usize,
+    ) -> Result<(Page, Option<Bytes>), EngineError> {
+        blocking::may_read_disk();
+        let mut page = Page::default();
+        let mut bytes_left = limit.bytes;
+        let visit = &mut |key: Bytes, raw| {
+            let row = rows::read_row(&key, &raw)?;
+            let bytes = key.len() + row.value.len();
+            let first = page.rows.is_empty();
+            if page.rows.len() >= limit.rows || (bytes > bytes_left && !first) {
+                page.more = true;
+                return Ok(ControlFlow::Break(()));
+            }
+            bytes_left = bytes_left.saturating_sub(bytes);
+            page.rows.push((key, row));
+            Ok(ControlFlow::Continue(()))
+        };
+        let span = span_of(range);
+        let stopped = self
+            .0
+            .walk_step(Space::Rows, span, reverse, tombstones_max, visit)?;
+        Ok((page, stopped))
+    }
+}
+
+impl<R: Reads + Send> View for StoreView<R> {
+    fn get(&self, key: &[u8]) -> Result<Option<StoredRow>, EngineError> {
+        match self.0.get(Space::Rows, key)? {
+            Some(raw) => rows::read_row(key, &raw).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    fn page(&self, range: &KeyRange, limit: PageLimit, reverse: bool) -> Result<Page, EngineError> {
+        Ok(self.read_page(range, limit, reverse, usize::MAX)?.0)
+    }
+
+    fn page_step(
+        &self,
+        range: &KeyRange,
+        limit: PageLimit,
+        reverse: bool,
+        tombstones_max: usize,
+    ) -> Result<PageStep, EngineError> {
+        let (page, stopped) = self.read_page(range, limit, reverse, tombstones_max)?;
+        let mut step = PageStep::from(page);
+        step.resume = stopped.or(step.resume);
+        Ok(step)
+    }
+
+    fn prints(&self, range: &KeyRange, limit: PageLimit) -> Result<RowDigests, EngineError> {
+        let mut found = RowDigests::default();
+        self.0
+            .walk(Space::Rows, span_of(range), false, &mut |key, raw| {
+                let bytes = key.len() + raw.len();
+                let is_full = found.rows.len() >= limit.rows || found.bytes + bytes > limit.bytes;
+                if is_full && !found.rows.is_empty() {
+                    found.more = true;
+                    return Ok(ControlFlow::Break(()));
+                }
+                found.bytes += bytes;
+                let print = rows::digest_raw(&key, &raw);
+                found.rows.push((key, print));
+                Ok(ControlFlow::Continue(()))
+            })?;
+        Ok(found)
+    }
+
+    fn progress(&self, shard: ShardId) -> Result<Progress, EngineError> {
+        let key = MetaKey::Progress(shard).encode();
+        let Some(raw) = self.0.get(Space::Meta, &key)? else {
+            return Ok(Progress::default());
+        };
+        meta::decode_progress(meta::payload(&key, &raw)?).ok_or_else(|| meta::corrupt(&key))
+    }
+
+    fn sessions(&self, shard: ShardId) -> Result<Vec<StoredSession>, EngineError> {
+        let mut found: Vec<StoredSession> = Vec::new();
+        walk_prefix(&self.0, &meta::sessions_prefix(shard), &mut |key, raw| {
+            let payload = meta::payload(&key, &raw)?;
+            match MetaKey::decode(&key) {
+                Some(MetaKey::Session(_, session)) => {
+                    let used = meta::decode_used(&payload).ok_or_else(|| meta::corrupt(&key))?;
+                    session_of(&mut found, session).used = used;
+                }
+                Some(MetaKey::Slot(_, session, slot)) => {
+                    let row = meta::decode_slot(session, slot, &payload)
+                        .ok_or_else(|| meta::corrupt(&key))?;
+                    session_of(&mut found, session).slots.push(row);
+                }
+                Some(MetaKey::Owner(..)) if meta::decode_owner(&payload).is_some() => {}
+                _ => return Err(meta::corrupt(&key)),
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(found)
+    }
+
+    fn session_owners(
+        &self,
+        shard: ShardId,
+    ) -> Result<BTreeMap<SessionId, SessionOwner>, EngineError> {
+        let mut found = BTreeMap::new();
+        walk_prefix(&self.0, &meta::sessions_prefix(shard), &mut |key, raw| {
+            if let Some(MetaKey::Owner(_, session)) = MetaKey::decode(&key) {
+                let owner = meta::decode_owner(&meta::payload(&key, &raw)?);
+                found.insert(session, owner.ok_or_else(|| meta::corrupt(&key))?);
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(found)
+    }
+}
+
+/// Returns the entry for `session`. Keys arrive in order, so it is the last one or a new one.
+fn session_of(found: &mut Vec<StoredSession>, session: SessionId) -> &mut StoredSession {
+    if found.last().is_none_or(|last| last.session != session) {
+        found.push(StoredSession {
+            session,
+            used: LogTime::ZERO,
+            slots: Vec::new(),
+        });
+    }
+    let last = found.len() - 1;
+    &mut found[last]
+}

@@ -1,0 +1,81 @@
+//! The epochs that a replica and its peers know of each other (rules C3, C5).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use catena_proto::ids::{Epoch, NodeId};
+use catena_proto::limits;
+use catena_proto::time::Mono;
+
+/// Minimum interval between two `Refuse` messages to one peer for the same epoch.
+const REFUSE_EVERY: Duration = Duration::from_millis(20);
+
+#[derive(Clone, Debug, Default)]
+pub(in crate::replica) struct Announcements {
+    /// The newest epoch that each peer is known to have persisted. It never decreases.
+    peer_epochs: BTreeMap<NodeId, Epoch>,
+    /// The peers that have sent no news of our epoch since we entered it: sorted, distinct, and
+    /// without this node.
+    unconfirmed: Vec<NodeId>,
+    /// The time after which all leases of older epochs are over, so that no peer needs ours.
+    until: Mono,
+    /// The epoch and the time of the last `Refuse` to each peer.
+    refused: BTreeMap<NodeId, (Epoch, Mono)>,
+}
+
+impl Announcements {
+    /// Begins to announce a new epoch to `peers`.
+    pub(in crate::replica) fn begin(&mut self, now: Mono, own: NodeId, mut peers: Vec<NodeId>) {
+        peers.sort();
+        peers.dedup();
+        peers.retain(|peer| *peer != own);
+        self.unconfirmed = peers;
+        self.until = now.plus(limits::LEASE_MAX);
+    }
+
+    pub(in crate::replica) fn stop(&mut self) {
+        self.unconfirmed.clear();
+    }
+
+    pub(in crate::replica) fn unconfirmed(&self) -> &[NodeId] {
+        &self.unconfirmed
+    }
+
+    /// Returns true if a peer has yet to respond, and may still hold an old lease.
+    pub(in crate::replica) fn is_due(&self, now: Mono) -> bool {
+        !self.unconfirmed.is_empty() && now < self.until
+    }
+
+    /// Records that `peer` has persisted `epoch`. Returns true if that is news, and confirms the
+    /// epoch `own`.
+    pub(in crate::replica) fn record(&mut self, peer: NodeId, epoch: Epoch, own: Epoch) -> bool {
+        let known = self.peer_epochs.entry(peer).or_insert(Epoch::ZERO);
+        let confirms = epoch > *known && epoch >= own;
+        *known = epoch.max(*known);
+        if confirms {
+            self.unconfirmed.retain(|other| *other != peer);
+        }
+        confirms
+    }
+
+    /// Returns the peers that have persisted `epoch` or a newer one.
+    pub(in crate::replica) fn peers_in(&self, epoch: Epoch) -> impl Iterator<Item = NodeId> {
+        let known = self.peer_epochs.iter();
+        known.filter_map(move |(peer, known)| (*known >= epoch).then_some(*peer))
+    }
+
+    /// Returns true if `peer` may get a `Refuse` for `epoch` now, and counts it as sent.
+    pub(in crate::replica) fn admit_refusal(
+        &mut self,
+        now: Mono,
+        peer: NodeId,
+        epoch: Epoch,
+    ) -> bool {
+        let is_recent = |&(last, at): &(Epoch, Mono)| last == epoch && now.since(at) < REFUSE_EVERY;
+        if self.refused.get(&peer).is_some_and(is_recent) {
+            return false;
+        }
+        self.refused.insert(peer, (epoch, now));
+        true
+    }
+}

@@ -1,0 +1,294 @@
+//! Rule M5, the replica's part: a removed replica deletes its log and state.
+//!
+//! The deletion is recorded in the metadata first, and log and state go once that is durable. A
+//! start that finds the record finishes the deletion. The rest of the metadata stays: the replica
+//! keeps taking configs, so its epoch never goes back (C1) and restored masters still learn it.
+//!
+//! A replica that a recovery chooses although it has no complete state (M3) deletes its remains in
+//! the same way, waits for the engine to flush, and then continues the shard empty.
+
+use catena_proto::ids::{Epoch, Seq};
+use catena_proto::record::ORIGIN_NONE;
+
+use crate::replica::link::catch_up::CatchUp;
+use crate::replica::log::descent::Descent;
+use crate::replica::log::positions::Positions;
+use crate::replica::session::sessions::Sessions;
+use crate::replica::{Apply, Event, Mutant, Outputs, Recovered, Replica, StateProgress};
+
+/// The chunk number reserved for the empty chunk that makes the engine flush a wipe. No state
+/// transfer has this many chunks.
+pub(in crate::replica) const FLUSH_CHUNK_NO: u64 = u64::MAX;
+
+/// Progress of a deletion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::replica) enum Deletion {
+    /// No deletion was ordered, or a state transfer has begun since.
+    None,
+    /// The replica waits for the record in its metadata to become durable.
+    Recorded,
+    /// The log reset and the engine wipe have been requested.
+    Done,
+    /// The replica waits for the wipe to become durable, because a recovery chose it or because it
+    /// is an orphan whose keys another replica is about to write.
+    Flushing,
+}
+
+impl Replica {
+    /// Begins a deletion, unless the replica has changed since the master allowed it for `epoch`.
+    pub(in crate::replica) fn on_delete(&mut self, epoch: Epoch, out: &mut Outputs) {
+        let Some(chain) = self.newest_config() else {
+            return;
+        };
+        let is_current = (chain.epoch, self.epoch()) == (epoch, epoch)
+            || self.has_mutant(Mutant::DeletionOfAnyEpoch);
+        let is_outside = chain.position(self.id.node).is_none() && !self.learner.is_wanted();
+        if !is_current || !is_outside || self.is_fenced() || self.deletion != Deletion::None {
+            return;
+        }
+        // The master repeats its permission.
+        if self.prepare_wipe(out) {
+            self.record_deletion(out);
+            out.events.push(Event::Deleting);
+        }
+    }
+
+    pub(in crate::replica) fn record_deletion(&mut self, out: &mut Outputs) {
+        self.up = None;
+        self.transfer_needed = true;
+        self.deletion = Deletion::Recorded;
+        self.change_meta(out, |meta| {
+            meta.synced_for = None;
+            meta.set_descent(Descent::Deleted);
+            meta.inherited = Seq::ZERO;
+            meta.forks.clear();
+        });
+    }
+
+    /// Runs the next step of a deletion, once the metadata is durable.
+    pub(in crate::replica) fn advance_deletion(&mut self, out: &mut Outputs) {
+        if !self.meta.is_settled() {
+            return;
+        }
+        if self.deletion == Deletion::Recorded && self.prepare_wipe(out) {
+            self.drop_data(out);
+            if self.is_orphan() {
+                self.flush_wipe(out);
+            }
+        }
+        let deletion = self.deletion;
+        match deletion {
+            Deletion::None if self.must_start_empty() && self.prepare_wipe(out) => {
+                self.record_deletion(out);
+            }
+            Deletion::Done if self.must_start_empty() && self.prepare_wipe(out) => {
+                // A crash can undo a wipe of rows that no progress entry accounts for.
+                out.apply.push(Apply::Wipe);
+                self.flush_wipe(out);
+            }
+            _ => {}
+        }
+    }
+
+    fn flush_wipe(&mut self, out: &mut Outputs) {
+        self.deletion = Deletion::Flushing;
+        out.apply.push(Apply::Page {
+            rows: Vec::new(),
+            sessions: None,
+            progress: Box::default(),
+            page_no: FLUSH_CHUNK_NO,
+        });
+    }
+
+    /// Returns true if a recovery chose this replica, but its state is too incomplete to use.
+    fn must_start_empty(&self) -> bool {
+        self.meta.newest().is_some_and(|meta| {
+            !meta.has_chain_history()
+                && meta.chain.epoch == self.epoch()
+                && self.chosen_in(&meta.chain).is_some()
+                && !self.has_complete_state()
+        })
+    }
+
+    /// Handles the flush of a wipe (M3). No crash can bring the old state back any more, so a
+    /// replica that a recovery chose now continues the shard empty.
+    pub(in crate::replica) fn on_wipe_flushed(&mut self, out: &mut Outputs) {
+        if self.deletion != Deletion::Flushing {
+            return;
+        }
+        self.deletion = Deletion::Done;
+        if let Some(mut meta) = self
+            .meta
+            .newest()
+            .cloned()
+            .filter(|_| self.must_start_empty())
+        {
+            self.deletion = Deletion::None;
+            self.sync.set_barrier(Some(Seq::ZERO));
+            // It has none of the rows that were split off since its deletion.
+            meta.data_end.clone_from(&meta.chain.range.end);
+            self.apply_recovery(&mut meta, out);
+            self.persist_meta(meta, out);
+        }
+    }
+
+    fn drop_data(&mut self, out: &mut Outputs) {
+        self.deletion = Deletion::Done;
+        self.reset_log(Seq::ZERO, ORIGIN_NONE, out);
+        out.apply.push(Apply::Wipe);
+        self.positions = Positions::flushed_at(Seq::ZERO);
+        self.state = StateProgress::default();
+        self.sessions = Sessions::new(Vec::new());
+        self.catch_up = CatchUp::default();
+    }
+
+    /// Returns the progress of a deletion at a start. A crash may have left any part of the data.
+    pub(in crate::replica) fn recovered_deletion(
+        recovered: &Recovered,
+        is_orphan: bool,
+    ) -> Deletion {
+        if recovered
+            .meta
+            .as_ref()
+            .is_none_or(|m| m.descent() != Descent::Deleted)
+        {
+            return Deletion::None;
+        }
+        // Once an orphan's wipe is durable, its keys may hold the rows of another replica.
+        let is_empty = recovered.state == StateProgress::default()
+            && (is_orphan || (recovered.log_end == Seq::ZERO && recovered.damage.is_none()));
+        if is_empty {
+            Deletion::Done
+        } else {
+            Deletion::Recorded
+        }
+    }
+
+    /// Returns true if the replica was deleted and is not joining its chain again. Reports, status
+    /// and metrics omit such a replica.
+    #[must_use]
+    pub fn is_deleted(&self) -> bool {
+        (self.deletion == Deletion::Done && !self.learner.is_wanted() && self.role().is_none())
+            || self.is_void()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::config::{ChainConfig, Member};
+    use catena_proto::ids::{Epoch, Seq};
+
+    use crate::replica::Replica;
+    use crate::sim::{World, execute};
+
+    /// Removes node 2 from a chain with one row and one session, and plays `lines`.
+    fn removed_then(lines: &[&str]) -> World {
+        let mut world = World::default();
+        let before = [
+            "nodes 1,2",
+            "chain 1,2",
+            "at 1 open",
+            "at 1 put k v",
+            "run 100",
+        ];
+        for line in before.iter().chain(&["config 1", "run 1000"]).chain(lines) {
+            execute(&mut world, line).expect("a valid command");
+        }
+        world
+    }
+
+    fn replica(world: &World) -> &Replica {
+        world.nodes[&2].replica.as_ref().expect("the node runs")
+    }
+
+    #[test]
+    fn a_crash_at_any_step_of_a_deletion_leaves_nothing_after_the_next_start() {
+        let steps: [&[&str]; 4] = [&[], &["persist 2"], &["apply 2"], &["stabilize"]];
+        for step in steps {
+            let after = ["crash 2", "restart 2", "stabilize"];
+            let mut world = removed_then(&[&["delete 2 3", "persist 2"], step, &after].concat());
+            let disk = &world.nodes[&2].disk;
+            assert!(disk.state.rows.is_empty() && disk.state.sessions.is_empty());
+            assert_eq!((disk.durable(), disk.epoch()), (Seq::ZERO, Epoch::new(3)));
+            assert_eq!(replica(&world).report(world.now), None, "{step:?}");
+            assert!(!world.take_transcript().contains("corrupt"), "{step:?}");
+            assert_eq!(world.oracle.violation(), None);
+        }
+    }
+
+    /// Offers node `n` a recovery that chooses it.
+    fn recover(world: &mut World, n: u64) {
+        let id = world.nodes[&n].replica.as_ref().expect("the node runs").id;
+        let held = world.chain().expect("a chain").clone();
+        let epoch = held.epoch.next();
+        let chosen = Member {
+            node: id.node,
+            disk: id.disk,
+            joined_epoch: epoch,
+        };
+        let chain = ChainConfig {
+            epoch,
+            recovered: epoch,
+            members: vec![chosen],
+            ..held
+        };
+        world.decide(chain.clone(), &Default::default());
+        world.offer_config(n, chain);
+    }
+
+    /// Writes `new` at node `n`, restarts the node, and returns the keys that it holds.
+    fn keys_after_a_write(world: &mut World, n: u64) -> Vec<String> {
+        let (put, crash) = (format!("at {n} put new v"), format!("crash {n}"));
+        let restart = format!("restart {n}");
+        for line in ["run 2500", &put, "run 100", &crash, &restart, "run 2500"] {
+            execute(world, line).expect("a valid command");
+        }
+        let node = &world.nodes[&n];
+        assert!(node.replica.as_ref().is_some_and(Replica::is_synced));
+        let keys = node.disk.state.rows.keys();
+        keys.map(|key| key.escape_ascii().to_string()).collect()
+    }
+
+    #[test]
+    fn a_recovery_keeps_the_data_of_a_removed_replica() {
+        let mut world = removed_then(&["crash 1"]);
+        recover(&mut world, 2);
+        assert_eq!(keys_after_a_write(&mut world, 2), ["k", "new"]);
+    }
+
+    #[test]
+    fn a_second_recovery_keeps_the_data_that_the_first_one_passed_over() {
+        let mut world = removed_then(&["recover 1", "run 1000", "crash 1"]);
+        recover(&mut world, 2);
+        assert_eq!(keys_after_a_write(&mut world, 2), ["k", "new"]);
+    }
+
+    #[test]
+    fn a_recovery_starts_empty_on_a_node_that_never_had_the_shard() {
+        let mut world = removed_then(&["crash 1", "crash 2", "nodes 3"]);
+        recover(&mut world, 3);
+        assert_eq!(keys_after_a_write(&mut world, 3), ["new"]);
+    }
+
+    #[test]
+    fn a_recovery_starts_empty_on_a_deleted_replica_whenever_it_crashes() {
+        let steps = [
+            "persist 2",
+            "persist 2",
+            "apply 2",
+            "persist 2",
+            "stabilize",
+        ];
+        for deleted in [&["delete 2 3"][..], &["delete 2 3", "stabilize"]] {
+            for done in 1..=steps.len() {
+                let mut world = removed_then(&[deleted, &["crash 1"]].concat());
+                recover(&mut world, 2);
+                for line in steps[..done].iter().chain(&["crash 2", "restart 2"]) {
+                    execute(&mut world, line).expect("a valid command");
+                }
+                let keys = keys_after_a_write(&mut world, 2);
+                assert_eq!(keys, ["new"], "{deleted:?}, {done} steps");
+            }
+        }
+    }
+}

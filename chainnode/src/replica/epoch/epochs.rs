@@ -1,0 +1,424 @@
+//! Epoch changes: accepting chain configs, announcing them to peers, waiting for old leases, and
+//! fencing (rules C, R3, R4).
+
+use catena_proto::config::{
+    Acceptance, ChainConfig, ChainPhase, ConfigError, Member, accept_chain,
+};
+use catena_proto::ids::{Epoch, NodeId, Seq};
+use catena_proto::message::{Body, Round};
+use catena_proto::time::Mono;
+
+use super::deletion::Deletion;
+use super::lease::{self, Lease};
+use crate::replica::log::descent::Descent;
+use crate::replica::{Event, Handover, Meta, Mutant, Outputs, Replica, Timer};
+
+impl Replica {
+    /// Checks an offered chain config against rules C1 and C2, and persists it if it is newer.
+    /// Configs from every source pass through here.
+    pub(in crate::replica) fn on_config(
+        &mut self,
+        now: Mono,
+        chain: ChainConfig,
+        out: &mut Outputs,
+    ) {
+        if chain.shard != self.id.shard {
+            let why = format!(
+                "config was delivered to the replica of shard {}",
+                self.id.shard
+            );
+            let error = ConfigError::Chain {
+                shard: chain.shard,
+                why,
+            };
+            out.events.push(Event::ConfigRefused(error));
+            return;
+        }
+        // P9: only the masters that superseded an orphan can list its shard again.
+        if self.ancestry.is_superseded(chain.epoch) {
+            return;
+        }
+        // A config that is still being persisted counts as held, so later offers are compared with
+        // it.
+        let held = self.meta.newest().map(|m| &m.chain);
+        let verdict = match accept_chain(held, &chain) {
+            Err(ConfigError::StaleEpoch { .. }) if self.has_mutant(Mutant::OlderConfigAccepted) => {
+                Ok(Acceptance::Newer)
+            }
+            verdict => verdict,
+        };
+        match verdict {
+            Ok(Acceptance::Same) => {}
+            Ok(Acceptance::Newer) => {
+                // A cluster's first chains, of which there can be thousands, supersede nothing.
+                if held.map_or(chain.phase == ChainPhase::Serving, |held| {
+                    held.range != chain.range
+                }) {
+                    out.handovers.push(Handover::NewRange);
+                }
+                self.ancestry.relist();
+                let mut meta = match self.meta.newest().cloned() {
+                    Some(meta) => Meta { chain, ..meta },
+                    None if self.may_find_foreign_rows(&chain) => Meta {
+                        descends: Descent::AwaitsFork.encode(),
+                        ..Meta::new(chain)
+                    },
+                    None => Meta::new(chain),
+                };
+                self.diverge_if_unsplit(&mut meta);
+                self.apply_recovery(&mut meta, out);
+                self.invalidate_superseded_data(&mut meta);
+                self.persist_meta(meta, out);
+                if self.has_mutant(Mutant::ConfigBeforePersist) {
+                    self.enter_persisted_epoch(now, out);
+                }
+            }
+            Err(error) => {
+                out.events.push(Event::ConfigRefused(error.clone()));
+                if matches!(error, ConfigError::Conflict { .. }) {
+                    self.fence(error.to_string(), out);
+                }
+            }
+        }
+    }
+
+    /// M3: applies an operator's recovery, if it chose this replica's data.
+    ///
+    /// The chosen member becomes synced with the data it has. That is persisted together with the
+    /// config, so no later start can mistake a new data loss for the accepted one. A replica that
+    /// missed the recovery or was not chosen holds an abandoned history and needs a state transfer.
+    /// A chosen member without a complete state starts empty instead: see `advance_deletion`.
+    pub(in crate::replica) fn apply_recovery(&mut self, meta: &mut Meta, out: &mut Outputs) {
+        if let Some(member) = self.chosen_in(&meta.chain)
+            && meta.descent() != Descent::AwaitsFork
+            && !meta.lacks_keys()
+            && self.has_consistent_state()
+        {
+            self.drop_undone_split(&meta.chain.range, out);
+            self.transfer_needed = false;
+            meta.synced_for = Some((member.disk, member.joined_epoch));
+            meta.adopt_chain_history();
+            if let Some(evidence) = meta.fenced.take() {
+                out.events.push(Event::Unfenced { evidence });
+            }
+        }
+    }
+
+    /// Returns this replica's entry if `chain` is a recovery that chooses it (M3).
+    pub(in crate::replica) fn chosen_in(&self, chain: &ChainConfig) -> Option<Member> {
+        let is_own = |m: &Member| m.node == self.id.node && m.disk == self.id.disk;
+        chain.recovered_member().copied().filter(is_own)
+    }
+
+    /// Returns true if the replica has a consistent state of all keys in its config.
+    pub(in crate::replica) fn has_complete_state(&self) -> bool {
+        self.has_consistent_state() && self.meta.newest().is_none_or(|meta| !meta.lacks_keys())
+    }
+
+    /// Returns true if log and state are a consistent copy of some history, however old or short.
+    pub(crate) fn has_consistent_state(&self) -> bool {
+        let state = &self.state;
+        let lacks_origin = state.applied > Seq::ZERO && state.applied_origin.is_none();
+        // A transferred state is complete once the log has reached its newest row.
+        self.deletion == Deletion::None
+            && self
+                .meta
+                .newest()
+                .is_none_or(|m| m.descent() != Descent::AwaitsFork)
+            && state.scan.is_none()
+            && state.merge_until <= self.log.last()
+            && !(self.transfer_needed && lacks_origin)
+    }
+
+    /// Records, after a complete state transfer, that log and state now belong to the history of
+    /// the chain's latest operator recovery (M3).
+    pub(in crate::replica) fn adopt_recovery(&mut self, out: &mut Outputs) {
+        if let Some(recovered) = self.chain().map(|c| c.recovered) {
+            let end = self.chain().and_then(|chain| chain.range.end.clone());
+            self.change_meta(out, |meta| {
+                meta.set_descent(Descent::Recovery(recovered));
+                // P9: the transfer has brought the keys back that the replica had given up.
+                if meta.lacks_keys() {
+                    meta.data_end = end;
+                    if meta.lacks_keys() {
+                        meta.set_descent(Descent::Diverged);
+                    }
+                }
+            });
+            self.transfer_needed |= self.meta.newest().is_some_and(Meta::lacks_keys);
+        }
+    }
+
+    /// M3: invalidates log and state from before a recovery that chose another member.
+    pub(in crate::replica) fn invalidate_superseded_data(&mut self, meta: &mut Meta) {
+        if !meta.has_chain_history() {
+            meta.synced_for = None;
+            // The evidence for the fence concerns data that is now abandoned.
+            meta.fenced = None;
+            self.transfer_needed = true;
+        }
+    }
+
+    pub(in crate::replica) fn persist_meta(&mut self, meta: Meta, out: &mut Outputs) {
+        out.persist.push(self.meta.write(meta));
+        if self.has_mutant(Mutant::ConfigBeforePersist) {
+            self.meta.assume_durable();
+        }
+    }
+
+    /// Changes the metadata, if there is any, and persists it.
+    pub(in crate::replica) fn change_meta(
+        &mut self,
+        out: &mut Outputs,
+        change: impl FnOnce(&mut Meta),
+    ) {
+        if let Some(mut meta) = self.meta.newest().cloned() {
+            change(&mut meta);
+            if self.meta.newest() != Some(&meta) {
+                self.persist_meta(meta, out);
+            }
+        }
+    }
+
+    /// C1: enters the epoch of a config once that config is durable.
+    pub(in crate::replica) fn enter_persisted_epoch(&mut self, now: Mono, out: &mut Outputs) {
+        let Some(durable) = self.meta.durable().filter(|_| !self.is_orphan()) else {
+            return;
+        };
+        let newer = durable.chain.epoch > self.epoch()
+            || (self.has_mutant(Mutant::OlderConfigAccepted)
+                && durable.chain.epoch != self.epoch());
+        if newer {
+            let chain = durable.chain.clone();
+            self.enter_epoch(now, chain, out);
+        }
+    }
+
+    fn enter_epoch(&mut self, now: Mono, chain: ChainConfig, out: &mut Outputs) {
+        let was_head = self.is_head();
+        let epoch = chain.epoch;
+        let is_split = self.chain().is_some_and(|c| c.range != chain.range);
+        if is_split && self.has_mutant(Mutant::LeaseOutlivesSplit) {
+            self.promises.break_except(None);
+        }
+        self.start_lease_waits(now, &chain);
+        let descent = self.meta.newest().map(Meta::descent);
+        // A transfer that began while the config was being persisted copied an abandoned history
+        // (M3).
+        self.transfer_needed |=
+            descent.is_some_and(|own| own != Descent::Recovery(chain.recovered));
+        // The members of the old config, and the holders of old leases, must hear of the epoch too.
+        let members = self.chain().into_iter().flat_map(|old| &old.members);
+        let nodes = members.map(|member| member.node);
+        let former_peers = nodes.chain(self.lease_waits.peers()).collect();
+        self.put_in_force(chain);
+        if was_head && !self.is_head() {
+            self.interrupt_waiters(out);
+        }
+        if !was_head {
+            // Time without a head does not count as log time.
+            self.clock.restart(now);
+        }
+        out.events.push(Event::EpochEntered { epoch });
+        self.start_epoch(now, former_peers, out);
+    }
+
+    /// Starts to wait for each peer of an older epoch whose lease this replica has promised to
+    /// respect, if that promise is still valid (R3).
+    fn start_lease_waits(&mut self, now: Mono, chain: &ChainConfig) {
+        let me = self.id.node;
+        if self.has_mutant(Mutant::DebtForgottenAtSecondChange) {
+            self.lease_waits.clear();
+            self.promises.break_except(Some(self.epoch()));
+        }
+        self.promises.expire(now);
+        let removed_only = self.has_mutant(Mutant::DebtToRemovedOnly);
+        if !self.has_mutant(Mutant::NoDebt) {
+            for (peer, until) in self.promises.before(chain.epoch) {
+                if peer != me && (!removed_only || chain.position(peer).is_none()) {
+                    self.lease_waits.add(peer, until);
+                }
+            }
+            if removed_only {
+                self.promises.break_except(None);
+            }
+            // R4: promises made before this process started may still be valid.
+            if !self.has_mutant(Mutant::DebtForgottenByRestart) {
+                for (peer, until) in self.promises.forgotten(now).filter(|(peer, _)| *peer != me) {
+                    self.lease_waits.add(peer, until);
+                }
+            }
+        }
+        // A peer that announced this epoch or a newer one no longer serves an older one.
+        for peer in self.announcements.peers_in(chain.epoch) {
+            self.lease_waits.clear_peer(peer);
+        }
+    }
+
+    /// Starts the current epoch, after a config change or a restart, without links, lease or
+    /// barrier. It is announced to its members and to `peers`.
+    pub(in crate::replica) fn start_epoch(
+        &mut self,
+        now: Mono,
+        mut peers: Vec<NodeId>,
+        out: &mut Outputs,
+    ) {
+        self.up = None;
+        self.down.clear();
+        self.lease = Lease::default();
+        self.sync.end_epoch(now);
+        let Some(chain) = self.chain().cloned() else {
+            return;
+        };
+        if self.is_head() {
+            // S2: the barrier of a head or solo member is its log end on entering the epoch.
+            self.sync.set_barrier(Some(self.log.last()));
+            self.record_activity(now, out);
+        }
+        let paid = self.meta.newest().is_some_and(|m| m.paid == chain.epoch);
+        if let Some(until) = self.promises.forgotten_until(chain.epoch)
+            && !paid
+            && !self.has_mutant(Mutant::DebtForgottenByRestart)
+        {
+            // R4: the remaining lease waits are unknown, but all end within `L_max`.
+            self.lease_waits.add_unknown_peers(until);
+        }
+        if chain.phase == ChainPhase::Creating {
+            self.create(&chain, out);
+        }
+        peers.extend(chain.members.iter().map(|member| member.node));
+        self.announcements.begin(now, self.id.node, peers);
+        self.announce(out);
+        self.spread_config(out);
+    }
+
+    /// Marks an empty member of a newly created chain as synced. Only in a chain's creating epoch
+    /// may a replica be in sync and empty (C4).
+    fn create(&mut self, chain: &ChainConfig, out: &mut Outputs) {
+        let empty = self.log.last() == Seq::ZERO && self.commit() == Seq::ZERO;
+        let Some(member) = self.membership().filter(|_| empty && !self.transfer_needed) else {
+            return;
+        };
+        self.change_meta(out, |meta| {
+            meta.synced_for = Some((member.disk, member.joined_epoch))
+        });
+        out.events.push(Event::InSync {
+            epoch: chain.epoch,
+            joined_epoch: member.joined_epoch,
+        });
+    }
+
+    /// Announces our persisted epoch to every peer that has not confirmed it (C5).
+    pub(in crate::replica) fn announce(&self, out: &mut Outputs) {
+        for &peer in self.announcements.unconfirmed() {
+            let reply_wanted = self.lease_waits.peers().any(|f| f == peer);
+            self.send(peer, Body::Announce { reply_wanted }, out);
+        }
+    }
+
+    pub(in crate::replica) fn on_announce(
+        &mut self,
+        from: NodeId,
+        reply_wanted: bool,
+        out: &mut Outputs,
+    ) {
+        if reply_wanted {
+            self.send(
+                from,
+                Body::Announce {
+                    reply_wanted: false,
+                },
+                out,
+            );
+        }
+    }
+
+    /// Records that a peer has persisted `epoch` (C5).
+    pub(in crate::replica) fn record_peer_epoch(
+        &mut self,
+        now: Mono,
+        from: NodeId,
+        epoch: Epoch,
+        out: &mut Outputs,
+    ) {
+        if self.announcements.record(from, epoch, self.epoch()) {
+            self.lease_waits.clear_peer(from);
+            self.resend_hello(now, from, out);
+        }
+    }
+
+    /// C3: sends our config to a peer that is in another epoch.
+    pub(in crate::replica) fn refuse(&mut self, now: Mono, to: NodeId, out: &mut Outputs) {
+        let Some(chain) = self.chain().cloned() else {
+            return;
+        };
+        if self.announcements.admit_refusal(now, to, chain.epoch) {
+            self.send(to, Body::Refuse(Box::new(chain)), out);
+        }
+    }
+
+    /// C3: adopts the peer's config unless it is older; otherwise responds with ours.
+    pub(in crate::replica) fn on_refuse(
+        &mut self,
+        now: Mono,
+        from: NodeId,
+        chain: ChainConfig,
+        out: &mut Outputs,
+    ) {
+        if chain.epoch >= self.epoch() {
+            self.on_config(now, chain, out);
+        } else {
+            self.refuse(now, from, out);
+        }
+    }
+
+    /// Records this replica's promise to respect the lease that `round` grants to the members of
+    /// this epoch (R1).
+    pub(in crate::replica) fn promise(&mut self, now: Mono, round: Round) {
+        if let Some(chain) = self.config.chain() {
+            self.promises.make(chain, lease::promise_until(now, round));
+        }
+    }
+
+    /// R3: drops expired lease waits. Once none is left, persists that in `Meta::paid`.
+    pub(in crate::replica) fn advance_lease_waits(&mut self, now: Mono, out: &mut Outputs) {
+        self.lease_waits.expire(now);
+        if !self.lease_waits.is_empty() {
+            if let Some(at) = self.lease_waits.next_end() {
+                self.timers.arm(Timer::Debt, at, out);
+            }
+            return;
+        }
+        let epoch = self.epoch();
+        // Only for the current epoch: a newer one that is being persisted has its own lease waits.
+        let pending = self.meta.newest().is_some_and(|m| m.chain.epoch != epoch);
+        if epoch > Epoch::ZERO && !pending && self.meta.newest().is_some_and(|m| m.paid != epoch) {
+            self.change_meta(out, |meta| meta.paid = epoch);
+            out.events.push(Event::DebtsPaid { epoch });
+        }
+    }
+
+    /// Stops the replica permanently and keeps its data (C2, L2). Only an operator can clear the
+    /// fence.
+    pub(in crate::replica) fn fence(&mut self, evidence: String, out: &mut Outputs) {
+        if self.is_fenced() {
+            return;
+        }
+        self.change_meta(out, |meta| meta.fenced = Some(evidence.clone()));
+        self.up = None;
+        self.down.clear();
+        self.sync.leave();
+        self.interrupt_waiters(out);
+        out.events.push(Event::Fenced { evidence });
+    }
+
+    /// Marks the replica unsynced. It serves no reads and no follower until a peer has repaired it
+    /// (S1).
+    pub(in crate::replica) fn lose_sync(&mut self, out: &mut Outputs) {
+        self.sync.leave();
+        self.change_meta(out, |meta| {
+            (meta.synced_for, meta.inherited) = (None, Seq::ZERO);
+        });
+        self.meta.revoke_sync();
+    }
+}

@@ -1,0 +1,241 @@
+//! Lease rounds and promises (rules R1 and R2) of one replica in one epoch.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use catena_proto::ids::{Incarnation, LinkId, RoundNo};
+use catena_proto::limits;
+use catena_proto::message::Round;
+use catena_proto::time::Mono;
+
+/// Number of lease rounds remembered: enough for those in flight during the longest lease at the
+/// shortest sensible interval.
+const SEEN_MAX: usize = 64;
+/// Consecutive rounds that must be slow before the lease grows: a single stall does not count.
+const ROUND_TIME_SAMPLES: usize = 3;
+/// Rounds that return faster than this never lengthen the lease, however short its setting is.
+const SLOW_ROUND_MIN: Duration = Duration::from_millis(100);
+
+#[derive(Clone, Debug)]
+struct SeenRound {
+    round: Round,
+    /// The time at which this member first saw the round, taken before forwarding it (R2).
+    at: Mono,
+    /// The link on which the round arrived; `None` at the head that started it.
+    via: Option<LinkId>,
+}
+
+/// The lease of one member in one epoch; a new epoch starts with none.
+#[derive(Clone, Debug, Default)]
+pub(in crate::replica) struct Lease {
+    seen: VecDeque<SeenRound>,
+    until: Mono,
+    completed: Option<Round>,
+    last_no: RoundNo,
+    /// At the head: the time that each of the last rounds took to return, newest last.
+    round_times: [Duration; ROUND_TIME_SAMPLES],
+    /// At the head: the start of the first round after the last return.
+    unanswered_since: Option<Mono>,
+    /// At the head: true if the newest round grants no lease.
+    is_probing: bool,
+}
+
+impl Lease {
+    /// Returns the time before which linearizable reads may be served.
+    pub(in crate::replica) const fn until(&self) -> Mono {
+        self.until
+    }
+
+    /// Returns the newest round known to be complete.
+    pub(in crate::replica) const fn completed(&self) -> Option<Round> {
+        self.completed
+    }
+
+    /// Starts a round at the head (R1).
+    ///
+    /// Once no round has returned for a whole lease, rounds have a length of zero. The promises to a
+    /// silent member then expire while the masters detect it, and not after its removal (R3).
+    pub(in crate::replica) fn start(
+        &mut self,
+        now: Mono,
+        head: Incarnation,
+        lease_ms: u32,
+    ) -> Round {
+        self.last_no = self.last_no.next();
+        let waited = now.since(*self.unanswered_since.get_or_insert(now));
+        self.is_probing = waited >= Duration::from_millis(lease_ms.into());
+        let round = Round {
+            incarnation: head,
+            no: self.last_no,
+            lease_ms: if self.is_probing { 0 } else { lease_ms },
+        };
+        self.remember(SeenRound {
+            round,
+            at: now,
+            via: None,
+        });
+        round
+    }
+
+    /// Records a round from upstream. Returns true if the round is new here and must be forwarded
+    /// (R1).
+    pub(in crate::replica) fn on_down(&mut self, now: Mono, round: Round, via: LinkId) -> bool {
+        if self.find(round).is_some() {
+            return false;
+        }
+        self.remember(SeenRound {
+            round,
+            at: now,
+            via: Some(via),
+        });
+        true
+    }
+
+    /// Returns the link on which a returning round first arrived: `Some(None)` at the head, `None`
+    /// if it was never seen.
+    pub(in crate::replica) fn on_up(&self, round: Round) -> Option<Option<LinkId>> {
+        self.find(round).map(|seen| seen.via)
+    }
+
+    /// Extends the lease after every member has seen `round` and promised to respect it. The lease
+    /// counts from when this member first saw the round (R2).
+    pub(in crate::replica) fn complete(&mut self, round: Round) {
+        if self.completed == Some(round) {
+            return;
+        }
+        let Some(at) = self.find(round).map(|seen| seen.at) else {
+            return;
+        };
+        self.until = self.until.max(at.plus(limits::shortened(lease_of(round))));
+        let newer = self
+            .completed
+            .is_none_or(|c| c.incarnation != round.incarnation || c.no < round.no);
+        if newer {
+            self.completed = Some(round);
+        }
+    }
+
+    /// Records at the head that its successor has responded, so the next round has its full length.
+    pub(in crate::replica) const fn on_response(&mut self) {
+        self.unanswered_since = None;
+    }
+
+    /// Returns true if the newest round grants no lease.
+    pub(in crate::replica) const fn is_probing(&self) -> bool {
+        self.is_probing
+    }
+
+    /// Records at the head that `round` has returned, and completes it.
+    pub(in crate::replica) fn on_return(&mut self, now: Mono, round: Round) {
+        self.on_response();
+        if let Some(started) = self.find(round).map(|seen| seen.at) {
+            self.round_times.rotate_left(1);
+            self.round_times[ROUND_TIME_SAMPLES - 1] = now.since(started);
+        }
+        self.complete(round);
+    }
+
+    /// Returns the lease duration L for the next round, in milliseconds: `configured_ms`, or more
+    /// on a slow network.
+    ///
+    /// A lease counts from the start of its round, so it lapses unless it outlasts the round trip
+    /// plus `renewal`, the interval between rounds. Any L up to `L_max` is safe, because the round
+    /// carries it (R1).
+    pub(in crate::replica) fn length_ms(&self, configured_ms: u32, renewal: Duration) -> u32 {
+        let round_time = self.round_times.into_iter().min().unwrap_or_default();
+        if round_time < SLOW_ROUND_MIN {
+            return configured_ms;
+        }
+        let needed = (round_time + renewal).min(limits::LEASE_MAX);
+        configured_ms.max(u32::try_from(needed.as_millis()).unwrap_or(0))
+    }
+
+    fn find(&self, round: Round) -> Option<&SeenRound> {
+        self.seen.iter().rev().find(|seen| seen.round == round)
+    }
+
+    fn remember(&mut self, seen: SeenRound) {
+        if self.seen.len() == SEEN_MAX {
+            self.seen.pop_front();
+        }
+        self.seen.push_back(seen);
+    }
+}
+
+/// Returns the lease duration of a round.
+pub(in crate::replica) fn lease_of(round: Round) -> Duration {
+    Duration::from_millis(u64::from(round.lease_ms))
+}
+
+/// Returns the end of the promise that a member makes by seeing `round` at `now` (R1).
+pub(in crate::replica) fn promise_until(now: Mono, round: Round) -> Mono {
+    now.plus(limits::stretched(lease_of(round)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HEAD: Incarnation = Incarnation::new(4);
+    const VIA: LinkId = LinkId {
+        incarnation: HEAD,
+        no: 1,
+    };
+
+    #[test]
+    fn the_lease_grows_only_while_rounds_are_consistently_slow_and_never_past_the_maximum() {
+        let mut lease = Lease::default();
+        let mut now = Mono::ZERO;
+        let lengths = [1, 900, 1, 400, 400, 400, 5000, 5000, 5000, 1].map(|round_ms| {
+            let round = lease.start(now, HEAD, 500);
+            now = now.plus(Duration::from_millis(round_ms));
+            lease.on_return(now, round);
+            lease.length_ms(500, Duration::from_millis(300))
+        });
+        assert_eq!(lengths, [500, 500, 500, 500, 500, 700, 700, 700, 2000, 500]);
+    }
+
+    #[test]
+    fn rounds_promise_nothing_while_none_has_returned_for_a_whole_lease() {
+        let mut lease = Lease::default();
+        let rounds = [0, 499, 500, 9000].map(|ms| lease.start(Mono::from_millis(ms), HEAD, 500));
+        assert_eq!(rounds.map(|round| round.lease_ms), [500, 500, 0, 0]);
+        let now = Mono::from_millis(9001);
+        lease.on_return(now, rounds[3]);
+        assert!(lease.until() < now && lease.is_probing());
+        assert_eq!(lease.start(now, HEAD, 500).lease_ms, 500);
+    }
+
+    #[test]
+    fn a_lease_counts_from_the_sighting_of_a_completed_round() {
+        let mut lease = Lease::default();
+        let first = Round {
+            incarnation: HEAD,
+            no: RoundNo::new(1),
+            lease_ms: 500,
+        };
+        let second = Round {
+            no: RoundNo::new(2),
+            ..first
+        };
+        assert!(lease.on_down(Mono::from_millis(100), first, VIA));
+        assert!(
+            !lease.on_down(Mono::from_millis(150), first, VIA),
+            "the second sighting"
+        );
+        assert!(lease.on_down(Mono::from_millis(200), second, VIA));
+        assert_eq!(lease.until(), Mono::ZERO);
+        lease.complete(first);
+        assert!(lease.until() < Mono::from_millis(600));
+        assert!(lease.until() > Mono::from_millis(599));
+        let unknown = Round {
+            no: RoundNo::new(9),
+            ..first
+        };
+        lease.complete(unknown);
+        assert!(
+            lease.until() < Mono::from_millis(600),
+            "an unseen round grants no lease"
+        );
+    }
+}

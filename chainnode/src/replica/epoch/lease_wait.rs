@@ -1,0 +1,89 @@
+//! Waiting for the read leases of older epochs to expire (rules R3 and R4).
+//!
+//! A member that enters a newer epoch must not let that epoch commit while a peer may still serve
+//! reads in an older one, under a lease that this member promised to respect. Released names call
+//! such a wait a "debt". Leases: Gray and Cheriton, SOSP 1989.
+
+use catena_proto::ids::NodeId;
+use catena_proto::time::Mono;
+
+/// The peers whose old leases may still be valid, each with its deadline.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(in crate::replica) struct LeaseWaits {
+    waits: Vec<(NodeId, Mono)>,
+    /// Deadline of a wait for peers that were forgotten in a restart (R4). Only time ends it.
+    unknown_peers_until: Mono,
+}
+
+impl LeaseWaits {
+    pub(in crate::replica) fn add(&mut self, to: NodeId, until: Mono) {
+        match self.waits.iter_mut().find(|(node, _)| *node == to) {
+            Some((_, old)) => *old = (*old).max(until),
+            None => self.waits.push((to, until)),
+        }
+    }
+
+    pub(in crate::replica) fn add_unknown_peers(&mut self, until: Mono) {
+        self.unknown_peers_until = self.unknown_peers_until.max(until);
+    }
+
+    /// Ends the wait for a peer that announced our epoch or a newer one, and so serves no older
+    /// one.
+    pub(in crate::replica) fn clear_peer(&mut self, peer: NodeId) {
+        self.waits.retain(|(node, _)| *node != peer);
+    }
+
+    /// Drops the waits whose deadline has passed.
+    pub(in crate::replica) fn expire(&mut self, now: Mono) {
+        self.waits.retain(|(_, until)| *until > now);
+        if self.unknown_peers_until <= now {
+            self.unknown_peers_until = Mono::ZERO;
+        }
+    }
+
+    pub(in crate::replica) fn clear(&mut self) {
+        self.waits.clear();
+    }
+
+    pub(in crate::replica) const fn is_empty(&self) -> bool {
+        self.waits.is_empty() && self.unknown_peers_until.as_nanos() == 0
+    }
+
+    pub(in crate::replica) fn peers(&self) -> impl Iterator<Item = NodeId> {
+        self.waits.iter().map(|(node, _)| *node)
+    }
+
+    /// Returns the earliest deadline.
+    pub(in crate::replica) fn next_end(&self) -> Option<Mono> {
+        let unknown_peers_until =
+            (self.unknown_peers_until != Mono::ZERO).then_some(self.unknown_peers_until);
+        self.waits
+            .iter()
+            .map(|(_, until)| *until)
+            .chain(unknown_peers_until)
+            .min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wait_ends_by_announcement_or_time_and_for_unknown_peers_by_time_only() {
+        let mut lease_waits = LeaseWaits::default();
+        lease_waits.add(NodeId::new(1), Mono::from_millis(10));
+        lease_waits.add(NodeId::new(1), Mono::from_millis(5));
+        lease_waits.add(NodeId::new(2), Mono::from_millis(20));
+        lease_waits.expire(Mono::from_millis(9));
+        assert_eq!(lease_waits.next_end(), Some(Mono::from_millis(10)));
+        lease_waits.clear_peer(NodeId::new(1));
+        lease_waits.expire(Mono::from_millis(20));
+        assert!(lease_waits.is_empty());
+        lease_waits.add_unknown_peers(Mono::from_millis(30));
+        lease_waits.clear_peer(NodeId::new(1));
+        assert!(!lease_waits.is_empty());
+        lease_waits.expire(Mono::from_millis(30));
+        assert!(lease_waits.is_empty());
+    }
+}

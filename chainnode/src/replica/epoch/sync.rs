@@ -1,0 +1,63 @@
+//! A member's way to being in sync in one epoch (rule S2), and the age of its data.
+
+use catena_proto::ids::Seq;
+use catena_proto::time::Mono;
+
+#[derive(Clone, Debug, Default)]
+pub(in crate::replica) struct SyncState {
+    /// The log position that must be durable before the replica is in sync, and committed before it
+    /// serves reads. It is valid only for this epoch and incarnation.
+    barrier: Option<Seq>,
+    /// True only while there is a barrier, and the log is durable up to it.
+    is_in_sync: bool,
+    /// The time up to which the replica is known to have every acknowledged write; `None` if it has
+    /// not been up to date since startup.
+    fresh_until: Option<Mono>,
+}
+
+impl SyncState {
+    pub(in crate::replica) const fn barrier(&self) -> Option<Seq> {
+        self.barrier
+    }
+
+    pub(in crate::replica) const fn is_in_sync(&self) -> bool {
+        self.is_in_sync
+    }
+
+    pub(in crate::replica) const fn fresh_until(&self) -> Option<Mono> {
+        self.fresh_until
+    }
+
+    /// Returns true if the replica is in sync, and `commit` has reached its barrier.
+    pub(in crate::replica) fn has_passed(&self, commit: Seq) -> bool {
+        self.is_in_sync && self.barrier.is_some_and(|barrier| barrier <= commit)
+    }
+
+    pub(in crate::replica) const fn set_barrier(&mut self, barrier: Option<Seq>) {
+        self.barrier = barrier;
+    }
+
+    /// Lowers the barrier to the end of a truncated log. The head that set it has lost that suffix.
+    pub(in crate::replica) fn on_truncate(&mut self, after: Seq) {
+        self.barrier = self.barrier.map(|barrier| barrier.min(after));
+    }
+
+    pub(in crate::replica) const fn enter(&mut self) {
+        self.is_in_sync = true;
+    }
+
+    pub(in crate::replica) const fn leave(&mut self) {
+        self.is_in_sync = false;
+    }
+
+    /// Leaves an epoch at `now`. Peers that learn of the next one stop waiting for our old lease.
+    pub(in crate::replica) fn end_epoch(&mut self, now: Mono) {
+        self.fresh_until = self.fresh_until.map(|until| until.min(now));
+        self.is_in_sync = false;
+        self.barrier = None;
+    }
+
+    pub(in crate::replica) fn extend_freshness(&mut self, until: Mono) {
+        self.fresh_until = self.fresh_until.max(Some(until));
+    }
+}

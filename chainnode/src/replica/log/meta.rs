@@ -1,0 +1,328 @@
+//! A replica's durable metadata, and its encoding.
+//!
+//! The metadata is stored in the log with the replica's records, so a lost or outdated config file
+//! can never roll a replica back.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use catena_proto::config::{ChainConfig, ChainPhase, KeyRange, Member};
+use catena_proto::ids::{DiskId, Epoch, NodeId, Seq, ShardId};
+use catena_proto::limits;
+
+use crate::replica::split::past_forks::{ForkRun, PastFork};
+
+/// A replica's durable metadata.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Meta {
+    /// The newest accepted chain config (rule C1).
+    pub chain: ChainConfig,
+    /// The membership period for which the replica is synced: disk id and joined epoch (rule S1).
+    pub synced_for: Option<(DiskId, Epoch)>,
+    /// The newest epoch whose lease waits have all ended (rules R3, R4).
+    pub paid: Epoch,
+    /// The reason why the replica is fenced, if it is (rules C2, L2).
+    pub fenced: Option<String>,
+    /// The epoch of the operator recovery whose history log and state continue (rule M3). Log and
+    /// state are invalid if the chain names another recovery. A deletion (rule M5) sets this to an
+    /// epoch that no chain has, and so does a split that the chain's history lacks (P7 to P9).
+    pub descends: Epoch,
+    /// The end of the keys whose rows belong to this replica (rules P3, P5). It differs from the end
+    /// of the chain's range while a split is in progress.
+    pub data_end: Option<Bytes>,
+    /// The forks that a start repeats if the engine lacks them, oldest first (rule P4).
+    pub forks: Vec<PastFork>,
+    /// The position at which this replica was forked, until its log durably starts there. Otherwise
+    /// zero.
+    pub inherited: Seq,
+    /// The start of the membership period in which the replica gave up keys without a fork (rule
+    /// P5). Otherwise zero.
+    pub ceded_for: Epoch,
+}
+
+/// A failure to decode [`Meta`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid replica metadata ({0}): the log is corrupt or was written by a newer release")]
+pub struct MetaError(&'static str);
+
+const FORMAT: u8 = 2;
+/// [`FORMAT`], followed by the state of a split. Written only after one began, so at level 3.
+const FORMAT_SPLITTING: u8 = 3;
+/// [`FORMAT_SPLITTING`], with runs of forks. A run is only begun at level 4.
+const FORMAT_RUNS: u8 = 4;
+const EVIDENCE_BYTES_MAX: usize = 4096;
+
+impl Meta {
+    /// Returns the metadata of an empty replica with its first config.
+    #[must_use]
+    pub fn new(chain: ChainConfig) -> Self {
+        Self {
+            // An empty replica has no data that an earlier recovery could invalidate.
+            descends: chain.recovered,
+            data_end: chain.range.end.clone(),
+            chain,
+            synced_for: None,
+            paid: Epoch::ZERO,
+            fenced: None,
+            forks: Vec::new(),
+            inherited: Seq::ZERO,
+            ceded_for: Epoch::ZERO,
+        }
+    }
+
+    /// Encodes the metadata for the log, whose frame carries the checksum.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let mut out = BytesMut::new();
+        let chain = &self.chain;
+        let is_splitting = self.data_end != chain.range.end
+            || !self.forks.is_empty()
+            || self.inherited > Seq::ZERO
+            || self.ceded_for > Epoch::ZERO;
+        let has_runs = self.forks.iter().any(|fork| fork.run.is_some());
+        out.put_u8(if has_runs {
+            FORMAT_RUNS
+        } else if is_splitting {
+            FORMAT_SPLITTING
+        } else {
+            FORMAT
+        });
+        out.put_u64_le(chain.shard.get());
+        out.put_u64_le(chain.epoch.get());
+        out.put_u8(match chain.phase {
+            ChainPhase::Creating => 1,
+            ChainPhase::Serving => 2,
+        });
+        out.put_u64_le(chain.recovered.get());
+        put_bytes(&mut out, &chain.range.start);
+        put_end(&mut out, chain.range.end.as_ref());
+        out.put_u32_le(chain.members.len() as u32);
+        for member in &chain.members {
+            out.put_u64_le(member.node.get());
+            out.put_u128_le(member.disk.get());
+            out.put_u64_le(member.joined_epoch.get());
+        }
+        out.put_u8(u8::from(self.synced_for.is_some()));
+        if let Some((disk, joined)) = self.synced_for {
+            out.put_u128_le(disk.get());
+            out.put_u64_le(joined.get());
+        }
+        out.put_u64_le(self.paid.get());
+        out.put_u64_le(self.descends.get());
+        out.put_u8(u8::from(self.fenced.is_some()));
+        if let Some(evidence) = &self.fenced {
+            let end = evidence.floor_char_boundary(EVIDENCE_BYTES_MAX);
+            put_bytes(&mut out, &evidence.as_bytes()[..end]);
+        }
+        if is_splitting {
+            put_end(&mut out, self.data_end.as_ref());
+            out.put_u64_le(self.inherited.get());
+            out.put_u64_le(self.ceded_for.get());
+            out.put_u32_le(self.forks.len() as u32);
+            for fork in &self.forks {
+                out.put_u64_le(fork.at.get());
+                put_end(&mut out, fork.data_end.as_ref());
+                if has_runs {
+                    out.put_u8(u8::from(fork.run.is_some()));
+                }
+                if let Some(run) = &fork.run {
+                    out.put_u64_le(run.last.get());
+                    put_bytes(&mut out, &run.key);
+                }
+            }
+        }
+        out.freeze()
+    }
+
+    /// Decodes the output of [`Meta::encode`].
+    ///
+    /// # Errors
+    /// [`MetaError`] if the bytes are truncated, have trailing bytes or are in an unknown format.
+    pub fn decode(mut from: Bytes) -> Result<Self, MetaError> {
+        let from = &mut from;
+        let format = from.try_get_u8().map_err(|_| TRUNCATED)?;
+        if ![FORMAT, FORMAT_SPLITTING, FORMAT_RUNS].contains(&format) {
+            return Err(MetaError("unknown format"));
+        }
+        let shard = ShardId::new(get_u64(from)?);
+        let epoch = Epoch::new(get_u64(from)?);
+        let phase = match from.try_get_u8().map_err(|_| TRUNCATED)? {
+            1 => ChainPhase::Creating,
+            2 => ChainPhase::Serving,
+            _ => return Err(MetaError("unknown phase")),
+        };
+        let recovered = Epoch::new(get_u64(from)?);
+        let start = get_bytes(from, limits::KEY_BYTES_MAX)?;
+        let end = get_end(from)?;
+        let count = from.try_get_u32_le().map_err(|_| TRUNCATED)? as usize;
+        if count > limits::CHAIN_MEMBERS_MAX {
+            return Err(MetaError("too many members"));
+        }
+        let mut members = Vec::with_capacity(count);
+        for _ in 0..count {
+            members.push(Member {
+                node: NodeId::new(get_u64(from)?),
+                disk: DiskId::new(from.try_get_u128_le().map_err(|_| TRUNCATED)?),
+                joined_epoch: Epoch::new(get_u64(from)?),
+            });
+        }
+        let synced_for = if get_bool(from)? {
+            let disk = DiskId::new(from.try_get_u128_le().map_err(|_| TRUNCATED)?);
+            Some((disk, Epoch::new(get_u64(from)?)))
+        } else {
+            None
+        };
+        let paid = Epoch::new(get_u64(from)?);
+        let descends = Epoch::new(get_u64(from)?);
+        let fenced = if get_bool(from)? {
+            let text = get_bytes(from, EVIDENCE_BYTES_MAX)?;
+            Some(
+                String::from_utf8(text.to_vec())
+                    .map_err(|_| MetaError("fence reason is not UTF-8"))?,
+            )
+        } else {
+            None
+        };
+        let (mut data_end, mut inherited, mut forks) = (end.clone(), Seq::ZERO, Vec::new());
+        let mut ceded_for = Epoch::ZERO;
+        if format != FORMAT {
+            (data_end, inherited) = (get_end(from)?, Seq::new(get_u64(from)?));
+            ceded_for = Epoch::new(get_u64(from)?);
+            for _ in 0..from.try_get_u32_le().map_err(|_| TRUNCATED)? {
+                let (at, data_end) = (Seq::new(get_u64(from)?), get_end(from)?);
+                let mut run = None;
+                if format == FORMAT_RUNS && get_bool(from)? {
+                    let last = Seq::new(get_u64(from)?);
+                    let key = get_bytes(from, limits::KEY_BYTES_MAX)?;
+                    run = Some(ForkRun { last, key });
+                }
+                forks.push(PastFork { at, data_end, run });
+            }
+        }
+        if from.has_remaining() {
+            return Err(MetaError("trailing bytes"));
+        }
+        let chain = ChainConfig {
+            shard,
+            epoch,
+            range: KeyRange { start, end },
+            phase,
+            recovered,
+            members,
+        };
+        chain.check().map_err(|_| MetaError("invalid chain"))?;
+        Ok(Self {
+            chain,
+            synced_for,
+            paid,
+            fenced,
+            descends,
+            data_end,
+            forks,
+            ceded_for,
+            inherited,
+        })
+    }
+}
+
+const TRUNCATED: MetaError = MetaError("truncated");
+
+fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
+    out.put_u32_le(bytes.len() as u32);
+    out.extend_from_slice(bytes);
+}
+
+fn put_end(out: &mut BytesMut, end: Option<&Bytes>) {
+    out.put_u8(u8::from(end.is_some()));
+    if let Some(end) = end {
+        put_bytes(out, end);
+    }
+}
+
+fn get_end(from: &mut Bytes) -> Result<Option<Bytes>, MetaError> {
+    let is_bounded = get_bool(from)?;
+    let end = is_bounded.then(|| get_bytes(from, limits::KEY_BYTES_MAX));
+    end.transpose()
+}
+
+fn get_u64(from: &mut Bytes) -> Result<u64, MetaError> {
+    from.try_get_u64_le().map_err(|_| TRUNCATED)
+}
+
+fn get_bool(from: &mut Bytes) -> Result<bool, MetaError> {
+    match from.try_get_u8().map_err(|_| TRUNCATED)? {
+        0 => Ok(false),
+        1 => Ok(true),
+        _ => Err(MetaError("unknown flag")),
+    }
+}
+
+fn get_bytes(from: &mut Bytes, max: usize) -> Result<Bytes, MetaError> {
+    let len = from.try_get_u32_le().map_err(|_| TRUNCATED)? as usize;
+    if len > max || len > from.len() {
+        return Err(TRUNCATED);
+    }
+    Ok(from.split_to(len))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metadata_round_trips_and_refuses_every_truncation() {
+        let member = Member {
+            node: NodeId::new(1),
+            disk: DiskId::new(7),
+            joined_epoch: Epoch::new(2),
+        };
+        let meta = Meta {
+            chain: ChainConfig {
+                shard: ShardId::new(4),
+                epoch: Epoch::new(5),
+                range: KeyRange {
+                    start: Bytes::from_static(b"a"),
+                    end: Some("b".into()),
+                },
+                phase: ChainPhase::Serving,
+                recovered: Epoch::new(3),
+                members: vec![member],
+            },
+            synced_for: Some((DiskId::new(7), Epoch::new(2))),
+            paid: Epoch::new(5),
+            fenced: Some("why".into()),
+            descends: Epoch::new(3),
+            data_end: Some("b".into()),
+            forks: Vec::new(),
+            inherited: Seq::ZERO,
+            ceded_for: Epoch::ZERO,
+        };
+        let splitting = Meta {
+            data_end: Some("c".into()),
+            forks: vec![PastFork {
+                at: Seq::new(9),
+                data_end: None,
+                run: None,
+            }],
+            inherited: Seq::new(4),
+            ceded_for: Epoch::new(2),
+            ..meta.clone()
+        };
+        let mut with_run = splitting.clone();
+        with_run.forks.push(PastFork {
+            at: Seq::new(12),
+            data_end: Some("x".into()),
+            run: Some(ForkRun {
+                last: Seq::new(40),
+                key: "c".into(),
+            }),
+        });
+        let formats = [FORMAT, FORMAT_SPLITTING, FORMAT_RUNS];
+        for (meta, format) in [meta, splitting, with_run].into_iter().zip(formats) {
+            let bytes = meta.encode();
+            assert_eq!(bytes[0], format);
+            assert_eq!(Meta::decode(bytes.clone()), Ok(meta));
+            for len in 0..bytes.len() {
+                assert!(Meta::decode(bytes.slice(..len)).is_err(), "{len} bytes");
+            }
+        }
+    }
+}

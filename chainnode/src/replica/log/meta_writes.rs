@@ -1,0 +1,119 @@
+//! The versions of a replica's metadata, from a change until it is durable.
+
+use std::collections::VecDeque;
+
+use super::meta::Meta;
+use crate::replica::{MetaNo, Persist};
+
+/// The newest metadata, the durable one, and the writes between them.
+#[derive(Clone, Debug)]
+pub(in crate::replica) struct MetaWrites {
+    /// `None` only before the first config.
+    newest: Option<Meta>,
+    /// The version that a crash would leave, or one that claims less.
+    durable: Option<Meta>,
+    /// In ascending order of their numbers, the last of which is `last_no`.
+    in_flight: VecDeque<(MetaNo, Meta)>,
+    last_no: MetaNo,
+}
+
+impl MetaWrites {
+    /// Starts with the metadata that the disk holds.
+    pub(in crate::replica) fn new(found: Option<Meta>) -> Self {
+        Self {
+            durable: found.clone(),
+            newest: found,
+            in_flight: VecDeque::new(),
+            last_no: MetaNo::default(),
+        }
+    }
+
+    /// Returns the newest metadata, which may not be durable yet.
+    pub(in crate::replica) const fn newest(&self) -> Option<&Meta> {
+        self.newest.as_ref()
+    }
+
+    pub(in crate::replica) const fn durable(&self) -> Option<&Meta> {
+        self.durable.as_ref()
+    }
+
+    /// Returns the number of the last write.
+    pub(in crate::replica) const fn last_no(&self) -> MetaNo {
+        self.last_no
+    }
+
+    /// Returns true if no write is in flight.
+    pub(in crate::replica) fn is_settled(&self) -> bool {
+        self.in_flight.is_empty()
+    }
+
+    pub(in crate::replica) fn is_durable(&self, write: MetaNo) -> bool {
+        self.in_flight.front().is_none_or(|(no, _)| *no > write)
+    }
+
+    /// Makes `meta` the newest version, and returns the request to persist it.
+    pub(in crate::replica) fn write(&mut self, meta: Meta) -> Persist {
+        self.last_no = MetaNo(self.last_no.0 + 1);
+        self.in_flight.push_back((self.last_no, meta.clone()));
+        self.newest = Some(meta.clone());
+        Persist::Meta {
+            no: self.last_no,
+            meta: Box::new(meta),
+        }
+    }
+
+    /// Records that the writes up to `last` are durable.
+    pub(in crate::replica) fn on_persisted(&mut self, last: MetaNo) {
+        while let Some((_, meta)) = self.in_flight.pop_front_if(|(no, _)| *no <= last) {
+            self.durable = Some(meta);
+        }
+    }
+
+    /// Makes `meta` the newest version without a write. [`Self::write`] or
+    /// [`Self::assume_durable`] must follow in the same step.
+    pub(in crate::replica) fn stage(&mut self, meta: Meta) {
+        self.newest = Some(meta);
+    }
+
+    /// Counts the newest version as durable without a write. That is safe only for a change that
+    /// every start derives again from the disk.
+    pub(in crate::replica) fn assume_durable(&mut self) {
+        self.durable.clone_from(&self.newest);
+    }
+
+    /// S1: stops counting as synced at once, before the write that says so is durable. An earlier
+    /// write that completes meanwhile must not bring the mark back.
+    pub(in crate::replica) fn revoke_sync(&mut self) {
+        let in_flight = self.in_flight.iter_mut().map(|(_, meta)| meta);
+        for meta in self.durable.iter_mut().chain(in_flight) {
+            meta.synced_for = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::ids::{DiskId, Epoch};
+
+    use super::*;
+    use crate::sim::{World, execute};
+
+    #[test]
+    fn a_write_in_flight_does_not_undo_a_revoked_sync() {
+        let mut world = World::default();
+        for line in ["nodes 1", "chain 1"] {
+            execute(&mut world, line).expect("a valid command");
+        }
+        let unsynced = Meta::new(world.chain().expect("a chain").clone());
+        let mut writes = MetaWrites::new(Some(unsynced.clone()));
+        writes.write(Meta {
+            synced_for: Some((DiskId::new(1), Epoch::ZERO)),
+            ..unsynced.clone()
+        });
+        let synced = writes.last_no();
+        writes.write(unsynced.clone());
+        writes.revoke_sync();
+        writes.on_persisted(synced);
+        assert_eq!(writes.durable(), Some(&unsynced));
+    }
+}

@@ -1,0 +1,465 @@
+//! The overlay: an index by key of the log's effects that the engine may not have yet.
+//!
+//! Reads and the head's evaluation check it before the engine. An entry stays until its record is
+//! applied *and* one further `Applied` input has arrived, so that it still covers a row that was
+//! read from the engine shortly before.
+//!
+//! It points into the log's groups and stores no keys or values of its own.
+
+use std::collections::VecDeque;
+use std::collections::hash_set::HashSet;
+
+use bytes::Bytes;
+use catena_proto::config::KeyRange;
+use catena_proto::ids::{LogTime, Seq};
+use catena_proto::op::Row;
+use catena_proto::record::{Effect, EffectAt, Group, NewValue, RecordView};
+use foldhash::fast::FixedState;
+
+use super::key_index::KeyIndex;
+use crate::replica::read::point::KeyState;
+use crate::replica::write::append_delta::AppendDeltas;
+
+const CHECKED: &str = "groups are checked before they enter the log";
+
+/// One effect on a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::replica) struct Entry {
+    pub(in crate::replica) seq: Seq,
+    pub(in crate::replica) value: NewValue,
+    pub(in crate::replica) expires: Option<LogTime>,
+}
+
+/// A reference to an effect of the record at `seq`.
+#[derive(Clone, Copy, Debug)]
+struct EffectRef {
+    seq: Seq,
+    location: Location,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Location {
+    /// An index into `Overlay::decided`.
+    Decided(u32),
+    /// A position in the record's group.
+    Logged(EffectAt),
+}
+
+/// The overlay of one replica.
+#[derive(Clone, Debug, Default)]
+pub(in crate::replica) struct Overlay {
+    /// The effects in `seq` order, indexed by key.
+    index: KeyIndex<EffectRef>,
+    groups: VecDeque<Group>,
+    /// Effects of the current step whose groups the head has not finished; empty between steps.
+    decided: Vec<Effect>,
+    /// The position up to which entries may have been dropped.
+    floor: Seq,
+}
+
+impl Overlay {
+    pub(in crate::replica) fn new(floor: Seq) -> Self {
+        Self {
+            floor,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the position up to which entries may have been dropped. The engine has those
+    /// effects.
+    pub(in crate::replica) const fn floor(&self) -> Seq {
+        self.floor
+    }
+
+    /// Adds the effects of a validated group at the end of the log, and calls `each` for every
+    /// record.
+    pub(in crate::replica) fn push_group(
+        &mut self,
+        group: Group,
+        mut each: impl FnMut(&RecordView<'_>),
+    ) {
+        for record in group.views() {
+            each(&record);
+            for (key, at) in record.keys() {
+                let (seq, location) = (record.seq, Location::Logged(at));
+                self.index.push(key, EffectRef { seq, location });
+            }
+        }
+        self.groups.push_back(group);
+    }
+
+    /// Reserves memory for about this many effects of the current step.
+    pub(in crate::replica) fn reserve(&mut self, effects: usize) {
+        self.decided.reserve_exact(effects);
+    }
+
+    /// Adds an effect that the head has just decided; [`Overlay::logged`] follows in the same step.
+    pub(in crate::replica) fn add(&mut self, seq: Seq, effect: Effect) {
+        let location = Location::Decided(self.decided.len() as u32);
+        self.index.push(&effect.key, EffectRef { seq, location });
+        self.decided.push(effect);
+    }
+
+    /// Points this step's effects at their finished `groups`, so that the clients' frames can be
+    /// freed.
+    pub(in crate::replica) fn logged(&mut self, groups: &[Group]) {
+        let mut index = self.index.newest_mut(self.decided.len());
+        for group in groups {
+            for record in group.views() {
+                for ((_, at), effect_ref) in record.keys().zip(&mut index) {
+                    debug_assert_eq!(effect_ref.seq, record.seq);
+                    effect_ref.location = Location::Logged(at);
+                }
+            }
+            self.groups.push_back(group.clone());
+        }
+        assert!(index.next().is_none(), "every decided effect is in a group");
+        self.decided = Vec::new();
+    }
+
+    /// Drops entries at or below `floor`. They are applied, and visible to all readers of the
+    /// engine.
+    pub(in crate::replica) fn drop_to(&mut self, floor: Seq) {
+        self.index.drop_oldest(|effect_ref| effect_ref.seq <= floor);
+        while self
+            .groups
+            .pop_front_if(|group| group.last <= floor)
+            .is_some()
+        {}
+        self.floor = self.floor.max(floor);
+    }
+
+    /// Drops entries above `after`, where the log was truncated (rule L2).
+    pub(in crate::replica) fn truncate(&mut self, after: Seq) {
+        self.index.keep_oldest(|effect_ref| effect_ref.seq <= after);
+        while let Some(group) = self.groups.pop_back_if(|group| group.last > after) {
+            self.groups.extend(group.prefix_to(after).expect(CHECKED));
+        }
+    }
+
+    /// Returns an overlay with only the entries for `range` up to `last`, which must end a group.
+    pub(in crate::replica) fn part(&self, range: &KeyRange, last: Seq) -> Self {
+        let mut part = Self::new(self.floor);
+        // Entries and groups are in the same order, so no search is needed.
+        let mut groups = self.groups.iter().peekable();
+        for effect_ref in self.index.iter().take_while(|entry| entry.seq <= last) {
+            while groups
+                .next_if(|group| group.last < effect_ref.seq)
+                .is_some()
+            {}
+            let (Location::Logged(at), Some(&group)) = (effect_ref.location, groups.peek()) else {
+                unreachable!("between steps, every effect is in a group");
+            };
+            let key = group.key_at(at).expect(CHECKED);
+            if range.contains(key) {
+                part.index.push(key, *effect_ref);
+                if part.groups.back().is_none_or(|held| held.last < group.last) {
+                    part.groups.push_back(group.clone());
+                }
+            }
+        }
+        part
+    }
+
+    /// Returns the newest effect on a key, committed or not. The head evaluates writes against it.
+    pub(in crate::replica) fn newest(&self, key: &[u8]) -> Option<Entry> {
+        self.entries_newest_first(key, Seq::new(u64::MAX)).next()
+    }
+
+    /// Returns the state of `key` for a linearizable read, given the commit point.
+    pub(in crate::replica) fn key_state(&self, key: &[u8], commit: Seq, now: LogTime) -> KeyState {
+        let mut index = self.index.candidates(key);
+        match index.find(|effect_ref| self.key_of(effect_ref) == key) {
+            None => KeyState::InEngine,
+            Some(effect_ref) if effect_ref.seq > commit => KeyState::WaitFor(effect_ref.seq),
+            Some(_) => self.committed(key, commit, now),
+        }
+    }
+
+    /// Returns the newest committed effect on a key and ignores pending ones. TTLs are relative to
+    /// `now`.
+    pub(in crate::replica) fn committed(&self, key: &[u8], commit: Seq, now: LogTime) -> KeyState {
+        let mut entries = self.entries_newest_first(key, commit);
+        let Some(newest) = entries.next() else {
+            return KeyState::InEngine;
+        };
+        let version = newest.value.version(newest.seq);
+        let mut deltas = match newest.value {
+            NewValue::Gone => return KeyState::Committed(None),
+            NewValue::Whole(value) | NewValue::Restored { value, .. } => {
+                return KeyState::Committed(Some(Row {
+                    value,
+                    version,
+                    ttl: newest.expires.map(|at| at.since(now)),
+                }));
+            }
+            NewValue::Longer(end) => AppendDeltas::new(newest.seq, end, newest.expires, now),
+        };
+        for entry in entries {
+            let version = entry.value.version(entry.seq);
+            match entry.value {
+                NewValue::Longer(end) => deltas.prepend(entry.seq, end),
+                NewValue::Whole(value) | NewValue::Restored { value, .. } => {
+                    deltas.set_base(version, value);
+                    break;
+                }
+                // No valid delta follows a tombstone. Resolving the deltas reports the missing
+                // base.
+                NewValue::Gone => break,
+            }
+        }
+        KeyState::Pieces(deltas)
+    }
+
+    /// Returns the newest record above `commit` that touches the range. A scan must wait for it.
+    pub(in crate::replica) fn range_wait(&self, range: &KeyRange, commit: Seq) -> Option<Seq> {
+        // Only pending entries matter, and they are at the back of the queue.
+        self.index
+            .iter()
+            .rev()
+            .take_while(|effect_ref| effect_ref.seq > commit)
+            .find(|effect_ref| range.contains(self.key_of(effect_ref)))
+            .map(|effect_ref| effect_ref.seq)
+    }
+
+    /// Returns the committed state of each key of the range that the overlay has, in key order.
+    pub(in crate::replica) fn range(
+        &self,
+        range: &KeyRange,
+        commit: Seq,
+        now: LogTime,
+    ) -> Vec<(Bytes, KeyState)> {
+        let committed = self
+            .index
+            .iter()
+            .take_while(|effect_ref| effect_ref.seq <= commit);
+        // Entries and groups are in the same order, so no search is needed.
+        let mut groups = self.groups.iter().peekable();
+        let keys = committed.map(|effect_ref| {
+            while groups
+                .next_if(|group| group.last < effect_ref.seq)
+                .is_some()
+            {}
+            match (effect_ref.location, groups.peek()) {
+                (Location::Logged(at), Some(group)) => group.key_at(at).expect(CHECKED),
+                _ => self.key_of(effect_ref),
+            }
+        });
+        let keys: HashSet<&[u8], FixedState> = keys.filter(|key| range.contains(key)).collect();
+        let mut keys = Vec::from_iter(keys);
+        keys.sort_unstable();
+        let state = |key| {
+            (
+                Bytes::copy_from_slice(key),
+                self.committed(key, commit, now),
+            )
+        };
+        keys.into_iter().map(state).collect()
+    }
+
+    pub(in crate::replica) fn len(&self) -> usize {
+        self.index.len()
+    }
+
+    /// Returns the effects on a key up to `until`, newest first.
+    fn entries_newest_first(&self, key: &[u8], until: Seq) -> impl Iterator<Item = Entry> {
+        let index = self.index.candidates(key);
+        let index = index.skip_while(move |effect_ref| effect_ref.seq > until);
+        index.filter_map(move |&EffectRef { seq, location }| {
+            let effect = match location {
+                Location::Decided(no) => self.decided[no as usize].clone(),
+                Location::Logged(at) => self.group_of(seq).effect_at(at).expect(CHECKED),
+            };
+            (effect.key == key).then_some(Entry {
+                seq,
+                value: effect.value,
+                expires: effect.expires,
+            })
+        })
+    }
+
+    fn key_of(&self, effect_ref: &EffectRef) -> &[u8] {
+        match effect_ref.location {
+            Location::Decided(no) => &self.decided[no as usize].key,
+            Location::Logged(at) => self.group_of(effect_ref.seq).key_at(at).expect(CHECKED),
+        }
+    }
+
+    fn group_of(&self, seq: Seq) -> &Group {
+        &self.groups[self.groups.partition_point(|group| group.last < seq)]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::op::Outcome;
+    use catena_proto::record::{GroupBuilder, ORIGIN_NONE, Record, SessionChange};
+
+    use super::*;
+
+    const NOW: LogTime = LogTime::new(100);
+
+    fn put(key: &'static str, value: &'static str) -> Effect {
+        Effect {
+            key: Bytes::from(key),
+            value: NewValue::Whole(Bytes::from(value)),
+            expires: None,
+        }
+    }
+
+    #[test]
+    fn a_read_waits_for_pending_writes_and_sees_committed_ones() {
+        let mut overlay = Overlay::default();
+        overlay.add(Seq::new(1), put("a", "1"));
+        overlay.add(Seq::new(2), put("a", "2"));
+        assert_eq!(
+            overlay.key_state(b"a", Seq::new(1), NOW),
+            KeyState::WaitFor(Seq::new(2))
+        );
+        assert_eq!(
+            overlay.key_state(b"a", Seq::new(2), NOW),
+            KeyState::Committed(Some(Row {
+                value: "2".into(),
+                version: Seq::new(2),
+                ttl: None
+            }))
+        );
+        let other = overlay.key_state(b"b", Seq::new(2), NOW);
+        assert_eq!(other, KeyState::InEngine);
+    }
+
+    #[test]
+    fn a_truncation_restores_the_previous_effect() {
+        let mut overlay = Overlay::default();
+        overlay.add(Seq::new(1), put("a", "1"));
+        overlay.add(Seq::new(2), put("a", "2"));
+        overlay.truncate(Seq::new(1));
+        assert_eq!(
+            overlay.newest(b"a"),
+            Some(Entry {
+                seq: Seq::new(1),
+                value: NewValue::Whole(Bytes::from("1")),
+                expires: None
+            })
+        );
+        overlay.drop_to(Seq::new(1));
+        assert_eq!(overlay.newest(b"a"), None);
+        assert_eq!(overlay.len(), 0);
+    }
+
+    #[test]
+    fn effects_are_found_after_a_truncation_inside_a_group() {
+        let group = |first, effects: &[Effect]| {
+            let mut builder = GroupBuilder::new(ORIGIN_NONE, Seq::new(first));
+            for effect in effects {
+                builder.push(&Record {
+                    at: NOW,
+                    request: None,
+                    outcome: Outcome::SessionClosed,
+                    effects: [effect.clone()].into(),
+                    session: SessionChange::None,
+                });
+            }
+            builder.take().expect("records")
+        };
+        let mut overlay = Overlay::default();
+        overlay.push_group(
+            group(1, &[put("a", "1"), put("b", "2"), put("a", "3")]),
+            |_| (),
+        );
+        overlay.truncate(Seq::new(2));
+        overlay.add(Seq::new(3), put("c", "4"));
+        overlay.logged(&[group(3, &[put("c", "4")])]);
+        for effect in [put("a", "1"), put("b", "2"), put("c", "4")] {
+            let found = overlay.newest(&effect.key);
+            assert_eq!(found.map(|entry| entry.value), Some(effect.value));
+        }
+    }
+
+    #[test]
+    fn a_scan_waits_only_for_pending_keys_of_its_range() {
+        let mut overlay = Overlay::default();
+        overlay.add(Seq::new(1), put("a", "1"));
+        overlay.add(Seq::new(2), put("m", "1"));
+        let low = KeyRange {
+            start: Bytes::new(),
+            end: Some("b".into()),
+        };
+        assert_eq!(overlay.range_wait(&low, Seq::new(1)), None);
+        assert_eq!(
+            overlay.range_wait(&KeyRange::all(), Seq::new(1)),
+            Some(Seq::new(2))
+        );
+        let all = overlay.range(&KeyRange::all(), Seq::new(1), NOW);
+        assert_eq!(all.len(), 1);
+    }
+
+    #[test]
+    fn a_range_is_returned_in_key_order() {
+        let mut overlay = Overlay::default();
+        let keys = ["d", "h", "a", "g", "b", "f", "c", "e"];
+        for (seq, key) in (1..).zip(keys) {
+            overlay.add(Seq::new(seq), put(key, "1"));
+        }
+        let range = KeyRange {
+            start: "b".into(),
+            end: Some("h".into()),
+        };
+        let found = overlay.range(&range, Seq::new(8), NOW);
+        let found: Vec<_> = found.iter().map(|(key, _)| &key[..]).collect();
+        assert_eq!(found.concat(), b"bcdefg");
+    }
+
+    #[test]
+    fn the_base_of_deltas_is_the_newest_full_value_or_the_engine_row() {
+        let mut overlay = Overlay::default();
+        let longer = |base, base_bytes, suffix: &'static str| Effect {
+            value: NewValue::Longer(catena_proto::record::AppendDelta {
+                base: Seq::new(base),
+                base_bytes,
+                suffix: suffix.into(),
+            }),
+            ..put("a", "")
+        };
+        overlay.add(Seq::new(2), put("a", "x"));
+        overlay.add(Seq::new(3), longer(2, 1, "y"));
+        overlay.add(Seq::new(4), longer(3, 2, "z"));
+        let value = |overlay: &Overlay, commit, engine: Option<&'static str>| {
+            let state = overlay.committed(b"a", Seq::new(commit), NOW);
+            let KeyState::Pieces(deltas) = state else {
+                panic!("expected deltas: {state:?}");
+            };
+            assert_eq!(deltas.needs_row(), engine.is_some());
+            let row = engine.map(|value| Row {
+                value: value.into(),
+                version: Seq::new(2),
+                ttl: None,
+            });
+            deltas
+                .resolve(row)
+                .expect("the deltas match their base")
+                .map(|row| row.value)
+        };
+        assert_eq!(value(&overlay, 3, None), Some("xy".into()));
+        assert_eq!(value(&overlay, 4, None), Some("xyz".into()));
+        overlay.drop_to(Seq::new(2));
+        assert_eq!(value(&overlay, 4, Some("x")), Some("xyz".into()));
+    }
+
+    #[test]
+    fn a_read_returns_the_remaining_ttl() {
+        let mut overlay = Overlay::default();
+        for (seq, expires) in [(1, 130), (2, 70)] {
+            let effect = Effect {
+                expires: Some(LogTime::new(expires)),
+                ..put("a", "1")
+            };
+            overlay.add(Seq::new(seq), effect);
+            let KeyState::Committed(Some(row)) = overlay.key_state(b"a", Seq::new(seq), NOW) else {
+                panic!("the key exists until a record removes it");
+            };
+            let left = u64::saturating_sub(expires, 100);
+            assert_eq!(row.ttl, Some(std::time::Duration::from_millis(left)));
+        }
+    }
+}

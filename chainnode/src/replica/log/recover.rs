@@ -1,0 +1,343 @@
+//! Startup recovery (L5): rebuilds a replica from its log and state, and detects when they do not
+//! match. Also holds the operations that append to, truncate and reset the log.
+
+use catena_proto::config::Role;
+use catena_proto::ids::{Origin, Seq};
+use catena_proto::level::Level;
+use catena_proto::message::OriginSpan;
+use catena_proto::record::{Group, ORIGIN_NONE};
+use catena_proto::time::Mono;
+
+use super::clock::LogClock;
+use super::meta_writes::MetaWrites;
+use super::overlay::Overlay;
+use super::pins::LogPins;
+use super::positions::Positions;
+use super::window::{self as log, LogWindow, Origins};
+use crate::replica::epoch::announcements::Announcements;
+use crate::replica::epoch::deletion::Deletion;
+use crate::replica::epoch::in_force::InForce;
+use crate::replica::epoch::lease::Lease;
+use crate::replica::epoch::lease_wait::LeaseWaits;
+use crate::replica::epoch::promises::Promises;
+use crate::replica::epoch::rounds::Usage;
+use crate::replica::epoch::sync::SyncState;
+use crate::replica::expiry::Expiry;
+use crate::replica::link::catch_up::CatchUp;
+use crate::replica::link::learner::Learner;
+use crate::replica::session::sessions::Sessions;
+use crate::replica::split::ancestry::Ancestry;
+use crate::replica::split::parent::Splits;
+use crate::replica::timers::Timers;
+use crate::replica::write::shortage::Shortages;
+use crate::replica::write::waiters::Waiters;
+use crate::replica::{
+    Event, Identity, MemoryBudget, Mutant, Outputs, Persist, Recovered, Replica, ReplicaSettings,
+    Startup, StateProgress,
+};
+
+impl Replica {
+    /// Rebuilds a replica at startup. Pass `Recovered::default()` if the disk never held it.
+    ///
+    /// The recovered log must already be durable (rule L5).
+    pub fn recover(
+        id: Identity,
+        settings: ReplicaSettings,
+        recovered: Recovered,
+        now: Mono,
+        out: &mut Outputs,
+    ) -> Self {
+        Self::recover_with_mutant(id, settings, recovered, None, now, out)
+    }
+
+    /// Like [`Replica::recover`], with a mutant. Builds without the `mutants` feature ignore it.
+    pub fn recover_with_mutant(
+        id: Identity,
+        settings: ReplicaSettings,
+        recovered: Recovered,
+        mutant: Option<Mutant>,
+        now: Mono,
+        out: &mut Outputs,
+    ) -> Self {
+        Self::start(
+            id,
+            settings,
+            (recovered, Startup::default()),
+            mutant,
+            now,
+            out,
+        )
+    }
+
+    /// Like [`Replica::recover_with_mutant`], for a replica that shares its node with others.
+    pub(crate) fn start(
+        id: Identity,
+        settings: ReplicaSettings,
+        (mut recovered, startup): (Recovered, Startup),
+        mutant: Option<Mutant>,
+        now: Mono,
+        out: &mut Outputs,
+    ) -> Self {
+        #[cfg(not(feature = "mutants"))]
+        let _ = mutant;
+        let new_fork = recovered.take_new_fork();
+        let fork = recovered.fork.take();
+        let is_continued = fork.as_ref().is_none_or(|fork| recovered.continues(fork));
+        // A child that has lost its state may still have the rows that an ancestor's log wrote.
+        let has_leftovers = recovered.first_key().is_some_and(|key| !key.is_empty())
+            && startup.level >= Level::RELEASE_0_3
+            && new_fork.is_none()
+            && startup.orphaned_in.is_none()
+            && recovered.state == StateProgress::default()
+            && recovered.log_start > Seq::ZERO;
+        let Recovered {
+            meta,
+            state,
+            sessions,
+            ..
+        } = &recovered;
+        let (meta, state, sessions) = (meta.clone(), state.clone(), sessions.clone());
+        let log = LogWindow::new(
+            state.applied,
+            state.applied,
+            Origins::new(Vec::new(), Seq::ZERO),
+            recovered.generation,
+        );
+        let chain = meta.as_ref().map(|meta| meta.chain.clone());
+        let mut replica = Self {
+            id,
+            settings,
+            memory: MemoryBudget::per_replica(1),
+            level: startup.level,
+            timers: Timers::default(),
+            config: InForce::default(),
+            meta: MetaWrites::new(meta),
+            announcements: Announcements::default(),
+            sync: SyncState::default(),
+            deletion: Self::recovered_deletion(&recovered, startup.orphaned_in.is_some()),
+            log,
+            log_pins: LogPins::default(),
+            clock: LogClock::new(state.log_time, now),
+            // L5: the commit point is the persisted applied position, never the log's durable end.
+            positions: if state.scan.is_none() {
+                Positions::flushed_at(state.applied)
+            } else {
+                Positions::unflushed_at(state.applied)
+            },
+            transfer_needed: false,
+            overlay: Overlay::new(state.applied),
+            state,
+            sessions: Sessions::new(sessions),
+            session_limits: crate::replica::SessionLimits::default(),
+            splits: Splits::default(),
+            ancestry: Ancestry::new(recovered.is_covered, fork.as_ref().map(|fork| fork.applied)),
+            up: None,
+            learner: Learner::default(),
+            catch_up: CatchUp::default(),
+            down: Vec::new(),
+            links_made: 0,
+            lease: Lease::default(),
+            promises: Promises::new(recovered.held_since.unwrap_or(now), chain.as_ref()),
+            lease_waits: LeaseWaits::default(),
+            usage: Usage::new(now),
+            wall_ms: None,
+            expiry: Expiry::default(),
+            waiters: Waiters::default(),
+            shortages: Shortages::default(),
+            #[cfg(feature = "mutants")]
+            mutant,
+        };
+        if let Some(chain) = chain {
+            replica.put_in_force(chain);
+        }
+        replica.exclude_foreign(startup.foreign);
+        if let Some(fork) = fork {
+            if !is_continued && replica.deletion == Deletion::None {
+                // M3: the log may be of a later recovery than the rows that replace it.
+                let descent = replica.descent_of(&fork);
+                replica.change_meta(out, |meta| meta.set_descent(descent));
+            }
+            replica.overlay = fork.overlay;
+        }
+        // After an interrupted deletion, log and state need not match.
+        if has_leftovers && replica.deletion == Deletion::None {
+            let (start, end) = (recovered.log_start, recovered.log_end);
+            let what = format!("the log holds {start}..{end}, the state is at 0");
+            out.events.push(Event::Damaged { what });
+            replica.record_deletion(out);
+        } else if replica.deletion != Deletion::Recorded {
+            replica.replay_log(recovered, out);
+            replica.repeat_forks(out);
+        }
+        if let Some(mut meta) = replica.meta.newest().cloned() {
+            replica.diverge_if_unsplit(&mut meta);
+            replica.invalidate_superseded_data(&mut meta);
+            replica.meta.stage(meta);
+            replica.meta.assume_durable();
+        }
+        replica.start_epoch(now, Vec::new(), out);
+        if let Some(fork) = new_fork {
+            replica.on_inherit(now, *fork, out);
+        }
+        if let Some(epoch) = startup.orphaned_in {
+            replica.on_orphan(epoch, out);
+        }
+        replica.advance(now, out);
+        replica
+    }
+
+    /// Replays the recovered log. Marks the replica unsynced if the log is corrupt or does not
+    /// match the state.
+    fn replay_log(&mut self, recovered: Recovered, out: &mut Outputs) {
+        let (applied, first_write) = (self.state.applied, out.persist.len());
+        let Recovered {
+            log_start,
+            log_end,
+            mut origins,
+            groups,
+            generation,
+            mut damage,
+            ..
+        } = recovered;
+        let known = self
+            .state
+            .applied_origin
+            .or((applied == Seq::ZERO).then_some(ORIGIN_NONE));
+        // If a truncation entry was corrupted, the truncated records reappear. The state holds only
+        // committed records, so its origin is authoritative.
+        let logged = origins.iter().rev().find(|s| s.first <= applied);
+        let is_other = logged.is_some_and(|s| known.is_some_and(|known| known != s.origin));
+        if log_start <= applied && applied <= log_end && !is_other {
+            origins.retain(|s| s.first <= applied);
+            if let Some(origin) = known
+                && origins.is_empty()
+                && applied > Seq::ZERO
+            {
+                origins.push(OriginSpan {
+                    origin,
+                    first: applied,
+                });
+            }
+            let origins = Origins::new(origins, log_start);
+            self.log = LogWindow::new(log_start, applied, origins, generation);
+            for group in &groups {
+                let intact = log::slice(group, self.log.last(), log_end)
+                    .filter(|g| g.first == self.log.last().next() && g.check().is_ok());
+                match intact {
+                    Some(group) => self.push_group(group),
+                    None => break,
+                }
+            }
+            // L5: the recovered log was synced before this replica was made.
+            self.log.all_durable();
+            let end = self.log.last();
+            if end < log_end {
+                damage.get_or_insert_with(|| format!("the log is incomplete after seq {end}"));
+            }
+            if damage.is_some() {
+                // Discard any records that remain on disk after this position.
+                self.truncate_log(end, out);
+            }
+        } else {
+            damage.get_or_insert_with(|| match is_other {
+                true => format!("the log and the state hold different records at {applied}"),
+                false => format!("the log holds {log_start}..{log_end}, the state is at {applied}"),
+            });
+            match known {
+                Some(origin) if self.state.scan.is_none() => self.reset_log(applied, origin, out),
+                _ => self.transfer_needed = true,
+            }
+        }
+        // S1: a crash must not leave the shorter log without the metadata that marks it unsynced.
+        let repair = out.persist.split_off(first_write);
+        if let Some(what) = damage.filter(|_| !self.has_mutant(Mutant::DamageCutOff)) {
+            out.events.push(Event::Damaged { what });
+            self.lose_sync(out);
+            // P5: the metadata that recorded a fork may be lost, and a fork must not happen twice.
+            // A solo member has the only copy, and commits nothing until an operator recovers it.
+            if self.role() != Some(Role::Solo) {
+                self.cede_to_config(out);
+            }
+        }
+        out.persist.extend(repair);
+        if self.has_mutant(Mutant::CommitIsDurableOnStart) {
+            self.positions.commit_to(self.log.last());
+        }
+    }
+
+    /// Appends a validated group to the log window, the overlay and the sessions.
+    pub(in crate::replica) fn push_group(&mut self, group: Group) {
+        self.overlay.push_group(group.clone(), |record| {
+            self.sessions.add(record.seq, record.header);
+            self.clock.observe(record.header.at);
+        });
+        self.splits.push(&group);
+        self.log.append(group);
+    }
+
+    /// Truncates the log after `after`, together with the overlay and the sessions (rules L2, L3).
+    pub(in crate::replica) fn truncate_log(&mut self, after: Seq, out: &mut Outputs) {
+        let from = self.log.last();
+        self.log.truncate(after);
+        self.overlay.truncate(after);
+        self.sessions.truncate(after);
+        self.splits.truncate(after);
+        self.sync.on_truncate(after);
+        out.persist.push(Persist::Cut {
+            after,
+            generation: self.log.generation(),
+        });
+        out.events.push(Event::LogCut { from, to: after });
+    }
+
+    /// Restarts the log after `base`, for a state transfer or a log that does not match the state.
+    pub(in crate::replica) fn reset_log(&mut self, base: Seq, origin: Origin, out: &mut Outputs) {
+        self.log.reset(base, origin);
+        // The overlay of a fork covers what the engine lacks up to `base`.
+        if !self.ancestry.is_forking() {
+            self.overlay = Overlay::new(base);
+        }
+        self.sessions.truncate(base);
+        self.splits.truncate(Seq::ZERO);
+        out.persist.push(Persist::Reset {
+            base,
+            origin,
+            generation: self.log.generation(),
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::ids::Epoch;
+    use catena_proto::limits::LEASE_MAX;
+
+    use super::*;
+    use crate::sim::{World, execute};
+
+    #[test]
+    fn an_unknown_lease_wait_counts_from_locking_the_data_directory() {
+        let mut world = World::default();
+        for line in ["nodes 1,2", "chain 1,2", "run 1000"] {
+            execute(&mut world, line).expect("a valid command");
+        }
+        let before = world.nodes[&1].replica.as_ref().expect("the node runs");
+        let mut meta = before
+            .meta
+            .newest()
+            .cloned()
+            .expect("the replica has a config");
+        meta.paid = Epoch::ZERO;
+        let (held, now) = (Mono::from_millis(5_000), Mono::from_millis(6_000));
+        for (held_since, from) in [(Some(held), held), (None, now)] {
+            let found = Recovered {
+                held_since,
+                meta: Some(meta.clone()),
+                ..Recovered::default()
+            };
+            let out = &mut Outputs::default();
+            let replica = Replica::recover(before.id, before.settings, found, now, out);
+            assert_eq!(replica.lease_waits.next_end(), Some(from.plus(LEASE_MAX)));
+        }
+    }
+}

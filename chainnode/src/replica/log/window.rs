@@ -1,0 +1,478 @@
+//! The in-memory window of a replica's log: positions, origins and the newest groups.
+//!
+//! The log itself is on disk, behind `Persist` and `LogRead`. The window holds every unapplied
+//! group, and a few older ones for followers.
+
+use std::collections::VecDeque;
+
+use catena_proto::ids::{LogGeneration, Origin, Seq};
+use catena_proto::message::OriginSpan;
+use catena_proto::record::{Group, ORIGIN_NONE};
+
+/// The origins (the head's epoch and incarnation, rule L1) of a range of log records, newest last.
+///
+/// Position 0, before the first record, has the origin `ORIGIN_NONE` in every log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::replica) struct Origins {
+    spans: Vec<OriginSpan>,
+}
+
+/// The result of comparing two logs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::replica) enum ForkPoint {
+    /// The logs agree up to `at`, where one of them ends or they diverge.
+    Agreed {
+        at: Seq,
+        /// The origin of the local record after `at`, if any.
+        mine: Option<Origin>,
+        /// The origin of the peer's record after `at`, if any.
+        theirs: Option<Origin>,
+    },
+    /// The logs differ at the first position that both know, so the fork point is unknown.
+    Below { known: Seq },
+    /// The logs have no position in common whose origin both know, so they cannot be compared.
+    Apart,
+}
+
+impl Origins {
+    /// Builds the list from spans in order; an empty list is a log that begins at 0.
+    pub(in crate::replica) fn new(mut spans: Vec<OriginSpan>, start: Seq) -> Self {
+        spans.retain(|s| s.first > Seq::ZERO);
+        if start == Seq::ZERO && spans.first().is_none_or(|s| s.first > Seq::ZERO) {
+            spans.insert(
+                0,
+                OriginSpan {
+                    origin: ORIGIN_NONE,
+                    first: Seq::ZERO,
+                },
+            );
+        }
+        spans.dedup_by(|later, earlier| later.origin == earlier.origin);
+        Self { spans }
+    }
+
+    /// Returns the lowest position whose origin is known.
+    pub(in crate::replica) fn base(&self) -> Seq {
+        self.spans.first().map_or(Seq::ZERO, |s| s.first)
+    }
+
+    pub(in crate::replica) fn is_empty(&self) -> bool {
+        self.spans.is_empty()
+    }
+
+    /// Returns the origin of the record at `seq`. Positions beyond the end have the last origin.
+    pub(in crate::replica) fn at(&self, seq: Seq) -> Option<Origin> {
+        let after = self.spans.partition_point(|s| s.first <= seq);
+        Some(self.spans[after.checked_sub(1)?].origin)
+    }
+
+    fn push(&mut self, origin: Origin, first: Seq) {
+        if self.spans.last().is_none_or(|s| s.origin != origin) {
+            self.spans.push(OriginSpan { origin, first });
+        }
+    }
+
+    fn truncate(&mut self, after: Seq) {
+        self.spans.retain(|s| s.first <= after);
+    }
+
+    fn trim(&mut self, start: Seq) {
+        let keep = self
+            .spans
+            .partition_point(|s| s.first <= start)
+            .saturating_sub(1);
+        self.spans.drain(..keep);
+    }
+
+    /// Returns the spans from position `from` on, with the first one clipped to it.
+    pub(in crate::replica) fn from(&self, from: Seq) -> Vec<OriginSpan> {
+        let keep = self
+            .spans
+            .partition_point(|s| s.first <= from)
+            .saturating_sub(1);
+        self.spans[keep..]
+            .iter()
+            .map(|s| OriginSpan {
+                origin: s.origin,
+                first: s.first.max(from),
+            })
+            .collect()
+    }
+
+    /// Finds the longest prefix on which two logs agree (rule L2). `same` compares two origins.
+    pub(in crate::replica) fn fork(
+        &self,
+        local_last: Seq,
+        theirs: &Self,
+        peer_last: Seq,
+        same: impl Fn(Origin, Origin) -> bool,
+    ) -> ForkPoint {
+        let low = self.base().max(theirs.base());
+        let high = local_last.min(peer_last);
+        if self.is_empty() || theirs.is_empty() || low > high {
+            return ForkPoint::Apart;
+        }
+        let agree = |seq| match (self.at(seq), theirs.at(seq)) {
+            (Some(a), Some(b)) => same(a, b),
+            _ => false,
+        };
+        if !agree(low) {
+            return ForkPoint::Below { known: low };
+        }
+        // Agreement can only end where a span begins, on either side.
+        let mut ends: Vec<Seq> = self
+            .spans
+            .iter()
+            .chain(&theirs.spans)
+            .map(|s| s.first)
+            .filter(|first| *first > low && *first <= high)
+            .collect();
+        ends.sort();
+        let at = ends
+            .into_iter()
+            .find(|first| !agree(*first))
+            .map_or(high, Seq::prev);
+        let next = |origins: &Self, last| {
+            if at < last {
+                origins.at(at.next())
+            } else {
+                None
+            }
+        };
+        ForkPoint::Agreed {
+            at,
+            mine: next(self, local_last),
+            theirs: next(theirs, peer_last),
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+struct CachedGroup {
+    /// Cumulative size of all groups up to and including this one, in bytes.
+    weight: u64,
+    group: Group,
+}
+
+/// A replica's view of its log. Invariant: `applied <= committed <= durable <= last`.
+#[derive(Clone, Debug)]
+pub(in crate::replica) struct LogWindow {
+    /// The log on disk holds records after this position.
+    start: Seq,
+    pub(in crate::replica) origins: Origins,
+    /// The newest groups, contiguous up to `last`.
+    groups: VecDeque<CachedGroup>,
+    /// Total size of the groups that have been released from the front, in bytes.
+    released: u64,
+    last: Seq,
+    durable: Seq,
+    generation: LogGeneration,
+}
+
+impl LogWindow {
+    /// Returns a window for a log whose groups up to `end` are only on disk.
+    pub(in crate::replica) const fn new(
+        start: Seq,
+        end: Seq,
+        origins: Origins,
+        generation: LogGeneration,
+    ) -> Self {
+        Self {
+            start,
+            origins,
+            groups: VecDeque::new(),
+            released: 0,
+            last: end,
+            durable: end,
+            generation,
+        }
+    }
+
+    /// Marks the whole log durable, because opening it has synced it (rule L5).
+    pub(in crate::replica) const fn all_durable(&mut self) {
+        self.durable = self.last;
+    }
+
+    fn keep(&mut self, group: Group) {
+        let weight = self.weight() + group.weight() as u64;
+        self.groups.push_back(CachedGroup { weight, group });
+    }
+
+    /// Returns the cumulative size of the released and the cached groups, in bytes.
+    fn weight(&self) -> u64 {
+        self.groups.back().map_or(self.released, |k| k.weight)
+    }
+
+    pub(in crate::replica) const fn last(&self) -> Seq {
+        self.last
+    }
+
+    pub(in crate::replica) const fn durable(&self) -> Seq {
+        self.durable
+    }
+
+    pub(in crate::replica) const fn generation(&self) -> LogGeneration {
+        self.generation
+    }
+
+    /// Returns the size of the groups in memory, in bytes.
+    pub(in crate::replica) fn bytes(&self) -> usize {
+        usize::try_from(self.weight() - self.released).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the position up to which records exist only in the state.
+    pub(in crate::replica) const fn start(&self) -> Seq {
+        self.start
+    }
+
+    /// Returns the lowest position from which a follower can resume: the records after it are
+    /// retained, and its own origin is known.
+    pub(in crate::replica) fn sendable_after(&self) -> Seq {
+        self.start.max(self.origins.base())
+    }
+
+    /// Returns the index of the first group with records after `seq`.
+    ///
+    /// Every step calls this, usually for a position near the end, so it gallops backward from
+    /// there.
+    fn first_after(&self, seq: Seq) -> usize {
+        let (mut low, mut high) = (0, self.groups.len());
+        let mut stride = 1;
+        while low < high {
+            let at = high.saturating_sub(stride).max((low + high) / 2);
+            if self.groups[at].group.last <= seq {
+                low = at + 1;
+            } else {
+                high = at;
+            }
+            stride *= 2;
+        }
+        low
+    }
+
+    /// Returns the size of the groups in memory after `seq`, in bytes.
+    pub(in crate::replica) fn bytes_after(&self, seq: Seq) -> usize {
+        let from = self.first_after(seq);
+        let before = match from.checked_sub(1).and_then(|i| self.groups.get(i)) {
+            Some(kept) => kept.weight,
+            None => self.released,
+        };
+        usize::try_from(self.weight() - before).unwrap_or(usize::MAX)
+    }
+
+    /// Returns true if the groups in memory in (`after`, `to`] exceed `bytes`. Usually even all
+    /// groups together do not, which is checked first.
+    pub(in crate::replica) fn exceeds(&self, after: Seq, to: Seq, bytes: usize) -> bool {
+        self.bytes() > bytes && self.bytes_after(after).saturating_sub(self.bytes_after(to)) > bytes
+    }
+
+    /// Appends a group that follows the log's end without a gap.
+    pub(in crate::replica) fn append(&mut self, group: Group) {
+        assert_eq!(group.first, self.last.next(), "L2: a log has no gaps");
+        self.origins.push(group.origin, group.first);
+        self.last = group.last;
+        self.keep(group);
+    }
+
+    /// Drops everything after `after` (rule L2) and raises the generation (rule L3).
+    pub(in crate::replica) fn truncate(&mut self, after: Seq) {
+        while self.groups.back().is_some_and(|k| k.group.last > after) {
+            let cut = self
+                .groups
+                .pop_back()
+                .expect("the queue is not empty")
+                .group;
+            if let Ok(Some(kept)) = cut.prefix_to(after) {
+                self.keep(kept);
+            }
+        }
+        self.origins.truncate(after);
+        self.last = self.last.min(after);
+        self.durable = self.durable.min(after);
+        self.generation = self.generation.next();
+    }
+
+    /// Discards all groups and restarts the log after `base`, for a state transfer.
+    pub(in crate::replica) fn reset(&mut self, base: Seq, origin: Origin) {
+        self.groups.clear();
+        self.released = 0;
+        self.start = base;
+        self.last = base;
+        self.durable = base;
+        self.origins = Origins {
+            spans: vec![OriginSpan {
+                origin,
+                first: base,
+            }],
+        };
+        self.generation = self.generation.next();
+    }
+
+    /// Records that the log is durable up to `durable`. A completion from an older log generation
+    /// is ignored (rule L3) unless `any_generation` is set.
+    pub(in crate::replica) fn persisted(
+        &mut self,
+        generation: LogGeneration,
+        durable: Seq,
+        any_generation: bool,
+    ) {
+        if generation == self.generation || any_generation {
+            self.durable = self.durable.max(durable.min(self.last));
+        }
+    }
+
+    pub(in crate::replica) fn trimmed(&mut self, start: Seq) {
+        self.start = self.start.max(start.min(self.last));
+        self.origins.trim(self.start);
+    }
+
+    /// Releases groups at or below `applied`, except for the newest `kept` bytes.
+    pub(in crate::replica) fn release(&mut self, applied: Seq, kept: usize) {
+        while self.bytes() > kept && self.groups.front().is_some_and(|k| k.group.last <= applied) {
+            if let Some(kept) = self.groups.pop_front() {
+                self.released = kept.weight;
+            }
+        }
+    }
+
+    /// Returns the records in (`after`, `to`] from memory: about `bytes_max` bytes, but at least
+    /// one group. Returns `None` if the window no longer reaches back to `after`.
+    pub(in crate::replica) fn read(
+        &self,
+        after: Seq,
+        to: Seq,
+        bytes_max: usize,
+    ) -> Option<Vec<Group>> {
+        let to = to.min(self.last);
+        if after >= to {
+            return Some(Vec::new());
+        }
+        let from = self.first_after(after);
+        if self
+            .groups
+            .get(from)
+            .is_none_or(|k| k.group.first > after.next())
+        {
+            return None;
+        }
+        let mut bytes = 0;
+        let mut found = Vec::with_capacity(1);
+        for CachedGroup { group, .. } in self.groups.range(from..) {
+            if group.first > to || (bytes > 0 && bytes + group.weight() > bytes_max) {
+                break;
+            }
+            bytes += group.weight();
+            found.push(slice(group, after, to)?);
+        }
+        Some(found)
+    }
+}
+
+/// Returns the part of `group` in (`after`, `to`]; `None` if that part is empty or the group is
+/// malformed.
+pub(in crate::replica) fn slice(group: &Group, after: Seq, to: Seq) -> Option<Group> {
+    group.suffix_after(after).ok()??.prefix_to(to).ok()?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use catena_proto::ids::{Epoch, Incarnation};
+    use proptest::prelude::*;
+
+    fn origin(epoch: u64, incarnation: u64) -> Origin {
+        Origin {
+            epoch: Epoch::new(epoch),
+            incarnation: Incarnation::new(incarnation),
+        }
+    }
+
+    fn origins(of: &[Origin]) -> Origins {
+        let mut origins = Origins::new(Vec::new(), Seq::ZERO);
+        for (i, o) in of.iter().enumerate() {
+            origins.push(*o, Seq::new(i as u64 + 1));
+        }
+        origins
+    }
+
+    #[test]
+    fn only_the_newest_applied_groups_stay_in_memory() {
+        let mut window = window(&[(1, 100); 10]);
+        let group = window.bytes() / 10;
+        window.release(Seq::new(4), 0);
+        assert_eq!(window.bytes(), 6 * group, "the rest is not applied");
+        window.release(Seq::new(10), 2 * group);
+        assert_eq!(window.bytes(), 2 * group);
+    }
+
+    #[test]
+    fn records_of_one_epoch_differ_by_incarnation() {
+        let mine = origins(&[origin(1, 1), origin(1, 1), origin(1, 1)]);
+        let theirs = origins(&[origin(1, 1), origin(1, 2), origin(1, 2)]);
+        let fork = mine.fork(Seq::new(3), &theirs, Seq::new(3), |a, b| a == b);
+        assert_eq!(
+            fork,
+            ForkPoint::Agreed {
+                at: Seq::new(1),
+                mine: Some(origin(1, 1)),
+                theirs: Some(origin(1, 2))
+            }
+        );
+    }
+
+    fn window(groups: &[(u64, usize)]) -> LogWindow {
+        let mut window = LogWindow::new(
+            Seq::ZERO,
+            Seq::ZERO,
+            Origins::new(Vec::new(), Seq::ZERO),
+            LogGeneration::default(),
+        );
+        for (records, bytes) in groups {
+            let first = window.last().next();
+            window.append(Group {
+                origin: origin(1, 1),
+                first,
+                last: Seq::new(window.last().get() + records),
+                records: vec![0; *bytes].into(),
+            });
+        }
+        window
+    }
+
+    proptest! {
+        #[test]
+        fn bytes_after_matches_a_linear_search(
+            groups in prop::collection::vec((1..4_u64, 0..9_usize), 0..40),
+            at in 0..100_u64,
+        ) {
+            let window = window(&groups);
+            let position = Seq::new(at);
+            let after = window.groups.iter().filter(|k| k.group.last > position);
+            let bytes: usize = after.map(|k| k.group.weight()).sum();
+            prop_assert_eq!(window.bytes_after(position), bytes);
+        }
+
+        #[test]
+        fn the_fork_is_the_longest_common_prefix(
+            shared in prop::collection::vec((1..4_u64, 1..3_u64), 0..8),
+            mine in prop::collection::vec((4..6_u64, 1..3_u64), 0..5),
+            theirs in prop::collection::vec((6..8_u64, 1..3_u64), 0..5),
+        ) {
+            let list = |tail: &[(u64, u64)]| -> Vec<Origin> {
+                shared.iter().chain(tail).map(|(e, i)| origin(*e, *i)).collect()
+            };
+            let (a, b) = (list(&mine), list(&theirs));
+            let fork = origins(&a).fork(
+                Seq::new(a.len() as u64),
+                &origins(&b),
+                Seq::new(b.len() as u64),
+                |x, y| x == y,
+            );
+            prop_assert_eq!(fork, ForkPoint::Agreed {
+                at: Seq::new(shared.len() as u64),
+                mine: a.get(shared.len()).copied(),
+                theirs: b.get(shared.len()).copied(),
+            });
+        }
+    }
+}

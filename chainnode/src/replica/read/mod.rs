@@ -1,0 +1,6 @@
+//! Point reads, scans and watches.
+
+pub(super) mod point;
+pub(super) mod scan_page;
+pub(super) mod watch;
+pub(super) mod watch_gap;

@@ -1,0 +1,73 @@
+//! Session ownership (rule E2): only the caller that opened a session can use or close it.
+//!
+//! Session ids follow from log positions, so they are easy to guess and are reused after a recovery.
+//! Without this rule, one user could read the outcome in another's slot, or fill the slot, so that
+//! the other's write is acknowledged and never executed.
+//!
+//! The owner is part of the opening record, and therefore of the session table from the moment at
+//! which that record is appended. The runtime authenticates callers; this module only compares
+//! them.
+
+use catena_proto::access::SessionOwner;
+use catena_proto::ids::SessionId;
+use catena_proto::level::Level;
+use catena_proto::record::SessionChange;
+
+use crate::replica::{Mutant, Refusal, Replica, Request};
+
+/// A client's request to the head, with its caller.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Submission {
+    /// The request.
+    pub request: Request,
+    /// The authenticated caller. `None` is an anonymous caller, which exists only while
+    /// authentication is not enforced, and which may use every session.
+    pub caller: Option<SessionOwner>,
+}
+
+impl From<Request> for Submission {
+    /// Submits the request anonymously.
+    fn from(request: Request) -> Self {
+        Self {
+            request,
+            caller: None,
+        }
+    }
+}
+
+impl Replica {
+    /// Returns the change that opens a session for `caller`. Release 0.2 cannot read an owner.
+    pub(in crate::replica) fn opening_for(&self, caller: Option<SessionOwner>) -> SessionChange {
+        match caller {
+            Some(owner) if self.level() >= Level::RELEASE_0_3 => SessionChange::OpenOwned(owner),
+            _ => SessionChange::Open,
+        }
+    }
+
+    /// Returns true if `session` belongs to an owner other than `caller`.
+    ///
+    /// The level does not matter here: a head may hold owned sessions before it learns the level.
+    pub(in crate::replica) fn is_foreign(
+        &self,
+        session: SessionId,
+        caller: Option<SessionOwner>,
+    ) -> bool {
+        caller.is_some_and(|caller| self.sessions.owner(session).is_some_and(|o| o != caller))
+            && !self.has_mutant(Mutant::OwnerIgnored)
+    }
+
+    /// Checks that `session` exists and that `caller` may close it.
+    pub(in crate::replica) fn check_close(
+        &self,
+        session: SessionId,
+        caller: Option<SessionOwner>,
+    ) -> Result<(), Refusal> {
+        if !self.sessions.contains(session) {
+            return Err(Refusal::UnknownSession);
+        }
+        match self.is_foreign(session, caller) {
+            true => Err(Refusal::ForeignSession),
+            false => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,418 @@
+//! The session table as of the log's end, with an undo log for truncations.
+//!
+//! Only a logged record creates a session. Each slot keeps the result of its newest request, so a
+//! retry gets that result and is never executed again.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+
+use catena_proto::access::SessionOwner;
+use catena_proto::ids::{LogTime, Seq, SessionId, SlotNo};
+use catena_proto::limits;
+use catena_proto::message::{SessionState, SlotState};
+use catena_proto::op::RequestId;
+use catena_proto::record::{Header, SessionChange};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Session {
+    owner: Option<SessionOwner>,
+    used: LogTime,
+    slots: Slots,
+}
+
+/// The slots of a session that hold a result, in order.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Slots(Vec<SlotState>);
+
+impl Slots {
+    fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Finds a slot. Clients use slots from 0 upward, so the slot number is usually its index.
+    fn find(&self, slot: SlotNo) -> Result<usize, usize> {
+        let usual = usize::from(slot.get());
+        match self.0.get(usual) {
+            Some(state) if state.slot == slot => Ok(usual),
+            _ => self.0.binary_search_by_key(&slot, |state| state.slot),
+        }
+    }
+
+    fn get(&self, slot: SlotNo) -> Option<&SlotState> {
+        self.find(slot).ok().map(|at| &self.0[at])
+    }
+
+    /// Stores a result, and returns the slot's previous one.
+    fn set(&mut self, state: SlotState) -> Option<SlotState> {
+        match self.find(state.slot) {
+            Ok(at) => Some(std::mem::replace(&mut self.0[at], state)),
+            Err(at) => {
+                self.0.insert(at, state);
+                None
+            }
+        }
+    }
+
+    fn remove(&mut self, slot: SlotNo) -> Option<SlotState> {
+        self.find(slot).ok().map(|at| self.0.remove(at))
+    }
+}
+
+/// The action that undoes one record.
+#[derive(Clone, Debug)]
+enum Undo {
+    Slot {
+        session: SessionId,
+        slot: SlotNo,
+        before: Option<SlotState>,
+        used: LogTime,
+    },
+    Opened(SessionId),
+    Closed(SessionId, Session),
+}
+
+/// The result of checking a request for a duplicate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::replica) enum RequestStatus {
+    /// The request has not been executed.
+    New,
+    /// The request was executed, with this position and outcome.
+    Done(SlotState),
+    /// The slot has executed a later request.
+    Superseded,
+    /// There is no such session.
+    UnknownSession,
+}
+
+/// A session that is a candidate for eviction.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::replica) struct Candidate {
+    pub(in crate::replica) id: SessionId,
+    /// Log time of the session's newest record.
+    pub(in crate::replica) used: LogTime,
+    /// True if the session holds the result of a write.
+    pub(in crate::replica) has_slots: bool,
+    pub(in crate::replica) owner: Option<SessionOwner>,
+    /// Amount of the scarce resource that all sessions of the owner hold.
+    pub(in crate::replica) share: usize,
+}
+
+/// A limited resource of the session table.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::replica) enum Resource {
+    Sessions,
+    Slots,
+}
+
+/// The amount of a [`Resource`] that each owner holds. `None` stands for all unowned sessions.
+pub(in crate::replica) type Shares = BTreeMap<Option<SessionOwner>, usize>;
+
+/// The sessions of a shard.
+#[derive(Clone, Debug, Default)]
+pub(in crate::replica) struct Sessions {
+    open: BTreeMap<SessionId, Session>,
+    /// Slots of all open sessions that hold a result.
+    slots_used: usize,
+    undo: VecDeque<(Seq, Undo)>,
+}
+
+impl Sessions {
+    pub(in crate::replica) fn new(states: Vec<SessionState>) -> Self {
+        let open: BTreeMap<SessionId, Session> = states
+            .into_iter()
+            .map(|s| {
+                let mut slots = Slots::default();
+                for state in s.slots {
+                    slots.set(state);
+                }
+                (
+                    s.session,
+                    Session {
+                        owner: s.owner,
+                        used: s.used,
+                        slots,
+                    },
+                )
+            })
+            .collect();
+        Self {
+            slots_used: open.values().map(|s| s.slots.len()).sum(),
+            open,
+            undo: VecDeque::new(),
+        }
+    }
+
+    /// Returns the sessions in the form that [`Self::new`] takes.
+    pub(in crate::replica) fn into_states(self) -> Vec<SessionState> {
+        let state = |(session, held): (SessionId, Session)| SessionState {
+            session,
+            used: held.used,
+            slots: held.slots.0,
+            owner: held.owner,
+        };
+        self.open.into_iter().map(state).collect()
+    }
+
+    pub(in crate::replica) fn len(&self) -> usize {
+        self.open.len()
+    }
+
+    pub(in crate::replica) fn lookup(&self, request: RequestId) -> RequestStatus {
+        let Some(session) = self.open.get(&request.session) else {
+            return RequestStatus::UnknownSession;
+        };
+        match session.slots.get(request.slot) {
+            Some(done) if done.no == request.no => RequestStatus::Done(*done),
+            Some(done) if done.no > request.no => RequestStatus::Superseded,
+            _ => RequestStatus::New,
+        }
+    }
+
+    /// Returns true if the request needs a new slot and the shard already uses `max`.
+    pub(in crate::replica) fn lacks_slot_for(&self, request: RequestId, max: usize) -> bool {
+        let held = |table: &Self| {
+            let session = table.open.get(&request.session);
+            session.is_some_and(|s| s.slots.get(request.slot).is_some())
+        };
+        // Only a shard at its limit pays for the lookup.
+        self.slots_used >= max && !held(self)
+    }
+
+    pub(in crate::replica) fn contains(&self, session: SessionId) -> bool {
+        self.open.contains_key(&session)
+    }
+
+    /// Returns the owner of a session; `None` if it has none or does not exist.
+    pub(in crate::replica) fn owner(&self, session: SessionId) -> Option<SessionOwner> {
+        self.open.get(&session)?.owner
+    }
+
+    /// Applies the record at the end of the log.
+    pub(in crate::replica) fn add(&mut self, seq: Seq, record: impl Into<Header>) {
+        let record: Header = record.into();
+        if let Some(request) = record.request
+            && let Some(session) = self.open.get_mut(&request.session)
+        {
+            let state = SlotState {
+                slot: request.slot,
+                no: request.no,
+                seq,
+                outcome: record.outcome,
+            };
+            let before = session.slots.set(state);
+            self.slots_used += usize::from(before.is_none());
+            let used = std::mem::replace(&mut session.used, record.at);
+            let undo = Undo::Slot {
+                session: request.session,
+                slot: request.slot,
+                before,
+                used,
+            };
+            self.undo.push_back((seq, undo));
+        }
+        match record.session {
+            SessionChange::None => {}
+            SessionChange::Open | SessionChange::OpenOwned(_) => {
+                let id = record.opened_session(seq);
+                self.open.insert(
+                    id,
+                    Session {
+                        owner: record.session.owner(),
+                        used: record.at,
+                        slots: Slots::default(),
+                    },
+                );
+                self.undo.push_back((seq, Undo::Opened(id)));
+            }
+            SessionChange::Close(id) => {
+                if let Some(session) = self.open.remove(&id) {
+                    self.slots_used -= session.slots.len();
+                    self.undo.push_back((seq, Undo::Closed(id, session)));
+                }
+            }
+        }
+    }
+
+    /// Undoes the records above `after` (rule L2).
+    pub(in crate::replica) fn truncate(&mut self, after: Seq) {
+        while self.undo.back().is_some_and(|(seq, _)| *seq > after) {
+            match self.undo.pop_back().expect("the queue is not empty").1 {
+                Undo::Slot {
+                    session,
+                    slot,
+                    before,
+                    used,
+                } => {
+                    if let Some(session) = self.open.get_mut(&session) {
+                        session.used = used;
+                        match before {
+                            Some(state) => session.slots.set(state),
+                            None => {
+                                self.slots_used -= 1;
+                                session.slots.remove(slot)
+                            }
+                        };
+                    }
+                }
+                Undo::Opened(id) => {
+                    self.open.remove(&id);
+                }
+                Undo::Closed(id, session) => {
+                    self.slots_used += session.slots.len();
+                    self.open.insert(id, session);
+                }
+            }
+        }
+    }
+
+    /// Drops the undo entries of committed records, which are never truncated.
+    pub(in crate::replica) fn commit(&mut self, commit: Seq) {
+        while self.undo.front().is_some_and(|(seq, _)| *seq <= commit) {
+            self.undo.pop_front();
+        }
+    }
+
+    /// Counts the amount of `resource` that each owner holds.
+    pub(in crate::replica) fn shares(&self, resource: Resource) -> Shares {
+        let mut shares = Shares::new();
+        for session in self.open.values() {
+            *shares.entry(session.owner).or_default() += match resource {
+                Resource::Sessions => 1,
+                Resource::Slots => session.slots.len(),
+            };
+        }
+        shares
+    }
+
+    /// Returns the eligible session to evict: among those whose owner has the largest share, the
+    /// one that was used least recently, and the oldest one among equals.
+    pub(in crate::replica) fn victim(
+        &self,
+        shares: &Shares,
+        is_eligible: impl Fn(&Candidate) -> bool,
+    ) -> Option<Candidate> {
+        let candidates = self.open.iter().map(|(id, session)| Candidate {
+            id: *id,
+            used: session.used,
+            has_slots: session.slots.len() > 0,
+            owner: session.owner,
+            share: shares.get(&session.owner).copied().unwrap_or(0),
+        });
+        candidates
+            .filter(is_eligible)
+            .min_by_key(|s| (Reverse(s.share), s.used))
+    }
+
+    /// Returns the position of a session's newest write; zero if it has none.
+    pub(in crate::replica) fn last_write(&self, session: SessionId) -> Seq {
+        let slots = self.open.get(&session).into_iter().flat_map(|s| &s.slots.0);
+        slots.map(|slot| slot.seq).max().unwrap_or(Seq::ZERO)
+    }
+
+    /// Returns up to `max` sessions that were unused for [`limits::SESSION_IDLE_LOG_MS`].
+    pub(in crate::replica) fn idle(&self, now: LogTime, max: usize) -> Vec<SessionId> {
+        self.open
+            .iter()
+            .filter(|(_, s)| s.used.plus_ms(limits::SESSION_IDLE_LOG_MS) < now)
+            .map(|(id, _)| *id)
+            .take(max)
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use catena_proto::ids::RequestNo;
+    use catena_proto::op::Outcome;
+    use catena_proto::record::Record;
+
+    fn request(no: u64) -> RequestId {
+        RequestId {
+            session: SessionId::new(1),
+            slot: SlotNo::new(0),
+            no: RequestNo::new(no),
+        }
+    }
+
+    fn record(request: Option<RequestId>, session: SessionChange) -> Record {
+        let outcome = Outcome::Written {
+            version: Seq::new(7),
+        };
+        Record {
+            at: LogTime::new(5),
+            request,
+            outcome,
+            effects: Default::default(),
+            session,
+        }
+    }
+
+    #[test]
+    fn a_retry_is_recognized_until_its_record_is_truncated() {
+        let mut sessions = Sessions::default();
+        assert_eq!(sessions.lookup(request(1)), RequestStatus::UnknownSession);
+        sessions.add(Seq::new(1), &record(None, SessionChange::Open));
+        assert_eq!(sessions.lookup(request(1)), RequestStatus::New);
+        sessions.add(Seq::new(2), &record(Some(request(1)), SessionChange::None));
+        assert!(
+            matches!(sessions.lookup(request(1)), RequestStatus::Done(s) if s.seq == Seq::new(2))
+        );
+        sessions.add(Seq::new(3), &record(Some(request(2)), SessionChange::None));
+        assert_eq!(sessions.lookup(request(1)), RequestStatus::Superseded);
+        sessions.truncate(Seq::new(2));
+        assert!(matches!(
+            sessions.lookup(request(1)),
+            RequestStatus::Done(_)
+        ));
+        sessions.truncate(Seq::new(1));
+        assert_eq!(sessions.lookup(request(1)), RequestStatus::New);
+        sessions.truncate(Seq::ZERO);
+        assert_eq!(sessions.lookup(request(1)), RequestStatus::UnknownSession);
+    }
+
+    #[test]
+    fn used_slots_are_counted_across_truncations_and_closes() {
+        let id = |slot| RequestId {
+            slot: SlotNo::new(slot),
+            ..request(1)
+        };
+        let mut sessions = Sessions::default();
+        sessions.add(Seq::new(1), &record(None, SessionChange::Open));
+        assert!(!sessions.lacks_slot_for(id(0), 1));
+        sessions.add(Seq::new(2), &record(Some(id(0)), SessionChange::None));
+        assert!(
+            !sessions.lacks_slot_for(id(0), 1),
+            "the request reuses its slot"
+        );
+        assert!(sessions.lacks_slot_for(id(1), 1));
+        let close = record(None, SessionChange::Close(SessionId::new(1)));
+        sessions.add(Seq::new(3), &close);
+        assert!(!sessions.lacks_slot_for(id(1), 1));
+        sessions.truncate(Seq::new(2));
+        assert!(sessions.lacks_slot_for(id(1), 1), "the close was truncated");
+        sessions.truncate(Seq::new(1));
+        assert!(
+            !sessions.lacks_slot_for(id(1), 1),
+            "the request was truncated"
+        );
+    }
+
+    #[test]
+    fn truncating_a_close_restores_the_session_and_its_results() {
+        let mut sessions = Sessions::default();
+        sessions.add(Seq::new(1), &record(None, SessionChange::Open));
+        sessions.add(Seq::new(2), &record(Some(request(1)), SessionChange::None));
+        sessions.commit(Seq::new(2));
+        sessions.add(
+            Seq::new(3),
+            &record(None, SessionChange::Close(SessionId::new(1))),
+        );
+        assert_eq!(sessions.lookup(request(1)), RequestStatus::UnknownSession);
+        sessions.truncate(Seq::new(2));
+        assert!(matches!(
+            sessions.lookup(request(1)),
+            RequestStatus::Done(_)
+        ));
+    }
+}

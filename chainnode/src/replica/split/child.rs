@@ -1,0 +1,248 @@
+//! The child's part of a split: waiting for the parent's fork, and starting from it (rules P4, P6).
+//!
+//! The child serves from the moment of the fork. Its rows are then only in the parent's log and
+//! overlay, so it keeps its part of that overlay and writes nothing to the engine until the engine
+//! reports the split.
+
+use bytes::Bytes;
+use catena_proto::config::ChainConfig;
+use catena_proto::ids::{Epoch, LogTime, NodeId, Origin, Seq, SessionId};
+use catena_proto::level::Level;
+use catena_proto::message::{Body, SessionState};
+use catena_proto::time::Mono;
+
+use crate::replica::epoch::deletion::Deletion;
+use crate::replica::expiry::Expiry;
+use crate::replica::log::clock::LogClock;
+use crate::replica::log::descent::Descent;
+use crate::replica::log::overlay::Overlay;
+use crate::replica::log::positions::Positions;
+use crate::replica::session::sessions::Sessions;
+use crate::replica::{Meta, Mutant, Outputs, Recovered, Replica, StateProgress};
+
+/// The lowest bit of a session ID that the shard's ID changes (P6). IDs stay below 2^53, which a
+/// JavaScript number holds exactly.
+const SESSION_SHARD_SHIFT: u32 = 36;
+
+/// The parent's state at the split record, which the child inherits.
+#[derive(Clone, Debug)]
+pub struct Fork {
+    /// The child's config in the split record.
+    pub child: ChainConfig,
+    /// The position of the split record.
+    pub at: Seq,
+    pub(in crate::replica) data_end: Option<Bytes>,
+    pub(in crate::replica) origin: Origin,
+    pub(in crate::replica) log_time: LogTime,
+    pub(in crate::replica) descent: Descent,
+    pub(in crate::replica) sessions: Vec<SessionState>,
+    pub(in crate::replica) overlay: Overlay,
+    /// The position that the engine has reached in the parent's log.
+    pub(in crate::replica) applied: Seq,
+}
+
+impl PartialEq for Fork {
+    /// A committed record determines everything else (L1).
+    fn eq(&self, other: &Self) -> bool {
+        (&self.child, self.at, self.origin) == (&other.child, other.at, other.origin)
+    }
+}
+
+impl Eq for Fork {}
+
+impl Fork {
+    fn progress(&self) -> StateProgress {
+        StateProgress {
+            applied: self.at,
+            applied_origin: Some(self.origin),
+            log_time: self.log_time,
+            merge_until: Seq::ZERO,
+            scan: None,
+        }
+    }
+}
+
+impl Recovered {
+    /// Adds the fork that the parent has repeated at startup.
+    pub fn inherit(&mut self, fork: Box<Fork>) {
+        self.fork = Some(fork);
+    }
+
+    /// Returns the first key of the shard, if the disk has a config of it.
+    #[must_use]
+    pub fn first_key(&self) -> Option<&Bytes> {
+        self.config().map(|chain| &chain.range.start)
+    }
+
+    pub(in crate::replica) fn config(&self) -> Option<&ChainConfig> {
+        let held = self.meta.as_ref().map(|meta| &meta.chain);
+        held.or(self.fork.as_ref().map(|fork| &fork.child))
+    }
+
+    /// Returns true if the disk shows that the replica has had data. An ancestor that covers it and
+    /// has not repeated its fork must then cede, before this replica starts (P5).
+    #[must_use]
+    pub fn has_data(&self) -> bool {
+        let is_new = self
+            .meta
+            .as_ref()
+            .is_none_or(|m| m.descent() == Descent::AwaitsFork);
+        !is_new || self.log_end > Seq::ZERO || self.state != StateProgress::default()
+    }
+
+    /// Returns true if the replica has had data, or corruption may hide that.
+    #[must_use]
+    pub fn has_history(&self) -> bool {
+        self.has_data() || self.damage.is_some()
+    }
+
+    /// Returns true if the log has the split record of `fork`, and so continues its history.
+    pub(in crate::replica) fn continues(&self, fork: &Fork) -> bool {
+        let span = self.origins.iter().rev().find(|span| span.first <= fork.at);
+        (self.log_start..=self.log_end).contains(&fork.at)
+            && span.is_none_or(|span| span.origin == fork.origin)
+    }
+
+    /// Returns the fork if the replica has yet to start from it. Otherwise the fork only replaces
+    /// the state that the engine has lost.
+    pub(in crate::replica) fn take_new_fork(&mut self) -> Option<Box<Fork>> {
+        // A crash can fall between the child's metadata and the reset of its log.
+        let is_half_started = self.log_end == Seq::ZERO
+            && self.meta.as_ref().is_some_and(|m| m.inherited > Seq::ZERO);
+        let is_new = !self.has_history() || (is_half_started && self.damage.is_none());
+        if let Some(fork) = self.fork.take_if(|_| is_new) {
+            return Some(fork);
+        }
+        if self.fork.as_ref().is_some_and(|fork| !self.is_within(fork)) {
+            self.fork = None;
+        }
+        match &mut self.fork {
+            Some(fork) => {
+                self.state = fork.progress();
+                self.sessions = std::mem::take(&mut fork.sessions);
+            }
+            None if is_half_started && self.state.applied == Seq::ZERO => {
+                let lost = "the log of the shard that it was split from is incomplete";
+                self.damage.get_or_insert_with(|| lost.to_owned());
+            }
+            None => {}
+        }
+        // Corruption can bring back the placeholder's metadata. The state is usable nevertheless.
+        let has_state = self.state.applied > Seq::ZERO && self.state.scan.is_none();
+        if let Some(meta) = self
+            .meta
+            .as_mut()
+            .filter(|m| m.descent() == Descent::AwaitsFork)
+            && has_state
+            && self.damage.is_some()
+        {
+            meta.adopt_chain_history();
+        }
+        None
+    }
+}
+
+impl Replica {
+    /// Returns true if the replica has no data, and another local replica may still fork it.
+    pub(in crate::replica) fn awaits_fork(&self) -> bool {
+        self.ancestry.is_covered()
+            && self
+                .meta
+                .newest()
+                .is_some_and(|m| m.descent() == Descent::AwaitsFork)
+    }
+
+    /// Returns true if a new replica of `chain` may find rows in its range that are not its own: a
+    /// parent's, or ceded ones in a shard that a recovery may have started empty.
+    pub(in crate::replica) fn may_find_foreign_rows(&self, chain: &ChainConfig) -> bool {
+        let is_recovered_child = chain.recovered > Epoch::ZERO && !chain.range.start.is_empty();
+        self.ancestry.is_covered() || (is_recovered_child && self.level() >= Level::RELEASE_0_3)
+    }
+
+    /// P4: starts from the parent's state at the split record.
+    pub(in crate::replica) fn on_inherit(&mut self, now: Mono, fork: Fork, out: &mut Outputs) {
+        self.ancestry.set_covered(true);
+        if self
+            .newest_config()
+            .is_none_or(|held| held.epoch < fork.child.epoch)
+        {
+            self.on_config(now, fork.child.clone(), out);
+        }
+        let Some(meta) = self.meta.newest().cloned() else {
+            return;
+        };
+        // Nothing commits without a member, and this one has had no log, so it lacks nothing.
+        let member = fork.child.member(self.id.node, self.id.disk);
+        let mut meta = Meta {
+            synced_for: member.map(|member| (member.disk, member.joined_epoch)),
+            descends: self.descent_of(&fork).encode(),
+            data_end: fork.data_end.clone(),
+            inherited: fork.at,
+            ..meta
+        };
+        self.state = fork.progress();
+        // The parent's log has these records until the engine has flushed them.
+        self.positions = Positions::flushed_at(fork.at);
+        self.transfer_needed = false;
+        self.sessions = Sessions::new(fork.sessions);
+        self.clock = LogClock::new(fork.log_time, now);
+        self.expiry = Expiry::default();
+        self.overlay = fork.overlay;
+        self.ancestry.begin_fork(fork.applied);
+        self.sync.set_barrier(self.is_head().then_some(fork.at));
+        self.up = None;
+        // The log must be at the split record when a recovery checks it, and the metadata must be
+        // durable first.
+        let mut reset = Outputs::default();
+        self.reset_log(fork.at, fork.origin, &mut reset);
+        self.meta.stage(meta.clone());
+        self.deletion = Deletion::None;
+        self.diverge_if_unsplit(&mut meta);
+        self.apply_recovery(&mut meta, out);
+        self.invalidate_superseded_data(&mut meta);
+        self.persist_meta(meta, out);
+        out.persist.append(&mut reset.persist);
+    }
+
+    /// Sends the config to the other members while the fork is awaited. A member that has not heard
+    /// from the masters learns of the child in no other way, and its parent may be the head.
+    pub(in crate::replica) fn spread_config(&self, out: &mut Outputs) {
+        let Some(chain) = self.chain().filter(|_| self.is_spreading_config()) else {
+            return;
+        };
+        for member in chain.members.iter().filter(|m| m.node != self.id.node) {
+            self.send(member.node, Body::Refuse(Box::new(chain.clone())), out);
+        }
+    }
+
+    /// Sends the config to a successor that has not responded in this epoch. If it missed the split
+    /// that created this shard, it has no replica that could ask for the config (C3).
+    pub(in crate::replica) fn introduce_chain(&self, peer: NodeId, out: &mut Outputs) {
+        let may_be_child = |chain: &&ChainConfig| !chain.range.start.is_empty();
+        if let Some(chain) = self.chain().filter(may_be_child)
+            && self.announcements.unconfirmed().contains(&peer)
+        {
+            self.send(peer, Body::Refuse(Box::new(chain.clone())), out);
+        }
+    }
+
+    pub(in crate::replica) fn is_spreading_config(&self) -> bool {
+        self.awaits_fork() && self.role().is_some()
+    }
+
+    /// P6: returns the ID of the session that the record at `seq` opens.
+    ///
+    /// Both halves of a split count on from the same position, and a client that learns of the
+    /// split in the middle of a write takes its session along. Only the first shard cannot have
+    /// been split off, so only its IDs are plain positions.
+    pub(in crate::replica) fn session_id(&self, seq: Seq) -> SessionId {
+        let is_first = self.chain().is_none_or(|c| c.range.start.is_empty());
+        let is_plain = is_first
+            || self.level() < Level::RELEASE_0_3
+            || self.has_mutant(Mutant::SessionIdsCollide);
+        match is_plain {
+            true => SessionId::new(seq.get()),
+            false => SessionId::new(seq.get() ^ (self.id.shard.get() << SESSION_SHARD_SHIFT)),
+        }
+    }
+}

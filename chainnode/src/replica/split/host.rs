@@ -1,0 +1,281 @@
+//! A node's part of a split: it carries the requests that its replicas make of each other (rules P3
+//! to P9), and starts a child that the cluster config does not list yet.
+//!
+//! The driver and the simulation both implement [`Host`], so they make the same decisions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use catena_proto::config::{ChainConfig, ChainPhase, KeyRange};
+use catena_proto::ids::{Epoch, NodeId, ShardId};
+use catena_proto::level::Level;
+
+use crate::replica::{Handover, Input, Recovered, Replica, Startup, StateProgress};
+
+/// The replicas of one node.
+pub(crate) trait Host {
+    /// Returns the results of `query` that are not `None`, in the order of the shards.
+    fn query<T>(&self, query: impl Fn(ShardId, &Replica) -> Option<T>) -> Vec<T>;
+
+    /// Returns the result of `query` for the replica of `shard`, if the node has one.
+    fn query_one<T>(&self, shard: ShardId, query: impl FnOnce(&Replica) -> T) -> Option<T>;
+
+    /// Starts a replica, and returns its first requests to other replicas.
+    fn start_replica(&mut self, shard: ShardId, found: (Recovered, Startup)) -> Vec<Handover>;
+
+    /// Gives a new replica the inputs that a change of the cluster config would bring.
+    fn configure_replica(&mut self, shard: ShardId);
+
+    /// Delivers an input, and passes the replica's requests to [`Host::hand_over`].
+    fn step_replica(&mut self, shard: ShardId, input: Input);
+
+    /// Returns the chain of the cluster config that has `key`.
+    fn listed_chain(&self, key: &[u8]) -> Option<ChainConfig>;
+
+    /// Returns the level of the cluster config.
+    fn level(&self) -> Level;
+
+    /// Returns true if the restore fence lets `replica` take a config from this peer.
+    fn admits_peer_config(&self, from: NodeId, replica: &Replica) -> bool;
+
+    /// Returns true if the node has a replica of `shard`.
+    fn has_replica(&self, shard: ShardId) -> bool {
+        self.query_one(shard, |_| ()).is_some()
+    }
+
+    /// Starts the replicas that the disk holds, in the order of their keys, so that a parent's fork
+    /// is ready when its child starts.
+    fn start_recovered(&mut self, mut recovered: BTreeMap<ShardId, Recovered>) {
+        let first_key =
+            |(shard, found): (&ShardId, &Recovered)| Some((found.first_key()?.clone(), *shard));
+        let mut order: BTreeSet<_> = recovered.iter().filter_map(first_key).collect();
+        let restarted = recovered.values().filter_map(Recovered::restarted_range);
+        let restarted: Vec<KeyRange> = restarted.collect();
+        let is_engine_empty =
+            (recovered.values()).all(|found| found.state == StateProgress::default());
+        let log_starts = recovered
+            .iter()
+            .map(|(shard, found)| (*shard, found.log_start));
+        let log_starts = log_starts.collect();
+        let held = recovered.values().filter_map(|found| found.meta.as_ref());
+        let held = Configs::new(held.map(|meta| meta.chain.clone()).collect());
+        // A replica that does not cover one start covers no later one, so this list stays short.
+        let mut covering: Vec<ShardId> = Vec::new();
+        while let Some((start, shard)) = order.pop_first() {
+            let Some(mut found) = recovered.remove(&shard) else {
+                continue;
+            };
+            let mut startup = Startup {
+                level: self.level(),
+                orphaned_in: found
+                    .config()
+                    .and_then(|chain| held.superseding(self, chain)),
+                ..Startup::default()
+            };
+            if is_engine_empty {
+                found.relist_forks(&log_starts, startup.level);
+            }
+            if found
+                .meta
+                .as_ref()
+                .is_some_and(|meta| !meta.forks.is_empty())
+            {
+                let later = restarted.iter().filter(|range| range.start > start);
+                startup.foreign = later.cloned().collect();
+            }
+            covering.retain(|other| covers(self, *other, &start));
+            if found.fork.is_none() && found.has_data() && startup.orphaned_in.is_none() {
+                ask_to_cede(self, &covering, &start, true);
+                covering.retain(|other| covers(self, *other, &start));
+            }
+            found.is_covered = !covering.is_empty();
+            covering.push(shard);
+            for handover in self.start_replica(shard, (found, startup)) {
+                // The replicas repeat their other requests.
+                if let Handover::Fork(fork) = handover {
+                    order.insert((fork.child.range.start.clone(), fork.child.shard));
+                    recovered.entry(fork.child.shard).or_default().inherit(fork);
+                }
+            }
+        }
+        // These have no config.
+        for (shard, found) in recovered {
+            self.start_replica(shard, (found, Startup::default()));
+        }
+        self.stop_orphans();
+    }
+
+    /// P9: stops the replicas that a newer config supersedes, and makes the replicas that have
+    /// their keys now claim them before a wipe.
+    fn stop_orphans(&mut self) {
+        let held = Configs::of(self);
+        for chain in &held.0 {
+            if let Some(epoch) = held.superseding(self, chain) {
+                self.step_replica(chain.shard, Input::Orphan(epoch));
+            }
+        }
+        for rows in self.query(|_, replica| replica.orphaned_rows()) {
+            for chain in Configs::of(self).0 {
+                if chain.range.overlap(&rows).is_some() {
+                    self.step_replica(chain.shard, Input::Covered);
+                }
+            }
+        }
+    }
+
+    /// Starts an empty replica of `chain`, without giving it that config.
+    fn start_empty(&mut self, chain: &ChainConfig) {
+        // A cluster's first chains, of which there can be thousands, have no parent.
+        let may_be_child = chain.phase != ChainPhase::Creating;
+        let is_covered = may_be_child
+            && !(covering(self, &chain.range.start).is_empty()
+                && orphans_in(self, &chain.range).is_empty());
+        let found = Recovered {
+            is_covered,
+            ..Recovered::default()
+        };
+        self.start_replica(chain.shard, (found, Startup::default()));
+    }
+
+    /// Starts the replica of a chain that a peer has named, if that chain lists this node and was
+    /// split off a local replica.
+    fn start_announced(&mut self, from: NodeId, chain: &ChainConfig) {
+        let is_parent = |shard: ShardId, replica: &Replica| {
+            shard < chain.shard
+                && chain.member(replica.id.node, replica.id.disk).is_some()
+                && replica.covers(&chain.range.start)
+                && self.admits_peer_config(from, replica)
+        };
+        let parents = self.query(|shard, replica| is_parent(shard, replica).then_some(shard));
+        if !parents.is_empty()
+            && !self.has_replica(chain.shard)
+            && Configs::of(self).superseding(self, chain).is_none()
+        {
+            self.start_empty(chain);
+            self.configure_replica(chain.shard);
+            self.step_replica(chain.shard, Input::Config(chain.clone()));
+        }
+    }
+
+    /// Handles a request of the replica of `shard`.
+    fn hand_over(&mut self, shard: ShardId, handover: Handover) {
+        match handover {
+            Handover::FindChild(start) => {
+                if let Some(child) = find_child(self, shard, &start) {
+                    self.step_replica(shard, Input::Child(child));
+                }
+            }
+            Handover::Fork(fork) => {
+                if !self.has_replica(fork.child.shard) {
+                    self.start_empty(&fork.child);
+                    self.configure_replica(fork.child.shard);
+                }
+                self.step_replica(fork.child.shard, Input::Inherit(fork));
+            }
+            Handover::Claim(start) => {
+                let shards = covering(self, &start);
+                ask_to_cede(self, &shards, &start, false);
+                self.hand_over(shard, Handover::Probe(start));
+            }
+            Handover::Salvage(child) => {
+                for parent in covering(self, &child.range.start) {
+                    self.step_replica(parent, Input::Salvage((*child).clone()));
+                }
+                self.hand_over(shard, Handover::Probe(child.range.start));
+            }
+            Handover::Probe(start) => {
+                let range = self.query_one(shard, |replica| {
+                    let chain = replica.newest_config().filter(|_| !replica.is_orphan());
+                    chain.map(|chain| chain.range.clone())
+                });
+                let orphans = range
+                    .flatten()
+                    .map_or_else(Vec::new, |range| orphans_in(self, &range));
+                for &orphan in &orphans {
+                    self.step_replica(orphan, Input::Evict);
+                }
+                if orphans.is_empty() && covering(self, &start).is_empty() {
+                    self.step_replica(shard, Input::Uncovered);
+                }
+            }
+            Handover::NewRange => self.stop_orphans(),
+        }
+    }
+}
+
+/// The configs of a node's replicas, without the known orphans, in the order of their keys.
+struct Configs(Vec<ChainConfig>);
+
+impl Configs {
+    fn new(mut chains: Vec<ChainConfig>) -> Self {
+        chains.sort_by(|a, b| (&a.range.start, a.epoch).cmp(&(&b.range.start, b.epoch)));
+        Self(chains)
+    }
+
+    fn of(host: &(impl Host + ?Sized)) -> Self {
+        Self::new(host.query(|_, replica| {
+            replica
+                .newest_config()
+                .filter(|_| !replica.is_orphan())
+                .cloned()
+        }))
+    }
+
+    /// Returns the epoch of a config that supersedes `chain`: a listed one, or one of these.
+    fn superseding(&self, host: &(impl Host + ?Sized), chain: &ChainConfig) -> Option<Epoch> {
+        let listed = host.listed_chain(&chain.range.start);
+        // A shard that the cluster config lists is no orphan, which spares nearly all the search.
+        let before = match &listed {
+            Some(listed) if listed.shard == chain.shard => 0,
+            _ => self
+                .0
+                .partition_point(|held| held.range.start <= chain.range.start),
+        };
+        let mut candidates = listed.iter().chain(&self.0[..before]);
+        candidates
+            .find(|other| other.supersedes(chain))
+            .map(|other| other.epoch)
+    }
+}
+
+/// P3: returns the config of the shard that takes the keys of `parent` from `start` on.
+fn find_child(host: &(impl Host + ?Sized), parent: ShardId, start: &Bytes) -> Option<ChainConfig> {
+    let held = Configs::of(host);
+    let parent = held.0.iter().find(|chain| chain.shard == parent)?;
+    let listed = host.listed_chain(start);
+    let known = held.0.iter().rev().chain(&listed);
+    let mut children = known.filter(|chain| chain.range.start == *start);
+    let child = children.find(|child| held.superseding(host, child).is_none())?;
+    // P9: a recovery can choose a node that has missed a thaw, and reach it through a peer. Only
+    // the cluster config then shows whether an older child is an orphan.
+    let is_outdated = |listed: ChainConfig| listed.epoch < parent.recovered;
+    let may_be_orphan = child.epoch < parent.recovered
+        && (host.listed_chain(&parent.range.start)).is_some_and(is_outdated);
+    (!may_be_orphan).then(|| child.clone())
+}
+
+/// Returns the orphans that have rows in `range`.
+fn orphans_in(host: &(impl Host + ?Sized), range: &KeyRange) -> Vec<ShardId> {
+    host.query(|shard, replica| replica.orphaned_rows()?.overlap(range).map(|_| shard))
+}
+
+fn ask_to_cede(
+    host: &mut (impl Host + ?Sized),
+    shards: &[ShardId],
+    start: &Bytes,
+    is_forced: bool,
+) {
+    for &shard in shards {
+        let start = start.clone();
+        host.step_replica(shard, Input::Cede { start, is_forced });
+    }
+}
+
+fn covers(host: &(impl Host + ?Sized), shard: ShardId, start: &[u8]) -> bool {
+    host.query_one(shard, |replica| replica.covers(start)) == Some(true)
+}
+
+/// Returns the replicas that may still write rows from `start` on.
+fn covering(host: &(impl Host + ?Sized), start: &[u8]) -> Vec<ShardId> {
+    host.query(|shard, replica| replica.covers(start).then_some(shard))
+}

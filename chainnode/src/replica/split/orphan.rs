@@ -1,0 +1,91 @@
+//! Splits that restored masters have lost, because only absent nodes knew of them (rule P9).
+//!
+//! The masters then give the parent its old range back, in an epoch above all of the child's. The
+//! child's replica is an *orphan*: it stops for good, unless the masters list its shard again, and
+//! keeps any rows until another replica needs their keys. A parent that has begun the split cannot
+//! serve the whole range, and leaves its chain's history.
+
+use catena_proto::config::KeyRange;
+use catena_proto::ids::{Epoch, Seq};
+
+use super::parent::is_wider;
+use crate::replica::epoch::deletion::Deletion;
+use crate::replica::epoch::in_force::InForce;
+use crate::replica::epoch::lease::Lease;
+use crate::replica::log::descent::Descent;
+use crate::replica::{Event, Meta, Mutant, Outputs, Replica};
+
+impl Meta {
+    /// Returns true if the config has keys that the replica has given up.
+    pub(in crate::replica) fn lacks_keys(&self) -> bool {
+        is_wider(&self.chain.range.end, &self.data_end)
+    }
+}
+
+impl Replica {
+    /// Returns true if restored masters have lost the split that created this shard.
+    #[must_use]
+    pub const fn is_orphan(&self) -> bool {
+        self.ancestry.is_orphan()
+    }
+
+    /// Returns the keys of an orphan that still has data.
+    pub(in crate::replica) fn orphaned_rows(&self) -> Option<KeyRange> {
+        let has_data = match self.deletion {
+            Deletion::None => self.log.last() > Seq::ZERO || self.state.scan.is_some(),
+            Deletion::Recorded | Deletion::Flushing => true,
+            Deletion::Done => false,
+        };
+        self.data_range().filter(|_| self.is_orphan() && has_data)
+    }
+
+    /// Returns true for an orphan without data, which the rest of the node ignores.
+    #[must_use]
+    pub fn is_void(&self) -> bool {
+        self.is_orphan() && self.orphaned_rows().is_none()
+    }
+
+    /// Stops the replica, because a config of `epoch` has its keys.
+    pub(in crate::replica) fn on_orphan(&mut self, epoch: Epoch, out: &mut Outputs) {
+        if self.is_orphan() || self.has_mutant(Mutant::OrphanStays) {
+            return;
+        }
+        self.ancestry.orphan(epoch);
+        self.config = InForce::default();
+        self.up = None;
+        self.sync.leave();
+        self.sync.set_barrier(None);
+        self.learner.stop();
+        self.lease = Lease::default();
+        self.down.clear();
+        self.announcements.stop();
+        self.interrupt_waiters(out);
+        out.events.push(Event::Orphaned);
+    }
+
+    /// Begins to delete an orphan's data, because its keys are about to be replaced.
+    pub(in crate::replica) fn on_evict(&mut self, out: &mut Outputs) {
+        if self.orphaned_rows().is_some() && self.deletion == Deletion::None {
+            self.record_deletion(out);
+        }
+    }
+
+    /// Invalidates log and state if `meta`'s config undoes a split that they have begun.
+    pub(in crate::replica) fn diverge_if_unsplit(&self, meta: &mut Meta) {
+        let is_undone =
+            meta.lacks_keys() || self.splits.first_logged_in(&meta.chain.range).is_some();
+        if is_undone
+            && !matches!(meta.descent(), Descent::Deleted | Descent::AwaitsFork)
+            && !self.has_mutant(Mutant::UndoneSplitIgnored)
+        {
+            meta.set_descent(Descent::Diverged);
+        }
+    }
+
+    /// Truncates the log before the record of an undone split, when a recovery chooses this replica.
+    pub(in crate::replica) fn drop_undone_split(&mut self, range: &KeyRange, out: &mut Outputs) {
+        if let Some(at) = self.splits.first_logged_in(range) {
+            self.truncate_log(at.prev(), out);
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! The start of a node whose engine lacks forks, or has lost its whole state (rule P4).
+//!
+//! A child's first rows are only in its parent's log, so the parent replays that log with its
+//! former data range and forks again. This module decides which forks may be repeated.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use catena_proto::config::KeyRange;
+use catena_proto::ids::{Epoch, Seq, ShardId};
+use catena_proto::level::Level;
+
+use super::child::Fork;
+use super::parent::is_wider;
+use super::past_forks;
+use crate::replica::{Mutant, Outputs, Recovered, Replica};
+
+/// The facts about its node that a replica needs at its start.
+#[derive(Clone, Debug)]
+pub(crate) struct Startup {
+    /// The level of the cluster config on disk.
+    pub(in crate::replica) level: Level,
+    /// The keys of later shards whose history does not continue this replica's.
+    pub(in crate::replica) foreign: Vec<KeyRange>,
+    /// The epoch of a config that supersedes the replica's (P9).
+    pub(in crate::replica) orphaned_in: Option<Epoch>,
+}
+
+impl Default for Startup {
+    fn default() -> Self {
+        Self {
+            level: Level::NEWEST,
+            foreign: Vec::new(),
+            orphaned_in: None,
+        }
+    }
+}
+
+impl Recovered {
+    /// Returns the keys of a replica that a recovery has restarted empty (M3), if its log still
+    /// has all its history. No row of an ancestor may come back among them.
+    pub(in crate::replica) fn restarted_range(&self) -> Option<KeyRange> {
+        let meta = self.meta.as_ref()?;
+        let is_used =
+            self.log_end > Seq::ZERO || (meta.synced_for.is_some() && self.damage.is_none());
+        let is_restarted = is_used
+            && self.log_start == Seq::ZERO
+            && meta.inherited == Seq::ZERO
+            && meta.chain.recovered > Epoch::ZERO;
+        let first_split = self.groups.iter().find_map(|group| group.split());
+        let mut end = self.first_data_end()?.clone();
+        if let Some(child) = first_split.filter(|child| is_wider(&child.range.end, &end)) {
+            end = child.range.end;
+        }
+        let start = meta.chain.range.start.clone();
+        is_restarted.then_some(KeyRange { start, end })
+    }
+
+    /// Returns the end of the data range before the forks that the metadata lists.
+    fn first_data_end(&self) -> Option<&Option<Bytes>> {
+        let meta = self.meta.as_ref()?;
+        let first = meta.forks.first();
+        Some(first.map_or(&meta.data_end, |fork| &fork.data_end))
+    }
+
+    /// Returns true if `fork` has the rows of all keys that this replica replays its log for.
+    pub(in crate::replica) fn is_within(&self, fork: &Fork) -> bool {
+        let end = self.first_data_end();
+        end.is_none_or(|end| !is_wider(end, &fork.data_end))
+    }
+
+    /// Lists the forks again that the metadata has dropped: those of the earlier split records at
+    /// which a child's log starts. `log_starts` has that position for each replica of the node.
+    ///
+    /// The engine must be empty. A child that was copied rather than forked may start at its split
+    /// record too, and the parent's rows must not replace the copy.
+    pub(in crate::replica) fn relist_forks(
+        &mut self,
+        log_starts: &BTreeMap<ShardId, Seq>,
+        level: Level,
+    ) {
+        let Some(meta) = &mut self.meta else {
+            return;
+        };
+        let listed_from = meta.forks.first().map_or(Seq::ZERO, |fork| fork.at);
+        let (mut forks, mut previous) = (Vec::new(), Vec::new());
+        for group in self.groups.iter().filter(|group| group.last < listed_from) {
+            let Some(child) = group.split() else {
+                continue;
+            };
+            let end = child.range.end.clone();
+            let has_rows = (self.fork.as_ref()).is_none_or(|fork| !is_wider(&end, &fork.data_end));
+            if has_rows && log_starts.get(&child.shard) == Some(&group.last) {
+                past_forks::push(&mut forks, (group.last, &child), end, level);
+            } else {
+                // A run must not span this record.
+                previous.append(&mut forks);
+            }
+        }
+        meta.forks.splice(..0, previous.into_iter().chain(forks));
+    }
+}
+
+impl Replica {
+    /// P4: repeats the forks that the engine has lost. The metadata proves that their records are
+    /// committed.
+    pub(in crate::replica) fn repeat_forks(&mut self, out: &mut Outputs) {
+        let listed = self.meta.newest().map(|meta| meta.forks.clone());
+        let listed = listed.unwrap_or_default();
+        let (applied, last) = (self.state.applied, self.log.last());
+        let mut has_forked = false;
+        for fork in &listed {
+            for logged in self.splits.take_logged(fork.at..=fork.last()) {
+                let at = logged.group.last;
+                self.positions.commit_to(at);
+                if self.splits.is_foreign(&logged.child.range.start) {
+                    continue;
+                }
+                if !std::mem::replace(&mut has_forked, true) {
+                    // The write precedes the children's, as in the first fork.
+                    self.repeat_meta(out);
+                }
+                self.fork(fork.data_end_before(at, &logged.child), logged, out);
+            }
+        }
+        // The children have their parts. A copy of them at each generation would multiply the log.
+        if let Some(range) = self.data_range().filter(|_| has_forked) {
+            self.overlay = self.overlay.part(&range, last);
+        }
+        // A record that the log has lost leaves the child without its data.
+        let reached = self.commit().max(applied);
+        let is_lost = listed.iter().any(|fork| fork.last() > reached);
+        let (period, log_start) = (self.newest_period(), self.log.start());
+        self.change_meta(out, |meta| {
+            if is_lost {
+                meta.ceded_for = period;
+            }
+            meta.forks = Vec::from_iter(listed.into_iter().filter_map(|fork| fork.up_to(reached)));
+            past_forks::prune(&mut meta.forks, log_start, applied);
+            if last > Seq::ZERO {
+                meta.inherited = Seq::ZERO;
+            }
+        });
+    }
+
+    /// Takes the ranges of [`Startup::foreign`] out of the replay.
+    pub(in crate::replica) fn exclude_foreign(&mut self, foreign: Vec<KeyRange>) {
+        if !self.has_mutant(Mutant::RebuildRevivesRows) {
+            self.splits.foreign = foreign;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::sim::{World, execute};
+
+    fn play(world: &mut World, script: &str) {
+        for command in script.split("; ") {
+            execute(world, command).expect("a valid command");
+        }
+        assert_eq!(world.oracle.violation(), None, "{script}");
+    }
+
+    /// Returns a node at `level` that has split at these keys, with a row before and after each.
+    /// It flushes after each split if `flush` is empty.
+    fn split_at(level: u32, keys: &[u32], flush: &str) -> World {
+        let mut world = World::default();
+        world.quiet = true;
+        play(&mut world, "nodes 1; chain 1");
+        for key in keys {
+            play(&mut world, &format!("at 1 put k{key:03} before"));
+        }
+        for key in keys.iter().map(|key| format!("k{key:03}")) {
+            let shard = world.shard_of(key.as_bytes());
+            play(&mut world, &format!("level {level}; s{shard} split {key}"));
+            while world.persist(1) {}
+            play(
+                &mut world,
+                &format!("at 1 put {key}/after x; persist 1; apply 1{flush}"),
+            );
+        }
+        while world.persist(1) | world.apply(1, flush.is_empty()) {}
+        world
+    }
+
+    fn metadata_bytes_max(world: &World) -> usize {
+        let replicas = world.replicas(1).into_values();
+        let sizes = replicas.filter_map(|replica| Some(replica.meta.newest()?.encode().len()));
+        sizes.max().unwrap_or(0)
+    }
+
+    /// Rebuilds the engine, with a crash when a part of it is flushed.
+    fn assert_rebuilds(mut world: World) {
+        let rows = world.nodes[&1].disk.state.rows.clone();
+        assert_eq!(rows.len(), 2 * world.split_count());
+        play(
+            &mut world,
+            "crash 1; stateless 1; restart 1; persist 1; persist 1; apply 1 first 7",
+        );
+        play(&mut world, "crash 1; restart 1; stabilize");
+        assert!(world.nodes[&1].disk.state.rows == rows);
+        let replicas = world.replicas(1);
+        assert_eq!(replicas.len(), world.split_count() + 1);
+        assert!(replicas.values().all(|replica| replica.read_view().whole));
+    }
+
+    #[test]
+    fn the_metadata_does_not_grow_with_the_splits_and_the_state_is_rebuilt() {
+        let of_one_shard = Vec::from_iter((1..=60).rev());
+        let nested = Vec::from_iter(1..=30);
+        let mixed = Vec::from_iter((1..=40).map(|no| no * 17 % 41));
+        let bound = metadata_bytes_max(&split_at(4, &[2, 3, 1], ""));
+        for keys in [of_one_shard, nested, mixed] {
+            let world = split_at(4, &keys, " lazy");
+            assert!(metadata_bytes_max(&world) <= bound + 8, "{keys:?}");
+            assert_rebuilds(world);
+        }
+    }
+
+    #[test]
+    fn forks_that_level_3_has_dropped_from_the_metadata_are_found_again() {
+        let keys = (1..=20).rev().chain((21..=40).rev());
+        let world = split_at(3, &Vec::from_iter(keys), "");
+        for replica in world.replicas(1).into_values() {
+            let meta = replica.meta.newest().expect("the replica has a config");
+            assert!(meta.forks.len() <= 16 && meta.encode()[0] <= 3, "{meta:?}");
+        }
+        assert_rebuilds(world);
+    }
+}

@@ -1,0 +1,499 @@
+//! The head's write path: admission, deduplication of retries, evaluation and replies.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use catena_proto::config::ChainConfig;
+use catena_proto::ids::{LogTime, Origin, Seq};
+use catena_proto::level::Level;
+use catena_proto::limits;
+use catena_proto::op::{Command, Outcome, RequestId, WriteOp};
+use catena_proto::record::{Effect, Effects, Group, GroupBuilder, NewValue, Record, SessionChange};
+use catena_proto::time::Mono;
+
+use super::batch::{RecordContext, decide_batch};
+use super::decide::{CurrentRow, ValueRef, decide, expires_after};
+use super::waiters::Decision;
+use crate::replica::session::sessions::RequestStatus;
+use crate::replica::{
+    Mutant, Outputs, Persist, PrereadRows, Refusal, Replica, Reply, ReplyTo, Submission,
+};
+
+impl Replica {
+    /// Evaluates requests in order and appends them as one group, which `advance` forwards in the
+    /// same step.
+    pub(in crate::replica) fn on_requests(
+        &mut self,
+        now: Mono,
+        requests: Vec<Submission>,
+        out: &mut Outputs,
+    ) {
+        self.record_activity(now, out);
+        if let Some(refusal) = self.write_refusal() {
+            let refused = |s: &Submission| Reply::refused(s.request.reply_to, refusal.clone());
+            out.replies.extend(requests.iter().map(refused));
+            return;
+        }
+        self.renew_expiry(now);
+        let at = self.clock.tick(now);
+        let mut batch = self.batch(at);
+        let bytes: usize = requests.iter().map(estimated_record_bytes).sum();
+        batch.builder.reserve(bytes.min(limits::GROUP_BYTES_TARGET));
+        self.overlay.reserve(requests.len());
+        for submission in requests {
+            let to = submission.request.reply_to;
+            match self.execute(now, &mut batch, submission, out) {
+                Ok(Some(decision)) => self.waiters.push(to, decision),
+                Ok(None) => {}
+                Err(refusal) => out.replies.push(Reply::refused(to, refusal)),
+            }
+        }
+        self.finish(batch, out);
+    }
+
+    /// Returns the reason why no write can be accepted now, if any.
+    pub(in crate::replica) fn write_refusal(&self) -> Option<Refusal> {
+        let shard = self.id.shard;
+        let not_ready = |why| Some(Refusal::NotReady { shard, why });
+        if self.is_fenced() {
+            return not_ready("the replica is fenced; see `catena status`");
+        }
+        if !self.is_head() {
+            return Some(Refusal::NotInCharge { shard });
+        }
+        if !self.serving_phase() {
+            return not_ready("the shard is being created");
+        }
+        if self.awaits_fork() {
+            return not_ready("the shard is being split off");
+        }
+        if !self.is_synced() {
+            return not_ready("the head is not synced");
+        }
+        if let Some(shortage) = self.shortage().filter(|s| s.log_full) {
+            let node = shortage.node;
+            return Some(Refusal::LogFull { node });
+        }
+        if self
+            .log
+            .exceeds(self.commit(), self.last(), self.memory.pending)
+            || self
+                .log
+                .exceeds(self.state.applied, self.last(), 2 * self.memory.pending)
+            || self.waiters.len() > limits::PENDING_RECORDS_MAX
+        {
+            return Some(Refusal::Overloaded { shard });
+        }
+        None
+    }
+
+    pub(in crate::replica) fn batch(&self, at: LogTime) -> Batch {
+        let origin = Origin {
+            epoch: self.epoch(),
+            incarnation: self.id.incarnation,
+        };
+        let mut builder = GroupBuilder::new(origin, self.log.last().next());
+        builder.set_wall_ms(self.wall_ms.filter(|_| self.level() >= Level::RELEASE_0_3));
+        Batch {
+            at,
+            next: self.log.last().next(),
+            builder,
+            groups: Vec::new(),
+        }
+    }
+
+    /// Evaluates one request. Returns `None` for a retry, which gets the earlier attempt's outcome.
+    fn execute(
+        &mut self,
+        now: Mono,
+        batch: &mut Batch,
+        Submission { request, caller }: Submission,
+        out: &mut Outputs,
+    ) -> Result<Option<Decision>, Refusal> {
+        if now >= request.deadline {
+            return Err(Refusal::DeadlinePassed);
+        }
+        // E2: the refusal reveals nothing about the slots, and makes the client open a new session.
+        if request
+            .id
+            .is_some_and(|id| self.is_foreign(id.session, caller))
+        {
+            return Err(Refusal::UnknownSession);
+        }
+        if let Some(id) = request.id
+            && self.reply_to_retry(id, request.reply_to, out)?
+        {
+            return Ok(None);
+        }
+        self.check_space(&request.command)?;
+        if let Some(id) = request.id {
+            self.evict_for_result(batch, id)?;
+        }
+        if matches!(request.command, Command::OpenSession) {
+            self.evict_for_session(batch, self.opening_for(caller).owner())?;
+        }
+        let seq = batch.next;
+        let mut found = None;
+        let record = match request.command {
+            Command::Write { key, op } => {
+                if !self.accepts_key(&key) {
+                    return Err(Refusal::OutOfRange {
+                        shard: self.id.shard,
+                    });
+                }
+                self.write_record(batch.at, request.id, key, &op, request.prior.as_ref(), seq)?
+            }
+            Command::Batch(changes) => {
+                self.check_shard_of(changes.keys())?;
+                if !changes.reads.is_empty() && self.waiters.found_bytes() > self.memory.pending {
+                    // Rows that batches read are held until the commit too, and are not counted in
+                    // the log.
+                    let shard = self.id.shard;
+                    return Err(Refusal::Overloaded { shard });
+                }
+                if !changes.otherwise.is_empty() && self.level() < Level::RELEASE_0_2 {
+                    let why = "batches with an `else` need catena 0.2 on every node and master";
+                    let shard = self.id.shard;
+                    return Err(Refusal::NotReady { shard, why });
+                }
+                let prior = request.prior.as_ref();
+                let current = |key: &Bytes| self.current(key, prior);
+                let from = match self.has_mutant(Mutant::TtlByUptime) {
+                    true => LogTime::new(now.as_millis()),
+                    false => batch.at,
+                };
+                let context = RecordContext {
+                    at: from,
+                    seq,
+                    full_value_max: self.full_value_max(),
+                };
+                let mut decided = decide_batch(&changes, context, current)?;
+                if self.has_mutant(Mutant::BatchLeavesOneOut) {
+                    decided.effects.pop();
+                }
+                found = decided.found;
+                Record {
+                    at: batch.at,
+                    request: request.id,
+                    outcome: decided.outcome,
+                    effects: decided.effects,
+                    session: SessionChange::None,
+                }
+            }
+            Command::OpenSession => {
+                let session = self.session_id(seq);
+                let outcome = Outcome::SessionOpened { session };
+                session_record(batch.at, outcome, self.opening_for(caller))
+            }
+            Command::CloseSession(session) => {
+                self.check_close(session, caller)?;
+                session_record(
+                    batch.at,
+                    Outcome::SessionClosed,
+                    SessionChange::Close(session),
+                )
+            }
+            Command::RaiseVersions(floor) => {
+                let committed_at = self.raise_versions(batch, floor)?;
+                let outcome = Outcome::Written { version: floor };
+                return Ok(Some((committed_at, outcome, None)));
+            }
+            Command::LoadRows(rows) => {
+                self.load_record(batch, request.id, rows, request.prior.as_ref())?
+            }
+        };
+        let outcome = record.outcome;
+        self.add(batch, record);
+        Ok(Some((seq, outcome, found)))
+    }
+
+    /// Deduplicates a retry. Returns true if the request was executed before; its reply is then
+    /// sent or queued.
+    fn reply_to_retry(
+        &mut self,
+        id: RequestId,
+        to: ReplyTo,
+        out: &mut Outputs,
+    ) -> Result<bool, Refusal> {
+        match self.sessions.lookup(id) {
+            RequestStatus::New => Ok(false),
+            RequestStatus::Done(_) if self.has_mutant(Mutant::RetryWithoutDedupe) => Ok(false),
+            RequestStatus::Superseded => Err(Refusal::Superseded),
+            RequestStatus::UnknownSession if self.has_mutant(Mutant::EvictedSessionWrites) => {
+                Ok(false)
+            }
+            RequestStatus::UnknownSession => Err(Refusal::UnknownSession),
+            RequestStatus::Done(done) if self.acknowledgeable() >= Some(done.seq) => {
+                out.replies.push(Reply::done(to, done.outcome, None));
+                Ok(true)
+            }
+            RequestStatus::Done(done) => {
+                self.waiters.push(to, (done.seq, done.outcome, None));
+                Ok(true)
+            }
+        }
+    }
+
+    /// Returns the longest value that is logged in full after an append. Release 0.1 cannot apply
+    /// deltas.
+    pub(crate) fn full_value_max(&self) -> usize {
+        match self.level() >= Level::RELEASE_0_2 {
+            true => self.settings.whole_bytes,
+            false => usize::MAX,
+        }
+    }
+
+    fn write_record(
+        &self,
+        at: LogTime,
+        request: Option<RequestId>,
+        key: Bytes,
+        op: &WriteOp,
+        prior: Option<&PrereadRows>,
+        seq: Seq,
+    ) -> Result<Record, Refusal> {
+        let current = match op.needs_prior() {
+            true => self.current(&key, prior)?,
+            false => None,
+        };
+        let (outcome, change) = decide(op, current.as_ref(), seq, self.full_value_max())?;
+        let expires = expires_after(op, current.as_ref());
+        let effects = change
+            .map(|value| Effect {
+                key,
+                value,
+                expires,
+            })
+            .into_iter()
+            .collect();
+        Ok(Record {
+            at,
+            request,
+            outcome,
+            effects,
+            session: SessionChange::None,
+        })
+    }
+
+    /// Returns a key's row as of the end of the log: its newest effect in the overlay, or else the
+    /// preread row.
+    pub(in crate::replica) fn current<'a>(
+        &'a self,
+        key: &Bytes,
+        prior: Option<&'a PrereadRows>,
+    ) -> Result<Option<CurrentRow<'a>>, Refusal> {
+        // The preread row is usable only if it is at least as new as the entries that the overlay
+        // has dropped.
+        let prior = prior.filter(|p| p.as_of >= self.overlay.floor());
+        if let Some(entry) = self.overlay.newest(key) {
+            let version = entry.value.version(entry.seq);
+            let value = match entry.value {
+                NewValue::Gone => return Ok(None),
+                NewValue::Whole(value) | NewValue::Restored { value, .. } => {
+                    ValueRef::Full(Cow::Owned(value))
+                }
+                NewValue::Longer(end) => ValueRef::Deltas {
+                    bytes: end.bytes(),
+                    overlay: &self.overlay,
+                    key: key.clone(),
+                    row: prior.and_then(|prior| prior.row(key)),
+                },
+            };
+            return Ok(Some(CurrentRow {
+                value,
+                version,
+                expires: entry.expires,
+            }));
+        }
+        let row = prior.ok_or(Refusal::ReadAgain)?.row(key);
+        Ok(row.map(|row| CurrentRow {
+            value: row.value_ref(),
+            version: row.version,
+            expires: row.expires,
+        }))
+    }
+
+    /// P2: returns true if the config in force gives `key` to this shard.
+    #[inline]
+    pub(in crate::replica) fn accepts_key(&self, key: &[u8]) -> bool {
+        self.chain().is_some_and(|chain| {
+            chain.range.contains(key)
+                || (self.has_mutant(Mutant::WriteForWrongHalf) && key >= &chain.range.start[..])
+        })
+    }
+
+    /// Checks that all keys of a batch are in this shard.
+    pub(in crate::replica) fn check_shard_of<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a Bytes>,
+    ) -> Result<(), Refusal> {
+        let shard = self.id.shard;
+        let (mut inside, mut outside) = (false, false);
+        for key in keys {
+            match self.accepts_key(key) {
+                true => inside = true,
+                false => outside = true,
+            }
+        }
+        match (inside, outside) {
+            (_, false) => Ok(()),
+            (true, true) => Err(Refusal::CrossShard { shard }),
+            (false, true) => Err(Refusal::OutOfRange { shard }),
+        }
+    }
+
+    /// Assigns the record its `seq`, and makes it visible to later requests of the batch.
+    pub(in crate::replica) fn add(&mut self, batch: &mut Batch, record: Record) {
+        let seq = batch.builder.push(&record);
+        debug_assert_eq!(seq, batch.next, "positions have no gaps");
+        batch.next = seq.next();
+        self.sessions.add(seq, &record);
+        for effect in record.effects {
+            if let Some(expires) = effect.expires.filter(|_| !effect.value.is_gone()) {
+                self.expiry.note(seq, record.at, expires);
+            }
+            self.overlay.add(seq, effect);
+        }
+        if batch.builder.len() >= limits::GROUP_BYTES_TARGET {
+            batch.groups.extend(batch.builder.take());
+        }
+    }
+
+    pub(in crate::replica) fn finish(&mut self, mut batch: Batch, out: &mut Outputs) {
+        batch.groups.extend(batch.builder.take());
+        self.overlay.logged(&batch.groups);
+        for group in batch.groups {
+            self.log.append(group.clone());
+            out.persist.push(Persist::Append(group));
+        }
+    }
+
+    /// Returns the position up to which records may be acknowledged, if any may (S2).
+    ///
+    /// Being in sync excludes a lease wait (R3), during which a former member that lacks a record
+    /// might still serve reads.
+    fn acknowledgeable(&self) -> Option<Seq> {
+        if self.has_mutant(Mutant::AckBeforeSync) {
+            return Some(Seq::new(u64::MAX));
+        }
+        Some(self.commit()).filter(|commit| self.sync.has_passed(*commit))
+    }
+
+    /// Replies to all clients whose records are now committed.
+    pub(in crate::replica) fn reply_committed(&mut self, out: &mut Outputs) {
+        if let Some(last) = self.acknowledgeable() {
+            self.waiters.reply_up_to(last, &mut out.replies);
+        }
+    }
+
+    /// Fails all waiting clients when this replica stops being the head. Other members may still
+    /// commit their records.
+    pub(in crate::replica) fn interrupt_waiters(&mut self, out: &mut Outputs) {
+        self.waiters.interrupt(&mut out.replies);
+    }
+}
+
+/// The records that the head creates in one step.
+pub(in crate::replica) struct Batch {
+    pub(in crate::replica) at: LogTime,
+    pub(in crate::replica) next: Seq,
+    builder: GroupBuilder,
+    groups: Vec<Group>,
+}
+
+impl Batch {
+    /// Adds a skip that ends at `last`, which must be a new position (V1).
+    pub(in crate::replica) fn skip_to(&mut self, last: Seq) {
+        self.groups.extend(self.builder.take());
+        self.groups.push(self.builder.skip_to(last, self.at));
+        self.next = last.next();
+    }
+
+    /// Adds the split record for `child`, and returns it (P3).
+    pub(in crate::replica) fn split(&mut self, child: &ChainConfig) -> &Group {
+        self.groups.extend(self.builder.take());
+        self.next = self.next.next();
+        self.groups.push_mut(self.builder.split(child, self.at))
+    }
+}
+
+/// Estimates the size of a request's record before it is evaluated.
+fn estimated_record_bytes(submission: &Submission) -> usize {
+    const HEADER_BYTES: usize = 32;
+    match &submission.request.command {
+        Command::Write {
+            key,
+            op: WriteOp::Put { value },
+        } => HEADER_BYTES + key.len() + value.len(),
+        _ => HEADER_BYTES,
+    }
+}
+
+pub(in crate::replica) const fn session_record(
+    at: LogTime,
+    outcome: Outcome,
+    session: SessionChange,
+) -> Record {
+    Record {
+        at,
+        request: None,
+        outcome,
+        effects: Effects::new_const(),
+        session,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use catena_proto::op::{Command, Outcome, WriteOp};
+
+    use crate::replica::{Input, MemoryBudget, Refusal};
+    use crate::sim::{World, execute};
+
+    #[test]
+    fn rows_read_by_uncommitted_batches_count_against_the_memory_budget() {
+        let mut world = World::default();
+        let play = |world: &mut World, line| execute(world, line).expect("a valid command");
+        let put = |value: Bytes| Command::Write {
+            key: "k".into(),
+            op: WriteOp::Put { value },
+        };
+        play(&mut world, "nodes 1,2");
+        play(&mut world, "chain 1,2");
+        world.submit(1, None, put(vec![0; 2000].into()));
+        play(&mut world, "run 100");
+        play(&mut world, "crash 2");
+        world.step(
+            1,
+            Input::Room(MemoryBudget {
+                pending: 1000,
+                kept: 0,
+            }),
+        );
+        let read = || {
+            Command::Batch(catena_proto::batch::Batch {
+                reads: vec!["k".into()],
+                ..Default::default()
+            })
+        };
+        let waits = world.submit(1, None, read());
+        let refused = world.submit(1, None, read());
+        let write = world.submit(1, None, put("short".into()));
+        let replies = |world: &mut World| std::mem::take(&mut world.replies);
+        let responses = replies(&mut world);
+        let [.., (last, Err(Refusal::Overloaded { .. }))] = responses[..] else {
+            panic!("the read beyond the budget is refused at once: {responses:?}");
+        };
+        assert_eq!(last, refused);
+        play(&mut world, "restart 2");
+        play(&mut world, "run 1000");
+        let again = world.submit(1, None, read());
+        play(&mut world, "run 100");
+        let responses = replies(&mut world).into_iter();
+        let done =
+            responses.filter(|(_, responses)| matches!(responses, Ok(Outcome::Written { .. })));
+        let done: Vec<u64> = done.map(|(number, _)| number).collect();
+        assert_eq!(done, [waits, write, again]);
+    }
+}

@@ -1,0 +1,11 @@
+//! The write path at the head: admission, deciding each request, and its reply.
+
+pub(super) mod append_delta;
+pub(super) mod batch;
+pub(super) mod decide;
+pub(super) mod head;
+pub(super) mod preread;
+pub(super) mod refusal;
+pub(super) mod restore;
+pub(super) mod shortage;
+pub(super) mod waiters;

@@ -1,0 +1,83 @@
+//! The head's part in restoring a backup: skips (rule V1), and rows that keep their version (V2).
+
+use catena_proto::ids::Seq;
+use catena_proto::level::Level;
+use catena_proto::limits;
+use catena_proto::op::{Outcome, RequestId};
+use catena_proto::record::{Effect, Effects, NewValue, Record, SessionChange};
+use catena_proto::restore::RestoredRow;
+
+use super::head::Batch;
+use crate::replica::{Mutant, PrereadRows, Refusal, Replica};
+
+impl Replica {
+    /// V1: skips the log to `floor` unless it has reached it. Returns the position that must be
+    /// committed before the reply: a log that has reached the floor can still be truncated.
+    pub(in crate::replica) fn raise_versions(
+        &self,
+        batch: &mut Batch,
+        floor: Seq,
+    ) -> Result<Seq, Refusal> {
+        self.check_restore_level()?;
+        if floor.get() > limits::VERSION_FLOOR_MAX {
+            return Err(Refusal::FloorTooHigh { floor });
+        }
+        if floor >= batch.next {
+            batch.skip_to(floor);
+        } else if self.has_mutant(Mutant::RaiseTrustsUncommitted) {
+            return Ok(Seq::ZERO);
+        }
+        Ok(floor)
+    }
+
+    /// V2: returns the record that writes those of the rows whose keys do not exist.
+    pub(in crate::replica) fn load_record(
+        &self,
+        batch: &Batch,
+        request: Option<RequestId>,
+        rows: Vec<RestoredRow>,
+        prior: Option<&PrereadRows>,
+    ) -> Result<Record, Refusal> {
+        self.check_restore_level()?;
+        self.check_shard_of(rows.iter().map(|row| &row.key))?;
+        let mut effects = Effects::with_capacity(rows.len());
+        for row in rows {
+            let expires = row.ttl_ms().map(|ms| batch.at.plus_ms(ms));
+            let (key, value, version) = (row.key, row.value, row.version);
+            if version == Seq::ZERO || version >= batch.next {
+                return Err(Refusal::VersionOutOfRange {
+                    version,
+                    shard: self.id.shard,
+                    last: batch.next.prev(),
+                });
+            }
+            if self.current(&key, prior)?.is_none() || self.has_mutant(Mutant::RestoreOverwrites) {
+                effects.push(Effect {
+                    key,
+                    value: NewValue::Restored { value, version },
+                    expires,
+                });
+            }
+        }
+        Ok(Record {
+            at: batch.at,
+            request,
+            outcome: Outcome::Written {
+                version: batch.next,
+            },
+            effects,
+            session: SessionChange::None,
+        })
+    }
+
+    fn check_restore_level(&self) -> Result<(), Refusal> {
+        if self.level() >= Level::RELEASE_0_3 {
+            return Ok(());
+        }
+        Err(Refusal::NotReady {
+            shard: self.id.shard,
+            why: "a restore needs protocol level 3, and therefore catena 0.3 on every node and \
+                  master",
+        })
+    }
+}

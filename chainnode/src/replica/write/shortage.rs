@@ -1,0 +1,90 @@
+//! Admission of writes while a member is short of disk space (rule D1).
+//!
+//! Each member sends its own shortage, or a worse one from further down, up the chain with every
+//! `Commit`. The head refuses what that member could not store, so the chain does not fill with
+//! records that cannot commit and that deletes would have to wait behind.
+
+use catena_proto::batch::ChangeOp;
+use catena_proto::ids::NodeId;
+use catena_proto::message::Shortage;
+use catena_proto::op::{Command, WriteOp};
+
+use crate::replica::{Mutant, Refusal, Replica};
+
+/// A replica's knowledge of full disks in its chain.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::replica) struct Shortages {
+    /// True if this node has no space for more data.
+    pub(in crate::replica) disk_full: bool,
+    /// True if this node's log has no space for any record.
+    pub(in crate::replica) log_full: bool,
+    /// The successor's latest report. It outlives the link, so a member that restarts on a full
+    /// disk does not return to a backlog of writes.
+    pub(in crate::replica) downstream: Option<Shortage>,
+}
+
+impl Replica {
+    /// Returns this node's own disk space shortage, if its disk or log is full.
+    #[must_use]
+    pub fn own_shortage(&self) -> Option<Shortage> {
+        let Shortages {
+            disk_full,
+            log_full,
+            ..
+        } = self.shortages;
+        let node = self.id.node;
+        (disk_full || log_full).then_some(Shortage { node, log_full })
+    }
+
+    /// Returns the worst disk space shortage among the members from this one to the tail. Of equal
+    /// shortages, returns the nearest.
+    pub(in crate::replica) fn shortage(&self) -> Option<Shortage> {
+        let downstream = self.shortages.downstream.filter(|shortage| {
+            self.is_downstream(shortage.node) && !self.has_mutant(Mutant::FullMemberIgnored)
+        });
+        match (self.own_shortage(), downstream) {
+            (Some(own), Some(other)) if other.log_full && !own.log_full => Some(other),
+            (own, other) => own.or(other),
+        }
+    }
+
+    /// Returns true if a request was executed before, so that a full disk does not refuse its
+    /// retry.
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) fn has_executed(&self, id: catena_proto::op::RequestId) -> bool {
+        matches!(
+            self.sessions.lookup(id),
+            crate::replica::session::sessions::RequestStatus::Done(_)
+        )
+    }
+
+    fn is_downstream(&self, node: NodeId) -> bool {
+        let position = |node| self.chain()?.position(node);
+        position(self.id.node).is_some_and(|own| position(node) > Some(own))
+    }
+
+    /// Refuses a command that adds data while a member's disk is full.
+    pub(in crate::replica) fn check_space(&self, command: &Command) -> Result<(), Refusal> {
+        match self.shortage() {
+            Some(Shortage { node, .. })
+                if adds_data(command) || self.has_mutant(Mutant::FullDiskRefusesDeletes) =>
+            {
+                Err(Refusal::ReadOnly { node })
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns true if a command can write a value. A new TTL counts, because it rewrites the row.
+fn adds_data(command: &Command) -> bool {
+    match command {
+        Command::Write { op, .. } => *op != WriteOp::Delete,
+        Command::Batch(batch) => {
+            let mut changes = batch.changes.iter().chain(&batch.otherwise);
+            changes.any(|change| change.op != ChangeOp::Delete)
+        }
+        Command::LoadRows(_) => true,
+        Command::OpenSession | Command::CloseSession(_) | Command::RaiseVersions(_) => false,
+    }
+}

@@ -1,0 +1,415 @@
+//! Forwarding of unary calls by one hop to the responsible node, for clients that know only one
+//! address. A forwarded call names its caller, whose rights the receiver checks again.
+//!
+//! Small gets and writes travel in batches where they can: see `forward_pipes`.
+
+pub(super) mod pipes;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::call::{
+    BatchCall, CallResponse, CloseSessionCall, GetCall, GetResponse, Header, OpenSessionCall,
+    RoutesCall, RoutesPage, ScanCall, WriteCall, WriteResponse,
+};
+use catena_proto::config::ChainConfig;
+use catena_proto::conversion::frames::{CallBodyRef, Route};
+use catena_proto::conversion::write::UnaryWrite;
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::{ClusterId, NodeId};
+use catena_proto::op::{Command, Expect, RequestId, WriteOp};
+use catena_proto::{limits, wire};
+use catena_security::Security;
+use catena_transport::connect_failure;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::mpsc;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use self::pipes::{ForwardPipes, PipeCall};
+use super::budget::ResponseBudget;
+use super::unary::requester::Requester;
+use super::unary::scans::send_page;
+use crate::runtime::base::grpc;
+use crate::runtime::base::identity::NodeIdentity;
+use crate::runtime::state::topology::Topology;
+
+/// Timeout of a request for a peer's routes, after which the next peer is asked.
+const ROUTES_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The largest command that is forwarded on a pipe, in bytes. Batching saves little beyond it.
+const PIPED_BYTES_MAX: usize = 32 << 10;
+
+type Client = wire::kv_client::KvClient<Channel>;
+
+/// Lazily created connections to other nodes, for forwarded calls.
+#[derive(Clone)]
+pub(crate) struct Forwarder {
+    node: NodeId,
+    cluster: ClusterId,
+    security: Security,
+    topology: Arc<Topology>,
+    channels: Arc<Mutex<BTreeMap<ChannelKey, Channel>>>,
+    pipes: ForwardPipes,
+}
+
+/// The node, its address and the purpose of a connection.
+type ChannelKey = (NodeId, String, Purpose);
+
+/// The traffic that a connection carries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Purpose {
+    /// All forwarded calls other than watches.
+    Calls,
+    /// Watches. They have their own connection, so that an unread watch does not block other calls.
+    Watches,
+}
+
+impl Forwarder {
+    pub(crate) fn new(identity: NodeIdentity, security: Security, topology: Arc<Topology>) -> Self {
+        Self {
+            node: identity.node,
+            cluster: identity.cluster,
+            security,
+            topology,
+            channels: Arc::default(),
+            pipes: ForwardPipes::default(),
+        }
+    }
+
+    fn client(&self, node: NodeId) -> Result<Client, Status> {
+        Ok(Client::new(self.channel(node, Purpose::Calls)?)
+            .max_decoding_message_size(limits::UNARY_BYTES_MAX)
+            .max_encoding_message_size(limits::UNARY_BYTES_MAX))
+    }
+
+    /// Returns the channel for watches on another node.
+    pub(crate) fn watch_channel(&self, node: NodeId) -> Result<Channel, Status> {
+        self.channel(node, Purpose::Watches)
+    }
+
+    fn channel(&self, node: NodeId, purpose: Purpose) -> Result<Channel, Status> {
+        let info = self
+            .topology
+            .config()
+            .nodes
+            .get(&node)
+            .cloned()
+            .ok_or_else(|| {
+                let why = format!("the address of node {node} is not known");
+                Refusal::new(Reason::NotReady, why).to_status()
+            })?;
+        let mut channels = self.channels.lock();
+        // Drop connections to a node's former address.
+        channels.retain(|(known, addr, _), _| *known != node || *addr == info.addr);
+        let key = (node, info.addr, purpose);
+        Ok(match channels.get(&key) {
+            Some(channel) => channel.clone(),
+            None => {
+                let endpoint = grpc::endpoint(&key.1)
+                    .map_err(|e| Refusal::new(Reason::NotReady, e.to_string()).to_status())?;
+                let endpoint = match purpose {
+                    Purpose::Calls => endpoint,
+                    Purpose::Watches => endpoint
+                        .initial_stream_window_size(limits::WATCH_WINDOW_BYTES)
+                        .initial_connection_window_size(limits::WATCH_CONNECTION_WINDOW_BYTES),
+                };
+                let lazy = grpc::lazy_channel(&endpoint, &self.security, node);
+                channels.insert(key, lazy.clone());
+                lazy
+            }
+        })
+    }
+
+    /// Sends a call for `chain` on a pipe. Returns `None` if it should be a unary call instead.
+    async fn piped(
+        &self,
+        to: NodeId,
+        chain: &ChainConfig,
+        body: CallBodyRef<'_>,
+        by: &Requester,
+    ) -> Option<CallResponse> {
+        // The positions in a call are the caller's, so it is the caller's route that may be too old.
+        let (shard, epoch) = (chain.shard, by.route);
+        let config = self.topology.config();
+        let call = PipeCall {
+            to: config.nodes.get(&to)?,
+            cluster: self.cluster,
+            route: Route { shard, epoch },
+            body,
+            by,
+        };
+        let connect = || self.channel(to, Purpose::Calls).ok();
+        self.pipes.call(call, connect).await
+    }
+
+    /// Forwards a write or a batch to the head on a pipe. Returns `None` if that has had no effect,
+    /// and [`Self::write`] or [`Self::batch`] should forward it.
+    pub(crate) async fn piped_command(
+        &self,
+        to: NodeId,
+        chain: &ChainConfig,
+        command: Command,
+        request: Option<RequestId>,
+        by: &Requester,
+    ) -> Option<Result<wire::WriteResponse, Status>> {
+        if !fits_pipe(&command) {
+            return None;
+        }
+        let body = CallBodyRef::Command(&command, request.as_ref());
+        let refusal = match self.piped(to, chain, body, by).await? {
+            CallResponse::Outcome(outcome) => {
+                let response = WriteResponse {
+                    shard: chain.shard,
+                    outcome,
+                    found: None,
+                };
+                return Some(Ok(response.into()));
+            }
+            CallResponse::Refused(refusal) => refusal,
+            CallResponse::Row { .. } | CallResponse::Absent { .. } => {
+                Refusal::interrupted("it returned a row for a write")
+            }
+        };
+        Some(Err(self.relay_refusal(to, refusal)))
+    }
+
+    /// Like [`Self::piped_command`], for [`Self::get`].
+    pub(crate) async fn piped_get(
+        &self,
+        to: NodeId,
+        chain: &ChainConfig,
+        call: &GetCall,
+        by: &Requester,
+    ) -> Option<Result<GetResponse, Status>> {
+        let body = CallBodyRef::Get(&call.key, call.stale.as_ref());
+        let (row, freshness) = match self.piped(to, chain, body, by).await? {
+            CallResponse::Row { row, freshness } => (Some(row), freshness),
+            CallResponse::Absent { freshness } => (None, freshness),
+            CallResponse::Refused(refusal) => return Some(Err(self.relay_refusal(to, refusal))),
+            CallResponse::Outcome(_) => return None,
+        };
+        Some(Ok(GetResponse {
+            shard: chain.shard,
+            row,
+            freshness,
+        }))
+    }
+
+    /// Forwards a write to the head. If the response is lost the outcome is unknown, so the write
+    /// is never retried from here.
+    pub(crate) async fn write(
+        &self,
+        to: NodeId,
+        mut call: WriteCall,
+        by: &Requester,
+    ) -> Result<wire::WriteResponse, Status> {
+        let mut client = self.client(to)?;
+        call.header.forwarded = true;
+        let response = match UnaryWrite::from(call) {
+            UnaryWrite::Put(m) => client.put(by.forwarded(m)).await,
+            UnaryWrite::Delete(m) => client.delete(by.forwarded(m)).await,
+            UnaryWrite::CompareAndSwap(m) => client.compare_and_swap(by.forwarded(m)).await,
+            UnaryWrite::Increment(m) => client.increment(by.forwarded(m)).await,
+            UnaryWrite::Append(m) => client.append(by.forwarded(m)).await,
+        };
+        response
+            .map(tonic::Response::into_inner)
+            .map_err(|status| self.relay_error(to, status))
+    }
+
+    /// Forwards a batch to the head, like [`Self::write`].
+    pub(crate) async fn batch(
+        &self,
+        to: NodeId,
+        mut call: BatchCall,
+        by: &Requester,
+    ) -> Result<wire::WriteResponse, Status> {
+        let mut client = self.client(to)?;
+        call.header.forwarded = true;
+        let response = client.batch(by.forwarded(call.into())).await;
+        response
+            .map(tonic::Response::into_inner)
+            .map_err(|status| self.relay_error(to, status))
+    }
+
+    /// Converts the remote node's error, or the transport's, to a refusal that names the node.
+    fn relay_error(&self, to: NodeId, status: Status) -> Status {
+        if let Some(why) = connect_failure(&status) {
+            let me = self.node;
+            let why =
+                format!("node {me} cannot connect to node {to}: {why}; nothing was sent, retry");
+            return Refusal::new(Reason::NotReady, why).to_status();
+        }
+        self.relay_refusal(to, Refusal::from_status(&status))
+    }
+
+    fn relay_refusal(&self, to: NodeId, refusal: Refusal) -> Status {
+        let me = self.node;
+        let (reason, source) = match refusal.reason {
+            // This is about the connection between the nodes. The client can try another node.
+            Reason::TlsRequired => (
+                Reason::NotReady,
+                format!("node {me} cannot forward to node {to}"),
+            ),
+            // This may be about the caller or about this node's certificate.
+            Reason::Unauthenticated => (refusal.reason, format!("node {to}, called by node {me}")),
+            reason => (reason, format!("node {to}")),
+        };
+        let message = format!("{source}: {}", refusal.message);
+        Refusal {
+            reason,
+            message,
+            ..refusal
+        }
+        .to_status()
+    }
+
+    /// Like [`Self::relay_error`] for a failure to connect, and for a refusal of credentials or
+    /// rights. Other errors stay as they are.
+    pub(crate) fn relay_access_error(&self, to: NodeId, status: Status) -> Status {
+        match status.code() {
+            Code::Unauthenticated | Code::PermissionDenied => self.relay_error(to, status),
+            _ if connect_failure(&status).is_some() => self.relay_error(to, status),
+            _ => status,
+        }
+    }
+
+    pub(crate) async fn get(
+        &self,
+        to: NodeId,
+        mut call: GetCall,
+        by: &Requester,
+    ) -> Result<GetResponse, Status> {
+        let mut client = self.client(to)?;
+        call.header.forwarded = true;
+        let response = client.get(by.forwarded(call.into())).await;
+        let response = response
+            .map_err(|status| self.relay_error(to, status))?
+            .into_inner();
+        response
+            .try_into()
+            .map_err(|e: catena_proto::conversion::ParseError| {
+                Refusal::new(Reason::Internal, e.to_string()).to_status()
+            })
+    }
+
+    /// Relays the pages of a scan on another node, and shows each to `on_page`. Returns false if
+    /// the client has disconnected.
+    pub(super) async fn scan(
+        &self,
+        to: NodeId,
+        mut call: ScanCall,
+        by: &Requester,
+        (budget, pages): (&Arc<ResponseBudget>, &mpsc::Sender<wire::ScanResponse>),
+        mut on_page: impl FnMut(&wire::ScanResponse),
+    ) -> Result<bool, Status> {
+        let mut client = self.client(to)?;
+        call.header.forwarded = true;
+        let mut stream = client
+            .scan(by.forwarded(call.into()))
+            .await
+            .map_err(|status| self.relay_access_error(to, status))?
+            .into_inner();
+        let relayed = |status| self.relay_access_error(to, status);
+        while let Some(page) = stream.message().await.map_err(relayed)? {
+            let charge = budget.wait_and_charge(page.encoded_len()).await;
+            let charge = charge.map_err(|why| why.to_status())?;
+            on_page(&page);
+            if !send_page(pages, page, charge)
+                .await
+                .map_err(|why| why.to_status())?
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns the first chains from `start` that another node knows; none if the request fails.
+    pub(crate) async fn routes(
+        &self,
+        to: NodeId,
+        start: &Bytes,
+        by: &Requester,
+    ) -> Vec<ChainConfig> {
+        let call = RoutesCall {
+            header: Header::default(),
+            start: start.clone(),
+            chains_max: None,
+        };
+        let mut request = by.forwarded(call.into());
+        request.set_timeout(ROUTES_TIMEOUT);
+        let fetch = async {
+            let response = self.client(to).ok()?.routes(request).await.ok()?;
+            let page = RoutesPage::try_from(response.into_inner()).ok()?;
+            (page.cluster == self.topology.config().cluster).then_some(page.chains)
+        };
+        let chains = tokio::time::timeout(ROUTES_TIMEOUT, fetch).await;
+        chains.ok().flatten().unwrap_or_default()
+    }
+
+    /// Opens a session at the head. With `key`, the head selects the shard.
+    pub(crate) async fn open_session(
+        &self,
+        to: NodeId,
+        mut call: OpenSessionCall,
+        key: Option<&Bytes>,
+        by: &Requester,
+    ) -> Result<wire::OpenSessionResponse, Status> {
+        let mut client = self.client(to)?;
+        call.header.forwarded = true;
+        let mut request = wire::OpenSessionRequest::from(call);
+        if let Some(key) = key {
+            (request.key, request.shard_id) = (key.clone(), 0);
+        }
+        Ok(client
+            .open_session(by.forwarded(request))
+            .await
+            .map_err(|status| self.relay_access_error(to, status))?
+            .into_inner())
+    }
+
+    pub(crate) async fn close_session(
+        &self,
+        to: NodeId,
+        mut call: CloseSessionCall,
+        by: &Requester,
+    ) -> Result<wire::CloseSessionResponse, Status> {
+        let mut client = self.client(to)?;
+        call.header.forwarded = true;
+        Ok(client
+            .close_session(by.forwarded(call.into()))
+            .await
+            .map_err(|status| self.relay_access_error(to, status))?
+            .into_inner())
+    }
+}
+
+/// Returns true if a command and its response are small enough for a pipe.
+fn fits_pipe(command: &Command) -> bool {
+    /// An upper bound on the encoding of one part of a batch, without its key and value.
+    const PART_BYTES_MAX: usize = 64;
+    let bytes = match command {
+        Command::Write { key, op } => {
+            key.len()
+                + match op {
+                    WriteOp::Put { value } | WriteOp::Append { suffix: value } => value.len(),
+                    WriteOp::Cas {
+                        expect: Expect::Value(old),
+                        value,
+                    } => old.len() + value.len(),
+                    WriteOp::Cas { value, .. } => value.len(),
+                    WriteOp::Delete | WriteOp::Incr { .. } => 0,
+                }
+        }
+        Command::Batch(batch) if batch.reads.is_empty() => {
+            batch.bytes() + batch.count() * PART_BYTES_MAX
+        }
+        _ => return false,
+    };
+    bytes <= PIPED_BYTES_MAX
+}

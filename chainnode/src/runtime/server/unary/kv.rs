@@ -1,0 +1,586 @@
+//! The unary `Kv` service, with which a client in any language needs only one node's address.
+//!
+//! Requests that this node cannot serve are forwarded by one hop.
+//!
+//! A call's future is copied several times, and allocated. Rare paths are boxed to keep it small.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use catena_proto::access::Action;
+use catena_proto::call::{
+    BatchCall, DeleteRangeCall, Freshness, GetCall, GetResponse, RoutesCall, RoutesPage, ScanCall,
+    WriteCall, WriteResponse,
+};
+use catena_proto::config::{ChainConfig, KeyRange};
+use catena_proto::conversion::ParseError;
+use catena_proto::conversion::kv::get_calls;
+use catena_proto::conversion::write::WriteOrBatch;
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::{ClusterId, NodeId, ShardId};
+use catena_proto::level::Level;
+use catena_proto::op::{Command, Found, Outcome, RequestId};
+use catena_proto::watch::WatchCall;
+use catena_proto::{limits, wire};
+use catena_security::AuthMode;
+use futures::StreamExt;
+use tonic::{Request, Response, Status};
+
+use super::requester::Requester;
+use crate::replica::{Refusal as ReplicaRefusal, Request as ReplicaRequest, Submission};
+use crate::runtime::base::clock;
+use crate::runtime::base::grpc::is_forwarded;
+use crate::runtime::read::preread::preread;
+use crate::runtime::server::ServerContext;
+use crate::runtime::server::budget::charged;
+use crate::runtime::server::forward::Forwarder;
+use crate::runtime::server::response_size::{element_bytes, split_watch};
+use crate::runtime::server::watch::WatchStream;
+use crate::runtime::state::misrouted::check_cluster;
+use crate::runtime::state::topology::Shard;
+use crate::runtime::state::work::{Work, request_bytes};
+
+/// Concurrent reads of one `GetMany` call.
+const CONCURRENT_GETS_MAX: usize = 64;
+/// Maximum chains in one page of routes.
+const ROUTES_MAX: usize = 256;
+/// Maximum size of a chain and its members' addresses in a page of routes, in bytes. Each 128 is
+/// for IDs, epochs, tags and lengths.
+const ROUTE_BYTES_MAX: usize = 2 * limits::KEY_BYTES_MAX
+    + 128
+    + limits::CHAIN_MEMBERS_MAX * (2 * limits::ADDR_BYTES_MAX + limits::ZONE_BYTES_MAX + 128);
+const _: () = assert!((ROUTES_MAX + 1) * ROUTE_BYTES_MAX < limits::STOCK_RESPONSE_BYTES_MAX);
+const READ_AGAIN_MAX: usize = 16;
+
+/// The `Kv` service.
+#[derive(Clone)]
+pub(crate) struct KvService {
+    pub(crate) ctx: Arc<ServerContext>,
+    pub(crate) forwarder: Forwarder,
+}
+
+pub(crate) fn invalid(why: impl std::fmt::Display) -> Status {
+    Refusal::new(Reason::Invalid, why.to_string()).to_status()
+}
+
+impl KvService {
+    pub(in crate::runtime::server) fn check(
+        &self,
+        cluster: Option<ClusterId>,
+    ) -> Result<(), Status> {
+        check_cluster(self.ctx.identity.cluster, cluster).map_err(|r| r.to_status())
+    }
+
+    pub(in crate::runtime::server) fn chain_of(&self, key: &[u8]) -> Result<ChainConfig, Status> {
+        self.ctx.topology.chain_of(key).ok_or_else(|| {
+            let why = "no chain holds this key yet";
+            Refusal::new(Reason::NotReady, why).to_status()
+        })
+    }
+
+    pub(in crate::runtime::server) fn chain_of_shard(
+        &self,
+        shard: ShardId,
+    ) -> Result<ChainConfig, Status> {
+        self.ctx.topology.chain(shard).ok_or_else(|| {
+            let why = format!("there is no shard {shard}: send a `shard_id` that `Routes` lists");
+            Refusal::new(Reason::WrongChain, why).to_status()
+        })
+    }
+
+    /// Submits a write to the driver and waits for its outcome.
+    pub(in crate::runtime::server) async fn execute(
+        &self,
+        shard: ShardId,
+        id: Option<RequestId>,
+        command: Command,
+        by: &Requester,
+    ) -> Result<(Outcome, Found), Refusal> {
+        let (began, deadline) = (clock::now(), by.deadline);
+        self.ctx.slowdown.apply().await;
+        for attempt in 0..READ_AGAIN_MAX {
+            if self.ctx.lifecycle.is_stopping() {
+                let why = "the node is stopping";
+                return Err(self
+                    .ctx
+                    .refusals
+                    .for_client(shard, &ReplicaRefusal::NotReady { shard, why }));
+            }
+            let prior = preread(&self.ctx.reads, shard, &command, attempt > 0, deadline).await?;
+            let mut pending = self.ctx.replies.register_unary();
+            let request = ReplicaRequest {
+                reply_to: pending.to,
+                id,
+                command: command.clone(),
+                prior,
+                deadline,
+            };
+            let write = Submission {
+                request,
+                caller: by.owner,
+            };
+            let weight = request_bytes(&write);
+            let work = Work::Requests(vec![(shard, write)]);
+            if self.ctx.inbox.offer(work, weight).is_err() {
+                return Err(self
+                    .ctx
+                    .refusals
+                    .for_client(shard, &ReplicaRefusal::Overloaded { shard }));
+            }
+            let left = clock::until(deadline);
+            let reply = tokio::time::timeout(left, &mut pending.reply).await;
+            match reply.map(|reply| reply.map(|reply| (reply.result, reply.found))) {
+                Ok(Ok((Ok(outcome), found))) => {
+                    self.ctx.metrics.writes.inc();
+                    self.ctx
+                        .metrics
+                        .stats
+                        .record_writes(1, clock::now().since(began));
+                    return Ok((outcome, found));
+                }
+                Ok(Ok((Err(ReplicaRefusal::ReadAgain), _))) => {}
+                Ok(Ok((Err(refusal), _))) => {
+                    return Err(self.ctx.refusals.for_client(shard, &refusal));
+                }
+                Ok(Err(_)) => return Err(Refusal::interrupted("the node is stopping")),
+                Err(_) => {
+                    let why = "the deadline passed while the write was in flight: it may or may not take effect";
+                    return Err(Refusal::interrupted(why));
+                }
+            }
+        }
+        Err(self
+            .ctx
+            .refusals
+            .for_client(shard, &ReplicaRefusal::Overloaded { shard }))
+    }
+
+    /// Returns `Ok(shard)` if this node is the chain's head, or `Err(head)` if the request may
+    /// still be forwarded.
+    pub(in crate::runtime::server) fn route_to_head(
+        &self,
+        chain: &ChainConfig,
+        forwarded: bool,
+    ) -> Result<Result<ShardId, NodeId>, Status> {
+        match chain.head().map(|m| m.node) {
+            Some(head) if head == self.ctx.identity.node => Ok(Ok(chain.shard)),
+            Some(head) if !forwarded => Ok(Err(head)),
+            _ => Err(self.ctx.refusals.wrong_chain(chain.shard).to_status()),
+        }
+    }
+
+    async fn write_in(
+        &self,
+        chain: ChainConfig,
+        call: &WriteCall,
+        by: &Requester,
+    ) -> Result<wire::WriteResponse, Status> {
+        let (key, op) = (call.key.clone(), call.op.clone());
+        let command = Command::Write { key, op };
+        match self.route_to_head(&chain, call.header.forwarded)? {
+            Ok(shard) => self.decide(shard, call.request, command, by).await,
+            Err(head) => {
+                let piped = (self.forwarder).piped_command(head, &chain, command, call.request, by);
+                match Box::pin(piped).await {
+                    Some(response) => response,
+                    None => Box::pin(self.forwarder.write(head, call.clone(), by)).await,
+                }
+            }
+        }
+    }
+
+    pub(crate) async fn write_batch(
+        &self,
+        call: BatchCall,
+        by: &Requester,
+    ) -> Result<wire::WriteResponse, Status> {
+        self.check(call.header.cluster)?;
+        let first = call.batch.first_key().cloned().unwrap_or_default();
+        let attempt = |chain| self.write_batch_in(chain, call.clone(), by);
+        self.routed(&first, by, attempt).await
+    }
+
+    async fn write_batch_in(
+        &self,
+        chain: ChainConfig,
+        call: BatchCall,
+        by: &Requester,
+    ) -> Result<wire::WriteResponse, Status> {
+        match self.route_to_head(&chain, call.header.forwarded)? {
+            Ok(shard) => {
+                let command = Command::Batch(call.batch);
+                self.decide(shard, call.request, command, by).await
+            }
+            Err(_)
+                if self.ctx.topology.config().level < Level::RELEASE_0_2
+                    && !(call.batch.otherwise.is_empty() && call.batch.reads.is_empty()) =>
+            {
+                // A head of release 0.1 would silently drop the fields that it does not know.
+                let why = "batches that read, or have an `else`, need catena 0.2 on every node and master";
+                Err(Refusal::new(Reason::NotReady, why).to_status())
+            }
+            Err(head) => {
+                let command = Command::Batch(call.batch.clone());
+                match self
+                    .forwarder
+                    .piped_command(head, &chain, command, call.request, by)
+                    .await
+                {
+                    Some(response) => response,
+                    None => Box::pin(self.forwarder.batch(head, call, by)).await,
+                }
+            }
+        }
+    }
+
+    pub(in crate::runtime::server) async fn decide(
+        &self,
+        shard: ShardId,
+        request: Option<RequestId>,
+        command: Command,
+        by: &Requester,
+    ) -> Result<wire::WriteResponse, Status> {
+        let done = self.execute(shard, request, command, by).await;
+        let (outcome, found) = done.map_err(|refusal| {
+            self.ctx.metrics.stats.record_refusal(refusal.reason);
+            refusal.to_status()
+        })?;
+        let response = WriteResponse {
+            shard,
+            outcome,
+            found,
+        };
+        Ok(response.into())
+    }
+
+    /// Parses and authorizes a write, then executes it here or forwards it to the head.
+    fn parsed_write<T>(
+        &self,
+        session: Option<wire::SessionRef>,
+        request: Request<T>,
+    ) -> impl Future<Output = Result<Response<wire::WriteResponse>, Status>>
+    where
+        WriteOrBatch: TryFrom<T, Error = ParseError>,
+    {
+        // Outside the future, which would otherwise keep room for the request.
+        let by = Requester::of(&request);
+        let call = WriteOrBatch::try_from(request.into_inner()).map_err(invalid);
+        async move {
+            let (by, call) = (&by, call.as_ref().map_err(Status::clone)?);
+            by.authorize_write(call)?;
+            if session.is_some() {
+                Box::pin(self.check_session_shard(session, call, by)).await?;
+            }
+            let response = match call {
+                WriteOrBatch::Write(call) => {
+                    self.check(call.header.cluster)?;
+                    let attempt = |chain| self.write_in(chain, call, by);
+                    self.routed(&call.key, by, attempt).await
+                }
+                WriteOrBatch::Batch(call) => {
+                    if !call.batch.reads.is_empty() {
+                        self.ctx.responses.admit_write()?;
+                    }
+                    Box::pin(self.write_batch(call.clone(), by)).await
+                }
+            }?;
+            let row_bytes = response.found.iter().map(|row| row.value.len()).sum();
+            Ok(charged(
+                Response::new(response),
+                self.ctx.responses.charge(row_bytes),
+            ))
+        }
+    }
+
+    /// Returns the local replica if this node is a member of the chain.
+    pub(crate) fn local(&self, chain: &ChainConfig) -> Option<Arc<Shard>> {
+        let me = self.ctx.identity;
+        chain.member(me.node, me.disk)?;
+        self.ctx.topology.shard(chain.shard)
+    }
+
+    /// Returns the member to which a read is forwarded: the tail, or its predecessor if this node
+    /// is the tail.
+    pub(crate) fn read_fallback(&self, chain: &ChainConfig) -> Option<catena_proto::ids::NodeId> {
+        chain
+            .members
+            .iter()
+            .rev()
+            .map(|m| m.node)
+            .find(|n| *n != self.ctx.identity.node)
+    }
+
+    async fn get_one(&self, call: GetCall, by: &Requester) -> Result<GetResponse, Status> {
+        self.check(call.header.cluster)?;
+        let attempt = |chain| self.get_in(chain, &call, by);
+        self.routed(&call.key, by, attempt).await
+    }
+
+    async fn get_in(
+        &self,
+        chain: ChainConfig,
+        call: &GetCall,
+        by: &Requester,
+    ) -> Result<GetResponse, Status> {
+        let refused = match self.local(&chain) {
+            None => self.ctx.refusals.wrong_chain(chain.shard),
+            Some(shard) => {
+                let response = match call.stale {
+                    Some(bound) => {
+                        let read = self.ctx.reads.wait_and_get_stale(
+                            &shard,
+                            &call.key,
+                            bound,
+                            by.deadline,
+                        );
+                        let read = Box::pin(read).await;
+                        // The read may have waited for a write that followed a revocation.
+                        if self.ctx.security.auth() == AuthMode::Enforce {
+                            by.caller.authorize(Action::Get(&call.key))?;
+                        }
+                        read
+                    }
+                    None => {
+                        let row = self.ctx.reads.get(&shard, &call.key, by.deadline).await;
+                        row.map(|row| (row, Freshness::default()))
+                    }
+                };
+                match response {
+                    Ok((row, freshness)) => {
+                        return Ok(GetResponse {
+                            shard: chain.shard,
+                            row,
+                            freshness,
+                        });
+                    }
+                    Err(refusal) => refusal,
+                }
+            }
+        };
+        let elsewhere = matches!(
+            refused.reason,
+            Reason::WrongChain | Reason::NotReady | Reason::TooStale
+        );
+        match self
+            .read_fallback(&chain)
+            .filter(|_| elsewhere && !call.header.forwarded)
+        {
+            Some(node) => match Box::pin(self.forwarder.piped_get(node, &chain, call, by)).await {
+                Some(response) => response,
+                None => Box::pin(self.forwarder.get(node, call.clone(), by)).await,
+            },
+            None => Err(refused.to_status()),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl wire::kv_server::Kv for KvService {
+    type ScanStream = futures::stream::BoxStream<'static, Result<wire::ScanResponse, Status>>;
+
+    async fn get(
+        &self,
+        request: Request<wire::GetRequest>,
+    ) -> Result<Response<wire::GetResponse>, Status> {
+        let by = &Requester::of(&request);
+        let call = GetCall::try_from(request.into_inner()).map_err(invalid)?;
+        by.caller.authorize(Action::Get(&call.key))?;
+        let row = self.get_one(call, by).await?;
+        self.ctx.responses.respond(row.into())
+    }
+
+    async fn put(
+        &self,
+        request: Request<wire::PutRequest>,
+    ) -> Result<Response<wire::WriteResponse>, Status> {
+        self.parsed_write(request.get_ref().session, request).await
+    }
+
+    async fn delete(
+        &self,
+        request: Request<wire::DeleteRequest>,
+    ) -> Result<Response<wire::WriteResponse>, Status> {
+        let mut response = self
+            .parsed_write(request.get_ref().session, request)
+            .await?;
+        // A delete that returns the previous value ran as a conditional batch. Map its outcome
+        // back.
+        if let Some(outcome) = &mut response.get_mut().outcome {
+            match outcome.kind() {
+                wire::OutcomeKind::Written => outcome.set_kind(wire::OutcomeKind::Deleted),
+                wire::OutcomeKind::ConditionFailed => outcome.set_kind(wire::OutcomeKind::NotFound),
+                _ => {}
+            }
+        }
+        Ok(response)
+    }
+
+    async fn get_many(
+        &self,
+        request: Request<wire::GetManyRequest>,
+    ) -> Result<Response<wire::GetManyResponse>, Status> {
+        let by = &Requester::of(&request);
+        let allow_partial = request.get_ref().allow_partial;
+        let calls = get_calls(request.into_inner()).map_err(invalid)?;
+        let permissions = by.caller.permissions();
+        for call in &calls {
+            permissions.check(Action::Get(&call.key))?;
+        }
+        let reads = calls.into_iter().map(|call| self.get_one(call, by));
+        let mut reads = futures::stream::iter(reads).buffered(CONCURRENT_GETS_MAX);
+        let (mut rows, mut value_bytes, mut encoded_bytes) = (Vec::new(), 0, 0);
+        while let Some(row) = reads.next().await {
+            let row = wire::GetResponse::from(row?);
+            value_bytes += row.value.len();
+            encoded_bytes += element_bytes(&row);
+            if allow_partial && encoded_bytes > limits::STOCK_RESPONSE_BYTES_MAX && !rows.is_empty()
+            {
+                break;
+            }
+            if value_bytes > limits::BATCH_BYTES_MAX {
+                let most = limits::BATCH_BYTES_MAX;
+                return Err(invalid(format_args!(
+                    "the values of `keys` exceed {most} bytes: read fewer keys, or set `allow_partial`"
+                )));
+            }
+            rows.push(row);
+        }
+        self.ctx.responses.respond(wire::GetManyResponse { rows })
+    }
+
+    async fn delete_range(
+        &self,
+        request: Request<wire::DeleteRangeRequest>,
+    ) -> Result<Response<wire::DeleteRangeResponse>, Status> {
+        let by = &Requester::of(&request);
+        let call = DeleteRangeCall::try_from(request.into_inner()).map_err(invalid)?;
+        by.caller.authorize(Action::DeleteRange(&call.range))?;
+        self.check(call.header.cluster)?;
+        self.delete_first_keys(call, by).await.map(Response::new)
+    }
+
+    async fn compare_and_swap(
+        &self,
+        request: Request<wire::CompareAndSwapRequest>,
+    ) -> Result<Response<wire::WriteResponse>, Status> {
+        let mut response = self
+            .parsed_write(request.get_ref().session, request)
+            .await?;
+        // A compare-and-swap with a TTL ran as a conditional batch. Map its outcome back.
+        if let Some(outcome) = &mut response.get_mut().outcome
+            && outcome.kind() == wire::OutcomeKind::ConditionFailed
+        {
+            outcome.set_kind(wire::OutcomeKind::CasFailed);
+        }
+        Ok(response)
+    }
+
+    async fn increment(
+        &self,
+        request: Request<wire::IncrementRequest>,
+    ) -> Result<Response<wire::WriteResponse>, Status> {
+        self.parsed_write(request.get_ref().session, request).await
+    }
+
+    async fn append(
+        &self,
+        request: Request<wire::AppendRequest>,
+    ) -> Result<Response<wire::WriteResponse>, Status> {
+        self.parsed_write(request.get_ref().session, request).await
+    }
+
+    async fn batch(
+        &self,
+        request: Request<wire::BatchRequest>,
+    ) -> Result<Response<wire::WriteResponse>, Status> {
+        self.parsed_write(request.get_ref().session, request).await
+    }
+
+    async fn scan(
+        &self,
+        request: Request<wire::ScanRequest>,
+    ) -> Result<Response<Self::ScanStream>, Status> {
+        let by = &Requester::of(&request);
+        let agent = request.metadata().get("user-agent");
+        let is_tonic = agent.is_some_and(|it| it.as_bytes().starts_with(b"tonic/"));
+        let call = ScanCall::try_from(request.into_inner()).map_err(invalid)?;
+        by.caller.authorize(Action::Scan(&call.range))?;
+        self.check(call.header.cluster)?;
+        if call.one_moment && call.reverse {
+            return Err(invalid("`one_moment` cannot be combined with `reverse`"));
+        }
+        let is_old_sdk = is_tonic && call.header.cluster.is_some() && !call.header.forwarded;
+        let hides_splits = is_old_sdk && call.one_moment;
+        let pages = self.begin_scan(call, by)?;
+        Ok(Response::new(match hides_splits {
+            true => self.hide_splits(pages),
+            false => pages,
+        }))
+    }
+
+    type WatchStream = WatchStream;
+
+    async fn watch(
+        &self,
+        request: Request<wire::WatchRequest>,
+    ) -> Result<Response<WatchStream>, Status> {
+        let by = Requester::of(&request);
+        let is_relayed = is_forwarded(request.metadata());
+        let allow_partial = request.get_ref().allow_partial;
+        let call = WatchCall::try_from(request.into_inner()).map_err(invalid)?;
+        by.caller.authorize(Action::Watch(&call.range))?;
+        self.check(call.header.cluster)?;
+        let messages = self.begin_watch(call, by, is_relayed).await?;
+        Ok(crate::runtime::server::watch::body::respond(split_watch(
+            messages,
+            allow_partial,
+        )))
+    }
+
+    async fn open_session(
+        &self,
+        request: Request<wire::OpenSessionRequest>,
+    ) -> Result<Response<wire::OpenSessionResponse>, Status> {
+        let by = &Requester::of(&request);
+        let opened = self.open(request.into_inner(), by).await;
+        opened.map(Response::new)
+    }
+
+    async fn close_session(
+        &self,
+        request: Request<wire::CloseSessionRequest>,
+    ) -> Result<Response<wire::CloseSessionResponse>, Status> {
+        let by = &Requester::of(&request);
+        let closed = self.close(request.into_inner(), by).await;
+        closed.map(Response::new)
+    }
+
+    async fn routes(
+        &self,
+        request: Request<wire::RoutesRequest>,
+    ) -> Result<Response<wire::RoutesResponse>, Status> {
+        let call = RoutesCall::try_from(request.into_inner()).map_err(invalid)?;
+        self.check(call.header.cluster)?;
+        let most = call.chains_max.unwrap_or(ROUTES_MAX).clamp(1, ROUTES_MAX);
+        let (start, end) = (call.start, None);
+        let range = KeyRange { start, end };
+        // The first chain may end before the range, and one more starts the next page.
+        let mut chains = self.ctx.topology.chains_in(&range, most + 2);
+        chains.retain(|chain| chain.range.overlap(&range).is_some());
+        let next: Option<Bytes> = chains.get(most).map(|c| c.range.start.clone());
+        chains.truncate(most);
+        let mut nodes: Vec<_> = chains
+            .iter()
+            .flat_map(|c| self.ctx.topology.nodes_of(c))
+            .collect();
+        nodes.sort_by_key(|n| n.node);
+        nodes.dedup_by_key(|n| n.node);
+        let page = RoutesPage {
+            cluster: self.ctx.identity.cluster,
+            chains,
+            nodes,
+            next,
+        };
+        Ok(Response::new((&page).into()))
+    }
+}

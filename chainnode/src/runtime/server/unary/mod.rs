@@ -1,0 +1,8 @@
+//! The unary gRPC service `Kv`, and its scans.
+
+pub(crate) mod kv;
+pub(super) mod requester;
+pub(super) mod reroute;
+pub(crate) mod scans;
+pub(super) mod sessions;
+pub(crate) mod small_calls;

@@ -1,0 +1,82 @@
+//! The caller and the deadline of a `Kv` call, which stay with it when it is forwarded.
+
+use catena_proto::access::{Action, SessionOwner};
+use catena_proto::call::ROUTE_EPOCH_METADATA;
+use catena_proto::config::ChainConfig;
+use catena_proto::conversion::write::WriteOrBatch;
+use catena_proto::errors::Refusal;
+use catena_proto::ids::Epoch;
+use catena_proto::op::Command;
+use catena_proto::time::Mono;
+use catena_security::Caller;
+use tonic::Request;
+
+use crate::runtime::base::clock;
+use crate::runtime::base::grpc::mark_forwarded;
+use crate::runtime::base::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
+
+/// The caller of a call, and the time until which it waits.
+#[derive(Clone, Debug)]
+pub(crate) struct Requester {
+    pub(crate) caller: Caller,
+    /// The owner of the sessions that the caller opens and uses.
+    pub(crate) owner: Option<SessionOwner>,
+    pub(crate) deadline: Mono,
+    /// The chain epoch of the route by which the caller chose this node; zero if it named none.
+    pub(in crate::runtime::server) route: Epoch,
+}
+
+impl Requester {
+    pub(crate) fn of<T>(request: &Request<T>) -> Self {
+        let caller = Caller::of(request);
+        Self {
+            owner: caller.session_owner(),
+            caller,
+            deadline: deadline(request),
+            route: route_epoch(request).unwrap_or_default(),
+        }
+    }
+
+    /// Returns true if `chain` was recovered after the caller's route. The epochs of a child
+    /// continue its parent's, so this also holds for a route from before a split.
+    pub(crate) fn has_missed_recovery(&self, chain: &ChainConfig) -> bool {
+        Epoch::ZERO < self.route && self.route < chain.recovered
+    }
+
+    /// Checks the grants for a unary write. One that returns the previous value has been parsed
+    /// into a batch that reads its key.
+    pub(crate) fn authorize_write(&self, call: &WriteOrBatch) -> Result<(), Refusal> {
+        let command = match call {
+            WriteOrBatch::Write(call) => Command::Write {
+                key: call.key.clone(),
+                op: call.op.clone(),
+            },
+            WriteOrBatch::Batch(call) => Command::Batch(call.batch.clone()),
+        };
+        self.caller.authorize(Action::Command(&command))
+    }
+
+    /// Returns the request that forwards `message` on behalf of the caller.
+    pub(crate) fn forwarded<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.set_timeout(clock::until(self.deadline));
+        self.caller.forward(request.metadata_mut());
+        mark_forwarded(request.metadata_mut());
+        if self.route > Epoch::ZERO {
+            let epoch = self.route.get().into();
+            request.metadata_mut().insert(ROUTE_EPOCH_METADATA, epoch);
+        }
+        request
+    }
+}
+
+/// Returns the deadline of a call, from its `grpc-timeout` header.
+fn deadline<T>(request: &Request<T>) -> Mono {
+    let parsed = catena_transport::call_timeout(request.metadata().as_ref());
+    clock::now().plus(parsed.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX))
+}
+
+fn route_epoch<T>(request: &Request<T>) -> Option<Epoch> {
+    let value = request.metadata().get(ROUTE_EPOCH_METADATA)?;
+    value.to_str().ok()?.parse().ok().map(Epoch::new)
+}

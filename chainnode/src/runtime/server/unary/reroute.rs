@@ -1,0 +1,161 @@
+//! Rerouting of the calls that race with a split, so that a client of the unary service never sees
+//! one.
+//!
+//! Only definite refusals are retried, so a write still runs at most once.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use catena_proto::config::{ChainConfig, KeyRange};
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::ShardId;
+use catena_proto::time::Mono;
+use tonic::Status;
+
+use super::kv::KvService;
+use super::requester::Requester;
+use crate::runtime::base::clock;
+use crate::runtime::state::routes::{SPLIT_WAIT_MAX, Subrange, only};
+
+/// The pause before the first retry. It grows by as much with each one.
+const PAUSE_STEP: Duration = Duration::from_millis(1);
+/// The longest pause, which bounds the delay that polling adds to a split.
+const PAUSE_MAX: Duration = Duration::from_millis(16);
+/// Maximum peers that one call asks for their routes.
+const PEERS_ASKED_MAX: usize = 3;
+
+/// The retries of one call.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::runtime::server) struct SplitWait {
+    /// The call's deadline. Streams have none.
+    deadline: Option<Mono>,
+    /// The time of the first refusal.
+    began: Option<Mono>,
+    retries: u32,
+}
+
+impl KvService {
+    /// Runs `attempt` with the chain that holds `key`, and again while a split refuses it.
+    pub(in crate::runtime::server) async fn routed<T, F>(
+        &self,
+        key: &[u8],
+        by: &Requester,
+        attempt: impl Fn(ChainConfig) -> F,
+    ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let mut wait = SplitWait {
+            deadline: Some(by.deadline),
+            ..SplitWait::default()
+        };
+        loop {
+            let (tried, status) = match self.chain_of(key) {
+                Ok(chain) if by.has_missed_recovery(&chain) => {
+                    return Err(self.ctx.refusals.recovered_since(chain.shard).to_status());
+                }
+                Ok(chain) => match (chain.shard, attempt(chain).await) {
+                    (_, Ok(done)) => return Ok(done),
+                    (shard, Err(status)) => (Some(shard), status),
+                },
+                Err(status) => (None, status),
+            };
+            let (range, refusal) = (only(key), Refusal::from_status(&status));
+            if !Box::pin(self.wait_for_split(&mut wait, tried, &range, &refusal, by)).await {
+                return Err(status);
+            }
+        }
+    }
+
+    /// Divides a range among its chains, and waits if a split leaves a gap between them.
+    pub(in crate::runtime::server) async fn subranges(
+        &self,
+        range: &KeyRange,
+        by: &Requester,
+    ) -> Result<Vec<Subrange>, Refusal> {
+        let mut wait = SplitWait::default();
+        loop {
+            match self.ctx.topology.subranges(range) {
+                Err(gap) if self.wait_for_split(&mut wait, None, range, &gap, by).await => {}
+                parts => return parts,
+            }
+        }
+    }
+
+    /// Returns true, after a pause, if a split may have caused `refusal` and the call should be
+    /// routed again. `range` was sent to the shard `tried`, if it had a route.
+    pub(in crate::runtime::server) async fn wait_for_split(
+        &self,
+        wait: &mut SplitWait,
+        tried: Option<ShardId>,
+        range: &KeyRange,
+        refusal: &Refusal,
+        by: &Requester,
+    ) -> bool {
+        if refusal.indefinite || !matches!(refusal.reason, Reason::WrongChain | Reason::NotReady) {
+            return false;
+        }
+        let topology = &self.ctx.topology;
+        let learned = refusal.chain.as_ref().is_some_and(|it| topology.learn(it));
+        let parts = topology.subranges(range).ok();
+        let has_moved = match &parts {
+            Some(parts) => parts.iter().any(|part| Some(part.chain.shard) != tried),
+            // A parent has given keys up, and its child is not known yet.
+            None => topology.listed_shard(&range.start).is_some(),
+        };
+        if !(learned || has_moved || topology.is_splitting(&range.start, self.ctx.identity.node)) {
+            return false;
+        }
+        wait.retries += 1;
+        let (now, pause) = (clock::now(), (PAUSE_STEP * wait.retries).min(PAUSE_MAX));
+        let end = wait.began.get_or_insert(now).plus(SPLIT_WAIT_MAX);
+        if now.plus(pause) >= wait.deadline.map_or(end, |deadline| deadline.min(end)) {
+            return false;
+        }
+        tokio::time::sleep(pause).await;
+        if parts.is_none() && wait.retries > 1 && wait.retries.is_power_of_two() {
+            let is_known = || topology.subranges(range).is_ok();
+            self.ask_peers(range, by, is_known).await;
+        }
+        true
+    }
+
+    /// Returns the chain of a shard that a client names. If this node does not know it, a split of
+    /// `range` may have created it.
+    pub(in crate::runtime::server) async fn find_chain(
+        &self,
+        shard: ShardId,
+        range: &KeyRange,
+        by: &Requester,
+    ) -> Option<ChainConfig> {
+        let topology = &self.ctx.topology;
+        if let Some(chain) = topology.chain(shard) {
+            return Some(chain);
+        }
+        Box::pin(self.ask_peers(range, by, || topology.chain(shard).is_some())).await;
+        topology.chain(shard)
+    }
+
+    /// Learns routes from the nodes that hold `range`, until `is_known` returns true.
+    async fn ask_peers(&self, range: &KeyRange, by: &Requester, is_known: impl Fn() -> bool) {
+        let topology = &self.ctx.topology;
+        let first = topology.listed_shard(&range.start);
+        let Some(first) = first.and_then(|shard| topology.chain(shard)) else {
+            return;
+        };
+        let mut asked = BTreeSet::from([self.ctx.identity.node]);
+        let chains = topology.chains_in(range, PEERS_ASKED_MAX);
+        let members = chains.iter().flat_map(|chain| &chain.members);
+        let mut peers: Vec<_> = members.map(|member| member.node).collect();
+        peers.retain(|node| asked.insert(*node));
+        peers.truncate(PEERS_ASKED_MAX);
+        for peer in peers {
+            if is_known() {
+                return;
+            }
+            for chain in self.forwarder.routes(peer, &first.range.start, by).await {
+                topology.learn(&chain);
+            }
+        }
+    }
+}

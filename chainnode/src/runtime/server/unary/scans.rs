@@ -1,0 +1,519 @@
+//! Scans and range deletes of the unary service, across shards and page by page.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::batch::{Batch, Change, ChangeOp};
+use catena_proto::call::{
+    BatchCall, DeleteRangeCall, Freshness, Header, ScanCall, ScanPage, ScanRow,
+};
+use catena_proto::config::{ChainConfig, KeyRange, key_after};
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::{Seq, ShardId};
+use catena_proto::level::Level;
+use catena_proto::time::Mono;
+use catena_proto::{limits, wire};
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use prost::Message;
+use tokio::sync::mpsc::error::SendTimeoutError;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::kv::KvService;
+use super::requester::Requester;
+use super::reroute::SplitWait;
+use crate::engine::PageLimit;
+use crate::replica::ReadPage;
+use crate::runtime::base::limits::SCAN_PAGES_MAX;
+use crate::runtime::server::budget::Charge;
+use crate::runtime::state::audit::Stage;
+use crate::runtime::state::topology::Shard;
+
+/// The retry delay for a scan that gets no permit. Most scans finish within it.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+
+/// The response stream of a scan. If the scan fails, its last item is the error.
+pub(crate) type Pages = BoxStream<'static, Result<wire::ScanResponse, Status>>;
+type PageSender = mpsc::Sender<wire::ScanResponse>;
+
+/// Sends a page to the client. Returns false if the client has disconnected.
+///
+/// # Errors
+/// The client has not read for too long, and the scan's resources must be released.
+pub(in crate::runtime::server) async fn send_page(
+    pages: &PageSender,
+    mut page: wire::ScanResponse,
+    charge: Charge,
+) -> Result<bool, Refusal> {
+    if let Some(first) = page.rows.first_mut() {
+        charge.attach(&mut first.key);
+    }
+    match pages.send_timeout(page, limits::WATCH_STALL_MAX).await {
+        Ok(()) => Ok(true),
+        Err(SendTimeoutError::Closed(_)) => Ok(false),
+        Err(SendTimeoutError::Timeout(_)) => {
+            let after = limits::WATCH_STALL_MAX;
+            let why = format!(
+                "the client read nothing for {after:?}; resume the scan after the last key"
+            );
+            Err(Refusal::new(Reason::TooSlow, why))
+        }
+    }
+}
+
+/// Returns the pages of a scan's task, followed by its error. Clients take a stream without an error
+/// for the complete range, so a task that was dropped, as at shutdown, counts as failed.
+fn response_stream(
+    pages: mpsc::Receiver<wire::ScanResponse>,
+    result: oneshot::Receiver<Result<(), Status>>,
+) -> Pages {
+    let error = futures::stream::once(result).filter_map(|result| {
+        let dropped = |_| Err(Refusal::interrupted("the node stopped the scan").to_status());
+        std::future::ready(result.unwrap_or_else(dropped).err().map(Err))
+    });
+    ReceiverStream::new(pages).map(Ok).chain(error).boxed()
+}
+
+/// Admission control for scans.
+#[derive(Debug)]
+pub(crate) struct ScanPermits {
+    /// One permit for each scan in progress.
+    scans: Arc<Semaphore>,
+    /// One permit for each snapshot scan, which keeps the engine from dropping overwritten rows.
+    snapshots: Arc<Semaphore>,
+}
+
+impl Default for ScanPermits {
+    fn default() -> Self {
+        Self {
+            scans: Arc::new(Semaphore::new(limits::SCANS_PER_NODE_MAX)),
+            snapshots: Arc::new(Semaphore::new(limits::SNAPSHOT_SCANS_PER_NODE_MAX)),
+        }
+    }
+}
+
+/// The remainder of a scan within one chain.
+struct ShardScan {
+    range: KeyRange,
+    rows: u64,
+    /// True until the first page is sent.
+    fresh: bool,
+}
+
+impl ShardScan {
+    fn limit(&self) -> PageLimit {
+        let rows = usize::try_from(self.rows).unwrap_or(usize::MAX);
+        PageLimit {
+            rows: rows.min(limits::SCAN_PAGE_ROWS_MAX),
+            bytes: limits::SCAN_PAGE_BYTES_MAX,
+        }
+    }
+
+    /// Advances past a page. Returns the message for its rows, if any, and whether more remains.
+    fn take(
+        &mut self,
+        call: &ScanCall,
+        chain: &ChainConfig,
+        (page, freshness): (ReadPage, Freshness),
+    ) -> (Option<wire::ScanResponse>, bool) {
+        let most = usize::try_from(self.rows).unwrap_or(usize::MAX);
+        let rows = page.rows.into_iter().take(most).map(|(key, mut row)| {
+            if call.keys_only {
+                row.value = Bytes::new();
+            }
+            ScanRow { key, row }
+        });
+        let rows: Vec<ScanRow> = rows.collect();
+        self.rows -= rows.len() as u64;
+        let shard = chain.shard;
+        let message = (!rows.is_empty()).then(|| {
+            let page = ScanPage {
+                shard,
+                rows,
+                freshness,
+            };
+            page.into()
+        });
+        self.fresh &= message.is_none();
+        let resume = page.resume.filter(|_| self.rows > 0);
+        if let Some(last) = &resume {
+            self.resume_after(last, call.reverse);
+        }
+        (message, resume.is_some())
+    }
+
+    /// Advances past a page that another node has read.
+    fn take_relayed(&mut self, page: &wire::ScanResponse, reverse: bool) {
+        self.rows = self.rows.saturating_sub(page.rows.len() as u64);
+        if let Some(last) = page.rows.last() {
+            self.fresh = false;
+            // A copy, so that the key does not keep its page in memory.
+            self.resume_after(&Bytes::copy_from_slice(&last.key), reverse);
+        }
+    }
+
+    fn resume_after(&mut self, last: &Bytes, reverse: bool) {
+        match reverse {
+            true => self.range.end = Some(last.clone()),
+            false => self.range.start = key_after(last),
+        }
+    }
+
+    /// Returns true if another replica can continue, which it cannot in the middle of a snapshot.
+    const fn can_resume(&self, call: &ScanCall) -> bool {
+        self.fresh || !call.one_moment
+    }
+}
+
+/// The end of the scan of one chain.
+enum ChainEnd {
+    Complete,
+    /// A split has interrupted the scan, and its remainder must be routed again.
+    Split,
+    Disconnected,
+}
+
+/// Returns true if a node of release 0.1 supports all options of `call`. It would silently ignore
+/// others.
+fn is_supported_by_0_1(call: &ScanCall) -> bool {
+    !call.one_moment && call.stale.is_none_or(|bound| bound.seen == Seq::ZERO)
+}
+
+/// Marks the error of a range delete as indefinite if keys have been deleted, because a definite
+/// one promises that the call had no effect.
+fn after_deleting(deleted: u64, error: Status) -> Status {
+    if deleted == 0 {
+        return error;
+    }
+    let refusal = Refusal::from_status(&error);
+    let partial = Refusal {
+        message: format!("after deleting {deleted} keys: {}", refusal.message),
+        indefinite: true,
+        ..refusal
+    };
+    partial.to_status()
+}
+
+impl KvService {
+    /// Starts a scan on a task that reads a bounded number of pages ahead.
+    pub(crate) fn begin_scan(&self, call: ScanCall, by: &Requester) -> Result<Pages, Status> {
+        let Ok(permit) = Arc::clone(&self.ctx.scan_permits.scans).try_acquire_owned() else {
+            let most = limits::SCANS_PER_NODE_MAX;
+            let why = format!("{most} scans are in progress on this node; retry later");
+            return Err(self.overloaded(why).to_status());
+        };
+        let (pages, stream) = mpsc::channel(SCAN_PAGES_MAX);
+        // The error has its own channel, so that it is delivered even if the page channel is full.
+        let (final_status, end) = oneshot::channel();
+        let scan = self.clone().scan_all(call, by.clone(), pages);
+        tokio::spawn(async move {
+            // The client may have disconnected.
+            let _ = final_status.send(scan.await);
+            drop(permit);
+        });
+        Ok(response_stream(stream, end))
+    }
+
+    /// Labels the pages of shards that were split off with the shard before them.
+    ///
+    /// The SDK of 0.2 takes a stream for one shard, and restarts all of it if a snapshot is lost.
+    /// Its export discards only the rows with the last label, and would write the others twice.
+    pub(in crate::runtime::server) fn hide_splits(&self, pages: Pages) -> Pages {
+        let (topology, mut label) = (Arc::clone(&self.ctx.topology), None);
+        let relabel = move |mut page: wire::ScanResponse| {
+            let is_child = topology.parent(ShardId::new(page.shard_id)).is_some();
+            page.shard_id = label.filter(|_| is_child).unwrap_or(page.shard_id);
+            label = Some(page.shard_id);
+            page
+        };
+        pages.map_ok(relabel).boxed()
+    }
+
+    fn overloaded(&self, why: String) -> Refusal {
+        self.ctx.metrics.record_refusal(Reason::Overloaded.as_str());
+        Refusal::new(Reason::Overloaded, why).retry_after(RETRY_AFTER)
+    }
+
+    /// Scans the local replica of one chain. Returns false if the client has disconnected.
+    async fn scan_chain(
+        &self,
+        call: &ScanCall,
+        chain: &ChainConfig,
+        rest: &mut ShardScan,
+        deadline: Mono,
+        pages: &PageSender,
+    ) -> Result<bool, Refusal> {
+        let Some(shard) = self.local(chain) else {
+            return Err(self.ctx.refusals.wrong_chain(chain.shard));
+        };
+        if call.one_moment {
+            return self
+                .scan_chain_snapshot(call, chain, shard, rest, deadline, pages)
+                .await;
+        }
+        loop {
+            let (range, limit) = (&rest.range, rest.limit());
+            let read =
+                self.ctx
+                    .reads
+                    .page(&shard, range, limit, call.reverse, call.stale, deadline);
+            let page = tokio::select! {
+                page = read => page?,
+                () = pages.closed() => return Ok(false),
+            };
+            let rows = page.0.rows.iter();
+            let bytes = rows.map(|(key, row)| key.len() + row.value.len()).sum();
+            let Ok(charge) = self.ctx.responses.try_charge(bytes) else {
+                drop(page);
+                self.ctx.responses.wait_for_room().await?;
+                continue;
+            };
+            let (message, more) = rest.take(call, chain, page);
+            if let Some(message) = message
+                && !send_page(pages, message, charge).await?
+            {
+                return Ok(false);
+            }
+            if !more {
+                return Ok(true);
+            }
+        }
+    }
+
+    /// Scans a snapshot of one chain, on a thread that holds an engine view until the last page is
+    /// sent.
+    async fn scan_chain_snapshot(
+        &self,
+        call: &ScanCall,
+        chain: &ChainConfig,
+        shard: Arc<Shard>,
+        rest: &mut ShardScan,
+        deadline: Mono,
+        pages: &PageSender,
+    ) -> Result<bool, Refusal> {
+        let Ok(permit) = Arc::clone(&self.ctx.scan_permits.snapshots).try_acquire_owned() else {
+            let most = limits::SNAPSHOT_SCANS_PER_NODE_MAX;
+            let why = format!("{most} snapshot scans are in progress on this node; retry later");
+            return Err(self.overloaded(why));
+        };
+        let admitted = self
+            .ctx
+            .reads
+            .wait_for_pending(&shard, &rest.range, deadline)
+            .await?;
+        let (ctx, pages) = (Arc::clone(&self.ctx), pages.clone());
+        let (call, chain) = (call.clone(), chain.clone());
+        let mut left = ShardScan {
+            range: rest.range.clone(),
+            ..*rest
+        };
+        let handle = tokio::runtime::Handle::current();
+        let read = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            let limit = left.limit();
+            let mut sent = Ok(true);
+            let range = left.range.clone();
+            let done = ctx
+                .reads
+                .scan_snapshot(&shard, &admitted, &range, limit, |page| {
+                    let (message, more) = left.take(&call, &chain, (page, Freshness::default()));
+                    if let Some(message) = message {
+                        // There are few snapshot scans, and a refusal would restart this one.
+                        let charge = ctx.responses.charge(message.encoded_len());
+                        sent = handle.block_on(send_page(&pages, message, charge));
+                    }
+                    more && matches!(sent, Ok(true))
+                });
+            (done.and(sent), left)
+        });
+        let Ok((done, left)) = read.await else {
+            return Err(Refusal::new(Reason::NotReady, "the node is stopping"));
+        };
+        *rest = left;
+        done
+    }
+
+    async fn scan_all(
+        self,
+        call: ScanCall,
+        by: Requester,
+        pages: PageSender,
+    ) -> Result<(), Status> {
+        let mut left = call.limit.unwrap_or(u64::MAX);
+        // The remaining ranges, the next one last, each with its chain once it is routed.
+        let mut ranges = vec![(None, call.range.clone())];
+        let mut wait = SplitWait::default();
+        while let Some((chain, range)) = ranges.pop().filter(|_| left > 0) {
+            let Some(chain) = chain else {
+                let parts = self.subranges(&range, &by).await?.into_iter();
+                let parts = parts.map(|part| (Some(part.chain), part.range));
+                match call.reverse {
+                    true => ranges.extend(parts),
+                    false => ranges.extend(parts.rev()),
+                }
+                continue;
+            };
+            if by.has_missed_recovery(&chain) {
+                return Err(self.ctx.refusals.recovered_since(chain.shard).to_status());
+            }
+            let mut rest = ShardScan {
+                range,
+                rows: left,
+                fresh: true,
+            };
+            let end = self.scan_anywhere(&call, &chain, &mut rest, &mut wait, &by, &pages);
+            match end.await? {
+                ChainEnd::Complete => wait = SplitWait::default(),
+                ChainEnd::Split => ranges.push((None, rest.range)),
+                ChainEnd::Disconnected => return Ok(()),
+            }
+            left = rest.rows;
+        }
+        Ok(())
+    }
+
+    /// Scans one chain, locally or else at another member.
+    async fn scan_anywhere(
+        &self,
+        call: &ScanCall,
+        chain: &ChainConfig,
+        rest: &mut ShardScan,
+        wait: &mut SplitWait,
+        by: &Requester,
+        pages: &PageSender,
+    ) -> Result<ChainEnd, Status> {
+        let mut peer = None;
+        loop {
+            let before = rest.rows;
+            let scanned = match peer {
+                None => {
+                    let here = self.scan_chain(call, chain, rest, by.deadline, pages);
+                    here.await.map_err(|refusal| refusal.to_status())
+                }
+                Some(node) => {
+                    let remainder = ScanCall {
+                        range: rest.range.clone(),
+                        limit: Some(rest.rows),
+                        ..call.clone()
+                    };
+                    let on_page = |page: &wire::ScanResponse| rest.take_relayed(page, call.reverse);
+                    let there = self.forwarder.scan(
+                        node,
+                        remainder,
+                        by,
+                        (&self.ctx.responses, pages),
+                        on_page,
+                    );
+                    there.await
+                }
+            };
+            let status = match scanned {
+                Ok(true) => return Ok(ChainEnd::Complete),
+                Ok(false) => return Ok(ChainEnd::Disconnected),
+                Err(status) if rest.can_resume(call) => status,
+                Err(status) => return Err(status),
+            };
+            if rest.rows < before {
+                *wait = SplitWait::default();
+            }
+            let (tried, refusal) = (Some(chain.shard), Refusal::from_status(&status));
+            let is_member = peer.is_some() || chain.position(self.ctx.identity.node).is_some();
+            if is_member && (self.wait_for_split(wait, tried, &rest.range, &refusal, by)).await {
+                return Ok(ChainEnd::Split);
+            }
+            let level = self.ctx.topology.config().level;
+            let may_forward = peer.is_none()
+                && !call.header.forwarded
+                && refusal.reason != Reason::TooSlow
+                && (level >= Level::RELEASE_0_2 || is_supported_by_0_1(call));
+            let fallback = self.read_fallback(chain).filter(|_| may_forward);
+            peer = Some(fallback.ok_or(status)?);
+        }
+    }
+
+    /// Deletes the first keys of a range by scanning it and writing one batch for each page.
+    pub(crate) async fn delete_first_keys(
+        &self,
+        call: DeleteRangeCall,
+        by: &Requester,
+    ) -> Result<wire::DeleteRangeResponse, Status> {
+        if call.range.is_empty() {
+            return Ok(wire::DeleteRangeResponse::default());
+        }
+        let operation = self.begin_range_delete(&call.range, by);
+        let header = Header {
+            forwarded: false,
+            ..call.header
+        };
+        let find = ScanCall {
+            header,
+            range: call.range,
+            limit: Some(limits::DELETE_RANGE_KEYS_MAX),
+            reverse: false,
+            stale: None,
+            keys_only: true,
+            one_moment: false,
+        };
+        let mut found = self.begin_scan(find, by)?;
+        let mut deleted = 0;
+        let mut last = None;
+        while let Some(page) = found.next().await {
+            let page = page.map_err(|why| after_deleting(deleted, why))?;
+            // A page lies in one shard, unless that has been split since it was read.
+            let mut batches: Vec<_> = page.rows.chunks(limits::BATCH_OPS_MAX).rev().collect();
+            while let Some(rows) = batches.pop() {
+                let changes = rows.iter().map(|row| Change {
+                    key: row.key.clone(),
+                    op: ChangeOp::Delete,
+                });
+                let batch = Batch {
+                    changes: changes.collect(),
+                    ..Batch::default()
+                };
+                let request = None;
+                let removal = BatchCall {
+                    header,
+                    request,
+                    batch,
+                };
+                // Before each write, because the caller may disconnect while it waits.
+                self.record_range_delete(&operation, deleted, Stage::Running);
+                let written = self.write_batch(removal, by).await;
+                let is_split =
+                    |why: &Status| Refusal::from_status(why).reason == Reason::CrossShard;
+                if rows.len() > 1 && written.as_ref().is_err_and(is_split) {
+                    let (first, second) = rows.split_at(rows.len() / 2);
+                    batches.extend([second, first]);
+                    continue;
+                }
+                written.map_err(|why| after_deleting(deleted, why))?;
+                deleted += rows.len() as u64;
+                last = rows.last().map(|row| row.key.clone());
+            }
+        }
+        let more = deleted >= limits::DELETE_RANGE_KEYS_MAX;
+        let next_key = last.filter(|_| more).map(|key| key_after(&key));
+        let stage = next_key.clone().map_or(Stage::Ended, Stage::ContinuesAt);
+        self.record_range_delete(&operation, deleted, stage);
+        Ok(wire::DeleteRangeResponse { deleted, next_key })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_scan_whose_task_is_dropped_ends_with_an_error() {
+        let (pages, stream) = mpsc::channel(1);
+        let (final_status, end) = oneshot::channel();
+        let page = wire::ScanResponse::default();
+        pages.try_send(page).expect("room for a page");
+        drop((pages, final_status));
+        let items = response_stream(stream, end).map(|item| item.is_ok());
+        assert_eq!(items.collect::<Vec<_>>().await, [true, false]);
+    }
+}

@@ -1,0 +1,10 @@
+//! The oracle, and its checks of each feature.
+
+pub(super) mod batch_ttl;
+pub(super) mod full_disks;
+pub(super) mod master_decisions;
+pub(super) mod oracle;
+pub(super) mod outputs;
+pub(super) mod reads;
+pub(super) mod restores;
+pub(super) mod splits;

@@ -1,0 +1,119 @@
+//! Shows the oracle what each step of a replica does.
+
+use catena_proto::config::Member;
+use catena_proto::ids::{Epoch, NodeId};
+use catena_proto::op::Command;
+
+use crate::replica::{Apply, Event, Outputs, Replica};
+use crate::sim::cluster::world::World;
+
+impl World {
+    /// Passes a step's outputs to the oracle.
+    pub(in crate::sim) fn check_outputs(&mut self, n: u64, out: &Outputs) {
+        let id = NodeId::new(n);
+        let Some(node) = self.nodes.get(&n) else {
+            return;
+        };
+        let epoch = node
+            .replica
+            .as_ref()
+            .and_then(|r| r.chain())
+            .map_or(Epoch::ZERO, |c| c.epoch);
+        if node.replica.as_ref().is_some_and(Replica::is_orphan) {
+            return;
+        }
+        // The epoch copy outside the log also counts as persisted (C1).
+        let kept = node
+            .device
+            .epoch_copy(self.shard())
+            .map_or(Epoch::ZERO, |m| m.chain.epoch);
+        self.oracle.on_epoch(id, epoch, node.disk.epoch().max(kept));
+        self.oracle.on_epoch_active(id, epoch, self.now);
+        for event in out.events.iter().filter(|_| !self.forks_expected) {
+            if let Event::Fenced { evidence } = event {
+                self.oracle.on_false_alarm(id, evidence);
+            }
+        }
+        if (node.replica.as_ref()).is_some_and(|replica| !self.oracle.follows(replica)) {
+            return;
+        }
+        for apply in &out.apply {
+            match apply {
+                Apply::Groups { groups, .. } => self.oracle.on_apply(id, epoch, groups),
+                Apply::Split { record, .. } => {
+                    self.oracle
+                        .on_apply(id, epoch, std::slice::from_ref(record));
+                }
+                Apply::Wipe | Apply::Page { .. } => {}
+            }
+        }
+        if self.has_splits() {
+            self.check_splits(n, epoch, &out.handovers);
+        }
+        let Some(node) = self.nodes.get(&n) else {
+            return;
+        };
+        for reply in &out.replies {
+            let command = self.requests.get(&reply.to.request);
+            if let (Some(Command::Batch(batch)), Ok(outcome)) = (command, &reply.result) {
+                self.oracle.on_batch(batch, *outcome, &reply.found);
+            }
+            if let (Some(Command::LoadRows(rows)), Ok(outcome)) = (command, &reply.result) {
+                let seq = outcome.version().unwrap_or_default();
+                self.oracle.on_load(rows, seq);
+            }
+            let key = command.and_then(|command| match command {
+                Command::Write { key, .. } => Some(key.clone()),
+                _ => None,
+            });
+            if let Ok(outcome) = reply.result {
+                // A synced member has all committed records; a joiner or a replaced disk does not
+                // (S1, C4).
+                let members: Vec<NodeId> = node
+                    .replica
+                    .as_ref()
+                    .and_then(|r| r.chain())
+                    .map(|c| {
+                        // A disk that was corrupted later is exempt: it only had to hold the record
+                        // once.
+                        let same = |m: &&Member| self.has_all_committed(m);
+                        c.members.iter().filter(same).map(|m| m.node).collect()
+                    })
+                    .unwrap_or_default();
+                let nodes = &self.nodes;
+                let durable = |seq| {
+                    let of = |n: &NodeId| Some((*n, nodes.get(&n.get())?.disk.durable_at(seq)));
+                    members.iter().filter_map(of).collect()
+                };
+                self.oracle.on_acknowledged(key.as_ref(), outcome, durable);
+            }
+        }
+        if let Some(replica) = node.replica.as_ref()
+            && out
+                .persist
+                .iter()
+                .any(|p| matches!(p, crate::replica::Persist::Append(_)))
+            && replica.status(self.now).standing == catena_proto::report::ReplicaRole::Learner
+        {
+            self.oracle.on_learner(id, replica.last());
+        }
+        let chain = node.replica.as_ref().and_then(Replica::chain);
+        for event in &out.events {
+            if let Event::InSync { epoch, .. } = event {
+                self.oracle.in_sync.insert((*epoch, id));
+            }
+            match event {
+                Event::Deleting if let Some(chain) = chain => self.oracle.on_deleting(id, chain),
+                Event::InSync { epoch, .. } if *epoch > Epoch::new(1) && !self.forks_expected => {
+                    let last = node.disk.durable();
+                    let start = node.disk.start();
+                    let disk = &node.disk;
+                    self.oracle.on_in_sync(id, *epoch, last, |seq, record| {
+                        seq <= start || disk.record(seq).is_none_or(|found| found == *record)
+                    });
+                }
+                _ => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! A simulated node as the [`Host`] of its replicas.
+//!
+//! Every node has a replica of each original shard. Like a real node, it starts one of a shard that
+//! was split off only when it needs one.
+
+use catena_proto::config::ChainConfig;
+use catena_proto::ids::{Incarnation, NodeId, ShardId};
+use catena_proto::level::Level;
+use catena_proto::message::Body;
+
+use super::world::{SETTINGS, World};
+use crate::replica::{
+    Handover, Host, Identity, Input, Outputs, Recovered, Refusal, Replica, Reply, Startup,
+};
+
+/// One node of a world.
+pub(in crate::sim) struct NodeHost<'a>(pub(in crate::sim) &'a mut World, pub(in crate::sim) u64);
+
+impl Host for NodeHost<'_> {
+    fn query<T>(&self, query: impl Fn(ShardId, &Replica) -> Option<T>) -> Vec<T> {
+        let replicas = self.0.replicas(self.1).into_iter();
+        replicas
+            .filter_map(|(shard, it)| query(shard, it))
+            .collect()
+    }
+
+    fn query_one<T>(&self, shard: ShardId, query: impl FnOnce(&Replica) -> T) -> Option<T> {
+        self.0.replicas(self.1).remove(&shard).map(query)
+    }
+
+    fn start_replica(&mut self, shard: ShardId, found: (Recovered, Startup)) -> Vec<Handover> {
+        let n = self.1;
+        self.0.within(shard, |world| {
+            let (mutant, now) = (world.mutant, world.clock(n));
+            let node = world.node(n);
+            let id = Identity {
+                node: NodeId::new(n),
+                disk: node.disk_id,
+                incarnation: Incarnation::new(node.incarnation),
+                shard,
+            };
+            let mut out = Outputs::default();
+            let mut replica = Replica::start(id, SETTINGS, found, mutant, now, &mut out);
+            replica.limit_sessions(world.session_limits);
+            world.node(n).replica = Some(replica);
+            let handovers = std::mem::take(&mut out.handovers);
+            world.handle_outputs(n, out);
+            handovers
+        })
+    }
+
+    fn configure_replica(&mut self, shard: ShardId) {
+        let node = self.0.node(self.1);
+        let (is_full, is_log_full) = (node.is_full, node.device.reported_full);
+        self.step_replica(shard, Input::ReadOnly(is_full));
+        self.step_replica(shard, Input::LogFull(is_log_full));
+    }
+
+    fn step_replica(&mut self, shard: ShardId, input: Input) {
+        self.0.step_in(shard, self.1, input);
+    }
+
+    fn listed_chain(&self, key: &[u8]) -> Option<ChainConfig> {
+        // A node that gets a cluster config starts every chain that names it. Only after a recovery
+        // does it need a chain that does not.
+        let world = &self.0;
+        let chain = world.chain_of(world.shard_of(key));
+        chain.filter(|_| world.has_lost_writes).cloned()
+    }
+
+    fn level(&self) -> Level {
+        Level::NEWEST
+    }
+
+    fn admits_peer_config(&self, from: NodeId, replica: &Replica) -> bool {
+        let (fence, now) = (self.0.testimonies.get(&self.1), self.0.clock(self.1));
+        fence.is_none_or(|it| it.admits_peer_config(now, from, replica.newest_config()))
+    }
+}
+
+impl World {
+    /// Handles an input for the selected shard, of which running node `n` has no replica.
+    pub(in crate::sim) fn step_without_replica(&mut self, n: u64, input: Input) {
+        let shard = self.shard();
+        let chain = match &input {
+            Input::Config(chain) => Some(chain).filter(|c| c.position(NodeId::new(n)).is_some()),
+            Input::Learn(true) => self.chain.as_ref(),
+            Input::Message { from, message } if let Body::Refuse(chain) = &message.body => {
+                return NodeHost(self, n).start_announced(*from, chain);
+            }
+            Input::Submissions(requests) => {
+                let refuse = |to| Reply::refused(to, Refusal::NotInCharge { shard });
+                let mut out = Outputs::default();
+                out.replies
+                    .extend(requests.iter().map(|it| refuse(it.request.reply_to)));
+                return self.handle_outputs(n, out);
+            }
+            _ => None,
+        };
+        if let Some(chain) = chain.cloned() {
+            let mut host = NodeHost(self, n);
+            host.start_empty(&chain);
+            host.configure_replica(shard);
+            host.step_replica(shard, input);
+        }
+    }
+}

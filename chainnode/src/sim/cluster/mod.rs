@@ -1,0 +1,14 @@
+//! The simulated nodes and clients, and the events that a script applies to them.
+
+pub(super) mod configs;
+pub(super) mod deletion;
+pub(super) mod host;
+pub(super) mod owners;
+pub(super) mod processes;
+pub(super) mod reads;
+pub(super) mod recoveries;
+pub(super) mod requests;
+pub(super) mod shards;
+pub(super) mod splits;
+pub(super) mod watches;
+pub(super) mod world;

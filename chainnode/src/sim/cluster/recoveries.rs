@@ -1,0 +1,100 @@
+//! Operator actions that lose data in the simulation: a recovery on a node that lacks writes (M3),
+//! and a forced thaw that loses a split (P9).
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use catena_proto::config::{ChainConfig, KeyRange};
+use catena_proto::ids::{Epoch, Seq};
+
+use super::world::World;
+
+/// The epochs that a chain skips when restored masters thaw.
+const EPOCHS_SKIPPED: u64 = 1_000;
+
+impl World {
+    /// Returns true once a recovery may have discarded acknowledged writes. The clients' history is
+    /// not linearizable then.
+    #[must_use]
+    pub const fn has_lost_writes(&self) -> bool {
+        self.has_lost_writes
+    }
+
+    /// Recovers the selected shard on running node `n`. From then on, the oracle expects the rows
+    /// that this node has now, and ignores the replicas of the old history.
+    pub(in crate::sim) fn recover_with_loss(&mut self, n: u64) -> Option<()> {
+        if !self.is_running(n) {
+            let rule = "M3: a recovery with loss chooses a running node";
+            self.invalid_step = self.invalid_step.or(Some(rule));
+        }
+        let (epoch, range) = (self.chain.as_ref()?.epoch.next(), self.range());
+        let rows = self.rows_held(n, &range);
+        self.oracle.restart(epoch, &range, rows);
+        self.has_lost_writes = true;
+        self.recover(n)
+    }
+
+    /// Returns the rows of `range` that node `n` has in its engine and its durable logs.
+    fn rows_held(&mut self, n: u64, range: &KeyRange) -> BTreeMap<Bytes, (Bytes, Seq)> {
+        let replicas = self.replicas(n);
+        let has_rows = replicas.values().any(|replica| {
+            let keys = replica.data_range().and_then(|keys| keys.overlap(range));
+            keys.as_ref() == Some(range)
+                && replica.last() > Seq::ZERO
+                && replica.has_consistent_state()
+        });
+        // The replicas that may have unapplied writes of the range, the oldest ancestor first.
+        let mut lineage: Vec<_> = replicas
+            .into_iter()
+            .filter_map(|(shard, replica)| Some((replica.data_range()?.start, shard)))
+            .filter(|(start, _)| *start <= range.start)
+            .collect();
+        lineage.sort();
+        let in_engine = |world: &mut Self| world.node(n).disk.has_state();
+        let first = lineage
+            .iter()
+            .rposition(|(_, shard)| self.within(*shard, in_engine));
+        let mut disk = self.node(n).disk.clone();
+        for (_, shard) in &lineage[first.unwrap_or(0)..] {
+            self.within(*shard, |world| {
+                let held = &world.node(n).disk;
+                let (applied, groups) = (held.state.progress.applied, held.expected_log.groups());
+                let groups = crate::replica::records_between(groups, applied, held.durable());
+                disk.apply_groups(&groups, held.state.progress.merge_until, |key| {
+                    range.contains(key)
+                });
+            });
+        }
+        disk.state
+            .rows
+            .retain(|key, _| has_rows && range.contains(key));
+        disk.state.rows
+    }
+
+    /// Undoes the latest split of the selected shard, as masters do that thaw without having heard
+    /// of it, and offers the parent's config to the nodes in `to`.
+    pub(in crate::sim) fn unsplit(&mut self, to: &[u64]) -> Option<()> {
+        let (shard, newest) = (self.shard(), self.chain.as_ref()?.epoch);
+        let split = self
+            .splits
+            .iter()
+            .rfind(|split| split.parent.shard == shard)?;
+        let child = split.child.shard;
+        let before = self
+            .config_at(Epoch::new(split.parent.epoch.get() - 1))?
+            .clone();
+        // The operator has accepted the loss of a split that was committed.
+        for split in self
+            .splits
+            .iter_mut()
+            .filter(|split| split.child.shard == child)
+        {
+            split.is_committed = false;
+        }
+        self.forget_splits(|known| known != child);
+        let epoch = Epoch::new(newest.get() + EPOCHS_SKIPPED);
+        self.record_config(ChainConfig { epoch, ..before });
+        self.offer(to);
+        Some(())
+    }
+}

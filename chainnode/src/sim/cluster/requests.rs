@@ -1,0 +1,102 @@
+//! Simulated client writes and session commands.
+
+use bytes::Bytes;
+use catena_proto::access::SessionOwner;
+use catena_proto::message::StateRow;
+use catena_proto::op::{Command, RequestId};
+use catena_proto::time::Mono;
+
+use super::owners::Claim;
+use super::world::World;
+use crate::replica::{
+    Input, PrereadRows, Refusal, Replica, ReplyTo, Request, SessionLimits, Submission,
+};
+
+impl World {
+    /// Plays `sessions SESSIONS SLOTS`: sets the capacity of every session table, on every node.
+    pub(in crate::sim) fn play_session_limits(&mut self, words: &[&str]) -> Option<()> {
+        let ["sessions", sessions, slots] = words else {
+            return None;
+        };
+        let limits = SessionLimits {
+            sessions_max: sessions.parse().ok()?,
+            slots_max: slots.parse().ok()?,
+        };
+        self.session_limits = limits;
+        self.each(|world| {
+            let replicas = world.nodes.values_mut().filter_map(|n| n.replica.as_mut());
+            replicas.for_each(|replica| replica.limit_sessions(limits));
+        });
+        Some(())
+    }
+
+    /// Returns the number that the next request will get.
+    #[must_use]
+    pub const fn next_request(&self) -> u64 {
+        self.requests_made + 1
+    }
+
+    /// Submits an anonymous request to a node, and returns its number in [`World::replies`].
+    pub fn submit(&mut self, n: u64, id: Option<RequestId>, command: Command) -> u64 {
+        self.submit_as(None, n, id, command)
+    }
+
+    /// Submits a request of `caller`, like [`World::submit`].
+    pub fn submit_as(
+        &mut self,
+        caller: Option<SessionOwner>,
+        n: u64,
+        id: Option<RequestId>,
+        command: Command,
+    ) -> u64 {
+        self.requests_made += 1;
+        let number = self.requests_made;
+        let prior = self.nodes.get(&n).and_then(|node| {
+            let replica = node.replica.as_ref()?;
+            let read = |key: &Bytes| -> Result<_, Refusal> {
+                let state = &node.disk.state;
+                let row = state.rows.get(key);
+                Ok(row.map(|(value, version)| StateRow {
+                    key: key.clone(),
+                    value: value.clone(),
+                    version: *version,
+                    expires: state.lives.get(key).copied(),
+                }))
+            };
+            let prior =
+                PrereadRows::read(&command, replica.applied(), replica.full_value_max(), read);
+            // Without preread rows, the head refuses with `ReadAgain`.
+            prior.unwrap_or_default()
+        });
+        let is_retry = |replica: &Replica| id.is_some_and(|id| replica.has_executed(id));
+        let head = self.nodes.get(&n).and_then(|node| node.replica.as_ref());
+        let shortages = self
+            .settled_shortages(n)
+            .filter(|_| !head.is_some_and(is_retry));
+        self.requests.insert(number, command.clone());
+        if let Some(caller) = caller {
+            let session = match command {
+                Command::CloseSession(session) => Some(session),
+                _ => id.map(|id| id.session),
+            };
+            self.claims.insert(number, Claim { caller, session });
+        }
+        let reply_to = ReplyTo {
+            connection: 0,
+            request: number,
+        };
+        let deadline = Mono::from_nanos(u64::MAX);
+        let request = Request {
+            reply_to,
+            id,
+            command,
+            prior,
+            deadline,
+        };
+        self.step(n, Input::Submissions(vec![Submission { request, caller }]));
+        if let Some(shortages) = shortages {
+            self.check_admission(number, &shortages);
+        }
+        number
+    }
+}

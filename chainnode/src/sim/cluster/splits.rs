@@ -1,0 +1,229 @@
+//! Shard splits in the simulation: the script command, and what rule P1 allows a master to do.
+
+use bytes::Bytes;
+use catena_proto::config::{ChainConfig, ChainPhase, KeyRange, Member};
+use catena_proto::ids::{NodeId, ShardId};
+
+use super::world::World;
+use crate::replica::Input;
+
+/// A split that a script or the masters have decided.
+#[derive(Clone, Debug)]
+pub(in crate::sim) struct Split {
+    /// The first configs of both halves.
+    pub(in crate::sim) parent: ChainConfig,
+    pub(in crate::sim) child: ChainConfig,
+    /// True until a member of the child has all its records, as does each that is in the parent.
+    is_pending: bool,
+    /// True if a member of the child has all its records.
+    has_copy: bool,
+    /// The members of both chains that will fork when they commit the split record.
+    forkers: Vec<Member>,
+    /// True once the child's oracle has the parent's history.
+    pub(in crate::sim) is_committed: bool,
+}
+
+impl World {
+    /// Returns true if any shard was split.
+    #[must_use]
+    pub const fn has_splits(&self) -> bool {
+        !self.splits.is_empty()
+    }
+
+    /// Returns the number of splits.
+    #[must_use]
+    pub const fn split_count(&self) -> usize {
+        self.splits.len()
+    }
+
+    /// Returns true if a split created `shard`.
+    #[must_use]
+    pub fn is_split_off(&self, shard: ShardId) -> bool {
+        self.splits.iter().any(|split| split.child.shard == shard)
+    }
+
+    fn pending_split(&self) -> Option<&Split> {
+        let is_half = |it: &&Split| [it.parent.shard, it.child.shard].contains(&self.shard());
+        self.splits.iter().filter(|it| it.is_pending).find(is_half)
+    }
+
+    /// Returns true if the selected shard is a half of a pending split (P1).
+    #[must_use]
+    pub fn is_splitting(&self) -> bool {
+        self.pending_split().is_some()
+    }
+
+    /// Returns true if the selected shard is the child of a pending split.
+    #[must_use]
+    pub fn awaits_forks(&self) -> bool {
+        let split = self.pending_split();
+        split.is_some_and(|split| split.child.shard == self.shard())
+    }
+
+    /// Returns true if the selected shard is the child of a split that no member has completed, and
+    /// a running member other than node `n` can still fork.
+    #[must_use]
+    pub fn can_fork_without(&self, n: u64) -> bool {
+        let is_other = |m: &Member| m.node.get() != n && self.is_up(m.node.get());
+        self.pending_split().is_some_and(|split| {
+            split.child.shard == self.shard()
+                && !split.has_copy
+                && split.forkers.iter().any(is_other)
+        })
+    }
+
+    /// Returns true if the selected shard may keep only these members, as far as its child is
+    /// concerned: until the child has a complete member, one that can fork must stay.
+    #[must_use]
+    pub fn keeps_a_forker(&self, members: &[Member]) -> bool {
+        self.pending_split().is_none_or(|split| {
+            split.parent.shard != self.shard()
+                || split.has_copy
+                || split.forkers.iter().any(|it| members.contains(it))
+        })
+    }
+
+    /// Returns true if rule P1 allows a split of the selected shard.
+    #[must_use]
+    pub fn may_split(&self) -> bool {
+        self.chain.as_ref().is_some_and(|chain| {
+            let is_ready = |member: &Member| {
+                let epoch = self.oracle.active_epoch(member.node);
+                epoch == chain.epoch && self.has_all_committed(member)
+            };
+            chain.phase == ChainPhase::Serving
+                && !self.is_splitting()
+                && chain.members.iter().all(is_ready)
+        })
+    }
+
+    /// Splits the selected shard at `key`, and offers both configs to the nodes in `to`. Returns
+    /// `None` unless the key lies inside the shard.
+    pub(in crate::sim) fn split_at(&mut self, key: &[u8], to: &[u64]) -> Option<()> {
+        let old = self.chain.clone()?;
+        if !old.range.contains(key) || old.range.start == key {
+            return None;
+        }
+        if !self.may_split() {
+            let rule = "P1: only a chain whose members are all in sync is split";
+            self.invalid_step = self.invalid_step.or(Some(rule));
+        }
+        let key = Bytes::copy_from_slice(key);
+        let half = |shard, start, end| ChainConfig {
+            shard,
+            epoch: old.epoch.next(),
+            range: KeyRange { start, end },
+            ..old.clone()
+        };
+        let highest = self.shards().pop()?;
+        let parent = half(old.shard, old.range.start.clone(), Some(key.clone()));
+        let child = half(ShardId::new(highest.get() + 1), key, old.range.end.clone());
+        for chain in [&parent, &child] {
+            self.within(chain.shard, |world| world.record_config(chain.clone()));
+        }
+        self.record_split(parent, child);
+        to.iter().for_each(|n| self.offer_splits(*n));
+        Some(())
+    }
+
+    /// Records a split with the first configs of its halves, unless it is known.
+    pub fn record_split(&mut self, parent: ChainConfig, child: ChainConfig) {
+        if !self.is_split_off(child.shard) {
+            self.splits.push(Split {
+                parent,
+                child,
+                is_pending: true,
+                has_copy: false,
+                forkers: Vec::new(),
+                is_committed: false,
+            });
+            self.update_splits();
+        }
+    }
+
+    /// Forgets the splits whose children restored masters do not know. No member may have begun one.
+    pub fn forget_splits(&mut self, is_known: impl Fn(ShardId) -> bool) {
+        let lost = self.splits.extract_if(.., |it| !is_known(it.child.shard));
+        for split in lost.collect::<Vec<_>>() {
+            let shard = split.child.shard;
+            self.within(shard, |world| {
+                world.chain = None;
+                world.range = Some(KeyRange {
+                    end: Some(split.child.range.start.clone()),
+                    ..split.child.range.clone()
+                });
+            });
+            self.lost_shards.insert(shard);
+            if split.is_committed {
+                let what = format!("shard {shard} was split off, and the masters do not know it");
+                let rule = "restored masters resume from the configs that nodes hold";
+                self.oracle.report_violation(rule, what);
+            }
+        }
+    }
+
+    /// Offers a node the configs of all splits. A cluster config has every earlier split, so a
+    /// scripted config must not reach a node without them.
+    pub(in crate::sim) fn offer_splits(&mut self, n: u64) {
+        let splits = self.splits.iter();
+        let chains: Vec<_> = splits
+            .flat_map(|it| [it.parent.clone(), it.child.clone()])
+            .collect();
+        for chain in chains {
+            let held = self.replicas(n).remove(&chain.shard);
+            if held
+                .and_then(|it| it.newest_config())
+                .is_none_or(|it| it.epoch < chain.epoch)
+            {
+                self.step_in(chain.shard, n, Input::Config(chain));
+            }
+        }
+    }
+
+    /// Brings the state of the pending splits up to date with the disks.
+    pub(in crate::sim) fn update_splits(&mut self) {
+        for no in 0..self.splits.len() {
+            let split = &self.splits[no];
+            if !split.is_pending {
+                continue;
+            }
+            let (parent, child) = (split.parent.shard, split.child.shard);
+            let members = |shard| self.chain_of(shard).map(|it| it.members.clone());
+            let (in_parent, in_child) = (members(parent), members(child).unwrap_or_default());
+            let mut in_both = in_child.clone();
+            in_both.retain(|member| in_parent.iter().flatten().any(|it| it == member));
+            let (has_copy, is_done) = self.within(child, |world| {
+                let is_complete = |member| world.has_all_committed(member);
+                (
+                    in_child.iter().any(is_complete),
+                    in_both.iter().all(is_complete),
+                )
+            });
+            self.within(parent, |world| in_both.retain(|it| world.will_fork(it)));
+            let split = &mut self.splits[no];
+            (split.has_copy, split.forkers) = (has_copy, in_both);
+            split.is_pending = !(has_copy && is_done);
+        }
+    }
+
+    /// Returns true if a member of the selected parent is complete and has ceded nothing.
+    fn will_fork(&self, member: &Member) -> bool {
+        let node = self.nodes.get(&member.node.get());
+        let meta = node.and_then(|node| node.disk.expected_log.meta.as_ref());
+        self.has_all_committed(member) && meta.is_some_and(|it| it.ceded_for != member.joined_epoch)
+    }
+
+    /// Returns the shard to which node `n` sends a request for `key`. Until it learns of a split,
+    /// that is the parent.
+    pub(in crate::sim) fn shard_at(&self, n: u64, key: &[u8]) -> ShardId {
+        if self.splits.is_empty() {
+            return self.shard_of(key);
+        }
+        let chains = self.replicas(n).into_values().filter_map(|it| it.chain());
+        let named = chains.filter(|it| it.position(NodeId::new(n)).is_some());
+        let nearest = named
+            .filter(|it| it.range.contains(key))
+            .max_by_key(|it| &it.range.start);
+        nearest.map_or_else(|| self.shard_of(key), |chain| chain.shard)
+    }
+}

@@ -1,0 +1,145 @@
+//! A node's model engine. As in the real one, all replicas share one key space and one order of
+//! batches, and a crash keeps the batches up to the last flush.
+
+use catena_proto::config::KeyRange;
+use catena_proto::ids::{Seq, ShardId};
+
+use super::replica::Disk;
+use crate::replica::{Apply, is_own_key};
+use crate::sim::cluster::world::World;
+
+const RULE: &str = "P5: one replica of a node writes a key";
+
+impl World {
+    /// Lets a node's engine apply its queue. Returns false if there was nothing to do.
+    pub fn apply(&mut self, n: u64, flush: bool) -> bool {
+        self.apply_some(n, usize::MAX, flush)
+    }
+
+    /// Like [`World::apply`], for at most `batches_max` batches.
+    pub(in crate::sim) fn apply_some(&mut self, n: u64, batches_max: usize, flush: bool) -> bool {
+        if !self.is_running(n) {
+            return false;
+        }
+        let queue = &mut self.node(n).batches;
+        let batches: Vec<_> = queue.drain(..batches_max.min(queue.len())).collect();
+        for (shard, batch) in batches {
+            self.within(shard, |world| world.apply_batch(n, batch));
+        }
+        let mut any = false;
+        if !self.disks(n).all(Disk::is_idle) {
+            self.each(|world| {
+                let inputs = world.node(n).disk.finish_batches(flush);
+                any |= !inputs.is_empty();
+                inputs.into_iter().for_each(|input| world.step(n, input));
+            });
+        }
+        any
+    }
+
+    fn apply_batch(&mut self, n: u64, batch: Apply) {
+        if !self.splits.is_empty() {
+            self.check_owner(n, &batch);
+        }
+        match batch {
+            Apply::Groups {
+                groups,
+                merge_until,
+                data_end,
+                foreign,
+            } => {
+                let disk = &mut self.node(n).disk;
+                disk.apply_groups(&groups, merge_until, |key| {
+                    is_own_key(key, data_end.as_ref(), &foreign)
+                });
+            }
+            Apply::Split { record, child, .. } => {
+                let disk = &mut self.node(n).disk;
+                disk.apply_groups(&[record], Seq::ZERO, |_| true);
+                let (sessions, progress) =
+                    (disk.state.sessions.clone(), disk.state.progress.clone());
+                self.within(child, |world| {
+                    world.node(n).disk.inherit(sessions, progress)
+                });
+            }
+            Apply::Wipe => {
+                let range = self.range_to_wipe(n);
+                self.node(n).disk.wipe(&range);
+            }
+            Apply::Page {
+                rows,
+                sessions,
+                progress,
+                page_no,
+            } => {
+                let disk = &mut self.node(n).disk;
+                disk.apply_chunk(rows, sessions, *progress, page_no);
+            }
+        }
+    }
+
+    /// Returns the keys that a wipe of the selected shard removes: as in the apply thread, those up
+    /// to the node's next replica.
+    fn range_to_wipe(&self, n: u64) -> KeyRange {
+        let own = self.range();
+        let replicas = self
+            .replicas(n)
+            .into_values()
+            .filter(|replica| !replica.is_void());
+        let starts = replicas.filter_map(|it| Some(it.newest_config()?.range.start.clone()));
+        KeyRange {
+            end: starts.filter(|start| *start > own.start).min(),
+            ..own
+        }
+    }
+
+    /// Checks that a batch of the selected shard changes no row of another replica.
+    fn check_owner(&mut self, n: u64, batch: &Apply) {
+        let (shard, start) = (self.shard(), self.range().start);
+        let last_key = match batch {
+            Apply::Groups {
+                groups, data_end, ..
+            } => {
+                let records = groups.iter().flat_map(|group| group.views());
+                let keys = records.flat_map(|record| record.keys());
+                let own =
+                    keys.filter(|(key, _)| data_end.as_ref().is_none_or(|end| *key < &end[..]));
+                own.map(|(key, _)| key).max()
+            }
+            Apply::Page { rows, .. } => rows.last().map(|row| &row.key[..]),
+            Apply::Wipe | Apply::Split { .. } => None,
+        };
+        let replaces = matches!(batch, Apply::Wipe | Apply::Page { .. });
+        // An empty child gets its log only by a fork or after a wipe, which both reset its range.
+        let can_replay =
+            |other, disk: &Disk| !self.is_split_off(other) || disk.durable() > Seq::ZERO;
+        let conflicts = |other: &ShardId| {
+            let disk = self.disk_in(*other, n);
+            let meta = disk.and_then(|disk| disk.expected_log.meta.as_ref());
+            disk.zip(meta).is_some_and(|(disk, meta)| {
+                let first = &meta.chain.range.start;
+                match *first > start {
+                    true => disk.has_state() && last_key.is_some_and(|key| key >= &first[..]),
+                    // After a crash, that replica would write these keys again from its log.
+                    false => {
+                        replaces
+                            && can_replay(*other, disk)
+                            && meta.data_end.as_ref().is_none_or(|end| *end > start)
+                    }
+                }
+            })
+        };
+        let is_spared = |other: &ShardId| {
+            let replicas = self.replicas(n);
+            let first = replicas.get(other).and_then(|replica| replica.data_range());
+            let is_foreign = matches!((batch, first), (Apply::Groups { foreign, .. }, Some(rows))
+                if foreign.iter().any(|range| range.contains(&rows.start)));
+            is_foreign || replicas.get(other).is_some_and(|replica| replica.is_void())
+        };
+        let mut others = self.shards().into_iter().filter(|other| *other != shard);
+        if let Some(other) = others.find(|other| conflicts(other) && !is_spared(other)) {
+            let what = format!("node {n} changes rows of its replica of shard {other}");
+            self.oracle.report_violation(RULE, what);
+        }
+    }
+}

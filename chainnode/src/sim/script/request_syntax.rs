@@ -1,0 +1,161 @@
+//! Parses the client requests of the scenario script language.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
+use catena_proto::ids::{RequestNo, Seq, SessionId, SlotNo};
+use catena_proto::op::{Command, Expect, RequestId, WriteOp};
+use catena_proto::restore::RestoredRow;
+
+use super::number;
+
+/// Parses a request in script syntax, such as `put k v`, `cas k absent v @session/slot/no` or
+/// `open`.
+#[must_use]
+pub fn parse_request(words: &[&str]) -> Option<(Option<RequestId>, Command)> {
+    let (id, words) = match words.split_last()? {
+        (last, rest) if last.starts_with('@') => {
+            let parts: Vec<u64> = last[1..].split('/').map(number).collect::<Option<_>>()?;
+            let [session, slot, no] = parts[..] else {
+                return None;
+            };
+            let id = RequestId {
+                session: SessionId::new(session),
+                slot: SlotNo::new(u16::try_from(slot).ok()?),
+                no: RequestNo::new(no),
+            };
+            (Some(id), rest)
+        }
+        _ => (None, words),
+    };
+    let bytes = |word: &str| Bytes::copy_from_slice(word.as_bytes());
+    let (key, op) = match words {
+        ["batch", ops @ ..] => return Some((id, Command::Batch(parse_batch(ops)?))),
+        ["raise", floor] => return Some((id, Command::RaiseVersions(Seq::new(number(floor)?)))),
+        ["load", rows @ ..] => return Some((id, Command::LoadRows(parse_rows(rows)?))),
+        ["open"] => return Some((id, Command::OpenSession)),
+        ["close", session] => {
+            return Some((id, Command::CloseSession(SessionId::new(number(session)?))));
+        }
+        ["put", key, value] => (
+            key,
+            WriteOp::Put {
+                value: bytes(value),
+            },
+        ),
+        ["del", key] => (key, WriteOp::Delete),
+        ["incr", key, by] => (
+            key,
+            WriteOp::Incr {
+                by: by.parse().ok()?,
+            },
+        ),
+        ["append", key, suffix] => (
+            key,
+            WriteOp::Append {
+                suffix: bytes(suffix),
+            },
+        ),
+        ["cas", key, "absent", value] => (
+            key,
+            WriteOp::Cas {
+                expect: Expect::Absent,
+                value: bytes(value),
+            },
+        ),
+        ["cas", key, version, value] => {
+            let expect = Expect::Version(Seq::new(number(version)?));
+            (
+                key,
+                WriteOp::Cas {
+                    expect,
+                    value: bytes(value),
+                },
+            )
+        }
+        _ => return None,
+    };
+    Some((
+        id,
+        Command::Write {
+            key: bytes(key),
+            op,
+        },
+    ))
+}
+
+/// Parses `KEY VALUE VERSION [TTL_MS] + …`, with ascending keys.
+fn parse_rows(words: &[&str]) -> Option<Vec<RestoredRow>> {
+    let row = |words: &[&str]| {
+        let (&[key, value, version], ttl) = words.split_first_chunk()?;
+        Some(RestoredRow {
+            key: Bytes::copy_from_slice(key.as_bytes()),
+            value: Bytes::copy_from_slice(value.as_bytes()),
+            version: Seq::new(number(version)?),
+            ttl: match ttl {
+                [] => None,
+                [ms] => Some(Duration::from_millis(number(ms)?)),
+                _ => return None,
+            },
+        })
+    };
+    let rows = words.split(|word| *word == "+").map(row);
+    let rows: Vec<RestoredRow> = rows.collect::<Option<_>>()?;
+    rows.is_sorted_by(|a, b| a.key < b.key).then_some(rows)
+}
+
+fn parse_batch(words: &[&str]) -> Option<Batch> {
+    let bytes = |word: &str| Bytes::copy_from_slice(word.as_bytes());
+    let ttl = |ms: &str| Some(Some(Duration::from_millis(number(ms)?)));
+    let mut batch = Batch::default();
+    let mut otherwise = false;
+    for words in words.split(|word| *word == "+") {
+        let (key, op) = match words {
+            ["if", key, expect] => {
+                let expect = match *expect {
+                    "absent" => Expect::Absent,
+                    "present" => Expect::Present,
+                    version => Expect::Version(Seq::new(number(version)?)),
+                };
+                let key = bytes(key);
+                batch.conditions.push(Condition { key, expect });
+                continue;
+            }
+            ["else"] => {
+                otherwise = true;
+                continue;
+            }
+            ["read", key] => {
+                batch.reads.push(bytes(key));
+                continue;
+            }
+            ["append", key, suffix] => {
+                let suffix = bytes(suffix);
+                (key, ChangeOp::Append { suffix })
+            }
+            ["put", key, value] => {
+                let value = bytes(value);
+                (key, ChangeOp::Put { value, ttl: None })
+            }
+            ["live", key, value, ms] => {
+                let (value, ttl) = (bytes(value), ttl(ms)?);
+                (key, ChangeOp::Put { value, ttl })
+            }
+            ["ttl", key, ms] => (key, ChangeOp::SetTtl { ttl: ttl(ms)? }),
+            ["del", key] => (key, ChangeOp::Delete),
+            ["incr", key, by] => {
+                let by = by.parse().ok()?;
+                (key, ChangeOp::Incr { by })
+            }
+            _ => return None,
+        };
+        let key = bytes(key);
+        let changes = match otherwise {
+            true => &mut batch.otherwise,
+            false => &mut batch.changes,
+        };
+        changes.push(Change { key, op });
+    }
+    Some(batch)
+}

@@ -1,0 +1,305 @@
+//! Decisions that need only the names of a shard's objects: how far the log reaches from a copy,
+//! which times can be restored, and what has expired. No I/O.
+
+use catena_proto::ids::{Epoch, LogTime, Seq};
+
+use crate::names::{CopyId, CopyName, PartName, SegmentName};
+use crate::objects::{Idle, ShardCheckpoint};
+use crate::store::Listed;
+
+/// The finished copies and the log segments of a shard, each in ascending order.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Catalog {
+    pub(crate) copies: Vec<CopyName>,
+    pub(crate) segments: Vec<Listed<SegmentName>>,
+    /// The entries for this shard in the checkpoints of all nodes.
+    pub(crate) checkpoints: Vec<ShardCheckpoint>,
+}
+
+/// The log that follows a position without a gap.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct LogRun {
+    /// The segments to replay, in order. They may overlap.
+    pub(crate) segments: Vec<Listed<SegmentName>>,
+    pub(crate) end: Seq,
+    /// The first segment beyond a gap at `end`, if there is one.
+    pub(crate) beyond: Option<SegmentName>,
+}
+
+impl Catalog {
+    /// Follows the log from `start` as far as it has no gap.
+    pub(crate) fn run_from(&self, recovered: Epoch, start: Seq) -> LogRun {
+        let is_later =
+            |it: &&Listed<SegmentName>| it.name.recovered == recovered && it.name.last > start;
+        let mut later: Vec<_> = self.segments.iter().filter(is_later).collect();
+        later.sort_by_key(|it| it.name.after);
+        let mut run = LogRun {
+            segments: Vec::new(),
+            end: start,
+            beyond: None,
+        };
+        for segment in later {
+            if segment.name.after > run.end {
+                run.beyond = Some(segment.name);
+                break;
+            }
+            if segment.name.last > run.end {
+                run.end = segment.name.last;
+                run.segments.push(*segment);
+            }
+        }
+        run
+    }
+
+    /// Returns the latest time before which, according to the checkpoints, every acknowledged write
+    /// is at or before `position`.
+    pub(crate) fn confirmed_ms(&self, recovered: Epoch, position: Seq) -> u64 {
+        let entries = self.checkpoints.iter();
+        let covered =
+            entries.filter(|it| it.recovered == recovered.get() && it.position <= position.get());
+        covered.map(|it| it.complete_ms).max().unwrap_or(0)
+    }
+
+    /// Returns the log time at the Unix time `to_ms`, or else the latest, of a shard that has been
+    /// idle since `position`. Returns zero if no checkpoint has it.
+    pub(crate) fn idle_log_time(
+        &self,
+        recovered: Epoch,
+        position: Seq,
+        to_ms: Option<u64>,
+    ) -> LogTime {
+        let entries = self.checkpoints.iter();
+        let entries = entries.filter(|entry| entry.recovered == recovered.get());
+        let entries = entries.filter(|entry| entry.position <= position.get());
+        let spans =
+            entries.filter_map(|entry| entry.idle.filter(|idle| idle.last > position.get()));
+        let at = |idle: Idle| log_time_before(LogTime::new(idle.log_time), idle.wall_ms, to_ms);
+        spans.map(at).max().unwrap_or(LogTime::ZERO)
+    }
+
+    /// Returns true if the backup knows of a state after `position`.
+    pub(crate) fn has_later(&self, recovered: Epoch, position: Seq) -> bool {
+        let segment = self
+            .segments
+            .last()
+            .map(|it| (it.name.recovered, it.name.last));
+        let checkpoint = self.newest_checkpoint();
+        let checkpoint = checkpoint.map(|it| (Epoch::new(it.recovered), Seq::new(it.position)));
+        segment.max(checkpoint) > Some((recovered, position))
+    }
+
+    /// Returns the copies from which the time `to_ms` or the latest state could be restored, newest
+    /// first.
+    pub(crate) fn bases_for(&self, to_ms: Option<u64>) -> impl Iterator<Item = CopyName> {
+        let to_ms = to_ms.unwrap_or(u64::MAX);
+        // A copy that is newer than this segment is too new, whatever its writer's clock showed.
+        let segments = self.segments.iter().map(|it| it.name);
+        let oldest = self.copies.first().map(|it| (it.id.recovered, it.id.floor));
+        let mut needed = segments.filter(|it| Some((it.recovered, it.last)) > oldest);
+        let passed = needed.find(|it| it.complete_ms > to_ms);
+        let is_early_enough = move |copy: &CopyName| {
+            let is_later =
+                |it: SegmentName| (copy.id.recovered, copy.ceiling) > (it.recovered, it.last);
+            copy.finished_ms <= to_ms && !passed.is_some_and(is_later)
+        };
+        self.copies.iter().rev().copied().filter(is_early_enough)
+    }
+
+    /// Returns the inclusive spans of time that can be restored, in ascending order.
+    pub(crate) fn windows(&self) -> Vec<(u64, u64)> {
+        let span = |copy: &CopyName| {
+            let run = self.run_from(copy.id.recovered, copy.id.floor);
+            let logged = run.segments.last().map_or(0, |it| it.name.complete_ms);
+            let to = logged.max(self.confirmed_ms(copy.id.recovered, run.end));
+            (run.end >= copy.ceiling && copy.finished_ms <= to).then_some((copy.finished_ms, to))
+        };
+        let mut spans: Vec<_> = self.copies.iter().filter_map(span).collect();
+        spans.sort_unstable();
+        spans.dedup_by(|later, earlier| {
+            let overlaps = later.0 <= earlier.1;
+            if overlaps {
+                earlier.1 = earlier.1.max(later.1);
+            }
+            overlaps
+        });
+        spans
+    }
+
+    /// Returns the checkpoint entry with the most progress. The others may name expired objects.
+    pub(crate) fn newest_checkpoint(&self) -> Option<&ShardCheckpoint> {
+        let progress = |it: &&ShardCheckpoint| (it.recovered, it.position, it.complete_ms);
+        self.checkpoints.iter().max_by_key(progress)
+    }
+
+    /// Returns the highest position that the backup has heard of.
+    pub(crate) fn position_max(&self) -> Seq {
+        let copies = self.copies.iter().map(|copy| copy.ceiling);
+        let segments = self.segments.iter().map(|it| it.name.last);
+        let checkpoints = self.checkpoints.iter().map(|it| Seq::new(it.position));
+        copies
+            .chain(segments)
+            .chain(checkpoints)
+            .max()
+            .unwrap_or(Seq::ZERO)
+    }
+}
+
+/// Returns the log time at the Unix time `to_ms`, given that it was `later` at `later_ms`. If log time
+/// stopped in between, the result is too low, which never shortens a TTL.
+pub(crate) fn log_time_before(later: LogTime, later_ms: u64, to_ms: Option<u64>) -> LogTime {
+    let passed_ms = to_ms.map_or(0, |to_ms| later_ms.saturating_sub(to_ms));
+    LogTime::new(later.get().saturating_sub(passed_ms))
+}
+
+/// Returns the times that are in both lists of ascending spans.
+pub(crate) fn intersect(ours: &[(u64, u64)], theirs: &[(u64, u64)]) -> Vec<(u64, u64)> {
+    let pairs = ours.iter().flat_map(|a| theirs.iter().map(move |b| (a, b)));
+    let common = pairs.map(|(a, b)| (a.0.max(b.0), a.1.min(b.1)));
+    common.filter(|(from, to)| from <= to).collect()
+}
+
+/// The times that decide which objects have expired.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Expiry {
+    /// The earliest time that must remain restorable.
+    pub(crate) cutoff_ms: u64,
+    pub(crate) now_ms: u64,
+}
+
+impl Expiry {
+    /// Returns the number of versions that precede the one that was current at the cutoff. A version
+    /// from the future was written under a wrong clock, and expires with its successor.
+    pub(crate) fn count(self, times_ms: impl Iterator<Item = u64>) -> usize {
+        let old = times_ms.take_while(|at| *at <= self.cutoff_ms || *at > self.now_ms);
+        let old = old.enumerate().filter(|(_, at)| *at <= self.cutoff_ms);
+        old.last().map_or(0, |(no, _)| no)
+    }
+}
+
+/// The objects of a shard that must stay so that every time from a cutoff on can be restored.
+#[derive(Clone, Debug)]
+pub(crate) struct Retained<'a> {
+    /// The copies to keep, in ascending order; never empty.
+    copies: &'a [CopyName],
+}
+
+impl<'a> Retained<'a> {
+    /// Keeps the newest copy that was finished by the cutoff, and all later ones. Returns `None` if
+    /// there is no copy, in which case nothing may be deleted.
+    pub(crate) fn new(copies: &'a [CopyName], expiry: Expiry) -> Option<Self> {
+        let copies = &copies[expiry.count(copies.iter().map(|it| it.finished_ms))..];
+        (!copies.is_empty()).then_some(Self { copies })
+    }
+
+    /// Returns what must stay so that the shard that `split` created can be restored from these
+    /// `copies` too; `None` if that is everything.
+    pub(crate) fn extended_for(&self, split: SegmentName, copies: &'a [CopyName]) -> Option<Self> {
+        let is_before =
+            |it: &CopyName| (it.id.recovered, it.ceiling) < (split.recovered, split.last);
+        let expired = copies.len() - self.copies.len();
+        // Without a copy from before the split, the child needs this log to reach an older shard's.
+        let first = copies[..=expired].iter().rposition(is_before)?;
+        let copies = &copies[first..];
+        Some(Self { copies })
+    }
+
+    pub(crate) fn oldest(&self) -> CopyId {
+        self.copies[0].id
+    }
+
+    pub(crate) fn keeps_copy(&self, copy: CopyName) -> bool {
+        copy.id >= self.oldest()
+    }
+
+    /// The segment that ends at the oldest copy's floor stays too, because checkpoints name it.
+    pub(crate) fn keeps_segment(&self, segment: SegmentName) -> bool {
+        let oldest = self.oldest();
+        (segment.recovered, segment.last) >= (oldest.recovered, oldest.floor)
+    }
+
+    /// Parts of an unfinished copy stay until a later copy is finished, and then for as long as a
+    /// second writer may still finish it: until that later copy is the oldest one.
+    pub(crate) fn keeps_part(&self, part: PartName) -> bool {
+        part.copy >= self.oldest()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn copy(floor: u64, finished_ms: u64) -> CopyName {
+        let id = CopyId {
+            recovered: Epoch::ZERO,
+            floor: Seq::new(floor),
+            started_ms: finished_ms,
+        };
+        CopyName {
+            id,
+            ceiling: id.floor,
+            finished_ms,
+            bytes: 0,
+        }
+    }
+
+    /// A segment that is complete until ten times its last position.
+    fn segment(after: u64, last: u64) -> Listed<SegmentName> {
+        let name = SegmentName {
+            recovered: Epoch::ZERO,
+            last: Seq::new(last),
+            after: Seq::new(after),
+            complete_ms: 10 * last,
+            child: None,
+        };
+        Listed { name, bytes: 1 }
+    }
+
+    #[test]
+    fn overlapping_segments_form_one_window_and_a_gap_splits_it() {
+        let catalog = Catalog {
+            copies: vec![copy(0, 5), copy(4, 45), copy(12, 125)],
+            segments: [(0, 4), (4, 6), (4, 7), (6, 9), (12, 15)]
+                .map(|(after, last)| segment(after, last))
+                .into(),
+            checkpoints: Vec::new(),
+        };
+        assert_eq!(catalog.windows(), [(5, 90), (125, 150)]);
+        let run = catalog.run_from(Epoch::ZERO, Seq::new(5));
+        assert_eq!(run.beyond, Some(segment(12, 15).name));
+        assert_eq!(catalog.bases_for(Some(100)).next(), Some(copy(4, 45)));
+        assert_eq!(
+            intersect(&catalog.windows(), &[(80, 130)]),
+            [(80, 90), (125, 130)]
+        );
+    }
+
+    #[test]
+    fn a_copy_from_a_slow_clock_is_no_base_for_earlier_times() {
+        let catalog = Catalog {
+            copies: vec![copy(0, 5), copy(9, 7)],
+            segments: vec![segment(0, 4), segment(4, 9)],
+            checkpoints: Vec::new(),
+        };
+        assert_eq!(catalog.bases_for(Some(30)).next(), Some(copy(0, 5)));
+    }
+
+    #[test]
+    fn retention_keeps_the_copy_that_the_cutoff_needs() {
+        let copies = [copy(0, 10), copy(5, 20), copy(9, 30)];
+        let at = |cutoff_ms| Expiry {
+            cutoff_ms,
+            now_ms: 50,
+        };
+        let kept = |cutoff| Retained::new(&copies, at(cutoff)).map(|it| it.copies.len());
+        assert_eq!(
+            [0, 19, 20, 29, u64::MAX].map(kept),
+            [3, 3, 2, 2, 1].map(Some)
+        );
+        let retained = Retained::new(&copies, at(25)).expect("copies");
+        assert!(!retained.keeps_segment(segment(0, 4).name));
+        assert!(retained.keeps_segment(segment(4, 5).name));
+        assert!(Retained::new(&[], at(25)).is_none());
+        assert_eq!(at(25).count([10, 900, 20, 30].into_iter()), 2);
+        assert_eq!(at(25).count([10, 40, 20, 900].into_iter()), 0);
+    }
+}

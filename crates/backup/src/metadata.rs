@@ -1,0 +1,91 @@
+//! The part of the control plane's state that a restore needs: shards, settings, the split policy
+//! and users.
+
+use std::sync::Arc;
+
+use catena_proto::access::AccessTable;
+use catena_proto::config::{ClusterConfig, NodeInfo};
+
+use crate::names::ConfigName;
+use crate::objects::Config;
+use crate::store::{BackupError, ClusterStore};
+
+/// A cluster's config and access table.
+#[derive(Clone, Debug)]
+pub struct Metadata {
+    /// The cluster config.
+    pub config: Arc<ClusterConfig>,
+    /// The users and roles; empty in a cluster without TLS.
+    pub access: Arc<AccessTable>,
+}
+
+impl Metadata {
+    /// Reads a config object. Also returns the name of its predecessor.
+    pub(crate) async fn read(
+        store: &ClusterStore,
+        name: ConfigName,
+    ) -> Result<(Self, Option<ConfigName>), BackupError> {
+        let path = name.path();
+        let stored: Config = store.get(&path).await?;
+        let config = ClusterConfig::try_from(stored.cluster.unwrap_or_default());
+        let access = AccessTable::try_from(stored.access.unwrap_or_default());
+        let metadata = Self {
+            config: Arc::new(config.map_err(|why| store.corrupt(&path, why))?),
+            access: Arc::new(access.map_err(|why| store.corrupt(&path, why))?),
+        };
+        Ok((metadata, ConfigName::parse(&stored.previous)))
+    }
+
+    pub(crate) fn to_object(&self, previous: Option<ConfigName>) -> Config {
+        Config {
+            previous: previous.map(|name| name.to_string()).unwrap_or_default(),
+            cluster: Some((&*self.config).into()),
+            access: Some((&*self.access).into()),
+        }
+    }
+
+    /// Returns the newer config and the newer access table of the two.
+    pub(crate) fn newest(&self, other: &Self) -> Self {
+        let config = match self.config.position >= other.config.position {
+            true => &self.config,
+            false => &other.config,
+        };
+        let access = match self.access.version >= other.access.version {
+            true => &self.access,
+            false => &other.access,
+        };
+        Self {
+            config: Arc::clone(config),
+            access: Arc::clone(access),
+        }
+    }
+
+    /// Returns true if the two differ in nothing that a backup uses. Failovers change only chain
+    /// members, and so write no object.
+    pub(crate) fn is_equivalent(&self, other: &Self) -> bool {
+        let (ours, theirs) = (&self.config, &other.config);
+        let shards = |config: &ClusterConfig| -> Vec<_> {
+            let chains = config.chains.values();
+            chains.map(|it| (it.shard, it.range.clone())).collect()
+        };
+        self.access.version == other.access.version
+            && ours.settings == theirs.settings
+            && ours.split_policy == theirs.split_policy
+            && ours.forced_thaw == theirs.forced_thaw
+            && disks(ours).eq(disks(theirs))
+            && shards(ours) == shards(theirs)
+    }
+
+    /// Returns true if one of `nodes` is registered with the same data directory. A cluster that was
+    /// created again under its old id has none in common with its predecessor.
+    pub fn shares_a_disk_with<'a>(&self, mut nodes: impl Iterator<Item = &'a NodeInfo>) -> bool {
+        nodes.any(|theirs| {
+            let ours = self.config.nodes.get(&theirs.node);
+            ours.is_some_and(|ours| ours.disk == theirs.disk)
+        })
+    }
+}
+
+fn disks(config: &ClusterConfig) -> impl Iterator<Item = catena_proto::ids::DiskId> {
+    config.nodes.values().map(|node| node.disk)
+}

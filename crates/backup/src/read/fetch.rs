@@ -1,0 +1,211 @@
+//! Downloads and validates the objects of one shard.
+
+use std::sync::atomic::Ordering;
+
+use catena_proto::config::KeyRange;
+use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::record::Group;
+use futures::stream::BoxStream;
+use futures::{StreamExt, stream};
+use prost::Message;
+
+use super::{Backup, unless_unavailable};
+use crate::catalog::Catalog;
+use crate::lineage::Owners;
+use crate::names::{CopyName, PartName, SegmentName, ShardObject};
+use crate::objects::{Manifest, Part, Segment};
+use crate::store::{BackupError, Listed};
+
+/// Objects that are downloaded at once: many small segments, or a few large objects.
+const SMALL_OBJECTS_AT_ONCE: usize = 32;
+const LARGE_OBJECTS_AT_ONCE: usize = 3;
+const SMALL_OBJECT_BYTES_MAX: u64 = 512 << 10;
+
+/// A decoded manifest.
+#[derive(Clone)]
+pub(super) struct FullCopy {
+    pub(super) parts: Vec<PartName>,
+    pub(super) writer: NodeId,
+    pub(super) previous: Option<CopyName>,
+    end: Option<Vec<u8>>,
+}
+
+impl FullCopy {
+    /// Returns true if the copy reaches the end of `range`, the keys of its shard or a descendant.
+    pub(super) fn covers(&self, range: &KeyRange) -> bool {
+        let reaches = |end: &[u8]| range.end.as_deref().is_some_and(|needed| needed <= end);
+        self.end.as_deref().is_none_or(reaches)
+    }
+}
+
+/// A segment whose records are valid and match its name.
+pub(super) struct LogSegment {
+    pub(super) name: SegmentName,
+    pub(super) previous: Option<SegmentName>,
+    pub(super) writer: NodeId,
+    pub(super) read_ms: u64,
+    pub(super) pending_until_ms: u64,
+    pub(super) groups: Vec<Group>,
+}
+
+impl Backup {
+    async fn get<M: Message + Default>(&self, path: &str) -> Result<M, BackupError> {
+        let message: M = self.store.get(path).await?;
+        let bytes = message.encoded_len() as u64;
+        self.downloaded.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.downloaded.objects.fetch_add(1, Ordering::Relaxed);
+        Ok(message)
+    }
+
+    pub(super) async fn segment(
+        &self,
+        shard: ShardId,
+        name: SegmentName,
+    ) -> Result<LogSegment, BackupError> {
+        let path = name.path(shard);
+        let stored: Segment = self.get(&path).await?;
+        let groups: Vec<Group> = stored.groups.into_iter().map(Into::into).collect();
+        let mut end = name.after;
+        for group in &groups {
+            group
+                .check()
+                .map_err(|why| self.store.corrupt(&path, why))?;
+            if group.first.prev() != end {
+                return Err(self
+                    .store
+                    .corrupt(&path, format!("it has a gap after seq {end}")));
+            }
+            end = group.last;
+        }
+        if end != name.last {
+            return Err(self.store.corrupt(&path, format!("it ends at seq {end}")));
+        }
+        if groups.iter().find_map(Group::split).map(|it| it.shard) != name.child {
+            return Err(self.store.corrupt(&path, "its split differs from its name"));
+        }
+        Ok(LogSegment {
+            name,
+            previous: SegmentName::parse(&stored.previous),
+            writer: NodeId::new(stored.node),
+            read_ms: stored.read_ms,
+            pending_until_ms: stored.pending_until_ms,
+            groups,
+        })
+    }
+
+    /// Streams segments in order.
+    pub(super) fn segments<'a>(
+        &'a self,
+        owners: &'a Owners,
+        listed: &'a [Listed<SegmentName>],
+    ) -> BoxStream<'a, Result<LogSegment, BackupError>> {
+        let is_small = |it: &Listed<_>| it.bytes <= SMALL_OBJECT_BYTES_MAX;
+        let mut streams = Vec::new();
+        for alike in listed.chunk_by(|a, b| is_small(a) == is_small(b)) {
+            let at_once = match alike.iter().all(is_small) {
+                true => SMALL_OBJECTS_AT_ONCE,
+                false => LARGE_OBJECTS_AT_ONCE,
+            };
+            let names: Vec<_> = alike.iter().map(|it| it.name).collect();
+            let reads =
+                stream::iter(names).map(move |name| self.segment(owners.of_segment(name), name));
+            streams.push(reads.buffered(at_once).boxed());
+        }
+        stream::iter(streams).flatten().boxed()
+    }
+
+    pub(super) async fn manifest(
+        &self,
+        shard: ShardId,
+        copy: CopyName,
+    ) -> Result<FullCopy, BackupError> {
+        let path = copy.path(shard);
+        let manifest: Manifest = self.get(&path).await?;
+        let parts = manifest.parts.iter().map(|name| PartName::parse(name));
+        match parts.collect::<Option<Vec<_>>>() {
+            Some(parts) if !parts.is_empty() => Ok(FullCopy {
+                parts,
+                writer: NodeId::new(manifest.node),
+                previous: CopyName::parse(&manifest.previous),
+                end: manifest.end,
+            }),
+            _ => Err(self.store.corrupt(&path, "its list of parts is invalid")),
+        }
+    }
+
+    /// Streams parts in order.
+    pub(super) fn parts(
+        &self,
+        shard: ShardId,
+        names: Vec<PartName>,
+    ) -> BoxStream<'_, Result<(PartName, Part), BackupError>> {
+        let read =
+            move |name: PartName| async move { Ok((name, self.get(&name.path(shard)).await?)) };
+        let reads = stream::iter(names).map(read);
+        reads.buffered(LARGE_OBJECTS_AT_ONCE).boxed()
+    }
+
+    /// Reads the parts of a copy that hold the keys of `range`. Returns its manifest with only those
+    /// parts, or every missing and corrupt object.
+    pub(super) async fn check_copy(
+        &self,
+        shard: ShardId,
+        copy: CopyName,
+        range: &KeyRange,
+    ) -> Result<Result<FullCopy, Vec<BackupError>>, BackupError> {
+        let mut manifest = match unless_unavailable(self.manifest(shard, copy).await)? {
+            Ok(manifest) => manifest,
+            Err(why) => return Ok(Err(vec![why])),
+        };
+        let skipped = self
+            .parts_before(shard, &manifest.parts, &range.start)
+            .await?;
+        manifest.parts.drain(..skipped);
+        let (mut parts, mut problems) = (self.parts(shard, manifest.parts.clone()), Vec::new());
+        while let Some(part) = parts.next().await {
+            match unless_unavailable(part)? {
+                Ok((name, part))
+                    if range.end.as_ref().is_some_and(|end| part.covers_up_to(end)) =>
+                {
+                    manifest.parts.retain(|other| other.number <= name.number);
+                    break;
+                }
+                read => problems.extend(read.err()),
+            }
+        }
+        Ok(problems.is_empty().then_some(manifest).ok_or(problems))
+    }
+
+    /// Returns a number of `parts` that hold only keys before `key`, by a binary search.
+    pub(super) async fn parts_before(
+        &self,
+        shard: ShardId,
+        parts: &[PartName],
+        key: &[u8],
+    ) -> Result<usize, BackupError> {
+        let (mut low, mut high) = (0, parts.len().saturating_sub(1));
+        while low < high && !key.is_empty() {
+            let middle = low.midpoint(high);
+            // An unreadable part may be needed, and is then reported by the caller.
+            match unless_unavailable(self.get::<Part>(&parts[middle].path(shard)).await)? {
+                Ok(part) if !part.covers_up_to(key) => low = middle + 1,
+                _ => high = middle,
+            }
+        }
+        Ok(low)
+    }
+
+    /// Returns the objects that the newest checkpoint names and the store lacks.
+    pub(super) fn missing_newest(&self, shard: ShardId, catalog: &Catalog) -> Vec<BackupError> {
+        let Some(newest) = catalog.newest_checkpoint() else {
+            return Vec::new();
+        };
+        // Anything before the newest listed object may have expired.
+        let copy = CopyName::parse(&newest.copy).filter(|it| Some(it) > catalog.copies.last());
+        let listed = catalog.segments.last().map(|it| it.name);
+        let segment = SegmentName::parse(&newest.segment).filter(|it| Some(*it) > listed);
+        let paths = copy.map(|it| it.path(shard)).into_iter();
+        let paths = paths.chain(segment.map(|it| it.path(shard)));
+        paths.map(|path| self.store.missing(&path)).collect()
+    }
+}

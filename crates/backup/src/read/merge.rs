@@ -1,0 +1,311 @@
+//! Computes the final rows of a shard by merging its full copy with its log, sorted by key.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: a thread for the temporary files"
+)]
+
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use catena_proto::config::KeyRange;
+use catena_proto::ids::{LogTime, Seq};
+use catena_proto::message::StateRow;
+use catena_proto::record::{Effect, NewValue};
+use catena_proto::restore::RestoredRow;
+use futures::StreamExt;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+
+use super::sort::{Change, Sorted, Sorter, Window};
+use super::{Backup, ShardPlan};
+use crate::catalog::Catalog;
+use crate::names::{SegmentName, list_offset};
+use crate::store::{BackupError, Listed};
+
+/// Memory for sorting the log; the rest goes to temporary files.
+const SORT_BUFFER_BYTES: usize = 16 << 20;
+/// Memory for the changes of one pass over the log, if there are no temporary files.
+const WINDOW_BYTES: usize = 64 << 20;
+/// The target size of a batch of rows, and the size that a row counts for beyond its contents.
+const BATCH_BYTES: usize = 1 << 20;
+const ROW_OVERHEAD_BYTES: usize = 128;
+
+/// The rows of one shard, in key order. Dropping it stops the work.
+#[derive(Debug)]
+pub struct Rows {
+    batches: mpsc::Receiver<Vec<RestoredRow>>,
+    work: Option<JoinHandle<Result<(), BackupError>>>,
+    outcome: Result<(), BackupError>,
+}
+
+impl Rows {
+    /// Returns the next batch of about 1 MiB, or `None` at the end. Cancel-safe.
+    ///
+    /// # Errors
+    /// The store or the temporary files failed, or an object has changed since the plan.
+    pub async fn next(&mut self) -> Result<Option<Vec<RestoredRow>>, BackupError> {
+        let batch = self.batches.recv().await;
+        if batch.is_none() {
+            if let Some(work) = &mut self.work {
+                let joined = work
+                    .await
+                    .map_err(|why| BackupError::Local(why.to_string()));
+                (self.work, self.outcome) = (None, joined.and_then(|outcome| outcome));
+            }
+            self.outcome.clone()?;
+        }
+        Ok(batch)
+    }
+}
+
+impl Backup {
+    /// Starts to compute a shard's rows. The log since its copy is sorted in the system's temporary
+    /// directory. If that is read-only or full, the log is read several times instead.
+    #[must_use]
+    pub fn rows(&self, plan: ShardPlan) -> Rows {
+        let (out, batches) = mpsc::channel(2);
+        let merge = Merge {
+            backup: self.clone(),
+            plan,
+            runtime: Handle::current(),
+            out,
+            batch: Vec::new(),
+            batch_bytes: 0,
+        };
+        let work = Some(tokio::task::spawn_blocking(move || merge.run()));
+        Rows {
+            batches,
+            work,
+            outcome: Ok(()),
+        }
+    }
+}
+
+struct Merge {
+    backup: Backup,
+    plan: ShardPlan,
+    runtime: Handle,
+    out: mpsc::Sender<Vec<RestoredRow>>,
+    batch: Vec<RestoredRow>,
+    batch_bytes: usize,
+}
+
+fn temporary(why: std::io::Error) -> BackupError {
+    BackupError::Local(format!(
+        "cannot read the sorted log from {}: {why}; set TMPDIR to another directory",
+        std::env::temp_dir().display()
+    ))
+}
+
+fn stopped() -> BackupError {
+    BackupError::Local("the restore was stopped".into())
+}
+
+impl Merge {
+    fn run(mut self) -> Result<(), BackupError> {
+        let (segments, mut range) = (self.list_segments()?, self.plan.range.clone());
+        let mut sorter = Sorter::new(SORT_BUFFER_BYTES);
+        let filled =
+            self.read_changes(&segments, &range, &mut |change| sorter.push(change).is_ok())?;
+        if let Some(changes) = filled
+            .then_some(sorter)
+            .and_then(|sorter| sorter.finish().ok())
+        {
+            return self.merge(&range, changes);
+        }
+        let downloaded = &self.backup.downloaded;
+        downloaded
+            .lacks_temporary_files
+            .store(true, Ordering::Relaxed);
+        loop {
+            let mut window = Window::new(WINDOW_BYTES);
+            self.read_changes(&segments, &range, &mut |change| {
+                window.push(change);
+                true
+            })?;
+            let (changes, end) = window.finish();
+            let Some(end) = end else {
+                return self.merge(&range, changes);
+            };
+            let covered = KeyRange {
+                start: std::mem::replace(&mut range.start, end.clone()),
+                end: Some(end),
+            };
+            self.merge(&covered, changes)?;
+        }
+    }
+
+    /// Sends the rows of `range`, given the changes of its keys.
+    fn merge(&mut self, range: &KeyRange, mut changes: Sorted) -> Result<(), BackupError> {
+        let mut next = changes.next().transpose().map_err(temporary)?;
+        let (backup, shard) = (
+            self.backup.clone(),
+            self.plan.owners.of_copy(self.plan.copy),
+        );
+        let skipped = backup.parts_before(shard, &self.plan.parts, &range.start);
+        let skipped = self.runtime.block_on(skipped)?;
+        let mut parts = backup.parts(shard, self.plan.parts[skipped..].to_vec());
+        while let Some(part) = self.runtime.block_on(parts.next()) {
+            let (name, part) = part?;
+            if self.out.is_closed() {
+                return Err(stopped());
+            }
+            let now = self.plan.log_time.max(LogTime::new(part.log_time));
+            let mut rows = part.rows.into_iter().map(StateRow::from).peekable();
+            // Keys after a part's last row belong to the next part.
+            while rows.peek().is_some() || (part.is_last && next.is_some()) {
+                let keys = [
+                    rows.peek().map(|it| &it.key),
+                    next.as_ref().map(|it| &it.key),
+                ];
+                let key = keys
+                    .into_iter()
+                    .flatten()
+                    .min()
+                    .cloned()
+                    .unwrap_or_default();
+                if range.end.as_ref().is_some_and(|end| key >= end) {
+                    return self.flush();
+                }
+                let row = rows.next_if(|row| row.key == key);
+                let mut row = row.filter(|_| key >= range.start);
+                while let Some(change) = next.take_if(|change| change.key == key) {
+                    if change.seq > name.applied.get() {
+                        row = self.apply(row, change)?;
+                    }
+                    next = changes.next().transpose().map_err(temporary)?;
+                }
+                row.map_or(Ok(()), |row| self.emit(row, now))?;
+            }
+        }
+        self.flush()
+    }
+
+    /// Returns the segments from the copy's floor to the plan's position.
+    fn list_segments(&self) -> Result<Vec<Listed<SegmentName>>, BackupError> {
+        let (copy, end) = (self.plan.copy.id, self.plan.position);
+        let (owners, mut catalog) = (&self.plan.owners, Catalog::default());
+        let first = owners.of_copy(self.plan.copy);
+        for owner in owners.all().skip_while(|owner| *owner != first) {
+            let offset = Some(list_offset(copy.recovered, copy.floor));
+            let listed = self.backup.store.list_shard(owner, offset);
+            let listed = self.runtime.block_on(listed)?.into_iter();
+            let listed = listed.filter(|it| owners.of_segment(it.name) == owner);
+            catalog.segments.extend(listed);
+        }
+        let mut listed = catalog.run_from(copy.recovered, copy.floor).segments;
+        listed.truncate(listed.partition_point(|it| it.name.last < end) + 1);
+        Ok(listed)
+    }
+
+    /// Passes the changes of the keys in `range` to `accept`. Returns false as soon as that does.
+    fn read_changes(
+        &self,
+        listed: &[Listed<SegmentName>],
+        range: &KeyRange,
+        accept: &mut dyn FnMut(Change) -> bool,
+    ) -> Result<bool, BackupError> {
+        let (shard, end, mut position) =
+            (self.plan.shard, self.plan.position, self.plan.copy.id.floor);
+        let mut segments = self.backup.segments(&self.plan.owners, listed);
+        while position < end {
+            let Some(segment) = self.runtime.block_on(segments.next()) else {
+                let why = format!("the log of shard {shard} after seq {position} has been deleted");
+                return Err(BackupError::NotCovered(why));
+            };
+            if self.out.is_closed() {
+                return Err(stopped());
+            }
+            for record in segment?.groups.iter().flat_map(|group| group.views()) {
+                if record.seq > end {
+                    // The end is inside a skip, which has no effects.
+                    return Ok(true);
+                }
+                if position < record.seq {
+                    position = record.seq;
+                    let mut effects = record
+                        .effects()
+                        .filter(|effect| range.contains(&effect.key));
+                    if !effects.all(|effect| accept(change(position, effect))) {
+                        return Ok(false);
+                    }
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    fn apply(
+        &self,
+        row: Option<StateRow>,
+        change: Change,
+    ) -> Result<Option<StateRow>, BackupError> {
+        let Some(version) = change.version else {
+            return Ok(None);
+        };
+        let value = match (change.base, row) {
+            (None, _) => change.value,
+            (Some(base), Some(row)) if row.version.get() == base => {
+                // This reuses the buffer from the second append on.
+                let mut value = Vec::from(row.value);
+                value.extend_from_slice(&change.value);
+                value.into()
+            }
+            (Some(base), _) => {
+                return Err(BackupError::NotCovered(format!(
+                    "the append at seq {} of shard {} extends version {base}, which the backup lacks",
+                    change.seq, self.plan.shard
+                )));
+            }
+        };
+        Ok(Some(StateRow {
+            key: change.key,
+            value,
+            version: Seq::new(version),
+            expires: change.expires.map(LogTime::new),
+        }))
+    }
+
+    fn emit(&mut self, row: StateRow, now: LogTime) -> Result<(), BackupError> {
+        self.batch_bytes += row.key.len() + row.value.len() + ROW_OVERHEAD_BYTES;
+        // Copies, because a slice would keep its whole part or change in memory.
+        self.batch.push(RestoredRow {
+            key: Bytes::copy_from_slice(&row.key),
+            value: Bytes::copy_from_slice(&row.value),
+            version: row.version,
+            ttl: row.expires.map(|at| at.since(now)),
+        });
+        match self.batch_bytes >= BATCH_BYTES {
+            true => self.flush(),
+            false => Ok(()),
+        }
+    }
+
+    fn flush(&mut self) -> Result<(), BackupError> {
+        self.batch_bytes = 0;
+        match std::mem::take(&mut self.batch) {
+            batch if batch.is_empty() => Ok(()),
+            batch => self.out.blocking_send(batch).map_err(|_| stopped()),
+        }
+    }
+}
+
+/// Copies an effect out of its segment.
+fn change(seq: Seq, effect: Effect) -> Change {
+    let (version, value, base) = match effect.value {
+        NewValue::Gone => (None, Bytes::new(), None),
+        NewValue::Whole(value) => (Some(seq), value, None),
+        NewValue::Longer(delta) => (Some(seq), delta.suffix, Some(delta.base.get())),
+        NewValue::Restored { value, version } => (Some(version), value, None),
+    };
+    Change {
+        key: Bytes::copy_from_slice(&effect.key),
+        seq: seq.get(),
+        version: version.map(Seq::get),
+        value: Bytes::copy_from_slice(&value),
+        base,
+        expires: effect.expires.map(LogTime::get),
+    }
+}

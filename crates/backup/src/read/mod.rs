@@ -1,0 +1,217 @@
+//! The reading side of a backup: list it, verify it, and compute its rows as of a point in time.
+//!
+//! Reading needs no cluster and changes nothing in the store. Memory does not grow with the data:
+//! objects are streamed, and the log is sorted in temporary files. Every request is retried; see
+//! [`BackupStore::for_reading`].
+
+mod fetch;
+mod histories;
+mod merge;
+mod plan;
+mod rights;
+mod shard_plan;
+mod sort;
+mod summary;
+mod verify;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use catena_proto::ids::{ClusterId, NodeId, ShardId};
+use catena_proto::wire::RecordedOperation;
+use futures::{StreamExt, TryStreamExt, stream};
+
+pub use self::merge::Rows;
+pub use self::plan::Plan;
+pub use self::shard_plan::ShardPlan;
+pub use self::summary::{CopySummary, ShardSummary, Summary};
+use crate::Metadata;
+use crate::catalog::Catalog;
+use crate::names::{CHECKPOINTS, ConfigName, CopyName, checkpoint_path};
+use crate::objects::Checkpoint;
+use crate::store::{BackupError, BackupStore, ClusterStore};
+
+/// The shards whose data is read at once. Each holds a few objects in memory.
+pub const SHARDS_AT_ONCE: usize = 4;
+/// The checkpoints or config objects that are read at once.
+const METADATA_AT_ONCE: usize = 16;
+
+/// The amount that has been read from a backup, for progress output.
+#[derive(Debug, Default)]
+pub struct Downloaded {
+    objects: AtomicU64,
+    bytes: AtomicU64,
+    lacks_temporary_files: AtomicBool,
+}
+
+impl Downloaded {
+    /// Returns the number of segments, parts and manifests read so far.
+    #[must_use]
+    pub fn objects(&self) -> u64 {
+        self.objects.load(Ordering::Relaxed)
+    }
+
+    /// Returns the size of their contents, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if a log is read several times, because no temporary file could be written.
+    #[must_use]
+    pub fn lacks_temporary_files(&self) -> bool {
+        self.lacks_temporary_files.load(Ordering::Relaxed)
+    }
+}
+
+/// The backup of one cluster. Nodes may still be writing to it.
+#[derive(Clone, Debug)]
+pub struct Backup {
+    store: ClusterStore,
+    /// Read before any listing, so that the objects which they name are listed.
+    checkpoints: Arc<BTreeMap<NodeId, Result<Checkpoint, BackupError>>>,
+    configs: Arc<[ConfigName]>,
+    downloaded: Arc<Downloaded>,
+}
+
+/// A config object, or the reason why it is unusable.
+type ConfigRead = Result<(Metadata, Option<ConfigName>), BackupError>;
+
+impl Backup {
+    /// Opens the backup of `cluster`.
+    ///
+    /// # Errors
+    /// [`BackupError::Unavailable`].
+    pub async fn open(store: &BackupStore, cluster: ClusterId) -> Result<Self, BackupError> {
+        Self::read(store.reader(cluster)).await
+    }
+
+    async fn read(store: ClusterStore) -> Result<Self, BackupError> {
+        let parse = |name: &str| name.parse().ok().map(NodeId::new);
+        let read = async |node: NodeId| {
+            let checkpoint = unless_unavailable(store.get(&checkpoint_path(node)).await);
+            checkpoint.map(|checkpoint| (node, checkpoint))
+        };
+        let listed = store.list(CHECKPOINTS, None, parse).await?;
+        let reads: Vec<_> = listed.into_iter().map(|listed| read(listed.name)).collect();
+        let reads = stream::iter(reads).buffer_unordered(METADATA_AT_ONCE);
+        let checkpoints: BTreeMap<_, _> = reads.try_collect().await?;
+        Ok(Self {
+            configs: store.list_configs().await?.into(),
+            checkpoints: Arc::new(checkpoints),
+            store,
+            downloaded: Arc::default(),
+        })
+    }
+
+    /// Returns the counters of this backup and its clones.
+    #[must_use]
+    pub fn downloaded(&self) -> &Downloaded {
+        &self.downloaded
+    }
+
+    /// Returns the range deletes and restores that the nodes have recorded, oldest first.
+    #[must_use]
+    pub fn operations(&self) -> Vec<RecordedOperation> {
+        let checkpoints = self.checkpoints.values().flatten();
+        let mut all: Vec<_> = checkpoints
+            .flat_map(|checkpoint| checkpoint.operations.clone())
+            .collect();
+        // A client continues at another node if its first one fails.
+        all.sort_by_key(|operation| (operation.id, operation.updated_ms));
+        all.dedup_by(|later, earlier| {
+            let is_same = (later.id, &later.actor) == (earlier.id, &earlier.actor);
+            if is_same {
+                later.started_ms = later.started_ms.min(earlier.started_ms);
+                std::mem::swap(later, earlier);
+            }
+            is_same
+        });
+        all.sort_by_key(|operation| operation.started_ms);
+        all
+    }
+
+    async fn catalog(&self, shard: ShardId) -> Result<Catalog, BackupError> {
+        // Copies first: the log has reached the ceiling of each one that is listed.
+        let copies = self.store.list_shard::<CopyName>(shard, None).await?;
+        let entries = self
+            .checkpoints
+            .values()
+            .flatten()
+            .flat_map(|it| &it.shards);
+        Ok(Catalog {
+            copies: copies.into_iter().map(|it| it.name).collect(),
+            segments: self.store.list_shard(shard, None).await?,
+            checkpoints: entries
+                .filter(|it| it.shard == shard.get())
+                .cloned()
+                .collect(),
+        })
+    }
+
+    async fn config(&self, name: ConfigName) -> Result<ConfigRead, BackupError> {
+        unless_unavailable(Metadata::read(&self.store, name).await)
+    }
+
+    /// Returns the first intact one of the config objects `names`, and adds the problems of those
+    /// before it to `problems`.
+    async fn first_intact(
+        &self,
+        names: impl Iterator<Item = ConfigName>,
+        problems: &mut Vec<BackupError>,
+    ) -> Result<Metadata, BackupError> {
+        for name in names {
+            match self.config(name).await? {
+                Ok((metadata, _)) => return Ok(metadata),
+                Err(why) => problems.push(why),
+            }
+        }
+        let none = || self.store.missing(crate::names::CONFIGS);
+        Err(problems
+            .pop()
+            .or(self.missing_newest_config())
+            .unwrap_or_else(none))
+    }
+
+    /// Returns the newest metadata, and adds the problems of any newer object to `problems`.
+    async fn newest_metadata(
+        &self,
+        problems: &mut Vec<BackupError>,
+    ) -> Result<Metadata, BackupError> {
+        let newest = self.first_intact(self.configs.iter().rev().copied(), problems);
+        let newest = newest.await?;
+        problems.extend(self.missing_newest_config());
+        Ok(newest)
+    }
+
+    fn missing_newest_config(&self) -> Option<BackupError> {
+        let named = self.checkpoints.values().flatten();
+        let newest = named.filter_map(|it| ConfigName::parse(&it.config)).max()?;
+        (Some(&newest) > self.configs.last()).then(|| self.store.missing(&newest.path()))
+    }
+
+    /// Returns the problem with the checkpoint of a node that has written objects.
+    fn checkpoint_problem(&self, writer: NodeId) -> Option<BackupError> {
+        match self.checkpoints.get(&writer) {
+            Some(read) => read.as_ref().err().cloned(),
+            None => Some(self.store.missing(&checkpoint_path(writer))),
+        }
+    }
+}
+
+/// Separates a missing or corrupt object, which is the inner error, from a failure of the store.
+fn unless_unavailable<T>(
+    result: Result<T, BackupError>,
+) -> Result<Result<T, BackupError>, BackupError> {
+    match result {
+        Err(why) if why.object().is_none() => Err(why),
+        result => Ok(result),
+    }
+}
+
+/// Removes repeated problems, and keeps the order.
+fn dedup(problems: &mut Vec<BackupError>) {
+    let mut seen = std::collections::BTreeSet::new();
+    problems.retain(|problem| seen.insert(problem.to_string()));
+}

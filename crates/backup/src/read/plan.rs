@@ -1,0 +1,191 @@
+//! Plans a restore: the state of each shard, and the settings, users and split policy.
+
+use std::future::ready;
+use std::sync::Arc;
+
+use catena_proto::access::{AccessTable, Name};
+use catena_proto::config::{ClusterConfig, KeyRange};
+use catena_proto::ids::{Seq, ShardId};
+use catena_proto::settings::Settings;
+use catena_proto::split_policy::SplitPolicy;
+use futures::TryStreamExt;
+
+use super::histories::NO_LATER_THAW;
+use super::shard_plan::{Request, ShardPlan};
+use super::{Backup, SHARDS_AT_ONCE, dedup, rights};
+use crate::Metadata;
+use crate::lineage::History;
+use crate::store::BackupError;
+
+/// New versions start at a multiple of this, and at least this far above every position in the
+/// backup. The margin covers the writes that the old cluster acknowledged but never backed up.
+const VERSION_MARGIN: u64 = 1_000_000_000_000;
+
+/// A checked plan of a restore.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// The reasons why the plan falls short of the request. The rest of the plan then describes the
+    /// closest state that is intact.
+    pub problems: Vec<BackupError>,
+    /// The problems of objects that the plan does without, because older ones make up for them.
+    pub bypassed: Vec<BackupError>,
+    /// The shards that can be restored, in key order.
+    pub shards: Vec<ShardPlan>,
+    /// The shards of which nothing can be restored.
+    pub omitted: Vec<ShardId>,
+    /// The newest intact metadata of the old cluster.
+    pub source: Metadata,
+    /// The settings at the requested time.
+    pub settings: Settings,
+    /// The split policy at the requested time; `None` if the cluster was never at level 4.
+    pub split_policy: Option<SplitPolicy>,
+    /// The users and roles at the requested time, without anything that was revoked later.
+    pub access: AccessTable,
+    /// The users that `access` lacks, or lacks a token of, because of a later revocation. All
+    /// users are among them if the newest table is lost.
+    pub revoked_later: Vec<Name>,
+    /// A description of each role and grant that `access` lacks because of a later revocation.
+    pub rights_revoked_later: Vec<String>,
+    /// The highest position that the backup knows of the shards in the requested range.
+    pub position_max: Seq,
+    /// A position that is higher than any version of the old cluster.
+    pub version_floor: Seq,
+}
+
+impl Backup {
+    /// Plans a restore to the Unix time `to_ms`, or to the latest state of each shard.
+    ///
+    /// # Errors
+    /// The store is unavailable, or no config object is intact. Anything else is among
+    /// [`Plan::problems`].
+    pub async fn plan(&self, to_ms: Option<u64>) -> Result<Plan, BackupError> {
+        self.plan_range(to_ms, &KeyRange::all()).await
+    }
+
+    /// Like [`Self::plan`], for the keys in `range`. The data of other shards is not read.
+    ///
+    /// # Errors
+    /// As [`Self::plan`].
+    pub async fn plan_range(
+        &self,
+        to_ms: Option<u64>,
+        range: &KeyRange,
+    ) -> Result<Plan, BackupError> {
+        let mut problems = Vec::new();
+        let newest = self.newest_metadata(&mut problems).await?;
+        let knows_revocations = problems.is_empty();
+        let metadata = match to_ms {
+            Some(to_ms) => self.metadata_at(to_ms, &mut problems).await?,
+            None => newest.clone(),
+        };
+        // Today's shards cover every time since the latest forced thaw, because a child's history
+        // begins with its parent's. The thaw may have undone splits.
+        let (layout, until) = if metadata.config.forced_thaw < newest.config.forced_thaw {
+            (Arc::clone(&metadata.config), newest.config.forced_thaw)
+        } else {
+            (Arc::clone(&newest.config), NO_LATER_THAW)
+        };
+        let mut plan = Plan::without_shards(metadata, newest.clone(), knows_revocations);
+        plan.problems = problems;
+        let request = &Request::new(to_ms, range, layout.forced_thaw);
+        let plan_shard = |history: Arc<History>| async move {
+            let planned = self.plan_shard(&history, request).await?;
+            Ok((history.owners.shard, history.own.position_max(), planned))
+        };
+        let is_reached = |history: &Arc<History>| {
+            ready(Ok(range
+                .end
+                .as_ref()
+                .is_none_or(|end| history.range.start < end)))
+        };
+        let mut shards = (self
+            .histories_until(&layout, until)
+            .try_take_while(is_reached))
+        .try_filter(|history| ready(history.range.overlap(range).is_some()))
+        .map_ok(plan_shard)
+        .try_buffered(SHARDS_AT_ONCE);
+        while let Some((shard, position_max, planned)) = shards.try_next().await? {
+            plan.position_max = plan.position_max.max(position_max);
+            plan.problems.extend(planned.problems);
+            plan.bypassed.extend(planned.bypassed);
+            match planned.plan {
+                Some(shard) => plan.shards.push(shard),
+                None => plan.omitted.push(shard),
+            }
+        }
+        plan.shards.dedup_by(|next, shard| shard.absorb(next));
+        dedup(&mut plan.problems);
+        dedup(&mut plan.bypassed);
+        let margins = plan.position_max.get().div_ceil(VERSION_MARGIN) + 1;
+        plan.version_floor = Seq::new(margins.saturating_mul(VERSION_MARGIN));
+        Ok(plan)
+    }
+
+    async fn metadata_at(
+        &self,
+        to_ms: u64,
+        problems: &mut Vec<BackupError>,
+    ) -> Result<Metadata, BackupError> {
+        let current = self.configs.iter().rposition(|it| it.written_ms <= to_ms);
+        let (earlier, later) = self.configs.split_at(current.map_or(0, |at| at + 1));
+        if let Some(next) = later.first() {
+            match self.config(*next).await? {
+                Ok((_, Some(previous)))
+                    if Some(&previous) > earlier.last() && previous.written_ms <= to_ms =>
+                {
+                    problems.push(self.store.missing(&previous.path()));
+                }
+                _ if earlier.is_empty() => {
+                    let why = "the backup has no settings or users from before that time";
+                    problems.push(BackupError::NotCovered(why.into()));
+                }
+                _ => {}
+            }
+        }
+        let closest_first = earlier.iter().rev().chain(later).copied();
+        self.first_intact(closest_first, problems).await
+    }
+}
+
+impl Plan {
+    /// Decides what a restore carries of the metadata at the requested time.
+    fn without_shards(then: Metadata, newest: Metadata, knows_revocations: bool) -> Self {
+        // The pattern names every field, so that a new one does not compile until it is decided
+        // here whether a restore carries it.
+        let ClusterConfig {
+            settings,
+            split_policy,
+            // Not carried: settings in a rollout are not known to be good.
+            candidate: _,
+            // Not carried: the restored cluster has its own identity, processes and shards.
+            cluster: _,
+            position: _,
+            level: _,
+            masters: _,
+            nodes: _,
+            chains: _,
+            learners: _,
+            parents: _,
+            forced_thaw: _,
+        } = Arc::unwrap_or_clone(then.config);
+        let mut access = Arc::unwrap_or_clone(then.access);
+        let mut valid = (*newest.access).clone();
+        valid.users.retain(|_, _| knows_revocations);
+        let revoked = rights::remove_revoked(&mut access, &valid);
+        Self {
+            problems: Vec::new(),
+            bypassed: Vec::new(),
+            shards: Vec::new(),
+            omitted: Vec::new(),
+            settings,
+            // The masters had a policy before the nodes began to back it up.
+            split_policy: split_policy.or_else(|| newest.config.split_policy.clone()),
+            source: newest,
+            access,
+            revoked_later: revoked.credentials,
+            rights_revoked_later: revoked.rights,
+            position_max: Seq::ZERO,
+            version_floor: Seq::ZERO,
+        }
+    }
+}

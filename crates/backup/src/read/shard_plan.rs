@@ -1,0 +1,348 @@
+//! Finds the copy and the log position of one shard for a restore, and reads every object that the
+//! restore will need.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use catena_proto::config::KeyRange;
+use catena_proto::ids::{Epoch, LogTime, NodeId, Seq, ShardId};
+use futures::StreamExt;
+use parking_lot::Mutex;
+
+use super::fetch::{FullCopy, LogSegment};
+use super::{Backup, unless_unavailable};
+use crate::catalog::{Catalog, LogRun, log_time_before};
+use crate::lineage::{History, Owners};
+use crate::names::{CopyName, PartName, SegmentName, ShardObject};
+use crate::store::BackupError;
+
+/// The state to which one shard will be restored.
+#[derive(Clone, Debug)]
+pub struct ShardPlan {
+    /// The shard, in the old cluster.
+    pub shard: ShardId,
+    /// The last record that is replayed.
+    pub position: Seq,
+    /// Every write that was acknowledged before this Unix time is included.
+    pub complete_ms: u64,
+    /// The keys to restore. The copy and the log may have more.
+    pub(super) range: KeyRange,
+    pub(super) owners: Owners,
+    pub(super) copy: CopyName,
+    /// The parts of the copy that were checked. They have the keys of `range`.
+    pub(super) parts: Arc<[PartName]>,
+    /// The log time at the restored time, if the log has any record after the copy's floor.
+    pub(super) log_time: LogTime,
+}
+
+impl ShardPlan {
+    /// Returns the copy and the last record, each with the shard that wrote it.
+    fn sources(&self) -> (ShardId, CopyName, ShardId, Seq) {
+        let (copy, owners) = (self.copy, &self.owners);
+        let last = owners.of_record((copy.id.recovered, self.position));
+        (owners.of_copy(copy), copy, last, self.position)
+    }
+
+    /// Takes over the keys of the plan that follows if both restore one state of one shard, as the
+    /// two halves do at a time before their split.
+    pub(super) fn absorb(&mut self, next: &Self) -> bool {
+        let sources @ (_, _, shard, _) = self.sources();
+        if sources != next.sources() || self.range.end.as_ref() != Some(&next.range.start) {
+            return false;
+        }
+        (self.shard, self.range.end) = (shard, next.range.end.clone());
+        self.complete_ms = self.complete_ms.min(next.complete_ms);
+        true
+    }
+}
+
+/// The time and the keys that a restore asks for.
+pub(super) struct Request<'a> {
+    to_ms: Option<u64>,
+    range: &'a KeyRange,
+    /// The latest forced thaw before that time. Older objects do not show what it lost.
+    forced_thaw: Epoch,
+    /// The objects already read, by copy and its owner, so that the halves of a split need not read
+    /// them again.
+    checked: Mutex<BTreeMap<(ShardId, CopyName), SharedCheck>>,
+}
+
+/// A shard holds the lock while it reads, so that the other half of a split waits for the result.
+type SharedCheck = Arc<tokio::sync::Mutex<Checked>>;
+
+#[derive(Default)]
+struct Checked {
+    copy: Option<Result<FullCopy, Vec<BackupError>>>,
+    /// A scan that passed the requested time, with the segment in which it did and its owner.
+    scan: Option<(Scan, SegmentName, ShardId)>,
+}
+
+impl<'a> Request<'a> {
+    pub(super) fn new(to_ms: Option<u64>, range: &'a KeyRange, forced_thaw: Epoch) -> Self {
+        Self {
+            to_ms,
+            range,
+            forced_thaw,
+            checked: Mutex::default(),
+        }
+    }
+}
+
+/// The result of planning one shard.
+#[derive(Default)]
+pub(super) struct Planned {
+    /// `None` if nothing can be restored.
+    pub(super) plan: Option<ShardPlan>,
+    pub(super) problems: Vec<BackupError>,
+    /// The problems of newer copies, which an older copy and its log make up for.
+    pub(super) bypassed: Vec<BackupError>,
+}
+
+/// The result of scanning the log that follows a copy.
+#[derive(Clone)]
+struct Scan {
+    plan: ShardPlan,
+    /// True if the scan ended at a record that is later than the requested time.
+    has_passed_target: bool,
+    /// The unreadable segment that ended the scan.
+    broken: Option<BackupError>,
+    /// The writer of the last object.
+    writer: NodeId,
+}
+
+impl Scan {
+    /// Advances over the segment's records up to the time `to_ms`.
+    fn advance(&mut self, segment: &LogSegment, to_ms: Option<u64>) {
+        let plan = &mut self.plan;
+        self.writer = segment.writer;
+        for record in segment.groups.iter().flat_map(|group| group.views()) {
+            // A head without a backup stamps no records, and its clock may be wrong.
+            let stamp = record.wall_ms().map(|at| at.min(segment.read_ms));
+            let passed = to_ms.filter(|to| stamp.unwrap_or(segment.read_ms) > *to);
+            if record.seq <= plan.position {
+                continue;
+            }
+            if let Some(to) = passed.filter(|_| record.seq > plan.copy.ceiling) {
+                plan.complete_ms =
+                    stamp.map_or(plan.complete_ms.max(segment.pending_until_ms), |_| to);
+                // One record that covers several positions stands for a time in which the shard
+                // was idle, and its TTLs ran down.
+                if let Some(stamp) = stamp.filter(|_| record.seq > plan.position.next()) {
+                    plan.log_time =
+                        log_time_before(record.header.at, stamp, to_ms).max(plan.log_time);
+                }
+                self.has_passed_target = true;
+                return;
+            }
+            (plan.position, plan.log_time) = (record.seq, record.header.at);
+        }
+        plan.complete_ms = segment.name.complete_ms;
+    }
+}
+
+impl Backup {
+    /// Tries the copies from the newest one that is old enough, until one is intact.
+    pub(super) async fn plan_shard(
+        &self,
+        history: &History,
+        request: &Request<'_>,
+    ) -> Result<Planned, BackupError> {
+        let (catalog, to_ms) = (&history.catalog, request.to_ms);
+        let range = history.range.overlap(request.range);
+        let range = range.unwrap_or_else(|| history.range.clone());
+        let (mut planned, mut newest) = (Planned::default(), None);
+        for copy in catalog.bases_for(to_ms) {
+            let key @ (owner, _) = (history.owners.of_copy(copy), copy);
+            let checked = Arc::clone(request.checked.lock().entry(key).or_default());
+            let mut checked = checked.lock().await;
+            let manifest = match checked.copy.take() {
+                Some(manifest) => manifest,
+                None => self.check_copy(owner, copy, request.range).await?,
+            };
+            let manifest = match checked.copy.insert(manifest) {
+                Ok(manifest) if manifest.covers(&history.range) => manifest,
+                // The backup has lost every trace of the shard that took the other keys.
+                Ok(_) => continue,
+                Err(found) => {
+                    newest = newest.or(Some((copy.id.recovered, copy.ceiling)));
+                    planned.problems.extend_from_slice(found);
+                    continue;
+                }
+            };
+            let start = Scan {
+                plan: ShardPlan {
+                    shard: history.owners.shard,
+                    range: range.clone(),
+                    owners: history.owners.clone(),
+                    position: copy.id.floor,
+                    complete_ms: 0,
+                    copy,
+                    parts: manifest.parts.as_slice().into(),
+                    log_time: LogTime::ZERO,
+                },
+                has_passed_target: false,
+                broken: None,
+                writer: manifest.writer,
+            };
+            let run = catalog.run_from(copy.id.recovered, copy.id.floor);
+            let scan = self.scan(start, &run, to_ms, &mut checked).await?;
+            let is_usable = scan.has_passed_target || scan.plan.position >= copy.ceiling;
+            let has_passed_target = scan.has_passed_target;
+            let (plan, mut problems) = self.finish_scan(catalog, &run, scan, to_ms).await?;
+            if copy.id.recovered < request.forced_thaw {
+                problems = vec![BackupError::NotCovered(format!(
+                    "shard {} has no full copy from after the forced `master thaw`",
+                    plan.shard
+                ))];
+            }
+            let reaches_newest =
+                has_passed_target || Some((copy.id.recovered, plan.position)) >= newest;
+            if is_usable && problems.is_empty() && reaches_newest {
+                planned.bypassed = std::mem::take(&mut planned.problems);
+            }
+            planned.problems.extend(problems);
+            if is_usable {
+                planned.plan = Some(plan);
+                return Ok(planned);
+            }
+            newest = newest.or(Some((copy.id.recovered, copy.ceiling)));
+        }
+        if planned.problems.is_empty() {
+            let (shard, catalog, problems) =
+                (history.owners.shard, &history.own, &mut planned.problems);
+            problems.extend(self.missing_newest(shard, catalog));
+            if let Some(oldest) = catalog.copies.first()
+                && let Ok(manifest) = unless_unavailable(self.manifest(shard, *oldest).await)?
+            {
+                problems.extend(self.missing_copy(shard, catalog, manifest.previous).await?);
+            }
+            let when = to_ms.map_or("", |_| " from before that time");
+            let why = format!("shard {shard} has no full copy{when}");
+            problems.push(BackupError::NotCovered(why));
+        }
+        Ok(planned)
+    }
+
+    async fn scan(
+        &self,
+        mut scan: Scan,
+        run: &LogRun,
+        to_ms: Option<u64>,
+        checked: &mut Checked,
+    ) -> Result<Scan, BackupError> {
+        let owners = &scan.plan.owners.clone();
+        if let Some((earlier, last, owner)) = &checked.scan
+            && owners.of_segment(*last) == *owner
+            && run.segments.iter().any(|segment| segment.name == *last)
+        {
+            let plan = ShardPlan {
+                position: earlier.plan.position,
+                complete_ms: earlier.plan.complete_ms,
+                log_time: earlier.plan.log_time,
+                ..scan.plan
+            };
+            return Ok(Scan {
+                plan,
+                ..earlier.clone()
+            });
+        }
+        let mut segments = self.segments(owners, &run.segments);
+        while !scan.has_passed_target
+            && scan.broken.is_none()
+            && let Some(segment) = segments.next().await
+        {
+            match unless_unavailable(segment)? {
+                Ok(segment) => {
+                    scan.advance(&segment, to_ms);
+                    if scan.has_passed_target {
+                        let owner = owners.of_segment(segment.name);
+                        checked.scan = Some((scan.clone(), segment.name, owner));
+                    }
+                }
+                Err(why) => scan.broken = Some(why),
+            }
+        }
+        Ok(scan)
+    }
+
+    /// Adds what the checkpoints know to a scan. Returns its plan, and the reasons why that falls
+    /// short of the request.
+    async fn finish_scan(
+        &self,
+        catalog: &Catalog,
+        run: &LogRun,
+        scan: Scan,
+        to_ms: Option<u64>,
+    ) -> Result<(ShardPlan, Vec<BackupError>), BackupError> {
+        let (mut plan, mut problems) = (scan.plan.clone(), Vec::new());
+        let (recovered, position) = (plan.copy.id.recovered, plan.position);
+        plan.complete_ms = plan
+            .complete_ms
+            .max(catalog.confirmed_ms(recovered, position));
+        let is_short = to_ms.is_none_or(|to| plan.complete_ms < to);
+        if !scan.has_passed_target {
+            plan.log_time = plan
+                .log_time
+                .max(catalog.idle_log_time(recovered, position, to_ms));
+            if is_short || position < plan.copy.ceiling {
+                problems = self.explain_end(catalog, run, scan, to_ms).await?;
+            }
+        } else if is_short {
+            problems.push(BackupError::NotCovered(format!(
+                "the writes to shard {} around that time have no time stamps, because its head had \
+                 no backup_store or the cluster was below level 3; --partial restores the last \
+                 upload before it",
+                plan.shard
+            )));
+        }
+        plan.complete_ms = plan.complete_ms.min(to_ms.unwrap_or(u64::MAX));
+        Ok((plan, problems))
+    }
+
+    /// Returns the reasons why a scan ended before the requested time. For the latest state, there
+    /// are none if the backup has nothing newer.
+    async fn explain_end(
+        &self,
+        catalog: &Catalog,
+        run: &LogRun,
+        scan: Scan,
+        to_ms: Option<u64>,
+    ) -> Result<Vec<BackupError>, BackupError> {
+        let ShardPlan {
+            shard,
+            position,
+            copy,
+            owners,
+            ..
+        } = scan.plan;
+        if let Some(why) = scan.broken {
+            return Ok(vec![why]);
+        }
+        if let Some(beyond) = run.beyond {
+            let shard = owners.of_segment(beyond);
+            match unless_unavailable(self.segment(shard, beyond).await)? {
+                Ok(LogSegment {
+                    previous: Some(previous),
+                    ..
+                }) => {
+                    return Ok(vec![self.store.missing(&previous.path(shard))]);
+                }
+                Ok(_) => {}
+                Err(why) => return Ok(vec![why]),
+            }
+        }
+        let has_gap = position < copy.ceiling || catalog.has_later(copy.id.recovered, position);
+        let mut problems = Vec::new();
+        if has_gap {
+            problems = self.missing_newest(shard, catalog);
+        }
+        problems.extend(self.checkpoint_problem(scan.writer));
+        if problems.is_empty() && (has_gap || to_ms.is_some()) {
+            problems.push(BackupError::NotCovered(match has_gap {
+                true => format!("the log of shard {shard} has a gap after seq {position}"),
+                false => format!("the backup of shard {shard} ends before that time"),
+            }));
+        }
+        Ok(problems)
+    }
+}

@@ -1,0 +1,379 @@
+//! The writing side of a backup, which runs in every node.
+//!
+//! When a node takes over a shard, it lists the store and continues after the newest object. The
+//! backup only reads: it never delays a write, and never keeps the log from being trimmed.
+//!
+//! Three loops run side by side, so that a long copy delays neither of the others:
+//!
+//! | Loop | Modules |
+//! |---|---|
+//! | Upload the logs, then the checkpoint | `round`, `config`, `log`, `idle`, `splits` |
+//! | Take full copies, and delete what has expired | `copy` |
+//! | Fill gaps for other nodes, and look for lost objects | `standby`, `audit`, `local_state` |
+
+#![allow(clippy::disallowed_methods, reason = "runtime: timers")]
+
+mod audit;
+mod config;
+mod copy;
+mod idle;
+mod local_state;
+mod log;
+mod progress;
+mod round;
+mod source;
+mod splits;
+mod standby;
+mod status;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use catena_proto::config::ConfigPosition;
+use catena_proto::ids::{ClusterId, NodeId, ShardId};
+use catena_proto::wire::RecordedOperation;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use self::audit::AuditSchedule;
+use self::config::StoredConfig;
+use self::progress::Progress;
+pub use self::source::{LogReadError, ReplicaState, RowPage, Source};
+use self::standby::Standby;
+use self::status::Loss;
+pub use self::status::Stale;
+use crate::catalog::Expiry;
+use crate::names::{ConfigName, checkpoint_path};
+use crate::objects::{Checkpoint, LocalState, ShardCheckpoint, Split};
+use crate::store::{BackupError, BackupStore, ClusterStore, MountGuard};
+
+/// Interval between checks for new duties and for changed settings or users.
+const POLL_EVERY: Duration = Duration::from_millis(200);
+/// The longest interval between rounds while a shard that the node has just taken over is not
+/// restorable yet. A first copy of a small shard, or the previous tail's last upload, takes less.
+const TAKEOVER_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest interval between rounds across a change of the config. A drain ends only when the
+/// checkpoint shows that the removed replica is not needed.
+const RECONFIGURED_INTERVAL: Duration = Duration::from_secs(5);
+/// The time after a takeover for which [`TAKEOVER_INTERVAL`] applies, and no age raises the alarm.
+const TAKEOVER_MS: u64 = 10_000;
+
+/// The schedule and limits of a backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Options {
+    /// Time between uploads of the log.
+    pub interval: Duration,
+    /// Time between full copies.
+    pub full_interval: Duration,
+    /// Time for which every state can be restored.
+    pub retention: Duration,
+    /// The node's rate limit for full copies, in bytes per second.
+    pub bytes_per_s: u64,
+    /// The age above which the node raises an alarm.
+    pub age_max: Duration,
+    /// The target size of a segment or part, in bytes.
+    pub object_bytes: usize,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+        Self {
+            interval: Duration::from_secs(5),
+            full_interval: DAY,
+            retention: 7 * DAY,
+            bytes_per_s: 32 << 20,
+            age_max: Duration::from_secs(60),
+            object_bytes: 4 << 20,
+        }
+    }
+}
+
+/// A shard that this node backs up.
+#[derive(Debug)]
+struct Duty {
+    /// `None` until the store has been listed.
+    progress: Option<Progress>,
+    /// The time at which the node took the shard over.
+    began_ms: u64,
+    /// The latest time to which the shard is known to be restorable; 0 if there is none.
+    restorable_ms: u64,
+}
+
+/// The activities that can fail independently.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Activity {
+    Log,
+    Copy,
+    Check,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    duties: BTreeMap<ShardId, Duty>,
+    /// The failure of each activity's latest pass.
+    failures: BTreeMap<Activity, String>,
+    /// The number of times that the store was found changed.
+    resets: u64,
+    /// The splits that are known to be in the backup, by child.
+    splits: BTreeMap<u64, Split>,
+    /// For each of the node's replicas, the checkpoint entry with the most progress, and its writer.
+    newest: BTreeMap<ShardId, (NodeId, ShardCheckpoint)>,
+    /// The newest config object that a checkpoint names, or that this node has used.
+    config_named: Option<ConfigName>,
+    standby: BTreeMap<ShardId, Standby>,
+    /// The time at which each peer's checkpoint was last read.
+    peers_read_ms: BTreeMap<NodeId, u64>,
+    audit: AuditSchedule,
+    loss: Option<Loss>,
+    /// The source's operations as of the last checkpoint.
+    operations: Vec<RecordedOperation>,
+    local: LocalState,
+    /// The contents of the node's file.
+    local_saved: LocalState,
+}
+
+/// The backup of one node.
+pub struct Shipper {
+    node: NodeId,
+    store: ClusterStore,
+    mount: Arc<MountGuard>,
+    source: Arc<dyn Source>,
+    options: Options,
+    state: Mutex<State>,
+    config: tokio::sync::Mutex<Option<StoredConfig>>,
+    /// The checkpoint as last written. It is locked during a round, so rounds never overlap.
+    checkpoint: tokio::sync::Mutex<Option<Checkpoint>>,
+    /// The cutoff in the stored checkpoint, by which a reader tells expiry from loss.
+    announced_cutoff_ms: AtomicU64,
+    round_ended: Notify,
+    /// Makes a check due: after the first round, and while a deletion waits for one.
+    check_wanted: Notify,
+    losses: AtomicU64,
+    uploaded_bytes: AtomicU64,
+    failures: AtomicU64,
+}
+
+impl std::fmt::Debug for Shipper {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Shipper").field(&self.node).finish()
+    }
+}
+
+impl Shipper {
+    /// Creates the backup of a node. It does nothing until [`Self::run`] is polled.
+    #[must_use]
+    pub fn new(
+        store: &BackupStore,
+        cluster: ClusterId,
+        node: NodeId,
+        source: Arc<dyn Source>,
+        options: Options,
+    ) -> Self {
+        let local = local_state::load(&*source, store);
+        let mount = Arc::new(MountGuard::new(cluster, local.mount_point.clone()));
+        Self {
+            node,
+            store: store.writer(cluster, Arc::clone(&mount)),
+            mount,
+            source,
+            options,
+            state: Mutex::new(State {
+                local,
+                ..State::default()
+            }),
+            check_wanted: Notify::new(),
+            losses: AtomicU64::new(0),
+            config: tokio::sync::Mutex::default(),
+            checkpoint: tokio::sync::Mutex::default(),
+            announced_cutoff_ms: AtomicU64::new(0),
+            round_ended: Notify::new(),
+            uploaded_bytes: AtomicU64::new(0),
+            failures: AtomicU64::new(0),
+        }
+    }
+
+    /// Backs up continuously, and retries whatever fails. Drop the future to stop.
+    pub fn run(&self) -> BoxFuture<'_, ()> {
+        let logs = async {
+            for round in 0_u64.. {
+                let (began, config) = (Instant::now(), self.source.metadata().config.position);
+                let is_behind = self.ship_logs().await;
+                self.round_ended.notify_one();
+                if round == 0 {
+                    self.check_wanted.notify_one();
+                }
+                if !is_behind {
+                    self.wait_for_round(began, config).await;
+                }
+            }
+        };
+        let copies = async {
+            loop {
+                self.round_ended.notified().await;
+                self.maintain_copies().await;
+            }
+        };
+        let checks = async {
+            self.check_wanted.notified().await;
+            loop {
+                let next = Instant::now() + self.options.interval;
+                if !self.check().await {
+                    let _ = tokio::time::timeout_at(next, self.check_wanted.notified()).await;
+                }
+            }
+        };
+        Box::pin(async {
+            tokio::join!(logs, copies, checks);
+        })
+    }
+
+    fn round_interval(&self) -> Duration {
+        let (state, now_ms) = (self.state.lock(), self.source.wall_ms());
+        let is_pending = |duty: &Duty| {
+            now_ms.abs_diff(duty.began_ms) < TAKEOVER_MS && duty.restorable_ms < duty.began_ms
+        };
+        if state.failures.is_empty() && state.duties.values().any(is_pending) {
+            return self.options.interval.min(TAKEOVER_INTERVAL);
+        }
+        self.options.interval
+    }
+
+    /// Uploads the records that the tails of this node's replicas lack, looks for lost objects, and
+    /// saves the node's state. Returns true if a backlog is left that another call should continue.
+    pub fn check(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async {
+            let filled = self.stand_by().await;
+            let audited = match filled {
+                Err(BackupError::Unavailable(_)) => Ok(()),
+                _ => self.audit().await,
+            };
+            self.record(
+                Activity::Check,
+                filled.as_ref().err().or(audited.as_ref().err()),
+            );
+            self.save_local_state().await;
+            filled.unwrap_or(false)
+        })
+    }
+
+    /// Waits until the round after the one that `began` with `config` is due, or until the node takes
+    /// over or hands over a shard. Meanwhile, the node that backs up the first shard uploads changed
+    /// settings and users at once.
+    async fn wait_for_round(&self, began: Instant, config: ConfigPosition) {
+        let next = began + self.round_interval();
+        while Instant::now() < next {
+            tokio::time::sleep_until(next.min(Instant::now() + POLL_EVERY)).await;
+            let duties = self.source.duties();
+            let is_healthy = {
+                let state = self.state.lock();
+                if !duties.iter().eq(state.duties.keys()) {
+                    return;
+                }
+                !state.failures.contains_key(&Activity::Log)
+            };
+            let newest = self.source.metadata().config;
+            if newest.position != config && began.elapsed() >= RECONFIGURED_INTERVAL {
+                return;
+            }
+            let first = newest.chains.keys().next().copied();
+            let is_first = first.is_some_and(|first| duties.first() == Some(&first));
+            // A round repeats the attempt and records the failure.
+            if is_first && is_healthy && self.ship_config().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Takes the full copies that are due, one after another, and deletes what has expired.
+    pub fn maintain_copies(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            let mut shards: Vec<ShardId> = self.state.lock().duties.keys().copied().collect();
+            // A failure or a failover ends a pass early, so the most urgent shards go first: those
+            // that have nothing to restore from, and then those with the oldest copies.
+            shards.sort_by_cached_key(|shard| {
+                let base = self.progress(*shard, |progress| progress.base()).flatten();
+                base.map(|copy| copy.finished_ms)
+            });
+            let mut failure = None;
+            for shard in shards {
+                match self.maintain(shard).await {
+                    Ok(()) => {}
+                    Err(why @ BackupError::Unavailable(_)) => {
+                        failure = Some(why);
+                        break;
+                    }
+                    Err(why) => failure = Some(BackupError::Local(format!("shard {shard}: {why}"))),
+                }
+            }
+            self.record(Activity::Copy, failure.as_ref());
+        })
+    }
+
+    /// Records the outcome of an activity, and logs when it starts and stops failing.
+    fn record(&self, activity: Activity, failure: Option<&BackupError>) {
+        let failures = &mut self.state.lock().failures;
+        let Some(why) = failure else {
+            if failures.remove(&activity).is_some() {
+                tracing::info!(?activity, "the backup works again");
+            }
+            return;
+        };
+        self.failures.fetch_add(1, Ordering::Relaxed);
+        if failures.insert(activity, why.to_string()).is_none() {
+            tracing::warn!(?activity, %why, "the backup failed; retrying");
+        }
+    }
+
+    fn duty<T>(&self, shard: ShardId, access: impl FnOnce(&mut Duty) -> T) -> Option<T> {
+        self.state.lock().duties.get_mut(&shard).map(access)
+    }
+
+    /// Accesses a shard's progress, if the node backs it up and has listed the store.
+    fn progress<T>(&self, shard: ShardId, access: impl FnOnce(&mut Progress) -> T) -> Option<T> {
+        self.duty(shard, |duty| duty.progress.as_mut().map(access))?
+    }
+
+    /// Returns the state of a replica whose log can be uploaded, inside or outside its chain.
+    fn log_source(&self, shard: ShardId) -> Option<ReplicaState> {
+        let member = self.source.replica(shard);
+        member.or_else(|| self.source.former_replica(shard))
+    }
+
+    /// Returns the earliest time that must remain restorable at `now_ms`.
+    fn retention_start(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(millis(self.options.retention))
+    }
+
+    /// Returns the expiry of objects by this node's clock.
+    fn expiry(&self) -> Expiry {
+        let now_ms = self.source.wall_ms();
+        let announced = self.announced_cutoff_ms.load(Ordering::Relaxed);
+        let cutoff_ms = self.retention_start(now_ms).min(announced);
+        Expiry { cutoff_ms, now_ms }
+    }
+
+    /// Returns the expiry of objects by both this node's clock and the store's, so that one clock
+    /// that is ahead deletes nothing.
+    async fn confirmed_expiry(&self) -> Result<Expiry, BackupError> {
+        let store_ms = self.store.modified_ms(&checkpoint_path(self.node)).await?;
+        let mut expiry = self.expiry();
+        expiry.cutoff_ms = expiry.cutoff_ms.min(self.retention_start(store_ms));
+        Ok(expiry)
+    }
+
+    async fn put(&self, path: &str, payload: Vec<u8>) -> Result<u64, BackupError> {
+        let bytes = self.store.put(path, payload).await?;
+        self.uploaded_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Ok(bytes)
+    }
+}
+
+fn millis(span: Duration) -> u64 {
+    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+}

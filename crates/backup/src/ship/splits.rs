@@ -1,0 +1,159 @@
+//! Splits, as the writers of a backup see them: a child is restorable before its first copy, and
+//! its parent keeps the objects that this takes.
+
+use std::collections::BTreeSet;
+
+use catena_proto::ids::ShardId;
+
+use super::progress::Progress;
+use super::{Shipper, State};
+use crate::catalog::{Expiry, Retained};
+use crate::names::{CopyName, SegmentName, checkpoint_path};
+use crate::objects::{Checkpoint, Split};
+use crate::store::BackupError;
+
+impl State {
+    /// Returns true if the shard's log follows a copy of its own or of an ancestor.
+    pub(super) fn is_restorable(&self, shard: ShardId, progress: &Progress) -> bool {
+        let split_at = |child: u64, position: u64| {
+            self.splits.get(&child).filter(|it| {
+                (it.recovered, it.position) == (progress.recovered.get(), position)
+                    && it.parent < child
+            })
+        };
+        let first = split_at(shard.get(), progress.log_start.get());
+        let mut splits = std::iter::successors(first, |it| split_at(it.parent, it.log_start));
+        progress.base().is_some() || splits.any(|it| it.has_copy)
+    }
+
+    fn add_splits(&mut self, splits: &[Split]) {
+        for split in splits {
+            let known = self.splits.entry(split.child).or_insert(*split);
+            // A second writer may have known more of the parent's backup.
+            if split.has_copy && !known.has_copy {
+                *known = *split;
+            }
+        }
+    }
+}
+
+impl Shipper {
+    /// Returns true if a split created the shard. The node's config may not have it yet.
+    pub(super) fn is_child(&self, shard: ShardId) -> bool {
+        let config = self.source.metadata().config;
+        config.parents.contains_key(&shard) || !config.chains.contains_key(&shard)
+    }
+
+    pub(super) fn is_restorable(&self, shard: ShardId) -> bool {
+        let state = self.state.lock();
+        let progress = state.duties.get(&shard).and_then(|it| it.progress.as_ref());
+        progress.is_some_and(|it| state.is_restorable(shard, it))
+    }
+
+    /// Remembers an uploaded segment if it is a split record.
+    pub(super) fn note_split(&self, parent: ShardId, segment: SegmentName) {
+        let split = segment.child.and_then(|child| {
+            self.progress(parent, |it| Split {
+                child: child.get(),
+                parent: parent.get(),
+                recovered: segment.recovered.get(),
+                position: segment.last.get(),
+                log_start: it.log_start.get(),
+                has_copy: it.base().is_some_and(|copy| copy.ceiling < segment.last),
+            })
+        });
+        self.state.lock().add_splits(split.as_slice());
+    }
+
+    /// Merges the splits in this node's checkpoint with those in memory. For a child that is not
+    /// known to be restorable, also reads those of the nodes that may have backed up its parent.
+    pub(super) async fn merge_splits(&self, own: &mut Checkpoint) -> Result<(), BackupError> {
+        self.state.lock().add_splits(&own.splits);
+        let shards: Vec<ShardId> = self.state.lock().duties.keys().copied().collect();
+        let (config, mut peers) = (self.source.metadata().config, BTreeSet::new());
+        for shard in shards {
+            if !self.is_restorable(shard)
+                && self.is_child(shard)
+                && let Some(start) = self.progress(shard, |it| it.start.clone())
+            {
+                let parent = config.parents.get(&shard);
+                let chains = config.chains.values();
+                let chains =
+                    chains.filter(|it| it.range.contains(&start) || Some(&it.shard) == parent);
+                peers.extend(chains.flat_map(|it| &it.members).map(|it| it.node));
+            }
+        }
+        peers.remove(&self.node);
+        for peer in peers {
+            match self.store.get::<Checkpoint>(&checkpoint_path(peer)).await {
+                Ok(theirs) => self.state.lock().add_splits(&theirs.splits),
+                Err(why) if why.object().is_some() => {}
+                Err(why) => return Err(why),
+            }
+        }
+        own.splits = self.state.lock().splits.values().copied().collect();
+        Ok(())
+    }
+
+    /// Extends `retained` to the objects that the shard's descendants still need. Returns `None` if
+    /// they need all.
+    pub(super) async fn retain_for_children<'a>(
+        &self,
+        shard: ShardId,
+        copies: &'a [CopyName],
+        mut retained: Retained<'a>,
+        expiry: Expiry,
+    ) -> Result<Option<Retained<'a>>, BackupError> {
+        for (split, child) in self.list_splits(shard).await? {
+            let extended = retained.extended_for(split, copies);
+            let oldest = extended.as_ref().map(Retained::oldest);
+            if oldest != Some(retained.oldest()) && self.needs_parent(child, expiry).await? {
+                self.progress(shard, |it| it.kept_for_child_ms = Some(expiry.now_ms));
+                match extended {
+                    Some(extended) => retained = extended,
+                    None => return Ok(None),
+                }
+            }
+        }
+        Ok(Some(retained).filter(|it| !it.keeps_copy(copies[0])))
+    }
+
+    /// Returns true unless every key that `child` took is in a copy from before the cutoff.
+    async fn needs_parent(&self, child: ShardId, expiry: Expiry) -> Result<bool, BackupError> {
+        let mut descendants = vec![child];
+        while let Some(shard) = descendants.pop() {
+            let copies = self.store.list_shard::<CopyName>(shard, None).await?;
+            let mut copies = copies.into_iter().map(|it| it.name);
+            let Some(copy) = copies.find(|it| it.finished_ms <= expiry.cutoff_ms) else {
+                return Ok(true);
+            };
+            for (split, child) in self.list_splits(shard).await? {
+                if (split.recovered, split.last) <= (copy.id.recovered, copy.ceiling) {
+                    descendants.push(child);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns the split records in a shard's backup, each with its child, except those that a
+    /// forced thaw has undone.
+    async fn list_splits(
+        &self,
+        shard: ShardId,
+    ) -> Result<Vec<(SegmentName, ShardId)>, BackupError> {
+        let segments = self.store.list_shard::<SegmentName>(shard, None).await?;
+        let splits = segments
+            .iter()
+            .filter_map(|it| Some((it.name, it.name.child?)));
+        let config = self.source.metadata().config;
+        let splits = splits.filter(|(split, child)| {
+            *child > shard
+                && (split.recovered >= config.forced_thaw || config.chains.contains_key(child))
+        });
+        let mut splits: Vec<_> = splits.collect();
+        // Two writers may both have uploaded a record.
+        splits.dedup_by_key(|(_, child)| *child);
+        Ok(splits)
+    }
+}

@@ -1,0 +1,389 @@
+//! Access to the directory or bucket that holds backups. Every call has a timeout.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: accesses directories and buckets, with timeouts"
+)]
+
+mod mount;
+mod retry;
+
+use std::io::Read;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::ids::{ClusterId, ShardId};
+use catena_snapshots::{Backend, directory_of, with_causes, without_credentials};
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt, stream};
+use object_store::path::Path;
+use object_store::{Error, GetResult, GetResultPayload, ObjectStore, ObjectStoreExt};
+use prost::Message;
+
+pub(crate) use self::mount::MountGuard;
+use self::retry::{Activity, Retries};
+use crate::names::{CONFIGS, ConfigName, ShardObject};
+use crate::objects::{self, OBJECT_BYTES_MAX};
+
+/// A writer's timeout for reading or writing one object. It allows 8 MiB at about 2 Mbit/s.
+const OBJECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// A writer's timeout for a listing or for deleting [`DELETE_BATCH`] objects.
+const BULK_TIMEOUT: Duration = Duration::from_secs(300);
+const DELETE_BATCH: usize = 1000;
+/// A reader's timeout, unless it sets its own.
+const READ_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
+/// The part of a file that is read between two signs of progress.
+const FILE_CHUNK_BYTES: u64 = 256 << 10;
+
+/// A failure to write or read a backup.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum BackupError {
+    /// The address or its environment variables are invalid.
+    #[error("invalid backup store {address:?}: {why}")]
+    Address {
+        /// The address without credentials.
+        address: String,
+        /// The problem and the expected form.
+        why: String,
+    },
+    /// The store is unreachable, refused the request or timed out.
+    #[error("the backup store is unavailable: {0}")]
+    Unavailable(String),
+    /// An object that the backup needs does not exist.
+    #[error("{object} is missing")]
+    Missing {
+        /// The object's path in the store.
+        object: String,
+    },
+    /// An object fails its checksum or cannot be decoded.
+    #[error("{object} is corrupt: {why}")]
+    Corrupt {
+        /// The object's path in the store.
+        object: String,
+        /// A description of the corruption.
+        why: String,
+    },
+    /// The backup is intact but does not cover the requested time or shard.
+    #[error("{0}")]
+    NotCovered(String),
+    /// A node cannot read its replica, or a restore cannot use its temporary files.
+    #[error("{0}")]
+    Local(String),
+}
+
+impl BackupError {
+    /// Returns the path of the missing or corrupt object, if that is the failure.
+    #[must_use]
+    pub fn object(&self) -> Option<&str> {
+        match self {
+            Self::Missing { object } | Self::Corrupt { object, .. } => Some(object),
+            _ => None,
+        }
+    }
+}
+
+/// A directory or bucket with the backups of any number of clusters.
+#[derive(Clone, Debug)]
+pub struct BackupStore {
+    backend: Backend,
+    /// The address without credentials.
+    address: Arc<str>,
+    /// `None` for a writer, which repeats whole rounds instead of requests.
+    retries: Option<Retries>,
+}
+
+/// An operation on the underlying store. Boxing it keeps one copy of the code that runs it.
+type Operation<T> = Arc<
+    dyn Fn(Arc<dyn ObjectStore>, Activity) -> BoxFuture<'static, Result<T, Error>> + Send + Sync,
+>;
+
+impl BackupStore {
+    /// Opens the store at an address as [`catena_snapshots::SnapshotStore::open`] does, without
+    /// accessing it.
+    ///
+    /// # Errors
+    /// [`BackupError::Address`].
+    pub fn open(address: &str) -> Result<Self, BackupError> {
+        let backend = Backend::for_long_transfers(address).map_err(|why| BackupError::Address {
+            address: without_credentials(address),
+            why,
+        })?;
+        Ok(Self {
+            backend: backend.with_fsync(),
+            address: without_credentials(address).into(),
+            retries: None,
+        })
+    }
+
+    /// Returns the store for a reader. A request is repeated until it has made no progress for
+    /// `timeout`, and a missing directory is never created.
+    #[must_use]
+    pub fn for_reading(&self, timeout: Duration) -> Self {
+        let never_create = Arc::new(|_: &std::path::Path| Ok(false));
+        Self {
+            backend: self.backend.clone().with_directory_check(never_create),
+            address: Arc::clone(&self.address),
+            retries: Some(Retries::new(timeout, self.is_directory())),
+        }
+    }
+
+    pub(crate) fn address(&self) -> &str {
+        &self.address
+    }
+
+    pub(crate) fn is_directory(&self) -> bool {
+        directory_of(&self.address).is_some()
+    }
+
+    /// Returns the clusters that have a backup in the store.
+    ///
+    /// # Errors
+    /// [`BackupError::Unavailable`].
+    pub async fn clusters(&self) -> Result<Vec<ClusterId>, BackupError> {
+        let list: Operation<_> =
+            Arc::new(|store, _| Box::pin(async move { store.list_with_delimiter(None).await }));
+        let directories = self.run(BULK_TIMEOUT, list).await?.common_prefixes;
+        let ids = directories.iter().filter_map(Path::filename);
+        Ok(ids.filter_map(|name| name.parse().ok()).collect())
+    }
+
+    pub(crate) fn reader(&self, cluster: ClusterId) -> ClusterStore {
+        let store = match self.retries {
+            Some(_) => self.clone(),
+            None => self.for_reading(READ_TIMEOUT_DEFAULT),
+        };
+        ClusterStore { store, cluster }
+    }
+
+    pub(crate) fn writer(&self, cluster: ClusterId, guard: Arc<MountGuard>) -> ClusterStore {
+        let check = Arc::new(move |directory: &std::path::Path| guard.check(directory));
+        let store = Self {
+            backend: self.backend.clone().with_directory_check(check),
+            address: Arc::clone(&self.address),
+            retries: None,
+        };
+        ClusterStore { store, cluster }
+    }
+
+    /// Runs an operation: once within `timeout` for a writer, and with retries for a reader.
+    async fn run<T: Send + 'static>(
+        &self,
+        timeout: Duration,
+        operation: Operation<T>,
+    ) -> Result<T, BackupError> {
+        let backend = self.backend.clone();
+        let attempt = move |activity| -> BoxFuture<'static, Result<T, Error>> {
+            let (backend, operation) = (backend.clone(), Arc::clone(&operation));
+            Box::pin(async move { backend.run(move |store| operation(store, activity)).await })
+        };
+        if let Some(retries) = &self.retries {
+            return retries.run(Box::new(attempt)).await;
+        }
+        match tokio::time::timeout(timeout, attempt(Activity::new())).await {
+            Ok(done) => done.map_err(|why| unavailable(&why)),
+            Err(_) => Err(no_response(timeout)),
+        }
+    }
+}
+
+fn unavailable(why: &Error) -> BackupError {
+    BackupError::Unavailable(match why {
+        // Its own message only adds "Generic ... error".
+        Error::Generic { source, .. } => with_causes(source.as_ref()),
+        _ => with_causes(why),
+    })
+}
+
+fn no_response(timeout: Duration) -> BackupError {
+    BackupError::Unavailable(format!("no response within {timeout:?}"))
+}
+
+/// Reads the body of an object, and reports each piece as progress.
+async fn read_body(found: GetResult, activity: &Activity) -> Result<Bytes, Error> {
+    let mut body = Vec::with_capacity(usize::try_from(found.meta.size).unwrap_or(0));
+    match found.payload {
+        // A directory's operations run on a thread of their own.
+        GetResultPayload::File(file, _) => {
+            let failed = |why: std::io::Error| Error::Generic {
+                store: "the directory",
+                source: why.into(),
+            };
+            let mut file = file.take(found.meta.size);
+            while (file.by_ref().take(FILE_CHUNK_BYTES))
+                .read_to_end(&mut body)
+                .map_err(failed)?
+                > 0
+            {
+                activity.advance();
+            }
+        }
+        GetResultPayload::Stream(mut pieces) => {
+            while let Some(piece) = pieces.try_next().await? {
+                body.extend_from_slice(&piece);
+                activity.advance();
+                if body.len() as u64 > OBJECT_BYTES_MAX {
+                    break;
+                }
+            }
+        }
+    }
+    Ok(body.into())
+}
+
+/// A listed object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Listed<N> {
+    pub(crate) name: N,
+    pub(crate) bytes: u64,
+}
+
+/// The directory of one cluster in a store. Paths are relative to it.
+#[derive(Clone, Debug)]
+pub(crate) struct ClusterStore {
+    store: BackupStore,
+    pub(crate) cluster: ClusterId,
+}
+
+impl ClusterStore {
+    pub(crate) const fn root(&self) -> &BackupStore {
+        &self.store
+    }
+
+    /// Returns the path from the store's root, as errors show it.
+    pub(crate) fn locate(&self, path: &str) -> String {
+        format!("{}/{path}", self.cluster)
+    }
+
+    pub(crate) fn missing(&self, path: &str) -> BackupError {
+        let object = self.locate(path);
+        BackupError::Missing { object }
+    }
+
+    pub(crate) fn corrupt(&self, path: &str, why: impl ToString) -> BackupError {
+        let (object, why) = (self.locate(path), why.to_string());
+        BackupError::Corrupt { object, why }
+    }
+
+    /// Writes an encoded message atomically and durably. Returns the object's size.
+    pub(crate) async fn put(&self, path: &str, payload: Vec<u8>) -> Result<u64, BackupError> {
+        let path = self.locate(path);
+        let sealed = objects::seal(&path, &payload);
+        drop(payload);
+        let bytes = sealed.len() as u64;
+        let put: Operation<_> = Arc::new(move |store, _| {
+            let (location, sealed) = (Path::from(&*path), sealed.clone());
+            Box::pin(async move { store.put(&location, sealed.into()).await })
+        });
+        self.store.run(OBJECT_TIMEOUT, put).await.map(|_| bytes)
+    }
+
+    /// Reads an object and checks its checksum.
+    pub(crate) async fn get<M: Message + Default>(&self, path: &str) -> Result<M, BackupError> {
+        let bytes = self.get_bytes(path).await?;
+        objects::open(&self.locate(path), &bytes).map_err(|why| self.corrupt(path, why))
+    }
+
+    async fn get_bytes(&self, path: &str) -> Result<Bytes, BackupError> {
+        let location = Path::from(self.locate(path));
+        let missing = self.missing(path);
+        let too_large = self.corrupt(path, "it is larger than any backup object");
+        let get: Operation<_> = Arc::new(move |store, activity| {
+            let (location, missing, too_large) =
+                (location.clone(), missing.clone(), too_large.clone());
+            Box::pin(async move {
+                match store.get(&location).await {
+                    Err(Error::NotFound { .. }) => Ok(Err(missing)),
+                    Ok(found) if found.meta.size > OBJECT_BYTES_MAX => Ok(Err(too_large)),
+                    found => read_body(found?, &activity).await.map(Ok),
+                }
+            })
+        });
+        self.store.run(OBJECT_TIMEOUT, get).await?
+    }
+
+    /// Returns the Unix time at which an object was written, by the store's clock.
+    pub(crate) async fn modified_ms(&self, path: &str) -> Result<u64, BackupError> {
+        let location = Path::from(self.locate(path));
+        let head: Operation<_> = Arc::new(move |store, _| {
+            let location = location.clone();
+            Box::pin(async move {
+                match store.head(&location).await {
+                    Err(Error::NotFound { .. }) => Ok(None),
+                    found => found.map(Some),
+                }
+            })
+        });
+        let found = self.store.run(OBJECT_TIMEOUT, head).await?;
+        let modified = found.ok_or_else(|| self.missing(path))?.last_modified;
+        Ok(u64::try_from(modified.timestamp_millis()).unwrap_or(0))
+    }
+
+    /// Lists the objects of a directory whose names `parse` accepts and that sort after `offset`,
+    /// in their order.
+    pub(crate) async fn list<N: Ord + Send + 'static>(
+        &self,
+        directory: &str,
+        offset: Option<String>,
+        parse: fn(&str) -> Option<N>,
+    ) -> Result<Vec<Listed<N>>, BackupError> {
+        let directory = self.locate(directory);
+        let offset = offset.map(|name| Path::from(format!("{directory}/{name}")));
+        let list: Operation<Vec<_>> = Arc::new(move |store, activity| {
+            let (directory, offset) = (Path::from(&*directory), offset.clone());
+            Box::pin(async move {
+                let objects = match &offset {
+                    Some(offset) => store.list_with_offset(Some(&directory), offset),
+                    None => store.list(Some(&directory)),
+                };
+                let named = objects.try_filter_map(|object| {
+                    activity.advance();
+                    let name = object.location.filename().and_then(parse);
+                    let bytes = object.size;
+                    std::future::ready(Ok(name.map(|name| Listed { name, bytes })))
+                });
+                named.try_collect().await
+            })
+        });
+        let mut listed = self.store.run(BULK_TIMEOUT, list).await?;
+        listed.sort_unstable();
+        Ok(listed)
+    }
+
+    /// Lists one kind of a shard's objects.
+    pub(crate) async fn list_shard<N: ShardObject + Ord + Send + 'static>(
+        &self,
+        shard: ShardId,
+        offset: Option<String>,
+    ) -> Result<Vec<Listed<N>>, BackupError> {
+        self.list(&N::directory(shard), offset, N::parse).await
+    }
+
+    pub(crate) async fn list_configs(&self) -> Result<Vec<ConfigName>, BackupError> {
+        let listed = self.list(CONFIGS, None, ConfigName::parse).await?;
+        Ok(listed.into_iter().map(|it| it.name).collect())
+    }
+
+    /// Deletes objects. One that another writer has deleted already is no error.
+    pub(crate) async fn delete(&self, paths: Vec<String>) -> Result<(), BackupError> {
+        for batch in paths.chunks(DELETE_BATCH) {
+            let located: Vec<Path> = batch.iter().map(|path| self.locate(path).into()).collect();
+            let delete: Operation<()> = Arc::new(move |store, _| {
+                let batch = stream::iter(located.clone()).map(Ok).boxed();
+                Box::pin(async move {
+                    let mut results = store.delete_stream(batch);
+                    while let Some(result) = results.next().await {
+                        match result {
+                            Ok(_) | Err(Error::NotFound { .. }) => {}
+                            Err(why) => return Err(why),
+                        }
+                    }
+                    Ok(())
+                })
+            });
+            self.store.run(BULK_TIMEOUT, delete).await?;
+        }
+        Ok(())
+    }
+}

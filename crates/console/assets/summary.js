@@ -1,0 +1,124 @@
+// The top of the page: the serving process, the age of the state, notices and totals.
+
+import { byId, h, show } from "./dom.js";
+import { count, duration, time } from "./format.js";
+import { badge, problemsFirst, symbol, toneOf } from "./widgets.js";
+
+/** @import { Feed } from "./feed.js" */
+/** @import { State } from "./types.js" */
+/** @import { Tone } from "./widgets.js" */
+
+/** The longest that a collection takes, even with hung processes. */
+const COLLECTION_MS_MAX = 15_000;
+
+/** @param {Feed} feed */
+export function showHeader(feed) {
+  const { state, collection } = feed;
+  const server = collection?.served_by.replace("/", " ") ?? "the server";
+  if (state) {
+    const cluster = h("code", { title: state.cluster_id }, state.cluster_id.slice(0, 8));
+    show("identity", "cluster ", cluster, ` · served by ${server}`);
+    document.title = `Catena · ${server}`;
+  }
+
+  const isOld = state !== null && feed.ageMs > state.interval_ms + COLLECTION_MS_MAX;
+  let outage = null;
+  if (feed.failure) {
+    const advice = "Open the console of another node or master.";
+    outage = notice("bad", `This console's process, ${server}, ${feed.failure}.`, advice);
+  } else if (collection && "error" in collection) {
+    outage = notice("bad", "No node or master responds to this console.", collection.error);
+  } else if (isOld && !feed.isPaused) {
+    outage = notice("warn", "The state is out of date.", "Waiting for the next collection.");
+  }
+  if (outage && state) outage.append(`Everything below is from ${time(state.collected_at_ms)}.`);
+  const waiting = !state && notice("busy", "Collecting the cluster's state…", "");
+  show("notices", outage ?? waiting, state && leaderNotice(state));
+  byId("main").classList.toggle("outdated", outage !== null);
+
+  let status = state && badge("live", "ok");
+  if (outage) status = badge("stale", "bad");
+  if (feed.isPaused) status = badge("paused", "warn");
+  const age = duration(Math.round(feed.ageMs / 1000) * 1000);
+  show("freshness", state && h("span", "", `collected ${age} ago`), status);
+}
+
+/** @param {State} state */
+function leaderNotice(state) {
+  if (state.leader !== null) return null;
+  return notice(
+    "warn",
+    state.masters.length > 0 ? "No leading master responds." : "The cluster has no masters.",
+    "Healthy chains keep serving, but no failed node is replaced. This page comes from the nodes " +
+      "alone: sent versions, the masters' alarms, explanations and the desired length of chains " +
+      "are unavailable, and events and rollouts are not updated.",
+  );
+}
+
+/**
+ * @param {Tone} tone
+ * @param {string} title
+ * @param {string} text
+ */
+function notice(tone, title, text) {
+  return h("p", `notice ${tone}`, symbol(tone), h("strong", "", title), ` ${text} `);
+}
+
+/** @param {State} state */
+export function showSummary(state) {
+  const { alarms, control_plane: controlPlane } = state;
+  const responding = state.masters.filter((master) => master.role !== "down").length;
+  const leader = state.leader === null ? "no leader" : `master ${state.leader} leads`;
+  const names = [...new Set(alarms.map((alarm) => alarm.name))].join(", ");
+  const quiet = state.leader === null ? "none on the responding nodes" : "none raised";
+  const masters = `of ${state.masters.length} respond`;
+  show(
+    "summary",
+    statesTile("Chains", state.chains.map((chain) => chain.state), "healthy"),
+    statesTile("Nodes", state.nodes.map((node) => node.state), "up"),
+    tile("Masters", toneOf(controlPlane), responding, masters, `${controlPlane}, ${leader}`),
+    tile("Alarms", alarms.length > 0 ? "bad" : "ok", alarms.length, "active", names || quiet),
+    backupTile(state.backup),
+  );
+}
+
+/** @param {State["backup"]} backup */
+function backupTile({ state, age_ms: ageMs, why }) {
+  /** @type {Record<typeof state, Tone>} */
+  const tones = { none: "warn", current: "ok", stale: "bad", incomplete: "bad", unknown: "warn" };
+  const tone = state === "current" && why ? "warn" : tones[state];
+  if (ageMs === null) return tile("Backup", tone, state, "", why);
+  const age = duration(Math.ceil(ageMs / 1000) * 1000);
+  return tile("Backup", tone, age, "old", why || "every shard can be restored up to then");
+}
+
+/**
+ * @param {string} title
+ * @param {string[]} states
+ * @param {string} good
+ */
+function statesTile(title, states, good) {
+  const total = (/** @type {string} */ state) => states.filter((it) => it === state).length;
+  const others = problemsFirst([...new Set(states)].filter((it) => it !== good), toneOf);
+  const text = others.map((state) => `${count(total(state))} ${state}`).join(", ");
+  const tone = toneOf(others[0] ?? (states.length > 0 ? good : "missing"));
+  const fine = states.length > 0 ? "no problems" : "none yet";
+  return tile(title, tone, total(good), `of ${count(states.length)} ${good}`, text || fine);
+}
+
+/**
+ * @param {string} title
+ * @param {Tone} tone
+ * @param {number | string} value
+ * @param {string} unit
+ * @param {string} note
+ */
+function tile(title, tone, value, unit, note) {
+  return h(
+    "div",
+    `panel tile ${tone}`,
+    h("h2", "", title, symbol(tone)),
+    h("p", "", h("strong", "", typeof value === "number" ? count(value) : value), ` ${unit}`),
+    h("p", "note", note),
+  );
+}

@@ -1,0 +1,168 @@
+// The document at `/console/state`, which `src/document.rs` builds. Times are Unix milliseconds.
+
+export interface Collection {
+  served_by: string;
+  collected_at_ms: number;
+  /** The pause before the next collection. */
+  interval_ms: number;
+}
+
+/** A collection in which no process responded. */
+export interface FailedCollection extends Collection {
+  error: string;
+}
+
+export interface State extends Collection {
+  cluster_id: string;
+  config_version: number;
+  control_plane: "healthy" | "degraded" | "unreachable";
+  /** The ID of the leader, if it has a majority. */
+  leader: string | null;
+  paused_controllers: string[];
+  masters: Master[];
+  nodes: StorageNode[];
+  chains: Chain[];
+  alarms: Alarm[];
+  backup: {
+    state: "none" | "current" | "stale" | "incomplete" | "unknown";
+    /** The time since the latest time to which every shard can be restored. */
+    age_ms: number | null;
+    why: string;
+  };
+  /** The results of `catena why`, by subject. */
+  explanations: Record<string, Explanation>;
+  /** Newest first. */
+  events: ControlEvent[];
+  rollout: Rollout | null;
+  /** The time at which the events and the rollout were last current. */
+  details_as_of_ms: number | null;
+  /** The reason why they are not current now. */
+  details_failure: string | null;
+  /** Oldest first. */
+  samples: Sample[];
+}
+
+export interface Master {
+  id: string;
+  addr: string;
+  role: string;
+  term: number | null;
+  applied: number | null;
+  why: string;
+}
+
+export interface StorageNode {
+  id: string;
+  addr: string;
+  zone: string;
+  state: string;
+  responds: boolean;
+  program: string | null;
+  sent: number | null;
+  acked: number | null;
+  effective: number | null;
+  settings: number | null;
+  disk: Disk | null;
+  rates: Rates | null;
+  why: string;
+}
+
+export interface Disk {
+  total_bytes: number;
+  free_bytes: number;
+  state_bytes: number;
+  log_bytes: number;
+  alarm: "low" | "full" | null;
+}
+
+export interface Chain {
+  shard: number;
+  start: string;
+  end: string | null;
+  /** The size, and requests per second. Null until the head has measured them. */
+  usage: { bytes: number; writes: number; reads: number } | null;
+  epoch: number;
+  state: string;
+  /** The records that the first responding member has and that are not committed. */
+  lag: number | null;
+  /** Head first. */
+  members: Member[];
+  learners: Learner[];
+  why: string;
+}
+
+export interface Member {
+  node: string;
+  role: string;
+  in_sync: boolean;
+  /** Null if the replica does not respond. */
+  last_seq: number | null;
+  transfer: Transfer | null;
+}
+
+export interface Learner {
+  node: string;
+  progress: number | null;
+  transfer: Transfer | null;
+}
+
+export interface Transfer {
+  bytes: number;
+  all_bytes: number | null;
+  bytes_per_s: number;
+  left_ms: number | null;
+}
+
+export interface Alarm {
+  name: string;
+  since_ms: number | null;
+  detail: string;
+  subject: string | null;
+}
+
+export interface Explanation {
+  waits_for: string[];
+  blocked_by: string[];
+  budgets: string[];
+  to_do: string[];
+}
+
+export interface ControlEvent {
+  no: number;
+  at_ms: number;
+  controller: string;
+  actor: string;
+  action: string;
+  subject: string;
+  cause: string;
+}
+
+export interface Rollout {
+  state: string;
+  version: number;
+  wave: number;
+  waves: number;
+  /** The number of nodes that use the new settings. */
+  nodes: number;
+  soaked_ms: number;
+  soak_ms: number;
+  cause: string;
+  why: string;
+  ended_at_ms: number | null;
+}
+
+/** Requests per second. */
+export interface Rates {
+  reads: number;
+  writes: number;
+  failed: number;
+}
+
+/** Rates, and latencies in milliseconds. */
+export interface Sample extends Rates {
+  at_ms: number;
+  read_p50: number | null;
+  read_p99: number | null;
+  write_p50: number | null;
+  write_p99: number | null;
+}

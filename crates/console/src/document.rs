@@ -1,0 +1,206 @@
+//! The JSON document that the page draws. `assets/types.d.ts` describes it.
+//!
+//! It is not a stable interface: the page always comes from the same binary. The IDs of nodes and
+//! masters are strings, because JavaScript rounds large integers.
+
+use catena_client::admin::{
+    ChainSummary, ClusterStatus, ClusterView, DiskState, MasterSummary, NodeSummary,
+};
+use catena_proto::range::printable;
+use catena_proto::wire;
+use serde_json::{Value, json};
+
+use crate::leader::{LeaderDetails, subject_of};
+use crate::traffic::{Rates, Sample, Traffic};
+
+/// The part of a shard boundary that is shown. A key may have 4 KiB.
+const KEY_BYTES_MAX: usize = 96;
+
+pub(crate) fn build(
+    view: &ClusterView,
+    status: &ClusterStatus,
+    details: &LeaderDetails,
+    traffic: &Traffic,
+) -> Value {
+    let alarms = status.alarms.iter().map(|alarm| {
+        json!({
+            "name": alarm.name,
+            "since_ms": alarm.since_ms,
+            "detail": alarm.detail,
+            "subject": subject_of(alarm),
+        })
+    });
+    let explanations = details.explanations.iter();
+    let explanations = explanations.map(|(subject, (_, why))| (subject.clone(), explanation(why)));
+    let mut document = json!({
+        "cluster_id": status.cluster.to_string(),
+        "config_version": status.config_version,
+        "control_plane": status.control_plane.as_str(),
+        "leader": view.leader().map(|leader| leader.master_id.to_string()),
+        "paused_controllers": status.paused_controllers,
+        "backup": {
+            "state": status.backup.state.as_str(),
+            "age_ms": status.backup.age.map(|age| age.as_millis()),
+            "why": status.backup.reason,
+        },
+        "rollout": details.rollout.as_ref().map(rollout),
+        "details_as_of_ms": details.as_of_ms,
+        "details_failure": details.failure,
+    });
+    // `json!` would copy these lists.
+    document["masters"] = status.masters.iter().map(master).collect();
+    document["nodes"] = status
+        .nodes
+        .iter()
+        .map(|it| node(it, view, traffic))
+        .collect();
+    document["chains"] = status.chains.iter().map(chain).collect();
+    document["alarms"] = alarms.collect();
+    document["explanations"] = Value::Object(explanations.collect());
+    document["events"] = details.events.iter().rev().map(event).collect();
+    document["samples"] = traffic.samples.iter().map(sample).collect();
+    document
+}
+
+fn master(master: &MasterSummary) -> Value {
+    json!({
+        "id": master.id.to_string(),
+        "addr": master.addr,
+        "role": master.role.as_deref().unwrap_or("down"),
+        "term": master.term,
+        "applied": master.applied,
+        "why": master.reason,
+    })
+}
+
+fn node(node: &NodeSummary, view: &ClusterView, traffic: &Traffic) -> Value {
+    let status = view.nodes.get(&node.id);
+    let status = status.and_then(|it| it.status.as_ref().ok());
+    let usage = status.and_then(|it| it.usage.as_ref());
+    let disk = usage.filter(|it| it.disk_total_bytes > 0).map(|usage| {
+        json!({
+            "total_bytes": usage.disk_total_bytes,
+            "free_bytes": usage.disk_free_bytes,
+            "state_bytes": usage.state_bytes,
+            "log_bytes": usage.log_bytes,
+            "alarm": node.disk.map(DiskState::as_str),
+        })
+    });
+    json!({
+        "id": node.id.to_string(),
+        "addr": node.addr,
+        "zone": node.zone,
+        "state": node.state,
+        "responds": status.is_some(),
+        "program": node.version,
+        "sent": node.sent_version,
+        "acked": node.acked_version,
+        "effective": node.effective_version,
+        "settings": node.settings_version,
+        "disk": disk,
+        "rates": traffic.nodes.get(&node.id).map(rates),
+        "why": node.reason,
+    })
+}
+
+fn chain(chain: &ChainSummary) -> Value {
+    // The first member that responds is the furthest ahead. Its own two positions give the chain's
+    // lag, because the positions of different members are read at different moments.
+    let first = chain.members.iter().find_map(|it| it.replica.as_ref());
+    let members = chain.members.iter().map(|member| {
+        let replica = member.replica.as_ref();
+        json!({
+            "node": member.node.to_string(),
+            "role": member.role.as_str(),
+            "in_sync": member.is_in_sync(),
+            "last_seq": replica.map(|it| it.last_seq),
+            "transfer": replica.and_then(|it| it.catching_up).map(transfer),
+        })
+    });
+    let learners = chain.learners.iter().map(|learner| {
+        json!({
+            "node": learner.node.to_string(),
+            "progress": learner.progress,
+            "transfer": learner.catching_up.map(transfer),
+        })
+    });
+    let usage = chain
+        .usage()
+        .map(|it| json!({ "bytes": it.bytes, "writes": it.writes_per_s, "reads": it.reads_per_s }));
+    json!({
+        "shard": chain.shard,
+        "start": key(&chain.start),
+        "end": chain.end.as_deref().map(key),
+        "usage": usage,
+        "epoch": chain.epoch,
+        "state": chain.state.as_str(),
+        "lag": first.map(|it| it.last_seq.saturating_sub(it.commit_seq)),
+        "members": members.collect::<Value>(),
+        "learners": learners.collect::<Value>(),
+        "why": chain.reason,
+    })
+}
+
+fn key(key: &[u8]) -> String {
+    match key.split_at_checked(KEY_BYTES_MAX) {
+        Some((start, [_, ..])) => printable(start) + "…",
+        _ => printable(key),
+    }
+}
+
+fn transfer(progress: wire::CatchingUp) -> Value {
+    json!({
+        "bytes": progress.bytes,
+        "all_bytes": progress.all_bytes,
+        "bytes_per_s": progress.bytes_per_s,
+        "left_ms": progress.left_ms,
+    })
+}
+
+fn explanation(why: &wire::WhyResponse) -> Value {
+    json!({
+        "waits_for": why.waits_for,
+        "blocked_by": why.blocked_by,
+        "budgets": why.budgets,
+        "to_do": why.to_do,
+    })
+}
+
+fn event(event: &wire::ControlEvent) -> Value {
+    json!({
+        "no": event.no,
+        "at_ms": event.at_ms,
+        "controller": event.controller,
+        "actor": event.actor,
+        "action": event.action,
+        "subject": event.subject,
+        "cause": event.cause,
+    })
+}
+
+fn rollout(rollout: &wire::Rollout) -> Value {
+    json!({
+        "state": rollout.state,
+        "version": rollout.version,
+        "wave": rollout.wave,
+        "waves": rollout.waves,
+        "nodes": rollout.node_ids.len(),
+        "soaked_ms": rollout.soaked_ms,
+        "soak_ms": rollout.soak_ms,
+        "cause": rollout.cause,
+        "why": rollout.why,
+        "ended_at_ms": Some(rollout.ended_at_ms).filter(|ms| *ms > 0),
+    })
+}
+
+fn rates(rates: &Rates) -> Value {
+    json!({ "reads": rates.reads, "writes": rates.writes, "failed": rates.failed })
+}
+
+fn sample(sample: &Sample) -> Value {
+    let mut point = rates(&sample.rates);
+    point["at_ms"] = sample.at_ms.into();
+    [point["read_p50"], point["read_p99"]] = sample.read_ms.map(Value::from);
+    [point["write_p50"], point["write_p99"]] = sample.write_ms.map(Value::from);
+    point
+}

@@ -1,0 +1,296 @@
+//! One connection: its commands in order, from the socket to the store and back.
+//!
+//! Commands that have arrived together are collected and executed together. A command that changes
+//! or shows the connection's state first waits for those before it.
+
+mod local;
+mod multi;
+mod scripts;
+mod session;
+mod wire;
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use self::multi::Multi;
+use self::scripts::RecentScript;
+pub(crate) use self::session::Peer;
+use self::session::Session;
+pub use self::wire::Socket;
+use self::wire::Wire;
+use crate::commands::{self, Call, Control, Handler, Local, Outcome, Spec};
+use crate::keyspace::Database;
+use crate::limits::{
+    GROUP_BYTES_MAX, GROUP_OPS_MAX, INPUT_WAIT_TIMEOUT, MEMORY_EXEMPT_BYTES, RETRY_TIMEOUT,
+};
+use crate::reply::Reply;
+use crate::request::{Limits, Parser, ProtocolError};
+use crate::store::{Executor, Resources, Window};
+use crate::transaction::Unit;
+use crate::{Access, Denied};
+
+struct Connection {
+    wire: Wire,
+    parser: Parser,
+    session: Session,
+    access: Box<dyn Access>,
+    resources: Arc<Resources>,
+    /// The user's executor, or the reason why there is no user.
+    executor: Result<Executor, Denied>,
+    multi: Multi,
+    /// Units that wait to be executed, in order, and their size.
+    pending: VecDeque<Unit>,
+    pending_bytes: usize,
+    window: Window,
+    recent_script: RecentScript,
+    is_closing: bool,
+}
+
+pub(crate) async fn serve(
+    socket: Box<dyn Socket>,
+    peer: Peer,
+    access: Box<dyn Access>,
+    resources: Arc<Resources>,
+    is_draining: watch::Receiver<bool>,
+) {
+    let _open = Open::new(&resources);
+    let mut connection = Connection {
+        wire: Wire::new(socket, &resources.budget, is_draining),
+        parser: Parser::default(),
+        session: Session::new(peer),
+        access,
+        resources: Arc::clone(&resources),
+        executor: Err(Denied(String::new())),
+        multi: Multi::default(),
+        pending: VecDeque::new(),
+        pending_bytes: 0,
+        window: Window::default(),
+        recent_script: None,
+        is_closing: false,
+    };
+    let ended = match connection.run().await {
+        Ok(()) => connection.wire.close().await,
+        failed => failed,
+    };
+    match ended {
+        Err(why) if why.kind() == io::ErrorKind::TimedOut => {
+            tracing::info!(from = %peer.from, %why, "closed the connection of a Redis client");
+        }
+        Err(why) => tracing::debug!(from = %peer.from, %why, "a Redis client's connection broke"),
+        Ok(()) => {}
+    }
+}
+
+/// Counts an open connection.
+struct Open<'a>(&'a Resources);
+
+impl<'a> Open<'a> {
+    fn new(resources: &'a Resources) -> Self {
+        resources.counters.connections.increment();
+        Self(resources)
+    }
+}
+
+impl Drop for Open<'_> {
+    fn drop(&mut self) {
+        self.0.counters.connections.decrement();
+    }
+}
+
+impl Connection {
+    async fn run(&mut self) -> io::Result<()> {
+        while !self.is_closing && self.wire.receive().await? {
+            self.authorize();
+            while !self.is_closing {
+                let limits = match self.is_denied() {
+                    false => &Limits::AUTHENTICATED,
+                    true => &Limits::UNAUTHENTICATED,
+                };
+                match self.parser.next(&mut self.wire.input, limits) {
+                    Ok(None) => break,
+                    Ok(Some(args)) => self.accept(args).await?,
+                    Err(why) => {
+                        self.is_closing = why.is_fatal();
+                        if self.parser.skipped_name().eq_ignore_ascii_case(b"watch") {
+                            self.multi.lose_watch();
+                        }
+                        self.reject(Reply::error(why.to_string()));
+                    }
+                }
+                if self.pending.len() >= GROUP_OPS_MAX || self.pending_bytes >= GROUP_BYTES_MAX {
+                    self.execute_pending().await?;
+                }
+            }
+            self.execute_pending().await?;
+            self.recent_script = None;
+            let held_bytes = self.parser.held_bytes() + self.multi.bytes();
+            if !self.wire.input_charge.try_set(held_bytes) {
+                Box::pin(self.wait_for_memory(held_bytes)).await;
+            }
+            // An idle connection must not keep its user's client open.
+            self.executor = Err(Denied(String::new()));
+        }
+        Ok(())
+    }
+
+    /// Stops reading until the budget covers the incomplete command and the `MULTI` block, or else
+    /// gives them up.
+    async fn wait_for_memory(&mut self, bytes: usize) {
+        let charge = &mut self.wire.input_charge;
+        // Waiters that hold memory could wait for each other.
+        let patience = if charge.is_counted() {
+            RETRY_TIMEOUT
+        } else {
+            INPUT_WAIT_TIMEOUT
+        };
+        if !charge.set_before(bytes, Instant::now() + patience).await {
+            if self.parser.held_bytes() > MEMORY_EXEMPT_BYTES {
+                self.parser.skip(ProtocolError::NoMemory);
+            }
+            self.multi.fail();
+            charge.set(self.parser.held_bytes() + self.multi.bytes());
+        }
+    }
+
+    /// Takes the user's current store, which also notices a revocation.
+    fn authorize(&mut self) {
+        let (store, resources) = (self.access.store(), Arc::clone(&self.resources));
+        self.executor = store.map(|store| Executor { store, resources });
+    }
+
+    /// Returns true if the credentials are at fault, and not just the node's capacity.
+    fn is_denied(&self) -> bool {
+        self.executor
+            .as_ref()
+            .is_err_and(|why| !why.0.starts_with("UNAVAILABLE"))
+    }
+
+    fn executor(&self) -> Result<&Executor, Reply> {
+        self.executor.as_ref().map_err(|why| why.clone().into())
+    }
+
+    async fn accept(&mut self, args: Vec<Bytes>) -> io::Result<()> {
+        self.resources.counters.commands.increment();
+        let spec = match self.admit(&args) {
+            Ok(spec) => spec,
+            Err(error) => {
+                self.refuse(&args[0], error);
+                return Ok(());
+            }
+        };
+        let unit = match spec.handler {
+            Handler::Control(control) => return Box::pin(self.control(control, args)).await,
+            _ if self.multi.is_open() => self.multi.queue(spec, args).map(Unit::Ready),
+            Handler::Data(..) => Call::new(spec, args, self.session.database).map(Unit::Call),
+            Handler::Eval { .. } => Box::pin(self.unit(spec, args, self.session.database)).await,
+            Handler::Range(_) | Handler::Local(_) => {
+                Box::pin(self.execute_pending()).await?;
+                let outcome = Box::pin(self.run_local(spec, &args)).await;
+                self.send(outcome);
+                return Ok(());
+            }
+        };
+        let unit = unit.unwrap_or_else(Unit::Ready);
+        if self.multi.is_watching() {
+            return Box::pin(self.run_while_watching(unit)).await;
+        }
+        self.push(unit);
+        Ok(())
+    }
+
+    /// Returns the command if it exists and the connection may use it.
+    fn admit(&self, args: &[Bytes]) -> Result<&'static Spec, Reply> {
+        let spec = commands::resolve(args)?;
+        match spec.handler {
+            Handler::Local(Local::Auth | Local::Hello)
+            | Handler::Control(Control::Quit | Control::Reset) => Ok(spec),
+            // If these were refused, a block's commands could later run outside it.
+            Handler::Control(Control::Multi | Control::Discard | Control::Watch)
+                if !self.is_denied() =>
+            {
+                Ok(spec)
+            }
+            _ => (self.executor().map(|_| spec)).inspect_err(|_| self.access.record_refusal()),
+        }
+    }
+
+    fn refuse(&mut self, name: &[u8], error: Reply) {
+        match (commands::word(name).as_str(), error) {
+            // A web page can make a browser send an HTTP request whose body holds commands.
+            ("post" | "host:", _) => self.is_closing = true,
+            ("exec", Reply::Error(why)) => {
+                self.multi.reset();
+                let why = why.strip_prefix(b"ERR ").unwrap_or(&why);
+                let text = [b"EXECABORT Transaction discarded because of: ", why].concat();
+                self.push(Unit::Ready(Reply::Error(text.into())));
+            }
+            (_, error) => self.reject(error),
+        }
+    }
+
+    /// Replies with an error that also makes an open `MULTI` block fail.
+    fn reject(&mut self, error: Reply) {
+        self.multi.fail();
+        self.push(Unit::Ready(error));
+    }
+
+    /// Returns the unit of a data command or a script.
+    async fn unit(
+        &mut self,
+        spec: &'static Spec,
+        args: Vec<Bytes>,
+        database: Database,
+    ) -> Result<Unit, Reply> {
+        match spec.handler {
+            Handler::Eval {
+                by_hash,
+                is_read_only,
+            } => self.eval(args, by_hash, is_read_only, database).await,
+            _ => Call::new(spec, args, database).map(Unit::Call),
+        }
+    }
+
+    fn push(&mut self, unit: Unit) {
+        self.pending_bytes += unit.bytes();
+        self.pending.push_back(unit);
+    }
+
+    /// Sends a reply at once. No unit may be pending.
+    fn send(&mut self, outcome: Outcome) {
+        let reply = outcome.unwrap_or_else(|error| error);
+        self.wire.send(&reply, self.session.protocol);
+    }
+
+    async fn execute_pending(&mut self) -> io::Result<()> {
+        let mut has_waited = false;
+        loop {
+            while let Some(Unit::Ready(reply)) = self.pending.front() {
+                self.wire.send(reply, self.session.protocol);
+                self.pending.pop_front();
+            }
+            if has_waited || self.wire.has_backlog() {
+                self.wire.make_room().await?;
+            }
+            // A pipeline may run for long after it has arrived.
+            self.authorize();
+            let Some(next) = self.pending.front_mut() else {
+                self.pending_bytes = 0;
+                return Ok(());
+            };
+            match &self.executor {
+                Ok(executor) => {
+                    for reply in executor.run(&mut self.pending, &mut self.window).await {
+                        self.wire.send(&reply, self.session.protocol);
+                    }
+                }
+                Err(why) => *next = Unit::Ready(why.clone().into()),
+            }
+            has_waited = !self.pending.is_empty();
+        }
+    }
+}

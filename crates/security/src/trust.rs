@@ -1,0 +1,225 @@
+//! Certificate chain verification, and the identity that a verified certificate proves.
+
+use std::fmt;
+use std::sync::Arc;
+
+use catena_proto::access::{Digest, Identity};
+use catena_proto::ids::{ClusterId, MasterId, NodeId};
+use rustls::RootCertStore;
+use rustls::crypto::WebPkiSupportedAlgorithms;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use webpki::{EndEntityCert, KeyUsage};
+
+use crate::SecurityError;
+use crate::certificate::{CertificateInfo, date};
+use crate::config::TOO_EARLY;
+use crate::files::PemFile;
+
+/// The holder of a verified certificate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Holder {
+    /// The identity that the certificate names.
+    pub identity: Identity,
+    /// The digest of the certificate's public key.
+    pub key: Digest,
+}
+
+/// The credentials that the other end of an accepted connection showed in its handshake.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Presented {
+    /// The connection does not use TLS.
+    #[default]
+    Plaintext,
+    /// TLS without a client certificate.
+    NoCertificate,
+    /// A valid certificate.
+    Certificate(Holder),
+    /// An invalid certificate, which proves nothing. The connection stays open, so that its calls
+    /// can be refused with this reason: most clients do not show a TLS alert.
+    Rejected(Arc<str>),
+}
+
+/// The process that an outgoing connection must reach.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Peer {
+    /// This node.
+    Node(NodeId),
+    /// Any node of the cluster.
+    AnyNode,
+    /// This master.
+    Master(MasterId),
+    /// Any master of the cluster.
+    AnyMaster,
+}
+
+impl Peer {
+    pub(crate) fn matches(self, identity: &Identity) -> bool {
+        match self {
+            Self::Node(id) => *identity == Identity::Node(id),
+            Self::AnyNode => matches!(identity, Identity::Node(_)),
+            Self::Master(id) => *identity == Identity::Master(id),
+            Self::AnyMaster => matches!(identity, Identity::Master(_)),
+        }
+    }
+}
+
+impl fmt::Display for Peer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Node(id) => Identity::Node(*id).fmt(f),
+            Self::AnyNode => f.write_str("a node"),
+            Self::Master(id) => Identity::Master(*id).fmt(f),
+            Self::AnyMaster => f.write_str("a master"),
+        }
+    }
+}
+
+/// The CAs that a process trusts. Errors are predicates for the subject "the certificate".
+#[derive(Debug)]
+pub(crate) struct Trust {
+    cluster: ClusterId,
+    cluster_cas: RootCertStore,
+    user_cas: Option<RootCertStore>,
+    pub(crate) algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl Trust {
+    pub(crate) fn new(
+        cluster: ClusterId,
+        ca: &PemFile,
+        user_ca: Option<&PemFile>,
+        algorithms: WebPkiSupportedAlgorithms,
+    ) -> Result<Self, SecurityError> {
+        Ok(Self {
+            cluster,
+            cluster_cas: roots(ca)?,
+            user_cas: user_ca.map(roots).transpose()?,
+            algorithms,
+        })
+    }
+
+    /// Verifies a chain against the cluster's CAs. Host names do not matter, because nodes move.
+    pub(crate) fn verify_member(
+        &self,
+        chain: &[CertificateDer<'_>],
+        usage: KeyUsage,
+        now: UnixTime,
+    ) -> Result<Holder, String> {
+        let verified = self.verify_chain(&self.cluster_cas, chain, usage, now);
+        let info = CertificateInfo::parse(verified.map_err(explain)?)?;
+        let identity = self.identity(&info)?.ok_or_else(|| {
+            format!(
+                "names no identity: it needs a URI such as catena://{}/node/1 among its subject \
+                 alternative names",
+                self.cluster
+            )
+        })?;
+        let key = info.key;
+        Ok(Holder { identity, key })
+    }
+
+    /// Verifies a client's chain against both bundles. The users' bundle can prove only a user,
+    /// whom it may also name by the common name.
+    pub(crate) fn verify_client(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<Holder, String> {
+        let usage = KeyUsage::client_auth();
+        let member = self.verify_member(chain, usage, now);
+        let (Err(_), Some(user_cas)) = (&member, &self.user_cas) else {
+            return member;
+        };
+        let info = match self.verify_chain(user_cas, chain, usage, now) {
+            Ok(leaf) => CertificateInfo::parse(leaf)?,
+            Err(webpki::Error::UnknownIssuer) => return member,
+            Err(why) => return Err(explain(why)),
+        };
+        let common_name = || info.common_name.as_ref()?.parse().ok().map(Identity::User);
+        let key = info.key;
+        match self.identity(&info)?.or_else(common_name) {
+            Some(identity @ Identity::User(_)) => Ok(Holder { identity, key }),
+            Some(other) => Err(format!(
+                "names {other}, but its CA may vouch only for users"
+            )),
+            None => Err("has neither a Catena URI nor a user name as its common name".to_owned()),
+        }
+    }
+
+    /// Returns the leaf of a valid chain.
+    fn verify_chain<'a>(
+        &self,
+        cas: &RootCertStore,
+        chain: &'a [CertificateDer<'a>],
+        usage: KeyUsage,
+        now: UnixTime,
+    ) -> Result<&'a CertificateDer<'a>, webpki::Error> {
+        let (leaf, intermediates) = chain.split_first().ok_or(webpki::Error::BadDer)?;
+        let algorithms = self.algorithms.all;
+        let cert = EndEntityCert::try_from(leaf)?;
+        cert.verify_for_usage(
+            algorithms,
+            &cas.roots,
+            intermediates,
+            now,
+            usage,
+            None,
+            None,
+        )?;
+        Ok(leaf)
+    }
+
+    /// Returns the one identity that a certificate names in this cluster.
+    fn identity(&self, info: &CertificateInfo) -> Result<Option<Identity>, String> {
+        let (mut ours, others): (Vec<_>, Vec<_>) = info
+            .identities()
+            .partition(|(cluster, _)| *cluster == self.cluster);
+        match (ours.pop(), others.first()) {
+            (Some(_), _) if !ours.is_empty() => Err("names several identities".to_owned()),
+            (Some((_, identity)), _) => Ok(Some(identity)),
+            (None, Some((other, _))) => Err(format!("belongs to another cluster, {other}")),
+            (None, None) => Ok(None),
+        }
+    }
+}
+
+fn roots(file: &PemFile) -> Result<RootCertStore, SecurityError> {
+    let mut roots = RootCertStore::empty();
+    for der in file.certificates()? {
+        let added = roots.add(der);
+        added.map_err(|why| file.error(format!("invalid CA certificate: {why}")))?;
+    }
+    Ok(roots)
+}
+
+fn explain(error: webpki::Error) -> String {
+    use webpki::Error;
+    match error {
+        Error::CertExpired { time, not_after } => format!(
+            "expired at {}, and the verifier's clock shows {}: renew it, or correct the clock",
+            date(not_after.as_secs()),
+            date(time.as_secs())
+        ),
+        Error::CertNotValidYet { time, not_before } => format!(
+            "{TOO_EARLY} {}, and the verifier's clock shows {}: correct the clock",
+            date(not_before.as_secs()),
+            date(time.as_secs())
+        ),
+        // A CA with the name of a trusted one fails at the signature.
+        Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => {
+            "was not issued by a trusted CA: check `tls_ca`, and that the certificate's file \
+             includes its intermediate CAs"
+                .to_owned()
+        }
+        Error::CaUsedAsEndEntity => "is a CA certificate: use one that the CA issued".to_owned(),
+        Error::RequiredEkuNotFoundContext(_) => {
+            "lacks an extended key usage: clients need clientAuth, and nodes and masters need \
+             serverAuth and clientAuth"
+                .to_owned()
+        }
+        Error::UnsupportedCertVersion => {
+            "is not X.509 version 3: issue it with extensions".to_owned()
+        }
+        other => format!("is invalid: {other}"),
+    }
+}

@@ -1,0 +1,351 @@
+//! Admission control: a call is refused early, with a retry delay, before any of it is buffered.
+//!
+//! This module limits the calls in flight on one connection, the bytes of unary requests that wait
+//! for their response, and the number of subscriptions. Peers' streams have their own limits.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::limits;
+use futures::FutureExt;
+use futures::future::{self, BoxFuture, Either};
+use http_body::{Frame, SizeHint};
+use tokio::time::Sleep;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
+use tonic::server::NamedService;
+
+use crate::connection::ConnectionInfo;
+use crate::socket::{Activity, OVERFLOW_IDLE_MAX};
+
+/// Retry delay when a limit on calls or bytes is reached: most calls end within it.
+const RETRY_AFTER: Duration = Duration::from_millis(50);
+/// Time limit for each [`REQUEST_PROGRESS_BYTES`] of a unary request. A partly received request
+/// already counts against the server's byte limit, so a trickle does not count as progress.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_PROGRESS_BYTES: usize = 64 << 10;
+
+/// The kind of callers of a service, which selects the limits that apply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Callers {
+    /// Clients that make unary calls. Their calls and request bytes are limited, and they are
+    /// refused on a connection in the overflow pool.
+    Clients,
+    /// Clients that use a pipe (the SDK's bidirectional stream). They are treated like `Clients`,
+    /// except that the pipe limits its own bytes.
+    Pipes,
+    /// Operators of a node. They are served even on a connection in the overflow pool.
+    Operators,
+    /// Peers of this process. They are never refused, and their connections are never evicted.
+    Peers,
+    /// Nodes that subscribe to a master. They are treated like peers, but their number is limited,
+    /// so that connections remain for other masters and for operators.
+    Subscribers {
+        /// Maximum calls in flight of all subscribers together.
+        calls_max: usize,
+    },
+}
+
+impl Callers {
+    const fn is_peer(self) -> bool {
+        matches!(self, Self::Peers | Self::Subscribers { .. })
+    }
+}
+
+/// The limits that all services of one server share.
+pub struct Admission {
+    /// The server's name in refusals, such as `node 3`.
+    name: String,
+    on_refusal: Box<dyn Fn() + Send + Sync>,
+    /// Bytes of unary requests that have no response yet.
+    waiting_bytes: AtomicUsize,
+    /// Number of subscribers' calls in flight.
+    subscriptions: AtomicUsize,
+}
+
+/// A service behind admission control.
+#[derive(Clone)]
+pub struct Guarded<S> {
+    service: S,
+    admission: Arc<Admission>,
+    callers: Callers,
+}
+
+impl<S: NamedService> NamedService for Guarded<S> {
+    const NAME: &'static str = S::NAME;
+}
+
+impl<S> Service<http::Request<Body>> for Guarded<S>
+where
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
+    S::Future: Send + 'static,
+{
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = Either<
+        future::Ready<Result<http::Response<Body>, Infallible>>,
+        BoxFuture<'static, Result<http::Response<Body>, Infallible>>,
+    >;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.service.poll_ready(context)
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let connection = request.extensions().get::<ConnectionInfo>();
+        let call = match self.admission.admit(connection, self.callers) {
+            Ok(call) => Arc::new(call),
+            Err(refusal) => {
+                let refused = refusal.to_status().into_http();
+                return future::ready(Ok(refused)).left_future();
+            }
+        };
+        let counts = self.callers == Callers::Clients;
+        let request = if counts {
+            let call = Arc::clone(&call);
+            request.map(|body| Body::new(RequestBody::new(body, call)))
+        } else {
+            request
+        };
+        let response = self.service.call(request);
+        async move {
+            let response = response.await?;
+            // A response stream is a call for as long as it lasts.
+            Ok(response.map(|body| Body::new(ResponseBody { body, _call: call })))
+        }
+        .boxed()
+        .right_future()
+    }
+}
+
+impl Admission {
+    /// Creates the limits of the server called `name`. `on_refusal` runs for each refused call.
+    pub fn new(name: String, on_refusal: impl Fn() + Send + Sync + 'static) -> Arc<Self> {
+        Arc::new(Self {
+            name,
+            on_refusal: Box::new(on_refusal),
+            waiting_bytes: AtomicUsize::new(0),
+            subscriptions: AtomicUsize::new(0),
+        })
+    }
+
+    /// Puts `service` behind these limits.
+    pub fn guard<S>(self: &Arc<Self>, service: S, callers: Callers) -> Guarded<S> {
+        Guarded {
+            service,
+            admission: Arc::clone(self),
+            callers,
+        }
+    }
+
+    pub(crate) fn admit(
+        self: &Arc<Self>,
+        connection: Option<&ConnectionInfo>,
+        callers: Callers,
+    ) -> Result<Call, Refusal> {
+        let name = &self.name;
+        if let Some(connection) = connection.filter(|_| !callers.is_peer()) {
+            if connection.is_overflow && callers != Callers::Operators {
+                let why = format!(
+                    "{name} has reached its connection limit: use another node, or retry later"
+                );
+                return Err(self.overloaded(why, OVERFLOW_IDLE_MAX));
+            }
+            let calls = connection.activity.calls();
+            if calls >= limits::CALLS_PER_CONNECTION_MAX {
+                let why = format!(
+                    "this connection has {calls} calls in flight, which is the limit: retry later"
+                );
+                return Err(self.overloaded(why, RETRY_AFTER));
+            }
+        }
+        if let Callers::Subscribers { calls_max } = callers
+            && self.subscriptions.fetch_add(1, Ordering::Relaxed) >= calls_max
+        {
+            self.subscriptions.fetch_sub(1, Ordering::Relaxed);
+            let why = format!(
+                "{name} has reached its limit of {calls_max} node connections: raise its open-file limit"
+            );
+            return Err(self.overloaded(why, OVERFLOW_IDLE_MAX));
+        }
+        let activity = connection.map(|connection| Arc::clone(&connection.activity));
+        if let Some(activity) = &activity {
+            activity.begin_call(callers.is_peer());
+        }
+        Ok(Call {
+            admission: Arc::clone(self),
+            activity,
+            callers,
+            bytes: AtomicUsize::new(0),
+        })
+    }
+
+    fn overloaded(&self, why: String, retry_after: Duration) -> Refusal {
+        (self.on_refusal)();
+        Refusal::new(Reason::Overloaded, why).retry_after(retry_after)
+    }
+}
+
+/// A call in flight.
+pub(crate) struct Call {
+    admission: Arc<Admission>,
+    activity: Option<Arc<Activity>>,
+    callers: Callers,
+    /// Bytes of the call's request received so far.
+    bytes: AtomicUsize,
+}
+
+impl Call {
+    /// Counts `bytes` more of the request against the server's byte limit, and refuses the call if
+    /// that is exceeded.
+    fn take(&self, bytes: usize) -> Result<(), Refusal> {
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        let waiting = &self.admission.waiting_bytes;
+        let before = waiting.fetch_add(bytes, Ordering::Relaxed);
+        if before + bytes <= limits::CALLS_BYTES_MAX {
+            return Ok(());
+        }
+        let why = format!("pending requests already hold {before} bytes: retry later");
+        Err(self.admission.overloaded(why, RETRY_AFTER))
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        let (admission, bytes) = (&self.admission, self.bytes.load(Ordering::Relaxed));
+        admission.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        if matches!(self.callers, Callers::Subscribers { .. }) {
+            admission.subscriptions.fetch_sub(1, Ordering::Relaxed);
+        }
+        if let Some(activity) = &self.activity {
+            activity.end_call(self.callers.is_peer());
+        }
+    }
+}
+
+/// A request body whose bytes are counted as they arrive.
+struct RequestBody {
+    body: Body,
+    call: Arc<Call>,
+    /// The timer for receiving the request; started when the body is first not ready.
+    deadline: Option<Pin<Box<Sleep>>>,
+}
+
+impl RequestBody {
+    const fn new(body: Body, call: Arc<Call>) -> Self {
+        Self {
+            body,
+            call,
+            deadline: None,
+        }
+    }
+}
+
+impl http_body::Body for RequestBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = self.get_mut();
+        let polled = Pin::new(&mut this.body).poll_frame(context);
+        match &polled {
+            Poll::Ready(Some(Ok(frame))) => {
+                let bytes = frame.data_ref().map_or(0, Bytes::len);
+                let before = this.call.bytes.load(Ordering::Relaxed);
+                if before % REQUEST_PROGRESS_BYTES + bytes >= REQUEST_PROGRESS_BYTES {
+                    this.deadline = None;
+                }
+                if let Err(refusal) = this.call.take(bytes) {
+                    return Poll::Ready(Some(Err(refusal.to_status())));
+                }
+            }
+            Poll::Ready(_) => {}
+            Poll::Pending => {
+                let deadline = this
+                    .deadline
+                    .get_or_insert_with(|| Box::pin(tokio::time::sleep(REQUEST_TIMEOUT)));
+                if deadline.as_mut().poll(context).is_ready() {
+                    let why = format!(
+                        "the request was not received completely: less than {} KiB arrived in {REQUEST_TIMEOUT:?}",
+                        REQUEST_PROGRESS_BYTES >> 10
+                    );
+                    let refusal = Refusal::new(Reason::Deadline, why);
+                    return Poll::Ready(Some(Err(refusal.to_status())));
+                }
+            }
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// A response body that keeps its call in flight until it is dropped.
+struct ResponseBody {
+    body: Body,
+    _call: Arc<Call>,
+}
+
+impl http_body::Body for ResponseBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        Pin::new(&mut self.get_mut().body).poll_frame(context)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subscribers_are_bounded_and_the_overflow_pool_refuses_only_clients() {
+        let admission = Admission::new("master 1".to_owned(), || {});
+        let overflow = ConnectionInfo {
+            activity: Arc::new(Activity::new()),
+            is_overflow: true,
+            presented: catena_security::Presented::Plaintext,
+            state: Arc::default(),
+        };
+        let admit = |callers| admission.admit(Some(&overflow), callers);
+        assert!(admit(Callers::Clients).is_err() && admit(Callers::Pipes).is_err());
+
+        let subscribers = Callers::Subscribers { calls_max: 1 };
+        let first = admit(subscribers).expect("below the bound");
+        assert!(overflow.activity.has_peer());
+        let refusal = admit(subscribers).err().expect("above the bound");
+        assert_eq!(refusal.reason, Reason::Overloaded);
+        assert!(admit(Callers::Peers).is_ok() && admit(Callers::Operators).is_ok());
+        drop(first);
+        assert!(admit(subscribers).is_ok());
+        assert_eq!(overflow.activity.calls(), 0);
+    }
+}

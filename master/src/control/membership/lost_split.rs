@@ -1,0 +1,97 @@
+//! The recovery of a shard whose nodes have completed splits that restored masters have lost (P9).
+//!
+//! Their replicas of the shard end at the first split key, and the other rows are in replicas of
+//! shards that the masters do not know. Shards cannot be merged, so the recovery adopts the splits.
+
+use std::cmp::Reverse;
+
+use bytes::Bytes;
+use catena_proto::config::{ChainConfig, KeyRange};
+use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::level::Level;
+
+use super::recovery::Recovery;
+use crate::state::Change;
+
+/// A shard that a lost split has created.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct LostShard {
+    pub(crate) shard: ShardId,
+    pub(crate) start: Bytes,
+    /// The node with the longest log of it; `None` if no running node has its rows.
+    pub(crate) node: Option<NodeId>,
+}
+
+impl Recovery<'_> {
+    /// Returns the key at which a lost split has ended the rows of `node`'s replica.
+    pub(super) fn lost_split_key(&self, node: NodeId) -> Option<&Bytes> {
+        let level = self.desired.config()?.level;
+        let replica = self
+            .replicas(node)
+            .find(|replica| replica.shard == self.chain.shard)?;
+        let end = replica.data_range.as_ref()?.end.as_ref()?;
+        (level >= Level::RELEASE_0_4 && self.chain.range.contains(end)).then_some(end)
+    }
+
+    /// Returns the shards that a recovery on `node` must adopt, in the order of their keys.
+    pub(crate) fn lost_shards(&self, node: NodeId) -> Vec<LostShard> {
+        let mut orphans: Vec<(&KeyRange, Seq, NodeId, ShardId)> = Vec::new();
+        for (node, _) in self.observed.nodes() {
+            let unknown = self.replicas(node).filter(|replica| {
+                self.desired.shard(replica.shard).is_none() && replica.shard > self.chain.shard
+            });
+            orphans.extend(unknown.filter_map(|replica| {
+                Some((
+                    replica.data_range.as_ref()?,
+                    replica.last,
+                    node,
+                    replica.shard,
+                ))
+            }));
+        }
+        orphans.sort_by_key(|(rows, last, node, _)| (&rows.start, Reverse(*last), *node));
+        let mut unused = self.desired.next_shard_id();
+        let (mut lost, mut next) = (Vec::new(), self.lost_split_key(node));
+        while let Some(start) = next.filter(|start| self.chain.range.contains(start)) {
+            let first = orphans.iter().find(|(rows, ..)| rows.start >= *start);
+            let (shard, node) = match first {
+                Some((rows, _, node, shard)) if rows.start == *start => {
+                    next = rows.end.as_ref();
+                    (*shard, Some(*node))
+                }
+                _ => {
+                    next = first.map(|(rows, ..)| &rows.start);
+                    let following = ShardId::new(unused.get() + 1);
+                    (std::mem::replace(&mut unused, following), None)
+                }
+            };
+            let start = start.clone();
+            lost.push(LostShard { shard, start, node });
+        }
+        lost
+    }
+
+    /// Returns the change that narrows the chain and adds `lost`, all in the chain's next epoch.
+    pub(crate) fn adopt(&self, lost: &[LostShard]) -> Change {
+        let own = (self.chain.shard, &self.chain.range.start);
+        let mut starts = vec![own];
+        starts.extend(lost.iter().map(|child| (child.shard, &child.start)));
+        let (mut chains, mut parents) = (Vec::new(), Vec::new());
+        for (no, &(shard, start)) in starts.iter().enumerate() {
+            let end = starts.get(no + 1).map(|(_, next)| *next);
+            chains.push(ChainConfig {
+                shard,
+                epoch: self.chain.epoch.next(),
+                range: KeyRange {
+                    start: start.clone(),
+                    end: end.or(self.chain.range.end.as_ref()).cloned(),
+                },
+                ..self.chain.clone()
+            });
+            // The shards between a parent and its child are younger than the child.
+            let parent = starts[..no].iter().rfind(|(older, _)| *older < shard);
+            parents.extend(parent.map(|(parent, _)| (shard, *parent)));
+        }
+        Change::AdoptSplits { chains, parents }
+    }
+}

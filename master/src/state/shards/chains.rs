@@ -1,0 +1,387 @@
+//! Commands that change one shard: sync status, reconfiguration, learners, and the members that
+//! operators want or do not want.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use catena_proto::config::{ChainConfig, DeltaItem, Learner, NodeInfo};
+use catena_proto::ids::{DiskId, Epoch, NodeId, ShardId};
+use catena_proto::level::Level;
+
+use super::reconfigure::{self, StepContext};
+use crate::state::command::{Applied, ChainStep, Command, Controller, Evidence, Refused, Removal};
+use crate::state::{MasterState, Mutant, ShardRecord};
+
+/// The maximum number of learners per shard, including those that operators add. A source replica
+/// serves no more than this.
+pub const LEARNERS_PER_SHARD_MAX: usize = 4;
+/// The maximum number of learners per shard that the membership controller adds. One state transfer
+/// at a time slows the chain least.
+pub const LEARNERS_PER_SHARD_BY_LOOP: usize = 1;
+
+impl MasterState {
+    pub(in crate::state) fn begin_serving(
+        &mut self,
+        command: &Command,
+        shard: ShardId,
+        expected: Epoch,
+    ) -> Result<Applied, Refused> {
+        let chain = self.chain_at(shard, expected)?;
+        let next = reconfigure::begin_serving(chain, self.record(shard)?.in_sync())?;
+        let delta = self.replace_chain(next, None)?;
+        self.log(command, "serve", &format!("shard {shard}"));
+        Ok(delta)
+    }
+
+    /// Records that a member is in sync. The confirmation counts only for the current epoch,
+    /// membership period and disk (M2).
+    pub(in crate::state) fn confirm_in_sync(
+        &mut self,
+        command: &Command,
+        shard: ShardId,
+        node: NodeId,
+        epoch: Epoch,
+        period: (DiskId, Epoch),
+    ) -> Result<Applied, Refused> {
+        let chain = self.chain_at(shard, epoch)?;
+        let is_current_period = |entry: &catena_proto::config::Member| {
+            entry.node == node && (entry.disk, entry.joined_epoch) == period
+        };
+        let disk = self.created_config().nodes.get(&node).map(|info| info.disk);
+        if !chain.members.iter().any(is_current_period) || disk != Some(period.0) {
+            return Err(reconfigure::rule(
+                "M2",
+                format!(
+                    "node {node} with disk {} and joined epoch {} is not a current member of \
+                     shard {shard}: it reports again once it is in sync in its current \
+                     membership period",
+                    period.0, period.1
+                ),
+            ));
+        }
+        if self.is_confirmation_deferred(shard, node) {
+            return Err(reconfigure::rule(
+                "P1",
+                format!(
+                    "node {node} lost its replica of shard {shard} during a split: it counts as in \
+                     sync again once the new shard has an in-sync member"
+                ),
+            ));
+        }
+        if self.record_mut(shard)?.in_sync.insert(node) {
+            self.log_member(command, "confirm-in-sync", shard, node);
+            self.clear_completed_placement(shard);
+            self.settle_split(command, shard);
+        }
+        Ok(Applied::Kept)
+    }
+
+    pub(in crate::state) fn lose_sync(
+        &mut self,
+        command: &Command,
+        shard: ShardId,
+        node: NodeId,
+        (disk, joined_epoch): (DiskId, Epoch),
+    ) -> Result<Applied, Refused> {
+        let member = self.chain(shard)?.member(node, disk);
+        let is_current_period = member.is_some_and(|m| m.joined_epoch == joined_epoch);
+        if is_current_period && self.record_mut(shard)?.in_sync.remove(&node) {
+            let record = self.record_mut(shard)?;
+            record.ceded.extend(record.split.map(|_| node));
+            self.log_member(command, "lose-sync", shard, node);
+        }
+        Ok(Applied::Kept)
+    }
+
+    pub(in crate::state) fn reconfigure_chain(
+        &mut self,
+        command: &Command,
+        shard: ShardId,
+        expected: Epoch,
+        step: &ChainStep,
+    ) -> Result<Applied, Refused> {
+        let chain = self.chain_at(shard, expected)?;
+        if let ChainStep::Append { node, .. } = step {
+            self.check_not_splitting(shard)?;
+            self.check_unwanted(command, shard, *node)?;
+            self.check_not_draining(*node)?;
+        }
+        if let ChainStep::Recover { .. } = step {
+            self.check_parent_recovered(shard)?;
+        }
+        if let ChainStep::Remove(_) = step {
+            self.check_placement_removal(command, chain)?;
+        }
+        let config = self.created_config();
+        let all_members: BTreeSet<NodeId> = chain.members.iter().map(|m| m.node).collect();
+        let ignores_sync = match step {
+            ChainStep::Append { .. } => self.has_mutant(Mutant::AppendBeforeInSync),
+            ChainStep::Remove(_) => self.has_mutant(Mutant::LastInSyncRemoved),
+            _ => false,
+        };
+        let context = StepContext {
+            in_sync: match ignores_sync {
+                true => &all_members,
+                false => self.record(shard)?.in_sync(),
+            },
+            by: &command.by,
+            nodes: &config.nodes,
+            learners: config.learners_of(shard),
+        };
+        let next = match step {
+            // From level 3 on, an entry with the node's former disk does not block recovery: the
+            // shard then starts empty. Masters of 0.2 refuse this, and all masters must decide
+            // alike.
+            ChainStep::Recover { node } if config.level >= Level::RELEASE_0_3 => {
+                let mut unlisted = chain.clone();
+                unlisted.members.retain(|member| member.node != *node);
+                reconfigure::next_chain_config(&unlisted, step, &context)?
+            }
+            _ => reconfigure::next_chain_config(chain, step, &context)?,
+        };
+        let learners = match step {
+            ChainStep::Append { node, .. } | ChainStep::Recover { node } => {
+                Some(self.learners_without(shard, *node))
+            }
+            _ => None,
+        };
+        let applied = self.replace_chain(next, learners)?;
+        match step {
+            ChainStep::Remove(removals) => {
+                for removal in removals {
+                    self.log_removal(command, shard, removal);
+                }
+            }
+            ChainStep::Append { node, .. } => {
+                let record = self.record_mut(shard)?;
+                record.wanted.remove(node);
+                record.unwanted.remove(node);
+                self.log_member(command, "append-member", shard, *node);
+            }
+            ChainStep::Reissue => self.log(command, "reissue", &format!("shard {shard}")),
+            ChainStep::Recover { node } => {
+                // M3: the node is declared in sync. Its data is authoritative from now on, and M2
+                // forbids removing it.
+                let record = self.record_mut(shard)?;
+                record.in_sync.insert(*node);
+                record.wanted.remove(node);
+                record.unwanted.remove(node);
+                self.log_member(command, "recover", shard, *node);
+            }
+        }
+        self.settle_split(command, shard);
+        Ok(applied)
+    }
+
+    pub(in crate::state) fn add_learner(
+        &mut self,
+        command: &Command,
+        shard: ShardId,
+        node: NodeId,
+    ) -> Result<Applied, Refused> {
+        let chain = self.chain(shard)?;
+        let info = self.registered(node)?;
+        if chain.position(node).is_some() {
+            return Err(reconfigure::entry_exists(chain, info));
+        }
+        if chain.members.len() >= catena_proto::limits::CHAIN_MEMBERS_MAX {
+            return Err(reconfigure::full(chain));
+        }
+        self.check_not_splitting(shard)?;
+        self.check_unwanted(command, shard, node)?;
+        self.check_not_draining(node)?;
+        let disk = info.disk;
+        let mut learners: Vec<Learner> = self.created_config().learners_of(shard).to_vec();
+        if learners.iter().any(|l| l.node == node) {
+            return Ok(Applied::Kept);
+        }
+        let most = match command.by {
+            Controller::Operator => LEARNERS_PER_SHARD_MAX,
+            _ => LEARNERS_PER_SHARD_BY_LOOP,
+        };
+        if learners.len() >= most {
+            return Err(Refused::Invalid(format!(
+                "shard {shard} already has {} learners, and the limit is {most}: wait until \
+                 one becomes a member, or drop one",
+                learners.len()
+            )));
+        }
+        learners.push(Learner { shard, node, disk });
+        learners.sort();
+        let delta = self.publish(vec![DeltaItem::Learners(shard, learners)]);
+        self.log_member(command, "add-learner", shard, node);
+        Ok(Applied::Changed(delta))
+    }
+
+    pub(in crate::state) fn drop_learner(
+        &mut self,
+        command: &Command,
+        shard: ShardId,
+        node: NodeId,
+    ) -> Result<Applied, Refused> {
+        self.chain(shard)?;
+        let mut learners = self.created_config().learners_of(shard).iter();
+        if !learners.any(|l| l.node == node) {
+            return Ok(Applied::Kept);
+        }
+        let delta = self.publish(vec![self.learners_without(shard, node)]);
+        self.log_member(command, "drop-learner", shard, node);
+        Ok(Applied::Changed(delta))
+    }
+
+    pub(in crate::state) fn want_member(
+        &mut self,
+        command: &Command,
+        shard: ShardId,
+        node: NodeId,
+    ) -> Result<Applied, Refused> {
+        let disk = self.registered(node)?.disk;
+        self.check_not_draining(node)?;
+        let is_member = self.chain(shard)?.member(node, disk).is_some();
+        let record = self.record_mut(shard)?;
+        let forgiven = record.unwanted.remove(&node);
+        let stays = record.moves.remove(&node).is_some();
+        let wanted = !is_member && record.wanted.insert(node);
+        if forgiven || stays || wanted {
+            self.log_member(command, "want-member", shard, node);
+        }
+        Ok(Applied::Kept)
+    }
+
+    pub(in crate::state) fn unwant_member(
+        &mut self,
+        command: &Command,
+        shard: ShardId,
+        node: NodeId,
+    ) -> Result<Applied, Refused> {
+        self.registered(node)?;
+        let record = self.record_mut(shard)?;
+        record.wanted.remove(&node);
+        if record.unwanted.insert(node) {
+            record.moves.retain(|_, to| *to != node);
+            self.log_member(command, "unwant-member", shard, node);
+        }
+        Ok(Applied::Kept)
+    }
+
+    /// Refuses a controller's command that would bring back a node that an operator removed. The
+    /// command may have been in flight at the time.
+    pub(in crate::state) fn check_unwanted(
+        &self,
+        command: &Command,
+        shard: ShardId,
+        node: NodeId,
+    ) -> Result<(), Refused> {
+        if command.by != Controller::Operator && self.record(shard)?.unwanted.contains(&node) {
+            return Err(Refused::Invalid(format!(
+                "an operator removed node {node} from shard {shard}: to add it again, run \
+                 `catena chain add-member {shard} {node}`"
+            )));
+        }
+        Ok(())
+    }
+
+    /// C1: publishes the next config of a chain. Members whose membership period continues stay in
+    /// sync.
+    fn replace_chain(
+        &mut self,
+        next: ChainConfig,
+        learners: Option<DeltaItem>,
+    ) -> Result<Applied, Refused> {
+        let held = self.chain(next.shard)?.clone();
+        assert_eq!(
+            next.epoch,
+            held.epoch.next(),
+            "C1: each change of a chain raises its epoch by one"
+        );
+        self.record_mut(next.shard)?.carry_over(&held, &next);
+        let shard = next.shard;
+        let items = std::iter::once(DeltaItem::Chain(next)).chain(learners);
+        let delta = self.publish(items.collect());
+        self.clear_completed_placement(shard);
+        Ok(Applied::Changed(delta))
+    }
+
+    pub(in crate::state) fn chain_at(
+        &self,
+        shard: ShardId,
+        expected: Epoch,
+    ) -> Result<&ChainConfig, Refused> {
+        let chain = self.chain(shard)?;
+        if chain.epoch != expected {
+            return Err(Refused::EpochMoved {
+                shard,
+                held: chain.epoch,
+                expected,
+            });
+        }
+        Ok(chain)
+    }
+
+    pub(in crate::state) fn registered(&self, node: NodeId) -> Result<&NodeInfo, Refused> {
+        let config: &Arc<_> = self.created_config();
+        config.nodes.get(&node).ok_or(Refused::NoNode(node))
+    }
+
+    pub(in crate::state) fn record(&self, shard: ShardId) -> Result<&ShardRecord, Refused> {
+        self.shards.get(&shard).ok_or(Refused::NoShard(shard))
+    }
+
+    pub(in crate::state) fn record_mut(
+        &mut self,
+        shard: ShardId,
+    ) -> Result<&mut ShardRecord, Refused> {
+        self.shards.get_mut(&shard).ok_or(Refused::NoShard(shard))
+    }
+
+    /// Applies `change` to the `affected` records, without copying the others.
+    pub(in crate::state) fn change_records(
+        &mut self,
+        affected: impl Fn(&ShardRecord) -> bool,
+        change: impl Fn(&mut ShardRecord),
+    ) {
+        let records = self.shards.iter().filter(|(_, record)| affected(record));
+        let shards: Vec<ShardId> = records.map(|(shard, _)| *shard).collect();
+        for shard in shards {
+            if let Some(record) = self.shards.get_mut(&shard) {
+                change(record);
+            }
+        }
+    }
+
+    pub(in crate::state) fn log_member(
+        &mut self,
+        command: &Command,
+        action: &str,
+        shard: ShardId,
+        node: NodeId,
+    ) {
+        self.log(command, action, &format!("shard {shard} node {node}"));
+    }
+
+    /// Logs a removal together with its evidence, so that one event explains it.
+    fn log_removal(&mut self, command: &Command, shard: ShardId, removal: &Removal) {
+        let evidence = match &removal.evidence {
+            Evidence::SeemsDead {
+                survivor,
+                survivor_reported,
+                last_sign,
+                witness,
+            } => format!(
+                "seems dead: last sign at {} ms, node {survivor} reported at {} ms, witness node {witness}",
+                last_sign.as_millis(),
+                survivor_reported.as_millis()
+            ),
+            Evidence::Lives {
+                fellow: peer,
+                epoch,
+                ..
+            } => {
+                format!("node {peer} is in sync and reported epoch {epoch}")
+            }
+            Evidence::Unsynced => "not in sync".to_owned(),
+        };
+        let annotated = command.with_cause(&format!("{} ({evidence})", command.cause));
+        self.log_member(&annotated, "remove-member", shard, removal.node);
+    }
+}

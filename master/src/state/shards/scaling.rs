@@ -1,0 +1,150 @@
+//! The policy of automatic splitting: its switch and its thresholds.
+//!
+//! The switch is separate from the controller's pause. A split can make a working batch fail, so
+//! neither an upgrade nor `catena controller resume` may turn splitting on.
+
+use std::ops::RangeInclusive;
+
+use catena_proto::level::Level;
+use serde::{Deserialize, Serialize};
+
+use crate::state::MasterState;
+use crate::state::command::{Applied, Command, Refused};
+
+/// The name under which the scaling controller is paused.
+pub const SCALING: &str = "scaling";
+
+/// The valid shard sizes. The engine cannot estimate the size of much smaller ranges.
+const SHARD_BYTES: RangeInclusive<u64> = 64 << 10..=1 << 50;
+/// The valid request rates. The highest one turns splits for load off.
+const HOT_REQUESTS_PER_S: RangeInclusive<u64> = 1..=1_000_000_000;
+/// The valid excess loads. Placement tolerates differences of 10 %, so it would not move the part
+/// that a smaller excess splits off.
+const HOT_EXCESS_PERCENT: RangeInclusive<u64> = 10..=10_000;
+
+/// The switch and the thresholds of automatic splitting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScalingPolicy {
+    /// True if the scaling controller splits shards.
+    pub enabled: bool,
+    /// The size above which a shard is too large.
+    pub shard_bytes_max: u64,
+    /// The reads and writes per second below which a shard is never hot.
+    pub hot_requests_per_s: u64,
+    /// The amount by which the load of a hot shard's busiest member exceeds that of the average
+    /// node.
+    pub hot_excess_percent: u64,
+}
+
+impl Default for ScalingPolicy {
+    fn default() -> Self {
+        Self {
+            enabled: false,
+            // A state transfer of this size takes two minutes at the default rate.
+            shard_bytes_max: 4 << 30,
+            // A saturated node serves no more than it can, so a high floor would keep small
+            // machines from ever growing. The excess decides.
+            hot_requests_per_s: 300,
+            // Low enough for a seventh node to get work, which leaves the others 17 % above average.
+            hot_excess_percent: 15,
+        }
+    }
+}
+
+impl ScalingPolicy {
+    pub(in crate::state) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// A change of the [`ScalingPolicy`]. `None` keeps a value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScalingChange {
+    /// See [`ScalingPolicy::enabled`].
+    pub enabled: Option<bool>,
+    /// See [`ScalingPolicy::shard_bytes_max`].
+    pub shard_bytes_max: Option<u64>,
+    /// See [`ScalingPolicy::hot_requests_per_s`].
+    pub hot_requests_per_s: Option<u64>,
+    /// See [`ScalingPolicy::hot_excess_percent`].
+    pub hot_excess_percent: Option<u64>,
+}
+
+impl MasterState {
+    /// Returns the policy of automatic splitting.
+    #[must_use]
+    pub const fn scaling(&self) -> &ScalingPolicy {
+        &self.scaling
+    }
+
+    /// Returns true if automatic splitting is on and its controller is not paused.
+    #[must_use]
+    pub fn is_scaling(&self) -> bool {
+        self.scaling.enabled && !self.is_paused(SCALING)
+    }
+
+    /// Checks that every master knows the scaling controller.
+    ///
+    /// # Errors
+    /// The cluster's level is too low.
+    pub fn check_scaling_level(&self) -> Result<(), Refused> {
+        let level = self.config().map(|config| config.level).unwrap_or_default();
+        if level >= Level::RELEASE_0_3 {
+            return Ok(());
+        }
+        Err(Refused::Invalid(format!(
+            "the scaling controller needs level {}, but the cluster is at level {level}: upgrade \
+             and start every master and node, and resume the `rollout` controller if it is paused",
+            Level::RELEASE_0_3
+        )))
+    }
+
+    pub(in crate::state) fn set_scaling(
+        &mut self,
+        command: &Command,
+        change: &ScalingChange,
+    ) -> Result<Applied, Refused> {
+        self.check_scaling_level()?;
+        let held = self.scaling;
+        let next = ScalingPolicy {
+            enabled: change.enabled.unwrap_or(held.enabled),
+            shard_bytes_max: change.shard_bytes_max.unwrap_or(held.shard_bytes_max),
+            hot_requests_per_s: change.hot_requests_per_s.unwrap_or(held.hot_requests_per_s),
+            hot_excess_percent: change.hot_excess_percent.unwrap_or(held.hot_excess_percent),
+        };
+        let (bytes, requests, excess) = (
+            next.shard_bytes_max,
+            next.hot_requests_per_s,
+            next.hot_excess_percent,
+        );
+        check("largest shard size", bytes, &SHARD_BYTES, "bytes")?;
+        check("hot request rate", requests, &HOT_REQUESTS_PER_S, "per s")?;
+        check("hot excess", excess, &HOT_EXCESS_PERCENT, "%")?;
+        let action = match (held.enabled, next.enabled) {
+            _ if next == held => return Ok(Applied::Kept),
+            (false, true) => "enable",
+            (true, false) => "disable",
+            _ => "set-thresholds",
+        };
+        self.scaling = next;
+        let applied = self.publish_split_policy();
+        let annotated = command.with_cause(&format!(
+            "{} (largest shard {bytes} bytes; hot from {requests} requests/s and {excess} % above \
+             average)",
+            command.cause
+        ));
+        self.log(&annotated, action, SCALING);
+        Ok(applied)
+    }
+}
+
+fn check(name: &str, value: u64, valid: &RangeInclusive<u64>, unit: &str) -> Result<(), Refused> {
+    if valid.contains(&value) {
+        return Ok(());
+    }
+    Err(Refused::Invalid(format!(
+        "invalid {name} {value}: choose {} to {} {unit}",
+        valid.start(),
+        valid.end()
+    )))
+}

@@ -1,0 +1,89 @@
+//! The per-shard state that nodes do not see: sync status and operator requests.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use catena_proto::config::ChainConfig;
+use catena_proto::ids::NodeId;
+use serde::{Deserialize, Serialize};
+
+use crate::state::PendingSplit;
+
+/// The masters' record of a shard. Its chain and learners are in the cluster config.
+///
+/// # Why "in sync" outlives an epoch
+///
+/// A member is confirmed once per membership period (its disk and `joined_epoch`), and stays in
+/// sync in every later epoch of that period. This is safe. At the moment of S2, its durable log
+/// covered everything committed. Every commit since then required all members of its epoch,
+/// including this one, to be durable, and L2 never truncates committed records. So the member holds
+/// every committed record for as long as its disk and its membership last. The model checker uses
+/// the same definition.
+///
+/// Three things end the status: removal from the chain, registration with another disk (C4), and a
+/// report that the replica is corrupt (S1, `LoseSync`).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardRecord {
+    /// The members confirmed in sync in their current membership period (M2).
+    pub(in crate::state) in_sync: BTreeSet<NodeId>,
+    /// The nodes that an operator removed, which no controller adds again. Disjoint from `wanted`.
+    pub(in crate::state) unwanted: BTreeSet<NodeId>,
+    /// The nodes that an operator asked to add and that are not members yet.
+    pub(in crate::state) wanted: BTreeSet<NodeId>,
+    /// The pending moves: each member to replace, with its replacement.
+    #[serde(default)]
+    pub(in crate::state) moves: BTreeMap<NodeId, NodeId>,
+    /// The desired order of the members, head first; empty if no reordering is pending.
+    #[serde(default)]
+    pub(in crate::state) order: Vec<NodeId>,
+    /// The pending split of which the shard is one half. The other half's record has it too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in crate::state) split: Option<PendingSplit>,
+    /// The members that lost their sync status during the pending split. In the parent, such a
+    /// member may have ceded the child's keys (P5).
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(in crate::state) ceded: BTreeSet<NodeId>,
+}
+
+impl ShardRecord {
+    /// Returns the members that are in sync in their current membership period (M2).
+    #[must_use]
+    pub const fn in_sync(&self) -> &BTreeSet<NodeId> {
+        &self.in_sync
+    }
+
+    /// Returns the nodes that an operator removed, which no controller adds again.
+    #[must_use]
+    pub const fn unwanted(&self) -> &BTreeSet<NodeId> {
+        &self.unwanted
+    }
+
+    /// Returns the nodes that an operator asked to add and that are not members yet.
+    #[must_use]
+    pub const fn wanted(&self) -> &BTreeSet<NodeId> {
+        &self.wanted
+    }
+
+    /// The pending moves: each member to replace, with its replacement.
+    #[must_use]
+    pub const fn moves(&self) -> &BTreeMap<NodeId, NodeId> {
+        &self.moves
+    }
+
+    /// The desired order of the members, head first; empty if no reordering is pending.
+    #[must_use]
+    pub fn order(&self) -> &[NodeId] {
+        &self.order
+    }
+
+    /// Keeps the sync status of the members whose membership period continues from `held` to
+    /// `next`.
+    pub(in crate::state) fn carry_over(&mut self, held: &ChainConfig, next: &ChainConfig) {
+        self.in_sync.retain(|node| {
+            let period =
+                |chain: &ChainConfig| chain.members.iter().find(|m| m.node == *node).copied();
+            period(next).is_some() && period(next) == period(held)
+        });
+        self.ceded
+            .retain(|node| next.position(*node).is_some() && next.recovered == held.recovered);
+    }
+}

@@ -1,0 +1,25 @@
+//! The operator's rules for splitting shards, as the cluster config carries them.
+//!
+//! The masters own these rules. Nodes hold a copy only so that backups and snapshots have it.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// The keep-together patterns and the scaling policy. The masters store it as JSON, so its field
+/// names must not change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SplitPolicy {
+    /// The keep-together patterns, in ascending order.
+    pub keep_together: Vec<Bytes>,
+    /// True if an operator has paused the scaling controller.
+    pub paused: bool,
+    /// True if the scaling controller splits shards.
+    pub enabled: bool,
+    /// The size above which a shard is too large.
+    pub shard_bytes_max: u64,
+    /// The reads and writes per second below which a shard is never hot.
+    pub hot_requests_per_s: u64,
+    /// The amount by which the load of a hot shard's busiest member exceeds that of the average
+    /// node.
+    pub hot_excess_percent: u64,
+}

@@ -1,0 +1,129 @@
+//! Loads a backup's rows into an empty cluster, with their old versions.
+
+use catena_client::admin::restore::{self, OperationRecord, RestoredRow};
+use catena_client::{Client, ScanRange, Seq};
+use catena_proto::audit;
+use catena_proto::config::key_after;
+use catena_proto::wire::OperationKind;
+use futures::TryStreamExt;
+
+use super::Job;
+use super::metadata::read_events;
+use super::put_back::put_back;
+use super::rows::Count;
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::output::format_keys;
+use crate::commands::admin::cluster;
+
+/// The error code for a cluster that has keys which the restore does not.
+pub(super) const NOT_EMPTY: &str = "not_empty";
+/// Batches of about 1 MiB that are being loaded at once.
+const BATCHES_IN_FLIGHT_MAX: usize = 4;
+
+pub(super) async fn run(
+    job: &Job<'_>,
+    record: &mut OperationRecord<'_>,
+    warnings: &mut Vec<String>,
+) -> Result<Count, Failure> {
+    let (what, client) = (job.source.what, job.client);
+    // Clients may have seen later versions of the keys that are missing now.
+    let is_in_use = job.args.resume && !may_be_interrupted(job).await;
+    if is_in_use {
+        let why =
+            "the cluster has no record of an interrupted restore, so missing keys get new versions";
+        warnings.push(why.into());
+    }
+    let raised = restore::raise_versions(client, job.source.plan.version_floor).await;
+    raised.map_err(|error| Failure::write(what, &error))?;
+    let load = async |batch: Vec<RestoredRow>| {
+        let count = Count::of(&batch);
+        let foreign = if job.args.resume {
+            count_foreign(job, &batch).await?
+        } else {
+            0
+        };
+        let loaded = if is_in_use {
+            put_back(job, &batch).await.map(drop)
+        } else {
+            restore::load(client, batch).await.map(drop)
+        };
+        loaded.map_err(|error| Failure::write(what, &error))?;
+        Ok((count, foreign))
+    };
+    let mut loads = job
+        .source
+        .unordered()
+        .map_ok(load)
+        .try_buffer_unordered(BATCHES_IN_FLIGHT_MAX);
+    let (mut loaded, mut foreign) = (Count::default(), 0);
+    while let Some((count, differing)) = loads.try_next().await? {
+        loaded.add(count);
+        foreign += differing;
+        record.progress(loaded.keys).await;
+    }
+    let why = if foreign > 0 {
+        format!(
+            "the cluster has another version of {} than the backup had at that time",
+            format_keys(foreign)
+        )
+    } else if job.args.resume && has_more_keys_than(what, client, loaded.keys).await? {
+        "the cluster now has more keys than the backup had at that time".to_owned()
+    } else {
+        return Ok(loaded);
+    };
+    let help = "it held other data, or a restore to another time; the missing keys are loaded now, \
+                and --all --overwrite replaces the others";
+    Err(Failure::new(Exit::Unknown, NOT_EMPTY, what, why, help))
+}
+
+/// Returns false if the cluster's latest restore has finished, or if it wrote the backup and has had
+/// no restore. The record of an interrupted one may still be on its way to the masters.
+async fn may_be_interrupted(job: &Job<'_>) -> bool {
+    let mut events = Vec::new();
+    if let Ok(view) = cluster::poll(job.global).await {
+        let read = read_events(&view.masters_client(), job.global.timeout).await;
+        events = read.unwrap_or_default();
+    }
+    let logged = events
+        .iter()
+        .rfind(|event| event.action == audit::RESTORE_KEYS);
+    let is_unfinished = logged.map(|event| event.cause.contains(audit::UNFINISHED));
+    if !job.is_in_place() {
+        return is_unfinished.unwrap_or(true);
+    }
+    let mut uploaded = job.source.backup.operations().into_iter();
+    let uploaded = uploaded.rfind(|operation| operation.kind() == OperationKind::Restore);
+    is_unfinished == Some(true) || uploaded.is_some_and(|restore| !restore.complete)
+}
+
+/// Counts the keys of `batch` that the cluster has in another version, unless a client wrote that
+/// after an earlier attempt had begun.
+async fn count_foreign(job: &Job<'_>, batch: &[RestoredRow]) -> Result<u64, Failure> {
+    let (Some(first), Some(last)) = (batch.first(), batch.last()) else {
+        return Ok(0);
+    };
+    let range = ScanRange::between(first.key.clone(), Some(key_after(&last.key)));
+    let (mut scan, mut foreign) = (job.client.scan(range.keys_only()), 0);
+    let floor: Seq = job.source.plan.version_floor;
+    while let Some(found) =
+        (scan.next().await).map_err(|error| Failure::read(job.source.what, &error))?
+    {
+        if let Ok(at) = batch.binary_search_by(|row| row.key.cmp(&found.key)) {
+            foreign += u64::from(found.version != batch[at].version && found.version <= floor);
+        }
+    }
+    Ok(foreign)
+}
+
+pub(super) async fn has_more_keys_than(
+    what: &str,
+    client: &Client,
+    keys: u64,
+) -> Result<bool, Failure> {
+    let mut scan = client.scan(ScanRange::all().keys_only().limited(keys + 1));
+    let mut found = 0;
+    while let Some(page) = (scan.next_page().await).map_err(|error| Failure::read(what, &error))? {
+        found += page.len() as u64;
+    }
+    Ok(found > keys)
+}

@@ -1,0 +1,260 @@
+//! Restores a backup's settings, split policy, users and roles through the cluster's masters.
+
+#![allow(clippy::disallowed_methods, reason = "runtime: a timeout")]
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_client::{Cause, Error, Masters, SecurityFailure};
+use catena_master::state::SCALING;
+use catena_master::state::keep_together::REDIS_DATABASES;
+use catena_proto::access::{AccessChange, AccessTable};
+use catena_proto::split_policy::SplitPolicy;
+use catena_proto::wire;
+
+use super::Job;
+use super::access::{access_changes, keep_later_changes};
+use super::report::Report;
+use crate::cli::exit::Failure;
+use crate::commands::admin::cluster;
+use crate::commands::admin::settings::decode_settings;
+
+/// The cause of the events.
+const CAUSE: &str = "restore from a backup";
+
+/// The changes that give a cluster the settings, users and roles of a backup.
+pub(super) struct MetadataChanges {
+    settings: Vec<wire::SettingValue>,
+    access: Vec<AccessChange>,
+    masters: Masters,
+}
+
+impl MetadataChanges {
+    /// Compares the backup with the cluster. Changes nothing.
+    pub(super) async fn plan(job: &Job<'_>, warnings: &mut Vec<String>) -> Result<Self, Failure> {
+        let (what, plan) = (job.source.what, job.source.plan);
+        let view = cluster::poll(job.global).await?;
+        let known = view.leader().and_then(|leader| leader.config.as_ref());
+        let current = decode_settings(what, known.unwrap_or(&view.config).settings)?;
+        let settings = current.changes_to(&plan.settings);
+        let settings = settings.map(|(setting, _, value)| wire::SettingValue {
+            name: setting.name.to_owned(),
+            value,
+        });
+        let settings: Vec<_> = settings.collect();
+        let masters = view.masters_client();
+        let access = plan_access(job, &masters, warnings).await;
+        Ok(Self {
+            settings,
+            access: access.map_err(|error| needs_masters(Failure::read(what, &error)))?,
+            masters,
+        })
+    }
+
+    pub(super) async fn apply_settings(
+        &self,
+        job: &Job<'_>,
+        report: &mut Report,
+    ) -> Result<(), Failure> {
+        if !self.settings.is_empty() {
+            let request = wire::ChangeSettingsRequest {
+                values: self.settings.clone(),
+                cause: CAUSE.into(),
+                at_once: true,
+                ..Default::default()
+            };
+            let changed = self
+                .masters
+                .change_settings(request, job.global.timeout)
+                .await;
+            changed.map_err(|error| needs_masters(Failure::write(job.source.what, &error)))?;
+        }
+        report.settings_changed = self.settings.len();
+        Ok(())
+    }
+
+    /// Applies the keep-together patterns, and then the scaling policy, which may start to split.
+    pub(super) async fn apply_split_policy(
+        &self,
+        job: &Job<'_>,
+        report: &mut Report,
+    ) -> Result<(), Failure> {
+        let Some(policy) = &job.source.plan.split_policy else {
+            return Ok(());
+        };
+        let applied = async {
+            self.apply_patterns(job, &policy.keep_together, report)
+                .await?;
+            report.scaling_changed = self.apply_scaling(job, policy).await?;
+            Ok(())
+        };
+        (applied.await).map_err(|error| needs_masters(Failure::write(job.source.what, &error)))
+    }
+
+    /// Adds the backup's patterns. The cluster keeps its own, because removing one can break a
+    /// program. The exception is the default pattern, if the old cluster did without it.
+    async fn apply_patterns(
+        &self,
+        job: &Job<'_>,
+        wanted: &[Bytes],
+        report: &mut Report,
+    ) -> Result<(), Error> {
+        let current = self.masters.keep_together(job.global.timeout).await?;
+        let newest = job.source.plan.source.config.split_policy.iter();
+        let mut known = newest
+            .flat_map(|policy| &policy.keep_together)
+            .chain(wanted);
+        let lacks_default = !job.is_in_place() && known.all(|pattern| pattern != REDIS_DATABASES);
+        let removed = current
+            .iter()
+            .filter(|pattern| lacks_default && *pattern == REDIS_DATABASES);
+        let added = wanted.iter().filter(|pattern| !current.contains(pattern));
+        let changes = removed
+            .map(|pattern| (pattern, true))
+            .chain(added.map(|pattern| (pattern, false)));
+        for (pattern, remove) in changes {
+            let request = wire::ChangeKeepTogetherRequest {
+                pattern: pattern.clone(),
+                remove,
+                ..Default::default()
+            };
+            let response = self
+                .masters
+                .change_keep_together(request, job.global.timeout)
+                .await?;
+            report.warnings.extend(response.warnings);
+            report.patterns_changed += 1;
+        }
+        Ok(())
+    }
+
+    /// Returns true if the cluster had another policy.
+    async fn apply_scaling(&self, job: &Job<'_>, policy: &SplitPolicy) -> Result<bool, Error> {
+        // The pattern names every field, so that a new one does not compile until it is restored.
+        let SplitPolicy {
+            keep_together: _,
+            paused,
+            enabled,
+            shard_bytes_max,
+            hot_requests_per_s,
+            hot_excess_percent,
+        } = *policy;
+        let (masters, timeout) = (&self.masters, job.global.timeout);
+        let current = masters.scaling(timeout).await?;
+        // A restore never resumes a controller that this cluster's operator has paused.
+        let pauses = paused && !current.paused;
+        if pauses {
+            masters.switch_controller(SCALING, true, timeout).await?;
+        }
+        let wanted = wire::ScalingPolicy {
+            enabled,
+            shard_bytes_max,
+            hot_requests_per_s,
+            hot_excess_percent,
+        };
+        if current.policy == Some(wanted) {
+            return Ok(pauses);
+        }
+        let request = wire::ChangeScalingRequest {
+            enabled: Some(enabled),
+            shard_bytes_max: Some(shard_bytes_max),
+            hot_requests_per_s: Some(hot_requests_per_s),
+            hot_excess_percent: Some(hot_excess_percent),
+            cause: CAUSE.into(),
+            ..Default::default()
+        };
+        masters.change_scaling(request, timeout).await.map(|_| true)
+    }
+
+    /// Applies the changes of users and roles, and waits for the nodes to store them.
+    pub(super) async fn apply_access(
+        &self,
+        job: &Job<'_>,
+        report: &mut Report,
+    ) -> Result<(), Failure> {
+        let (masters, timeout) = (&self.masters, job.global.timeout);
+        let failed = |error| Failure::write(job.source.what, &error);
+        let mut newest = None;
+        for change in &self.access {
+            newest = Some(
+                masters
+                    .change_access(change, timeout)
+                    .await
+                    .map_err(failed)?,
+            );
+        }
+        if let Some(version) = newest {
+            masters
+                .wait_for_access(version, timeout)
+                .await
+                .map_err(failed)?;
+        }
+        let users = self.access.iter().filter_map(|change| match change {
+            AccessChange::AddUser(name, _) | AccessChange::AddToUser(name, _) => Some(name),
+            _ => None,
+        });
+        report.users_changed = users.collect::<BTreeSet<_>>().len();
+        Ok(())
+    }
+}
+
+async fn plan_access(
+    job: &Job<'_>,
+    masters: &Masters,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<AccessChange>, Error> {
+    let (plan, timeout) = (job.source.plan, job.global.timeout);
+    let nothing = AccessTable {
+        version: plan.access.version,
+        ..AccessTable::default()
+    };
+    if plan.access == nothing {
+        return Ok(Vec::new());
+    }
+    let table = match masters.access(timeout).await {
+        Err(error) if error.security() == Some(SecurityFailure::TlsRequired) => {
+            warnings
+                .push("users and roles are not restored, because this cluster has no TLS".into());
+            return Ok(Vec::new());
+        }
+        table => table?,
+    };
+    // Whatever the cluster lacks of its own earlier table was revoked, maybe after the last upload.
+    if job.is_in_place() && table.version >= plan.source.access.version {
+        return Ok(Vec::new());
+    }
+    let events = read_events(masters, timeout).await?;
+    let mut wanted = plan.access.clone();
+    keep_later_changes(&mut wanted, &events, warnings);
+    Ok(access_changes(table, &wanted, warnings))
+}
+
+/// Returns the event log, oldest first.
+pub(super) async fn read_events(
+    masters: &Masters,
+    timeout: Duration,
+) -> Result<Vec<wire::ControlEvent>, Error> {
+    let read = async {
+        let (mut stream, mut events) = (masters.events(false, 0, 0, timeout).await?, Vec::new());
+        while let Some(event) = stream.next().await? {
+            events.push(event);
+        }
+        Ok(events)
+    };
+    let events = tokio::time::timeout(2 * timeout, read).await;
+    let late = Cause::TimedOut {
+        after: 2 * timeout,
+        last: None,
+    };
+    events.unwrap_or(Err(Error::Failed(late)))
+}
+
+fn needs_masters(failure: Failure) -> Failure {
+    let help = "a restore needs an admin's credentials, and its settings and users need the masters; \
+                --keys-only works without masters";
+    Failure {
+        help: help.into(),
+        ..failure
+    }
+}

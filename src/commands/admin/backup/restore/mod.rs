@@ -1,0 +1,348 @@
+//! `catena backup restore`: checks a backup, and then loads it into an empty cluster, puts some of its
+//! keys back into a running one, or writes it to a file.
+
+mod access;
+mod load;
+mod metadata;
+mod put_back;
+mod report;
+mod rows;
+
+use std::path::PathBuf;
+
+use catena_backup::read::{Backup, Plan};
+use catena_backup::{BackupError, BackupStore};
+use catena_client::admin::restore::OperationRecord;
+use catena_client::{Client, KeyRange, Options};
+use catena_daemon::clock::wall_ms;
+use catena_proto::ids::ClusterId;
+
+use self::metadata::MetadataChanges;
+use self::report::Report;
+use self::rows::RowSource;
+use super::store::{StoreArgs, describe_windows, failure, incomplete, time, with_progress};
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::output::Output;
+use crate::cli::{Global, arguments};
+use crate::commands::admin::timestamp;
+use crate::commands::data::Encoding;
+use crate::commands::data::dump::Destination;
+
+/// The age below which a time that the backup lacks may only be waiting for its upload.
+const UPLOAD_PENDING_MS: u64 = 60_000;
+
+/// Arguments of `catena backup restore`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Every object that the restore needs is read and checked first. A request to the store is retried
+until it has made no progress for --timeout. There are three ways to restore:
+
+  (default)  Loads keys, settings and users into the empty cluster at --endpoints, which may have
+             any number of nodes and shards. Keys keep their versions, and new versions are higher
+             than any old one. Keep applications away until the command has finished.
+  --prefix   Puts keys back into a cluster that is in use, as new writes. Keys that exist are kept.
+  --to-file  Writes a file for `catena import`, and needs no cluster.
+
+Examples:
+  catena backup restore /mnt/backup                              # the latest state
+  catena backup restore s3://bucket/catena --to 2026-03-01T12:00:00.250Z
+  catena backup restore s3://bucket/catena --to '15m ago' --prefix user/ --dry-run
+  catena backup restore s3://bucket/catena --to '15m ago' --prefix user/
+  catena backup restore s3://bucket/catena --to '1d ago' --to-file yesterday.jsonl")]
+#[command(group = clap::ArgGroup::new("put_back").args(["prefix", "all"]))]
+pub(crate) struct Args {
+    #[command(flatten)]
+    source: StoreArgs,
+    /// The time to restore: RFC 3339, a Unix time in seconds or milliseconds, or '10m ago'
+    /// [default: the latest state of each shard]
+    #[arg(long, visible_alias = "at", value_name = "TIME", value_parser = timestamp::parse)]
+    to: Option<u64>,
+    /// Put back only the keys that start with PREFIX, into a cluster that may have other data
+    #[arg(long, value_name = "PREFIX", allow_hyphen_values = true)]
+    prefix: Option<String>,
+    /// Like --prefix, for every key
+    #[arg(long)]
+    all: bool,
+    /// With --prefix or --all, also replace the keys that have another value now
+    #[arg(long, requires = "put_back", conflicts_with = "to_file")]
+    overwrite: bool,
+    /// Write an export to FILE, or to stdout with `-`, and leave every cluster alone
+    #[arg(long, value_name = "FILE", value_parser = arguments::path())]
+    to_file: Option<PathBuf>,
+    /// Check the backup and count its keys, without changing anything; needs no cluster
+    #[arg(long)]
+    dry_run: bool,
+    /// If objects are missing or corrupt, or the backup ends too early, restore the closest intact
+    /// state of each shard
+    #[arg(long)]
+    partial: bool,
+    /// Continue an interrupted restore: accept a cluster that has keys, and leave those as they are
+    #[arg(long, conflicts_with_all = ["put_back", "to_file"])]
+    resume: bool,
+    /// Restore no settings, users, roles, keep-together patterns or scaling policy
+    #[arg(long)]
+    keys_only: bool,
+    #[command(flatten)]
+    encoding: Encoding,
+}
+
+impl Args {
+    const fn puts_back(&self) -> bool {
+        self.prefix.is_some() || self.all
+    }
+
+    const fn restores_metadata(&self) -> bool {
+        !self.keys_only && !self.puts_back() && self.to_file.is_none()
+    }
+
+    fn range(&self, what: &str) -> Result<KeyRange, Failure> {
+        let prefix = self.prefix.as_deref().unwrap_or_default();
+        if self.prefix.is_some() && prefix.is_empty() {
+            // An empty prefix usually comes from an unset variable in a script.
+            let why = "the prefix is empty, which would restore every key";
+            return Err(Failure::usage(
+                what,
+                why,
+                "pass a non-empty prefix, or use --all",
+            ));
+        }
+        Ok(KeyRange::prefix(self.encoding.bytes("prefix", prefix)?))
+    }
+}
+
+/// The place to which the rows go.
+enum Target {
+    DryRun,
+    File(Destination),
+    Cluster(Client),
+}
+
+pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
+    let what = &args.source.what("restore");
+    let range = args.range(what)?;
+    let (store, clusters) = args.source.open(what, global).await?;
+    // Before the backup is read, which can take long.
+    let target = match &args.to_file {
+        _ if args.dry_run => Target::DryRun,
+        Some(path) => {
+            let what = format!("{what} to {}", path.display());
+            Target::File(Destination::open(path, &what)?)
+        }
+        None => Target::Cluster(connect(what, &args, global).await?),
+    };
+    let (from, backup) = choose(what, &store, &clusters).await?;
+    let plan = &check(what, &backup, &range, &args).await?;
+    let mut report = Report::new(from, plan, &args);
+    let source = RowSource {
+        what,
+        backup: &backup,
+        plan,
+    };
+    match target {
+        Target::DryRun => report.count(source.count().await?),
+        Target::File(file) => report.count(Box::pin(source.export(from, file, output)).await?),
+        Target::Cluster(client) => {
+            let job = Job {
+                args: &args,
+                global,
+                client: &client,
+                from,
+                range,
+                source,
+            };
+            Box::pin(job.run(&mut report)).await?;
+            client.close().await;
+        }
+    }
+    report.explain_nothing(&args, &backup.operations());
+    report.print(plan, &args, output)
+}
+
+/// A restore into a cluster.
+struct Job<'a> {
+    args: &'a Args,
+    global: &'a Global,
+    client: &'a Client,
+    from: ClusterId,
+    range: KeyRange,
+    source: RowSource<'a>,
+}
+
+impl Job<'_> {
+    /// Returns true if the cluster is the one that wrote the backup.
+    fn is_in_place(&self) -> bool {
+        let nodes = self.client.nodes();
+        self.from == self.client.cluster()
+            && self.source.plan.source.shares_a_disk_with(nodes.iter())
+    }
+
+    async fn run(&self, report: &mut Report) -> Result<(), Failure> {
+        let (what, from) = (self.source.what, self.from);
+        if from == self.client.cluster() && !self.is_in_place() {
+            report.warnings.push(
+                "this cluster has the id of the old one, and so cannot back up to the same store: \
+                 give its nodes another backup_store"
+                    .into(),
+            );
+        }
+        let mut changes = None;
+        if self.args.restores_metadata() {
+            changes = Some(MetadataChanges::plan(self, &mut report.warnings).await?);
+        }
+        let when = self.args.to.map_or_else(|| "its latest state".into(), time);
+        let source = format!("the backup of cluster {from} as of {when}");
+        let mut record =
+            OperationRecord::begin_restore(self.client, self.range.clone(), &source).await;
+        let mut has_changed = false;
+        let work = async {
+            if self.args.puts_back() {
+                return put_back::run(self, &mut record, report, &mut has_changed).await;
+            }
+            if let Some(changes) = &changes {
+                changes.apply_settings(self, report).await?;
+            }
+            has_changed = true;
+            if let Some(changes) = &changes {
+                changes.apply_split_policy(self, report).await?;
+            }
+            let loaded = load::run(self, &mut record, &mut report.warnings).await?;
+            report.count(loaded);
+            // Last, so that the applications' credentials work only once the data is there.
+            match &changes {
+                Some(changes) => changes.apply_access(self, report).await,
+                None => Ok(()),
+            }
+        };
+        let done = tokio::select! {
+            done = Box::pin(work) => done,
+            Ok(()) = tokio::signal::ctrl_c() => Err(Failure::local(what, "interrupted", "")),
+        };
+        if !record.end(done.is_ok()).await && done.is_ok() {
+            let why = "no node has recorded this restore; nodes before catena 0.4 cannot";
+            report.warnings.push(why.into());
+        }
+        done.map_err(|failure| self.interrupted(failure, has_changed))
+    }
+
+    /// Adjusts a failure after the first change: every other status promises that nothing changed.
+    fn interrupted(&self, failure: Failure, has_changed: bool) -> Failure {
+        if !has_changed || failure.code == load::NOT_EMPTY {
+            return failure;
+        }
+        let to = self.args.to.map(|at| format!(" --to {}", time(at)));
+        let resume = if self.args.puts_back() {
+            ""
+        } else {
+            " --resume"
+        };
+        Failure {
+            status: Exit::Unknown as u8,
+            why: format!("the restore is incomplete: {}", failure.why),
+            help: format!(
+                "run the command again with{resume} --from-cluster {}{}",
+                self.from,
+                to.unwrap_or_default()
+            ),
+            retryable: false,
+            ..failure
+        }
+    }
+}
+
+/// Connects to the target cluster, and checks that it is empty if it must be.
+async fn connect(what: &str, args: &Args, global: &Global) -> Result<Client, Failure> {
+    let options = Options {
+        timeout: global.timeout,
+        connect_timeout: global.timeout,
+        ..Options::default()
+    };
+    let client = global.connect(options).await?;
+    if !args.puts_back() && load::has_more_keys_than(what, &client, 0).await? && !args.resume {
+        let id = client.cluster();
+        return Err(Failure::new(
+            Exit::Failed,
+            load::NOT_EMPTY,
+            what,
+            format!("cluster {id} already has keys; nothing was changed"),
+            "pass --prefix PREFIX or --all to put old keys back beside them; --resume is only for a \
+             restore that was interrupted",
+        ));
+    }
+    Ok(client)
+}
+
+/// Selects the backup. Among several, those of clusters that were never written to do not count:
+/// the new cluster may already back up to the same store.
+async fn choose(
+    what: &str,
+    store: &BackupStore,
+    clusters: &[ClusterId],
+) -> Result<(ClusterId, Backup), Failure> {
+    let failed = |why| failure(what, &why);
+    let mut candidates = Vec::new();
+    for cluster in clusters {
+        let backup = Backup::open(store, *cluster).await.map_err(failed)?;
+        if clusters.len() == 1 || backup.has_writes().await.map_err(failed)? {
+            candidates.push((*cluster, backup));
+        }
+    }
+    candidates
+        .pop()
+        .filter(|_| candidates.is_empty())
+        .ok_or_else(|| {
+            let all: Vec<String> = clusters.iter().map(ToString::to_string).collect();
+            Failure::usage(
+                what,
+                format!(
+                    "the store holds backups of several clusters: {}",
+                    all.join(", ")
+                ),
+                "choose one with --from-cluster; `catena backup list` shows their times",
+            )
+        })
+}
+
+/// Plans the restore, and fails unless the plan is what the arguments ask for.
+async fn check(
+    what: &str,
+    backup: &Backup,
+    range: &KeyRange,
+    args: &Args,
+) -> Result<Plan, Failure> {
+    let failed = |why: BackupError| failure(what, &why);
+    let plan = with_progress(backup, backup.plan_range(args.to, range)).await;
+    let plan = plan.map_err(failed)?;
+    if plan.problems.is_empty() || (args.partial && !plan.shards.is_empty()) {
+        return Ok(plan);
+    }
+    let help = if plan.problems.iter().any(|why| why.object().is_some()) {
+        "put the objects back, choose another time with --to, or pass --partial to restore what is \
+         intact"
+            .to_owned()
+    } else {
+        let windows = backup.summarize().await.map_err(failed)?.windows;
+        let is_pending = args
+            .to
+            .zip(windows.last())
+            .is_some_and(|(to_ms, (_, end_ms))| {
+                to_ms > *end_ms
+                    && wall_ms()
+                        .checked_sub(to_ms)
+                        .is_some_and(|age| age < UPLOAD_PENDING_MS)
+            });
+        let wait = if is_pending {
+            "try again after the nodes' next upload, or "
+        } else {
+            ""
+        };
+        format!(
+            "{wait}choose another time with --to: {}",
+            describe_windows(&windows)
+        )
+    };
+    Err(incomplete(
+        what,
+        &plan.problems,
+        &format!("nothing was restored; {help}"),
+    ))
+}

@@ -1,0 +1,134 @@
+//! Puts a backup's rows back into a cluster that is in use.
+//!
+//! They are ordinary writes, so each gets a version above every earlier one of its key, and watches
+//! report it. Unless the operator overwrites, a write is conditional on its key being absent, and
+//! never replaces what a client writes meanwhile.
+
+use std::time::Duration;
+
+use catena_client::admin::restore::{self, OperationRecord, RestoredRow};
+use catena_client::{Batch, BatchOutcome, Cause, Error, Expect};
+use catena_proto::limits::BATCH_OPS_MAX;
+use futures::{StreamExt, TryStreamExt, stream};
+
+use super::Job;
+use super::report::Report;
+use super::rows::Count;
+use crate::cli::exit::Failure;
+
+/// The rows of one write. Each has a condition and a change.
+const ROWS_PER_WRITE_MAX: usize = BATCH_OPS_MAX / 2;
+/// Batches of about 1 MiB that are in progress at once. Few, because the cluster serves others.
+const BATCHES_IN_FLIGHT_MAX: usize = 2;
+/// Concurrent reads for one batch. Each may return a value of the largest size.
+const READS_IN_FLIGHT_MAX: usize = 32;
+
+/// The outcome for some of the backup's rows.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Tally {
+    pub(super) written: Count,
+    /// Keys that have another value now, and keep it.
+    pub(super) kept: u64,
+    /// Keys that have the backup's value.
+    pub(super) unchanged: u64,
+}
+
+/// The state of a key in the cluster, compared with the backup.
+enum Found {
+    Absent,
+    Same,
+    Different,
+}
+
+/// Sets `has_changed` before the first write of a key.
+pub(super) async fn run(
+    job: &Job<'_>,
+    record: &mut OperationRecord<'_>,
+    report: &mut Report,
+    has_changed: &mut bool,
+) -> Result<(), Failure> {
+    let (what, plan) = (job.source.what, job.source.plan);
+    // The cluster that wrote the backup is past its versions, unless a recovery has set it back.
+    let floor = if job.is_in_place() {
+        plan.position_max
+    } else {
+        plan.version_floor
+    };
+    let raised = restore::raise_versions_in(job.client, &job.range, floor).await;
+    raised.map_err(|error| Failure::write(what, &error))?;
+    *has_changed = true;
+    let put_back = async |batch: Vec<RestoredRow>| {
+        put_back(job, &batch)
+            .await
+            .map_err(|error| Failure::write(what, &error))
+    };
+    let mut batches = job
+        .source
+        .unordered()
+        .map_ok(put_back)
+        .try_buffer_unordered(BATCHES_IN_FLIGHT_MAX);
+    let mut total = Tally::default();
+    while let Some(tally) = batches.try_next().await? {
+        total.written.add(tally.written);
+        total.kept += tally.kept;
+        total.unchanged += tally.unchanged;
+        record.progress(total.written.keys).await;
+    }
+    report.put_back(total, floor);
+    Ok(())
+}
+
+pub(super) async fn put_back(job: &Job<'_>, batch: &[RestoredRow]) -> Result<Tally, Error> {
+    let (mut tally, mut wanted) = (Tally::default(), Vec::new());
+    let reads = stream::iter(batch).map(|row| compare(job, row));
+    let found: Vec<Found> = reads.buffered(READS_IN_FLIGHT_MAX).try_collect().await?;
+    for (row, found) in batch.iter().zip(found) {
+        match found {
+            Found::Same => tally.unchanged += 1,
+            Found::Different if !job.args.overwrite => tally.kept += 1,
+            Found::Absent | Found::Different => wanted.push(row),
+        }
+    }
+    let mut writes: Vec<_> = wanted.chunks(ROWS_PER_WRITE_MAX).rev().collect();
+    while let Some(rows) = writes.pop() {
+        let outcome = job.client.batch(write(rows, job.args.overwrite)).await;
+        match outcome.map(|response| response.done) {
+            Ok(BatchOutcome::Written(_)) => tally.written.add(Count::of(rows.iter().copied())),
+            Ok(_) if rows.len() == 1 => tally.kept += 1,
+            Err(error) if rows.len() == 1 || !matches!(error.cause(), Cause::CrossShard(_)) => {
+                return Err(error);
+            }
+            // A client has written one of the keys, or they are in two shards.
+            _ => {
+                let (first, second) = rows.split_at(rows.len() / 2);
+                writes.extend([second, first]);
+            }
+        }
+    }
+    Ok(tally)
+}
+
+async fn compare(job: &Job<'_>, row: &RestoredRow) -> Result<Found, Error> {
+    Ok(match job.client.get(row.key.clone()).await? {
+        None => Found::Absent,
+        Some(now) if now.value == row.value && now.ttl.is_some() == row.ttl.is_some() => {
+            Found::Same
+        }
+        Some(_) => Found::Different,
+    })
+}
+
+fn write(rows: &[&RestoredRow], overwrites: bool) -> Batch {
+    let mut batch = Batch::new();
+    for row in rows {
+        let (key, value) = (row.key.clone(), row.value.clone());
+        if !overwrites {
+            batch = batch.expect(key.clone(), Expect::Absent);
+        }
+        batch = match row.ttl_ms() {
+            Some(ttl_ms) => batch.put_with_ttl(key, value, Duration::from_millis(ttl_ms)),
+            None => batch.put(key, value),
+        };
+    }
+    batch
+}

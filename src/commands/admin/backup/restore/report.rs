@@ -1,0 +1,235 @@
+//! The output of `catena backup restore`.
+
+use catena_backup::read::Plan;
+use catena_proto::ids::{ClusterId, Seq};
+use catena_proto::level::Level;
+use catena_proto::wire::{OperationKind, RecordedOperation};
+use serde::Serialize;
+
+use super::Args;
+use super::put_back::Tally;
+use super::rows::Count;
+use crate::cli::exit::Failure;
+use crate::cli::output::{Output, format_bytes, format_keys, note};
+use crate::commands::admin::backup::store::time;
+use crate::commands::admin::timestamp::rfc3339;
+
+/// The difference between the ends of two shards' backups that is worth a warning. It is far more
+/// than uploads cause.
+const SPREAD_MS_MAX: u64 = 60_000;
+
+/// The result of a restore, and its JSON output.
+#[derive(Serialize)]
+pub(super) struct Report {
+    dry_run: bool,
+    /// True if `--partial` has accepted a problem. The warnings name it.
+    partial: bool,
+    from_cluster_id: String,
+    /// The keys that were loaded, put back or exported. A dry run counts those in the backup.
+    keys: u64,
+    bytes: u64,
+    /// With `--prefix`, the keys that have another value now and keep it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kept: Option<u64>,
+    /// With `--prefix`, the keys that have the backup's value already.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unchanged: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    file: Option<String>,
+    /// Every later version is higher than this.
+    version_floor: u64,
+    shards: Vec<ShardLine>,
+    pub(super) settings_changed: usize,
+    pub(super) users_changed: usize,
+    pub(super) patterns_changed: usize,
+    pub(super) scaling_changed: bool,
+    pub(super) warnings: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct ShardLine {
+    shard: u64,
+    seq: u64,
+    /// Every write that was acknowledged before this time is included; `null` if only a full copy
+    /// is.
+    complete_until: Option<String>,
+}
+
+impl Report {
+    pub(super) fn new(from: ClusterId, plan: &Plan, args: &Args) -> Self {
+        let shards = plan.shards.iter().map(|shard| ShardLine {
+            shard: shard.shard.get(),
+            seq: shard.position.get(),
+            complete_until: rfc3339(shard.complete_ms),
+        });
+        Self {
+            dry_run: args.dry_run,
+            partial: !plan.problems.is_empty(),
+            from_cluster_id: from.to_string(),
+            keys: 0,
+            bytes: 0,
+            kept: None,
+            unchanged: None,
+            file: args.to_file.as_ref().map(|path| path.display().to_string()),
+            version_floor: plan.version_floor.get(),
+            shards: shards.collect(),
+            settings_changed: 0,
+            users_changed: 0,
+            patterns_changed: 0,
+            scaling_changed: false,
+            warnings: warnings(plan, args),
+        }
+    }
+
+    pub(super) const fn count(&mut self, count: Count) {
+        (self.keys, self.bytes) = (count.keys, count.bytes);
+    }
+
+    pub(super) const fn put_back(&mut self, tally: Tally, version_floor: Seq) {
+        self.count(tally.written);
+        (self.kept, self.unchanged) = (Some(tally.kept), Some(tally.unchanged));
+        self.version_floor = version_floor.get();
+    }
+
+    /// Warns if no key was restored, and names the range delete that may be the reason.
+    pub(super) fn explain_nothing(&mut self, args: &Args, operations: &[RecordedOperation]) {
+        if self.keys > 0 || self.partial {
+            return;
+        }
+        if self.kept.unwrap_or(0) + self.unchanged.unwrap_or(0) == 0 {
+            let which = args.prefix.as_ref().map_or("", |_| " with that prefix");
+            let why = format!("the backup has no keys{which} at that time");
+            self.warnings.push(why);
+        }
+        let mut deletes = operations.iter().filter(|operation| {
+            operation.kind() == OperationKind::DeleteRange
+                && args.to.is_none_or(|to_ms| operation.started_ms < to_ms)
+        });
+        self.warnings.extend(deletes.next_back().map(|delete| {
+            format!(
+                "that state is after a delete of {}; --to {} is just before it",
+                delete.range,
+                time(delete.started_ms)
+            )
+        }));
+    }
+
+    fn describe(&self) -> String {
+        let extent = if self.partial { "a part of " } else { "" };
+        let source = format!("{extent}the backup of cluster {}", self.from_cluster_id);
+        let keys = format!("keys: {} ({})", self.keys, format_bytes(self.bytes));
+        if self.dry_run {
+            return format!("{source} can be restored; nothing was changed\n{keys}");
+        }
+        if let Some(file) = &self.file {
+            return format!("exported {source} to {file}\n{keys}");
+        }
+        if let Some((kept, unchanged)) = self.kept.zip(self.unchanged) {
+            let hint = if kept > 0 {
+                "; --overwrite replaces them"
+            } else {
+                ""
+            };
+            return format!(
+                "put back from {source}\n{keys}\nkept, because they were written since: {}{hint}\n\
+                 unchanged: {}",
+                format_keys(kept),
+                format_keys(unchanged)
+            );
+        }
+        format!(
+            "restored {source}\n{keys}\nsettings changed: {}\nusers changed: {}\n\
+             keep-together patterns changed: {}\nscaling policy: {}\nnew versions: above {}",
+            self.settings_changed,
+            self.users_changed,
+            self.patterns_changed,
+            if self.scaling_changed {
+                "changed"
+            } else {
+                "unchanged"
+            },
+            self.version_floor
+        )
+    }
+
+    pub(super) fn print(
+        &self,
+        plan: &Plan,
+        args: &Args,
+        output: &mut Output,
+    ) -> Result<(), Failure> {
+        let has_stdout = args.dry_run || self.file.as_deref() != Some("-");
+        if output.is_json() && has_stdout {
+            return output.json(self);
+        }
+        for warning in &self.warnings {
+            note(&format!("warning: {warning}\n"));
+        }
+        let until = plan.shards.iter().map(|shard| shard.complete_ms).min();
+        let until = format!("complete until: {}", time(until.unwrap_or(0)));
+        if !has_stdout {
+            let until = if self.partial { "partial" } else { &until };
+            note(&format!("exported {}; {until}\n", format_keys(self.keys)));
+            return Ok(());
+        }
+        output.line(self.describe().as_bytes())?;
+        if !self.partial {
+            return output.line(until.as_bytes());
+        }
+        let restored = self.shards.iter().map(|it| {
+            let until = it.complete_until.as_deref().unwrap_or("its full copy");
+            vec![it.shard.to_string(), until.to_owned()]
+        });
+        let omitted = plan.omitted.iter();
+        let omitted = omitted.map(|shard| vec![shard.to_string(), "not restored".to_owned()]);
+        output.table(
+            &["shard", "complete_until"],
+            restored.chain(omitted).collect(),
+        )
+    }
+}
+
+/// Returns the ways in which a plan differs from the requested state.
+fn warnings(plan: &Plan, args: &Args) -> Vec<String> {
+    let mut warnings: Vec<_> = plan.problems.iter().map(ToString::to_string).collect();
+    let omitted = plan.omitted.iter();
+    warnings.extend(omitted.map(|shard| format!("no key of shard {shard} is restored")));
+    let bypassed = plan.bypassed.iter();
+    warnings.extend(bypassed.map(|why| format!("{why}; an older copy and its log make up for it")));
+    let ends = || plan.shards.iter().filter(|shard| shard.complete_ms > 0);
+    let newest_ms = ends().map(|shard| shard.complete_ms).max().unwrap_or(0);
+    let behind = ends().filter(|shard| newest_ms - shard.complete_ms > SPREAD_MS_MAX);
+    warnings.extend(behind.filter(|_| plan.problems.is_empty()).map(|shard| {
+        let (end, newest) = (time(shard.complete_ms), time(newest_ms));
+        format!(
+            "the backup of shard {} ends at {end}, and that of another at {newest}",
+            shard.shard
+        )
+    }));
+    if args.dry_run && args.overwrite {
+        let why =
+            "a dry run counts the keys of the backup, not those that --overwrite would replace";
+        warnings.push(why.into());
+    }
+    if !args.restores_metadata() {
+        return warnings;
+    }
+    warnings.extend(plan.revoked_later.iter().map(|name| {
+        format!(
+            "user {name} is left out or lacks a token, because the user or the token was or may \
+             have been removed after that time; `catena user list` shows the result"
+        )
+    }));
+    let rights = plan.rights_revoked_later.iter();
+    warnings.extend(
+        rights.map(|right| format!("{right} is left out, because it was revoked after that time")),
+    );
+    if plan.source.config.level < Level::RELEASE_0_4 {
+        warnings.push(
+            "the backup has no keep-together patterns or scaling policy, because its cluster was \
+             below level 4: set them again"
+                .into(),
+        );
+    }
+    warnings
+}
