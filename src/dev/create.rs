@@ -13,7 +13,8 @@ use catena_security::Security;
 
 use super::credentials::{self, Credentials};
 use super::layout::{BootstrapEntry, ClusterFile, Layout, NodeEntry, write_json_atomically};
-use super::{Args, ports, randomness, store};
+use super::ports::{self, Claims};
+use super::{Args, randomness, store};
 use crate::cli::exit::Failure;
 use crate::cli::output::note;
 use crate::config::settings_file;
@@ -34,6 +35,7 @@ pub(super) struct LocalCluster {
     pub(super) config: Option<ClusterConfig>,
     /// The credentials of a secured cluster.
     pub(super) credentials: Option<Credentials>,
+    _ports: Claims,
 }
 
 /// Creates a cluster: picks its ID and ports, and writes the files that its processes need.
@@ -43,30 +45,29 @@ pub(super) async fn create(args: &Args, layout: &Layout) -> Result<LocalCluster,
     let nodes = args.nodes.unwrap_or(NODES_DEFAULT);
     let replicas = args.replicas.unwrap_or_else(|| REPLICAS_DEFAULT.min(nodes));
     let cluster_id = randomness::cluster_id()?;
-    let count = |n: u32| usize::try_from(n).unwrap_or(0);
-    let addresses = ports::free(2 * (count(masters) + count(nodes)))?;
-    let (of_masters, of_nodes) = addresses.split_at(2 * count(masters));
     let split_keys = split_keys(args)?;
-    let entries = |addresses: &[std::net::SocketAddr]| {
-        let pairs = addresses.chunks_exact(2).zip(1..);
-        let entry = |(pair, id): (&[std::net::SocketAddr], u64)| NodeEntry {
-            id,
-            addr: pair[0],
-            http: pair[1],
-            resp: None,
-            zone: String::new(),
+    let mut claims = Claims::default();
+    let mut entries = |count: u32| -> Result<Vec<NodeEntry>, Failure> {
+        let entry = |id| {
+            Ok(NodeEntry {
+                id,
+                addr: claims.choose()?,
+                http: claims.choose()?,
+                resp: None,
+                zone: String::new(),
+            })
         };
-        pairs.map(entry).collect::<Vec<_>>()
+        (1..=u64::from(count)).map(entry).collect()
     };
     let mut cluster = ClusterFile {
         cluster_id,
         engine: args.engine.unwrap_or_default().to_string(),
-        masters: entries(of_masters),
-        nodes: entries(of_nodes),
+        masters: entries(masters)?,
+        nodes: entries(nodes)?,
         to_bootstrap: None,
         secure: args.secure,
     };
-    assign_resp_ports(&mut cluster)?;
+    assign_resp_ports(&mut cluster, &mut claims)?;
     let zones = args.zones.iter().flatten().cycle();
     for (node, zone) in cluster.nodes.iter_mut().zip(zones) {
         node.zone.clone_from(zone);
@@ -85,6 +86,7 @@ pub(super) async fn create(args: &Args, layout: &Layout) -> Result<LocalCluster,
             cluster,
             config: Some(config),
             credentials,
+            _ports: claims,
         });
     }
     store::create(layout)?;
@@ -109,15 +111,13 @@ pub(super) async fn create(args: &Args, layout: &Layout) -> Result<LocalCluster,
         cluster,
         config: None,
         credentials,
+        _ports: claims,
     })
 }
 
 /// Gives a port for Redis clients to each node that has none, as in a directory of release 0.2, or
 /// whose port another program has taken. Returns true if a node got one.
-fn assign_resp_ports(cluster: &mut ClusterFile) -> Result<bool, Failure> {
-    let all = cluster.masters.iter().chain(&cluster.nodes);
-    let ports = all.flat_map(|entry| [entry.addr, entry.http].into_iter().chain(entry.resp));
-    let mut reserved: Vec<_> = ports.collect();
+fn assign_resp_ports(cluster: &mut ClusterFile, claims: &mut Claims) -> Result<bool, Failure> {
     let mut is_changed = false;
     for node in &mut cluster.nodes {
         // If the gRPC port is taken too, the node of a killed `dev` is still exiting.
@@ -125,8 +125,7 @@ fn assign_resp_ports(cluster: &mut ClusterFile) -> Result<bool, Failure> {
         if node.resp.is_some_and(is_ours) {
             continue;
         }
-        node.resp = Some(ports::free_besides(&reserved)?);
-        reserved.extend(node.resp);
+        node.resp = Some(claims.choose()?);
         is_changed = true;
     }
     Ok(is_changed)
@@ -259,7 +258,12 @@ pub(super) async fn reopen(
             format!("omit {flag}, or choose a new directory"),
         ));
     }
-    if assign_resp_ports(&mut cluster)? {
+    let mut claims = Claims::default();
+    for entry in cluster.masters.iter().chain(&cluster.nodes) {
+        let addrs = [entry.addr, entry.http].into_iter().chain(entry.resp);
+        addrs.for_each(|addr| claims.renew(addr));
+    }
+    if assign_resp_ports(&mut cluster, &mut claims)? {
         layout.write_cluster(&cluster)?;
     }
     let credentials = credentials::prepare(layout, &cluster)?;
@@ -286,5 +290,6 @@ pub(super) async fn reopen(
         cluster,
         config,
         credentials,
+        _ports: claims,
     })
 }

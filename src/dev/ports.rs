@@ -3,8 +3,12 @@
 //! They are below the kernel's ephemeral range. Otherwise an outgoing connection could take the
 //! port of a stopped node and prevent its restart, or a client dialing that port could be assigned
 //! it as its source port and connect to itself.
+//!
+//! A chosen port is unbound until its process starts, and again while that process is stopped. So
+//! that another `catena dev` does not choose it meanwhile, `dev` claims each port for as long as it
+//! runs, by binding the UDP port of the same number.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 
 use super::randomness;
 use crate::cli::exit::Failure;
@@ -21,43 +25,40 @@ pub(super) fn is_free(addr: SocketAddr) -> bool {
     TcpListener::bind(addr).is_ok()
 }
 
-/// Returns `count` distinct, unused loopback addresses.
-pub(crate) fn free(count: usize) -> Result<Vec<SocketAddr>, Failure> {
-    let end = range_end(catena_platform::machine::first_ephemeral_port());
-    // Keep every port bound until all are chosen, so that none is chosen twice.
-    let mut listeners = Vec::with_capacity(count);
-    for _ in 0..count {
-        listeners.push(bind_random(end)?);
-    }
-    listeners
-        .iter()
-        .map(|listener| listener.local_addr().map_err(|why| no_free_port(&why)))
-        .collect()
-}
+/// The ports that this process has claimed. Dropping it releases them.
+#[derive(Debug, Default)]
+pub(super) struct Claims(Vec<UdpSocket>);
 
-/// Returns an unused loopback address other than the `reserved` ones of stopped processes.
-pub(super) fn free_besides(reserved: &[SocketAddr]) -> Result<SocketAddr, Failure> {
-    for _ in 0..TRIES_MAX {
-        if let Some(addr) = free(1)?.into_iter().find(|addr| !reserved.contains(addr)) {
-            return Ok(addr);
-        }
+impl Claims {
+    /// Claims a port that was chosen earlier. If another process has claimed it, the port is
+    /// protected just as well.
+    pub(super) fn renew(&mut self, addr: SocketAddr) {
+        self.0.extend(UdpSocket::bind(addr));
     }
-    Err(no_free_port(&std::io::ErrorKind::AddrInUse.into()))
-}
 
-fn bind_random(end: u16) -> Result<TcpListener, Failure> {
-    let mut last = None;
-    for _ in 0..TRIES_MAX {
-        let draw = randomness::number()? % u64::from(end - PORT_MIN);
-        let port = PORT_MIN + u16::try_from(draw).unwrap_or(0);
-        match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
-            Ok(listener) => return Ok(listener),
-            Err(why) => last = Some(why),
+    /// Claims and returns a loopback address that is neither claimed nor in use.
+    pub(super) fn choose(&mut self) -> Result<SocketAddr, Failure> {
+        let end = range_end(catena_platform::machine::first_ephemeral_port());
+        let mut last = std::io::ErrorKind::AddrInUse.into();
+        for _ in 0..TRIES_MAX {
+            let draw = randomness::number()? % u64::from(end - PORT_MIN);
+            let port = PORT_MIN + u16::try_from(draw).unwrap_or(0);
+            let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+            match self.take(addr) {
+                Ok(()) => return Ok(addr),
+                Err(error) => last = error,
+            }
         }
+        Err(no_free_port(&last))
     }
-    Err(no_free_port(
-        &last.unwrap_or_else(|| std::io::ErrorKind::AddrInUse.into()),
-    ))
+
+    fn take(&mut self, addr: SocketAddr) -> std::io::Result<()> {
+        // The claim comes first: even a short test of the port could make its owner's start fail.
+        let claim = UdpSocket::bind(addr)?;
+        TcpListener::bind(addr)?;
+        self.0.push(claim);
+        Ok(())
+    }
 }
 
 /// Returns the end of the ports to choose from, given the first ephemeral port.
@@ -84,13 +85,23 @@ mod tests {
 
     #[test]
     fn ports_are_different_and_below_the_ephemeral_range() {
-        let ports: BTreeSet<u16> = free(20)
-            .expect("free ports")
-            .iter()
-            .map(SocketAddr::port)
+        let mut claims = Claims::default();
+        let ports: BTreeSet<u16> = (0..20)
+            .map(|_| claims.choose().expect("a free port").port())
             .collect();
         assert_eq!(ports.len(), 20);
         assert!(ports.iter().all(|port| *port >= PORT_MIN));
+    }
+
+    #[test]
+    fn a_port_that_is_claimed_or_in_use_is_not_taken() {
+        let (mut first, mut second) = (Claims::default(), Claims::default());
+        let chosen = first.choose().expect("a free port");
+        assert!(second.take(chosen).is_err());
+        let server = TcpListener::bind(chosen).expect("a claim leaves the TCP port to its server");
+        drop(first);
+        assert!(second.take(chosen).is_err());
+        drop(server);
     }
 
     #[test]
