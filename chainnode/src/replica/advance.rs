@@ -50,9 +50,8 @@ impl Replica {
             }
             (_, Some(barrier)) => {
                 // Only an in-sync predecessor opens a link. Any state transfer must have finished.
-                let is_complete = self.up.as_ref().is_some_and(|up| up.transfer.is_none())
-                    && self.state.scan.is_none()
-                    && !self.transfer_needed;
+                let is_complete = self.up.as_ref().is_some_and(|up| !up.is_transferring())
+                    && self.state.is_complete();
                 let reached = if self.has_mutant(Mutant::InSyncOnReceipt) {
                     self.log.last()
                 } else {
@@ -85,8 +84,8 @@ impl Replica {
     /// the watermark; a follower adopts its upstream peer's commit point.
     fn advance_commit(&mut self) {
         let durable = self.log.durable();
-        if let Some(up) = self.up.as_ref().filter(|up| up.transfer.is_none()) {
-            self.positions.commit_to(up.known_commit.min(durable));
+        if let Some(up) = self.up.as_ref().filter(|up| !up.is_transferring()) {
+            self.positions.commit_to(up.known_commit().min(durable));
         }
         if !self.sync.is_in_sync() || !self.lease_waits.is_empty() {
             return;
@@ -98,13 +97,13 @@ impl Replica {
         };
         let reached = match (self.role(), &self.up) {
             (Some(Role::Solo), _) => durable,
-            (Some(Role::Tail), Some(up)) => own.min(up.watermark),
+            (Some(Role::Tail), Some(up)) => own.min(up.watermark()),
             _ => Seq::ZERO,
         };
         // M4: a transferred row proves that its record was committed. After a restart this may be
         // the only proof: a successor that needs a transfer gets none until these records are
         // applied here, and nothing commits without that successor.
-        let copied = self.state.merge_until.min(durable);
+        let copied = self.state.merge_until().min(durable);
         let reached = reached.max(copied);
         self.positions.commit_to(reached);
     }
@@ -128,7 +127,7 @@ impl Replica {
         if self.ancestry.is_forking() || !self.apply_forks(out) {
             return;
         }
-        if self.state.scan.is_none() && !self.transfer_needed {
+        if self.state.is_complete() {
             let end = self.meta.newest().and_then(|meta| meta.data_end.clone());
             self.apply_up_to(self.commit(), end, out);
         }
@@ -148,7 +147,7 @@ impl Replica {
             self.positions.on_sent(last);
             out.apply.push(Apply::Groups {
                 groups,
-                merge_until: self.state.merge_until,
+                merge_until: self.state.merge_until(),
                 data_end,
                 foreign: self.splits.foreign.clone(),
             });

@@ -90,7 +90,7 @@ impl Replica {
             && !expiry.is_paused
             && expiry.epoch == self.epoch()
             && expiry.bytes_after(self.commit()) < UNCOMMITTED_BYTES_MAX
-            && expiry.bytes_after(self.state.applied)
+            && expiry.bytes_after(self.state.applied())
                 < UNAPPLIED_BYTES_MAX.min(self.memory.pending / 4)
             && self.write_refusal().is_none()
         {
@@ -103,7 +103,7 @@ impl Replica {
             // The index is still the parent's.
             return;
         }
-        let (expiry, applied) = (&mut self.expiry, self.state.applied);
+        let (expiry, applied) = (&mut self.expiry, self.state.applied());
         while expiry
             .records
             .pop_front_if(|(seq, _)| *seq <= applied)

@@ -1,4 +1,5 @@
-//! Invariants of a single replica, asserted after every step in debug builds.
+//! Invariants of a single replica, asserted after every step, in release builds too. Each must take
+//! constant time.
 
 use super::Replica;
 use super::epoch::deletion::Deletion;
@@ -15,7 +16,7 @@ impl Replica {
             return;
         }
         assert!(
-            self.state.applied <= self.commit(),
+            self.state.applied() <= self.commit(),
             "only committed records are applied"
         );
         assert!(
@@ -31,11 +32,11 @@ impl Replica {
             "durable is a prefix of the log"
         );
         assert!(
-            self.positions.flushed() <= self.state.applied,
+            self.positions.flushed() <= self.state.applied(),
             "flushed is a prefix of applied"
         );
         assert!(
-            self.deletion == Deletion::None || (self.transfer_needed && !self.sync.is_in_sync()),
+            self.deletion == Deletion::None || (self.state.is_invalid() && !self.sync.is_in_sync()),
             "M5: a deleted replica returns only by a state transfer or a recovery"
         );
         if self.sync.is_in_sync() {
@@ -60,7 +61,7 @@ impl Replica {
                 "C2, L2: a fenced replica is never in sync"
             );
         }
-        if self.down.iter().any(|d| !d.learner) {
+        if self.down.has_successor() {
             assert!(
                 self.sync.is_in_sync(),
                 "S1, R3: only an in-sync member replicates to a successor"

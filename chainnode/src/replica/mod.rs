@@ -52,10 +52,11 @@ use self::epoch::rounds::Usage;
 use self::epoch::sync::SyncState;
 use self::expiry::Expiry;
 use self::link::catch_up::CatchUp;
-use self::link::downlink::DownLink;
+use self::link::downlink::DownLinks;
 use self::link::learner::Learner;
 use self::link::uplink::UpLink;
 use self::log::clock::LogClock;
+use self::log::engine_state::EngineState;
 use self::log::meta_writes::MetaWrites;
 use self::log::overlay::Overlay;
 use self::log::pins::LogPins;
@@ -121,10 +122,7 @@ pub struct Replica {
     log_pins: LogPins,
     clock: LogClock,
     positions: Positions,
-    /// The engine's progress: as last reported, or as a wipe, a chunk or a fork will leave it.
-    state: StateProgress,
-    /// True if the state is unusable, so that only a state transfer can replace it.
-    transfer_needed: bool,
+    state: EngineState,
     overlay: Overlay,
     sessions: Sessions,
     session_limits: SessionLimits,
@@ -135,10 +133,7 @@ pub struct Replica {
     up: Option<UpLink>,
     learner: Learner,
     catch_up: CatchUp,
-    /// At most one link to each peer. That to the successor comes first.
-    down: Vec<DownLink>,
-    /// The number of the last link that this incarnation has opened.
-    links_made: u64,
+    down: DownLinks,
 
     lease: Lease,
     promises: Promises,
@@ -202,9 +197,7 @@ impl Replica {
             Input::Timer(timer) => self.on_timer(now, timer, out),
         }
         self.advance(now, out);
-        if cfg!(debug_assertions) {
-            self.check_invariants();
-        }
+        self.check_invariants();
     }
 
     /// Like [`Replica::step`]. At level 3, the records that the step creates are stamped with
@@ -272,14 +265,15 @@ impl Replica {
     fn on_applied(&mut self, applied: Seq, flushed: Seq, out: &mut Outputs) {
         // Lags by one input, so that a row read before this input is still covered (see `overlay`).
         self.overlay.drop_to(self.applied());
-        if self.ancestry.is_forking() && applied >= self.state.applied {
+        if self.ancestry.is_forking() && applied >= self.state.applied() {
             self.ancestry.finish_fork();
             self.change_meta(out, |meta| meta.inherited = Seq::ZERO);
         }
-        self.state.applied = self.state.applied.max(applied.min(self.commit()));
-        self.state.applied_origin = self.log.origins.at(self.state.applied);
-        self.positions.on_flushed(flushed.min(self.state.applied));
-        self.log.release(self.state.applied, self.memory.kept);
+        let committed = applied.min(self.commit());
+        self.state
+            .on_applied(committed, |seq| self.log.origins.at(seq));
+        self.positions.on_flushed(flushed.min(self.state.applied()));
+        self.log.release(self.state.applied(), self.memory.kept);
     }
 
     fn on_timer(&mut self, now: Mono, timer: Timer, out: &mut Outputs) {
@@ -397,11 +391,10 @@ impl Replica {
             log_time: self.clock.newest(),
             whole: self.is_synced()
                 && !self.is_fenced()
-                && !self.transfer_needed
-                && self.state.scan.is_none()
+                && self.state.is_complete()
                 // Transferred rows may be newer than the commit point until the log catches up with
                 // them.
-                && self.state.merge_until <= self.commit(),
+                && self.state.merge_until() <= self.commit(),
             fresh_until: self.sync.fresh_until().or_else(|| {
                 self.has_mutant(Mutant::AgeFromStart)
                     .then(|| self.promises.started())
@@ -415,7 +408,7 @@ impl Replica {
     pub const fn applied(&self) -> Seq {
         match self.ancestry.parent_applied() {
             Some(applied) => applied,
-            None => self.state.applied,
+            None => self.state.applied(),
         }
     }
 

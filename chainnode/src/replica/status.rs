@@ -67,23 +67,18 @@ impl Replica {
             last: self.log.last(),
             durable: self.log.durable(),
             commit: self.commit(),
-            applied: self.state.applied,
+            applied: self.state.applied(),
             fenced: self.meta.newest().and_then(|m| m.fenced.clone()),
             why: self.why(now),
             pending_bytes: self
                 .log
-                .bytes_after(self.state.applied)
+                .bytes_after(self.state.applied())
                 .min(self.log.bytes()),
             overlay_len: self.overlay.len(),
             sessions: self.sessions.len(),
             catching_up: self.catch_up.progress(now, self.log.last()),
             copied: self.catch_up.copied(),
-            learners: self
-                .down
-                .iter()
-                .filter(|d| d.learner)
-                .map(|d| (d.peer, d.durable))
-                .collect(),
+            learners: self.down.learners().collect(),
         }
     }
 
@@ -92,7 +87,7 @@ impl Replica {
     #[must_use]
     pub fn synced_chain(&self) -> Option<&ChainConfig> {
         let is_copy = self.role().is_some() && self.is_synced() && !self.is_fenced();
-        let has_state = !self.transfer_needed && !self.ancestry.is_forking();
+        let has_state = !self.state.is_invalid() && !self.ancestry.is_forking();
         self.chain()
             .filter(|_| is_copy && self.serving_phase() && has_state)
     }
@@ -176,14 +171,14 @@ impl Replica {
         if self.awaits_fork() {
             return "waiting for the split to commit in the parent shard (rule P4)".into();
         }
-        if self.is_head() && self.transfer_needed && self.chosen_in(chain).is_none() {
+        if self.is_head() && self.state.is_invalid() && self.chosen_in(chain).is_none() {
             return format!(
                 "its data is not of the chain's history, and it has no predecessor to copy from \
                  (rule M3): see `catena why chain/{}`",
                 chain.shard
             );
         }
-        if self.transfer_needed || self.state.scan.is_some() {
+        if !self.state.is_complete() {
             return "state transfer from the predecessor is in progress".into();
         }
         if !self.sync.is_in_sync() {
@@ -204,9 +199,7 @@ impl Replica {
             };
         }
         let successor = chain.successor(self.id.node);
-        if let Some(next) =
-            successor.filter(|_| !self.down.iter().any(|d| !d.learner && d.is_live()))
-        {
+        if let Some(next) = successor.filter(|_| !self.down.has_live_successor()) {
             return format!("the successor, node {}, does not respond", next.node);
         }
         match self.read_view().admit(now) {

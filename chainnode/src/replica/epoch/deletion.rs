@@ -55,7 +55,7 @@ impl Replica {
 
     pub(in crate::replica) fn record_deletion(&mut self, out: &mut Outputs) {
         self.up = None;
-        self.transfer_needed = true;
+        self.state.invalidate();
         self.deletion = Deletion::Recorded;
         self.change_meta(out, |meta| {
             meta.synced_for = None;
@@ -137,7 +137,7 @@ impl Replica {
         self.reset_log(Seq::ZERO, ORIGIN_NONE, out);
         out.apply.push(Apply::Wipe);
         self.positions = Positions::flushed_at(Seq::ZERO);
-        self.state = StateProgress::default();
+        self.state.replace(StateProgress::default());
         self.sessions = Sessions::new(Vec::new());
         self.catch_up = CatchUp::default();
     }

@@ -95,7 +95,7 @@ impl Replica {
             && self.has_consistent_state()
         {
             self.drop_undone_split(&meta.chain.range, out);
-            self.transfer_needed = false;
+            self.state.accept();
             meta.synced_for = Some((member.disk, member.joined_epoch));
             meta.adopt_chain_history();
             if let Some(evidence) = meta.fenced.take() {
@@ -117,7 +117,7 @@ impl Replica {
 
     /// Returns true if log and state are a consistent copy of some history, however old or short.
     pub(crate) fn has_consistent_state(&self) -> bool {
-        let state = &self.state;
+        let state = self.state.progress();
         let lacks_origin = state.applied > Seq::ZERO && state.applied_origin.is_none();
         // A transferred state is complete once the log has reached its newest row.
         self.deletion == Deletion::None
@@ -127,7 +127,7 @@ impl Replica {
                 .is_none_or(|m| m.descent() != Descent::AwaitsFork)
             && state.scan.is_none()
             && state.merge_until <= self.log.last()
-            && !(self.transfer_needed && lacks_origin)
+            && !(self.state.is_invalid() && lacks_origin)
     }
 
     /// Records, after a complete state transfer, that log and state now belong to the history of
@@ -145,7 +145,9 @@ impl Replica {
                     }
                 }
             });
-            self.transfer_needed |= self.meta.newest().is_some_and(Meta::lacks_keys);
+            if self.meta.newest().is_some_and(Meta::lacks_keys) {
+                self.state.invalidate();
+            }
         }
     }
 
@@ -155,7 +157,7 @@ impl Replica {
             meta.synced_for = None;
             // The evidence for the fence concerns data that is now abandoned.
             meta.fenced = None;
-            self.transfer_needed = true;
+            self.state.invalidate();
         }
     }
 
@@ -205,8 +207,9 @@ impl Replica {
         let descent = self.meta.newest().map(Meta::descent);
         // A transfer that began while the config was being persisted copied an abandoned history
         // (M3).
-        self.transfer_needed |=
-            descent.is_some_and(|own| own != Descent::Recovery(chain.recovered));
+        if descent.is_some_and(|own| own != Descent::Recovery(chain.recovered)) {
+            self.state.invalidate();
+        }
         // The members of the old config, and the holders of old leases, must hear of the epoch too.
         let members = self.chain().into_iter().flat_map(|old| &old.members);
         let nodes = members.map(|member| member.node);
@@ -296,7 +299,10 @@ impl Replica {
     /// may a replica be in sync and empty (C4).
     fn create(&mut self, chain: &ChainConfig, out: &mut Outputs) {
         let empty = self.log.last() == Seq::ZERO && self.commit() == Seq::ZERO;
-        let Some(member) = self.membership().filter(|_| empty && !self.transfer_needed) else {
+        let Some(member) = self
+            .membership()
+            .filter(|_| empty && !self.state.is_invalid())
+        else {
             return;
         };
         self.change_meta(out, |meta| {

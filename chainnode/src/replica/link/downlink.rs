@@ -19,18 +19,18 @@ const LEARNERS_MAX: usize = 4;
 
 /// A link to the successor or to a learner.
 #[derive(Clone, Debug)]
-pub(in crate::replica) struct DownLink {
-    pub(in crate::replica) peer: NodeId,
+struct DownLink {
+    peer: NodeId,
     disk: DiskId,
-    pub(in crate::replica) link: LinkId,
-    pub(in crate::replica) learner: bool,
+    link: LinkId,
+    learner: bool,
     /// True once the follower has sent `Welcome`: its log has been truncated and records may be
     /// sent.
     live: bool,
     /// The follower's first `Welcome`: its resume position, and whether it needs a state transfer.
     welcomed: (Seq, bool),
     /// True while the follower is in a state transfer, during which no records are sent.
-    pub(in crate::replica) transferring: bool,
+    transferring: bool,
     /// The log end named in our `Hello`.
     hello_last: Seq,
     hello_at: Option<Mono>,
@@ -44,13 +44,48 @@ pub(in crate::replica) struct DownLink {
     sent_completed: Option<Round>,
     round: Option<Round>,
     /// The follower's durable position, as last reported.
-    pub(in crate::replica) durable: Seq,
+    durable: Seq,
 }
 
-impl DownLink {
-    /// Returns true if the handshake is complete.
-    pub(in crate::replica) const fn is_live(&self) -> bool {
-        self.live
+/// The links to the successor and to learners.
+#[derive(Clone, Debug, Default)]
+pub(in crate::replica) struct DownLinks {
+    /// At most one link to each peer. That to the successor comes first.
+    links: Vec<DownLink>,
+    /// The number of links that this incarnation has opened. It never falls, so no two of its links
+    /// have the same ID (L3).
+    opened: u64,
+}
+
+impl DownLinks {
+    /// Closes all links.
+    pub(in crate::replica) fn clear(&mut self) {
+        self.links.clear();
+    }
+
+    pub(in crate::replica) fn has_successor(&self) -> bool {
+        self.links.first().is_some_and(|d| !d.learner)
+    }
+
+    /// Returns true if the handshake with the successor is complete.
+    pub(in crate::replica) fn has_live_successor(&self) -> bool {
+        self.links.first().is_some_and(|d| !d.learner && d.live)
+    }
+
+    /// Returns each learner with its durable position.
+    pub(in crate::replica) fn learners(&self) -> impl Iterator<Item = (NodeId, Seq)> {
+        let learners = self.links.iter().filter(|d| d.learner);
+        learners.map(|d| (d.peer, d.durable))
+    }
+
+    /// Returns the peers that have not responded to `Hello`.
+    pub(super) fn unanswered(&self) -> impl Iterator<Item = NodeId> {
+        self.links.iter().filter(|d| !d.live).map(|d| d.peer)
+    }
+
+    /// Returns true if `peer` is in a state transfer on `link`.
+    pub(super) fn is_transferring(&self, peer: NodeId, link: LinkId) -> bool {
+        (self.links.iter()).any(|d| d.peer == peer && d.link == link && d.transferring)
     }
 }
 
@@ -58,7 +93,7 @@ impl Replica {
     /// Opens the link to the successor as soon as that is allowed (S1, R3).
     pub(in crate::replica) fn open_links(&mut self, now: Mono, out: &mut Outputs) {
         let is_last = matches!(self.role(), Some(Role::Tail | Role::Solo));
-        if is_last || !self.may_replicate() || self.down.iter().any(|d| !d.learner) {
+        if is_last || !self.may_replicate() || self.down.has_successor() {
             return;
         }
         let successor = self
@@ -67,7 +102,7 @@ impl Replica {
             .copied();
         if let Some(member) = successor {
             let link = self.make_link(member.node, member.disk, false);
-            self.down.insert(0, link);
+            self.down.links.insert(0, link);
             self.send_hello(now, member.node, out);
         }
     }
@@ -76,7 +111,7 @@ impl Replica {
     /// link.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn replicates_to(&self, successor: &Self) -> bool {
-        let down = self.down.first().filter(|d| d.live && !d.learner);
+        let down = self.down.links.first().filter(|d| d.live && !d.learner);
         let ends = down.zip(successor.up.as_ref());
         self.sync.is_in_sync()
             && successor.sync.is_in_sync()
@@ -92,10 +127,10 @@ impl Replica {
     }
 
     fn make_link(&mut self, peer: NodeId, disk: DiskId, learner: bool) -> DownLink {
-        self.links_made += 1;
+        self.down.opened += 1;
         let link = LinkId {
             incarnation: self.id.incarnation,
-            no: self.links_made,
+            no: self.down.opened,
         };
         DownLink {
             peer,
@@ -120,12 +155,13 @@ impl Replica {
     }
 
     fn find_down(&self, peer: NodeId) -> Option<usize> {
-        self.down.iter().position(|d| d.peer == peer)
+        self.down.links.iter().position(|d| d.peer == peer)
     }
 
-    fn send_hello(&mut self, now: Mono, to: NodeId, out: &mut Outputs) {
+    pub(super) fn send_hello(&mut self, now: Mono, to: NodeId, out: &mut Outputs) {
         let Some(at) = self.find_down(to) else { return };
-        let uncommitted = !self.down[at].learner || self.has_mutant(Mutant::LearnerUncommitted);
+        let uncommitted =
+            !self.down.links[at].learner || self.has_mutant(Mutant::LearnerUncommitted);
         let last = if uncommitted {
             self.log.last()
         } else {
@@ -139,7 +175,7 @@ impl Replica {
             .into_iter()
             .filter(|s| s.first <= last)
             .collect();
-        let down = &mut self.down[at];
+        let down = &mut self.down.links[at];
         down.hello_at = Some(now);
         down.hello_last = last;
         let hello = Hello {
@@ -159,7 +195,10 @@ impl Replica {
 
     /// Repeats an unanswered `Hello` at once, because the peer has just reached our epoch.
     pub(in crate::replica) fn resend_hello(&mut self, now: Mono, to: NodeId, out: &mut Outputs) {
-        if self.find_down(to).is_some_and(|at| !self.down[at].live) {
+        if self
+            .find_down(to)
+            .is_some_and(|at| !self.down.links[at].live)
+        {
             self.send_hello(now, to, out);
         }
     }
@@ -176,7 +215,7 @@ impl Replica {
         };
         let base = self.log.sendable_after();
         let any_disk = self.has_mutant(Mutant::DiskIdIgnored);
-        let down = &mut self.down[at];
+        let down = &mut self.down.links[at];
         if down.link != welcome.link {
             return;
         }
@@ -221,8 +260,7 @@ impl Replica {
 
     /// R1: the head starts a lease round on the current link.
     pub(in crate::replica) fn start_round(&mut self, now: Mono) {
-        let live = self.down.first().is_some_and(|d| !d.learner && d.live);
-        if self.role() != Some(Role::Head) || !live {
+        if self.role() != Some(Role::Head) || !self.down.has_live_successor() {
             return;
         }
         let configured_ms = self.settings.lease_ms(self.activity(now));
@@ -242,7 +280,7 @@ impl Replica {
 
     /// Queues a round on the current link to the successor, or drops it if there is none (R1).
     pub(in crate::replica) fn forward_round(&mut self, round: Round) {
-        if let Some(down) = self.down.first_mut().filter(|d| !d.learner && d.live) {
+        if let Some(down) = self.down.links.first_mut().filter(|d| !d.learner && d.live) {
             down.round = Some(round);
         }
     }
@@ -264,7 +302,7 @@ impl Replica {
             }
             return;
         };
-        let down = &mut self.down[at];
+        let down = &mut self.down.links[at];
         if down.link != commit.link || !down.live {
             return;
         }
@@ -323,22 +361,23 @@ impl Replica {
         let is_member = self.chain().is_some_and(|c| c.position(from).is_some());
         let learners = self
             .down
+            .links
             .iter()
             .filter(|d| d.learner && d.peer != from)
             .count();
         if !self.may_replicate() || is_member || learners >= LEARNERS_MAX {
             return;
         }
-        self.down.retain(|d| d.peer != from);
+        self.down.links.retain(|d| d.peer != from);
         let link = self.make_link(from, disk, true);
-        self.down.push(link);
+        self.down.links.push(link);
         self.send_hello(now, from, out);
     }
 
     /// Drops a link that the peer closed. A successor then gets a new `Hello`; a learner sends a
     /// new `Follow`.
     pub(in crate::replica) fn on_unlink(&mut self, from: NodeId, link: LinkId) {
-        self.down.retain(|d| d.peer != from || d.link != link);
+        self.down.links.retain(|d| d.peer != from || d.link != link);
         if self
             .up
             .as_ref()
@@ -356,7 +395,12 @@ impl Replica {
         evidence: String,
         out: &mut Outputs,
     ) {
-        if self.down.iter().any(|d| d.peer == from && d.link == link) {
+        if self
+            .down
+            .links
+            .iter()
+            .any(|d| d.peer == from && d.link == link)
+        {
             self.fence(evidence, out);
         }
     }
@@ -365,11 +409,11 @@ impl Replica {
     /// resends our status if the peer is upstream.
     pub(in crate::replica) fn on_link_lost(&mut self, to: NodeId) {
         if let Some(at) = self.find_down(to) {
-            let old = self.down.remove(at);
+            let old = self.down.links.remove(at);
             if !old.learner {
                 // The stream is down, so the retry timer sends the `Hello`.
                 let link = self.make_link(to, old.disk, false);
-                self.down.insert(0, link);
+                self.down.links.insert(0, link);
             }
         }
         if let Some(up) = self.up.as_mut().filter(|up| up.peer == to) {
@@ -383,19 +427,24 @@ impl Replica {
         groups: Vec<Group>,
         out: &mut Outputs,
     ) {
-        let Some(at) = self.down.iter().position(|d| d.link == link && d.reading) else {
+        let Some(at) = self
+            .down
+            .links
+            .iter()
+            .position(|d| d.link == link && d.reading)
+        else {
             return;
         };
-        self.down[at].reading = false;
+        self.down.links[at].reading = false;
         let limit = self.send_limit(at);
-        let sent = self.down[at].sent;
+        let sent = self.down.links[at].sent;
         let groups: Vec<Group> = groups
             .iter()
             .filter_map(|g| log::slice(g, sent, limit))
             .collect();
         if groups.first().is_none_or(|g| g.first != sent.next()) {
             // The log no longer has these records. A new handshake decides how to continue.
-            let peer = self.down[at].peer;
+            let peer = self.down.links[at].peer;
             self.on_link_lost(peer);
             return;
         }
@@ -405,7 +454,7 @@ impl Replica {
     /// Returns the last position that the follower may receive. A learner gets only committed
     /// records (L4).
     fn send_limit(&self, at: usize) -> Seq {
-        if self.down[at].learner && !self.has_mutant(Mutant::LearnerUncommitted) {
+        if self.down.links[at].learner && !self.has_mutant(Mutant::LearnerUncommitted) {
             self.commit()
         } else {
             self.log.last()
@@ -414,13 +463,13 @@ impl Replica {
 
     /// Sends new records, the watermark and any lease round on every downstream link.
     pub(in crate::replica) fn flush_down(&mut self, out: &mut Outputs) {
-        for at in 0..self.down.len() {
-            if !self.down[at].live {
+        for at in 0..self.down.links.len() {
+            if !self.down.links[at].live {
                 continue;
             }
             let limit = self.send_limit(at);
             loop {
-                let down = &self.down[at];
+                let down = &self.down.links[at];
                 let window = limits::FORWARD_WINDOW_BYTES_MAX.saturating_sub(down.in_flight_bytes);
                 if down.transferring || down.reading || down.sent >= limit || window == 0 {
                     break;
@@ -436,14 +485,14 @@ impl Replica {
                             bytes_max,
                             learner: down.learner,
                         };
-                        self.down[at].reading = true;
+                        self.down.links[at].reading = true;
                         out.log_reads.push(read);
                         break;
                     }
                 }
             }
             let watermark = self.watermark_down();
-            let down = &self.down[at];
+            let down = &self.down.links[at];
             let has_update = down.round.is_some()
                 || (!down.learner && watermark > down.sent_watermark)
                 || (!down.learner && self.lease.completed() != down.sent_completed)
@@ -457,7 +506,7 @@ impl Replica {
     fn forward(&mut self, at: usize, groups: Vec<Group>, out: &mut Outputs) {
         let watermark = self.watermark_down();
         let (commit, completed) = (self.commit(), self.lease.completed());
-        let down = &mut self.down[at];
+        let down = &mut self.down.links[at];
         if let Some(last) = groups.last().map(|g| g.last) {
             let bytes = groups.iter().map(Group::weight).sum();
             down.in_flight.push_back((last, bytes));
@@ -489,53 +538,8 @@ impl Replica {
         };
         match (&self.up, self.role()) {
             (_, Some(Role::Head | Role::Solo)) => own,
-            (Some(up), _) => own.min(up.watermark),
+            (Some(up), _) => own.min(up.watermark()),
             (None, _) => Seq::ZERO,
-        }
-    }
-
-    /// Resends unanswered messages: announcements, `Hello`, chunk requests, keepalives and
-    /// `Follow`.
-    pub(in crate::replica) fn on_retry_timer(&mut self, now: Mono, out: &mut Outputs) {
-        if self.announcements.is_due(now) || !self.lease_waits.is_empty() {
-            self.announce(out);
-        }
-        for peer in self
-            .down
-            .iter()
-            .filter(|d| !d.live)
-            .map(|d| d.peer)
-            .collect::<Vec<_>>()
-        {
-            self.introduce_chain(peer, out);
-            self.send_hello(now, peer, out);
-        }
-        self.spread_config(out);
-        self.retry_chunk_request(now, out);
-        self.send_keepalive(now);
-        self.follow(now, out);
-        self.log_pins.expire(now);
-    }
-
-    /// Keeps the retry timer armed while any message may need resending.
-    pub(in crate::replica) fn arm_retry(&mut self, now: Mono, out: &mut Outputs) {
-        let announcing = self.announcements.is_due(now);
-        let transferring = self.up.as_ref().is_some_and(|up| up.transfer.is_some());
-        let following = self.up.as_ref().is_some_and(|up| up.learner);
-        let seeking = self.seeks_source();
-        if announcing
-            || transferring
-            || following
-            || seeking
-            || self.is_spreading_config()
-            || !self.lease_waits.is_empty()
-            || !self.log_pins.is_empty()
-            || self.down.iter().any(|d| !d.live)
-        {
-            let at = now.plus(limits::RETRY_INTERVAL);
-            if !self.timers.is_armed(Timer::Retry) {
-                self.timers.arm(Timer::Retry, at, out);
-            }
         }
     }
 }

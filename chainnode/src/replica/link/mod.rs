@@ -3,5 +3,6 @@
 pub(super) mod catch_up;
 pub(super) mod downlink;
 pub(super) mod learner;
+mod retry;
 pub(super) mod state_transfer;
 pub(super) mod uplink;

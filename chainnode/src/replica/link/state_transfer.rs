@@ -11,6 +11,7 @@ use catena_proto::limits;
 use catena_proto::message::{Body, Hello, PullPage, StatePage};
 use catena_proto::time::Mono;
 
+use crate::replica::log::engine_state::EngineState;
 use crate::replica::log::positions::Positions;
 use crate::replica::session::sessions::Sessions;
 use crate::replica::{Apply, ChunkRead, Event, Outputs, Replica, StateProgress, TransferCursor};
@@ -31,8 +32,8 @@ impl Replica {
     /// Resumes an interrupted transfer if the source still has the log from its base on. Otherwise
     /// starts a new one.
     pub(in crate::replica) fn new_transfer(&self, now: Mono, hello: &Hello) -> Transfer {
-        let resumable = !self.transfer_needed && hello.retained_after <= self.state.applied;
-        match self.state.scan.clone().filter(|_| resumable) {
+        let resumable = !self.state.is_invalid() && hello.retained_after <= self.state.applied();
+        match self.state.progress().scan.clone().filter(|_| resumable) {
             Some(TransferCursor { after, page_no }) => Transfer {
                 page_no,
                 after,
@@ -97,7 +98,7 @@ impl Replica {
         };
         // A restarted source may be behind the position that this transfer resumes from. Its chunk
         // would restore overwritten rows, so the request is repeated until it has caught up.
-        let behind = !transfer.fresh && page.applied < self.state.applied;
+        let behind = !transfer.fresh && page.applied < self.state.applied();
         if page.page_no != transfer.page_no || behind {
             return;
         }
@@ -132,12 +133,11 @@ impl Replica {
         if fresh {
             self.reset_for_transfer(now, &page, out);
         }
-        self.state.merge_until = self.state.merge_until.max(page.applied);
-        self.state.scan = Some(cursor);
-        let progress = Box::new(StateProgress {
-            scan: self.state.scan.clone().filter(|_| !page.last),
-            ..self.state.clone()
-        });
+        self.state.on_chunk(page.applied, cursor);
+        let mut progress = Box::new(self.state.progress().clone());
+        if page.last {
+            progress.scan = None;
+        }
         out.apply.push(Apply::Page {
             rows: page.rows,
             sessions: fresh.then_some(page.sessions),
@@ -151,20 +151,20 @@ impl Replica {
         self.lose_sync(out);
         // The positions of the new log may belong to other records.
         self.change_meta(out, |meta| meta.forks.clear());
-        self.transfer_needed = false;
         self.deletion = crate::replica::Deletion::None;
         self.reset_log(page.applied, page.applied_origin, out);
         out.apply.push(Apply::Wipe);
         self.positions = Positions::unflushed_at(page.applied);
         self.sessions = Sessions::new(page.sessions.clone());
         self.clock = crate::replica::log::clock::LogClock::new(page.log_time, now);
-        self.state = StateProgress {
+        let progress = StateProgress {
             applied: page.applied,
             applied_origin: Some(page.applied_origin),
             log_time: page.log_time,
             merge_until: page.applied,
             scan: None,
         };
+        self.state = EngineState::new(progress, false);
     }
 
     pub(in crate::replica) fn on_page_applied(
@@ -182,7 +182,7 @@ impl Replica {
             Some(false) => self.request_chunk(now, out),
             Some(true) => {
                 // The rest comes from the log, which needs a new handshake with the source.
-                self.state.scan = None;
+                self.state.finish_transfer();
                 let (peer, link) = (up.peer, up.link);
                 self.up = None;
                 self.adopt_recovery(out);
@@ -199,17 +199,13 @@ impl Replica {
         pull: PullPage,
         out: &mut Outputs,
     ) {
-        let known = self
-            .down
-            .iter()
-            .any(|d| d.peer == from && d.link == pull.link && d.transferring);
-        if !known {
+        if !self.down.is_transferring(from, pull.link) {
             return self.send(from, Body::Unlink { link: pull.link }, out);
         }
-        self.log_pins.renew(now, from, self.state.applied);
+        self.log_pins.renew(now, from, self.state.applied());
         // M4: rows newer than the position that the chunk names would mislead the follower. It
         // retries the request.
-        if self.state.merge_until > self.state.applied || self.ancestry.is_forking() {
+        if self.state.merge_until() > self.state.applied() || self.ancestry.is_forking() {
             return;
         }
         let PullPage {
@@ -232,11 +228,7 @@ impl Replica {
         page: Box<StatePage>,
         out: &mut Outputs,
     ) {
-        let known = self
-            .down
-            .iter()
-            .any(|d| d.peer == to && d.link == page.link && d.transferring);
-        if !known {
+        if !self.down.is_transferring(to, page.link) {
             return;
         }
         // M4: the follower needs the log from the first chunk's position on to complete its state.

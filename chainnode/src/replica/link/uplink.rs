@@ -21,14 +21,14 @@ const KEEPALIVE_EVERY: std::time::Duration = std::time::Duration::from_millis(50
 /// The link to the predecessor, or to a learner's source.
 #[derive(Clone, Debug)]
 pub(in crate::replica) struct UpLink {
-    pub(in crate::replica) peer: NodeId,
-    pub(in crate::replica) link: LinkId,
+    pub(super) peer: NodeId,
+    pub(super) link: LinkId,
     /// The position up to which all upstream members have durable logs. Restarts at 0 on each link
     /// (L3).
-    pub(in crate::replica) watermark: Seq,
+    watermark: Seq,
     /// The peer's commit point, as last reported.
-    pub(in crate::replica) known_commit: Seq,
-    pub(in crate::replica) learner: bool,
+    known_commit: Seq,
+    pub(super) learner: bool,
     /// The time of a learner's last keepalive.
     keepalive_at: Mono,
     round_up: Option<Round>,
@@ -38,8 +38,22 @@ pub(in crate::replica) struct UpLink {
     sent_shortage: Option<Shortage>,
     unacked_bytes: usize,
     /// True if the last `Commit` message may have been lost and must be resent.
-    pub(in crate::replica) dirty: bool,
-    pub(in crate::replica) transfer: Option<Transfer>,
+    pub(super) dirty: bool,
+    pub(super) transfer: Option<Transfer>,
+}
+
+impl UpLink {
+    pub(in crate::replica) const fn watermark(&self) -> Seq {
+        self.watermark
+    }
+
+    pub(in crate::replica) const fn known_commit(&self) -> Seq {
+        self.known_commit
+    }
+
+    pub(in crate::replica) const fn is_transferring(&self) -> bool {
+        self.transfer.is_some()
+    }
 }
 
 /// The result of comparing the local log with a `Hello`.
@@ -145,10 +159,10 @@ impl Replica {
 
     /// Compares the local log with the sender's (L2), without changing any state.
     fn compare_logs(&self, hello: &Hello) -> LogMatch {
-        let kept = self.commit().max(self.state.applied);
+        let kept = self.commit().max(self.state.applied());
         // A synced member has all committed records, so only other replicas may need a transfer.
         let may_transfer = !self.is_synced();
-        if self.transfer_needed && may_transfer {
+        if self.state.is_invalid() && may_transfer {
             return LogMatch::Transfer;
         }
         let theirs = Origins::new(hello.origins.clone(), hello.retained_after);
@@ -187,8 +201,8 @@ impl Replica {
                         ),
                     );
                 }
-                if self.state.scan.is_some() {
-                    if at < self.state.applied || self.is_synced() {
+                if self.state.is_partial() {
+                    if at < self.state.applied() || self.is_synced() {
                         return LogMatch::Wait;
                     }
                     return LogMatch::Transfer;
@@ -373,7 +387,7 @@ impl Replica {
         // Uncommitted records do not count as lag. All of them may be needed to reach the barrier,
         // and nothing commits before that.
         let lag_max = 2 * self.memory.pending;
-        let received = match self.log.exceeds(self.state.applied, commit, lag_max) {
+        let received = match self.log.exceeds(self.state.applied(), commit, lag_max) {
             true => up.sent_received,
             false => received,
         };

@@ -30,7 +30,7 @@ impl Replica {
             && descent == recovered
             && written.unwrap_or_default() >= forced_thaw
             && !self.is_fenced()
-            && !self.transfer_needed
+            && !self.state.is_invalid()
             && self.has_complete_state()
     }
 

@@ -24,7 +24,9 @@ use crate::replica::epoch::rounds::Usage;
 use crate::replica::epoch::sync::SyncState;
 use crate::replica::expiry::Expiry;
 use crate::replica::link::catch_up::CatchUp;
+use crate::replica::link::downlink::DownLinks;
 use crate::replica::link::learner::Learner;
+use crate::replica::log::engine_state::EngineState;
 use crate::replica::session::sessions::Sessions;
 use crate::replica::split::ancestry::Ancestry;
 use crate::replica::split::parent::Splits;
@@ -124,9 +126,8 @@ impl Replica {
             } else {
                 Positions::unflushed_at(state.applied)
             },
-            transfer_needed: false,
             overlay: Overlay::new(state.applied),
-            state,
+            state: EngineState::new(state, false),
             sessions: Sessions::new(sessions),
             session_limits: crate::replica::SessionLimits::default(),
             splits: Splits::default(),
@@ -134,8 +135,7 @@ impl Replica {
             up: None,
             learner: Learner::default(),
             catch_up: CatchUp::default(),
-            down: Vec::new(),
-            links_made: 0,
+            down: DownLinks::default(),
             lease: Lease::default(),
             promises: Promises::new(recovered.held_since.unwrap_or(now), chain.as_ref()),
             lease_waits: LeaseWaits::default(),
@@ -189,7 +189,7 @@ impl Replica {
     /// Replays the recovered log. Marks the replica unsynced if the log is corrupt or does not
     /// match the state.
     fn replay_log(&mut self, recovered: Recovered, out: &mut Outputs) {
-        let (applied, first_write) = (self.state.applied, out.persist.len());
+        let (applied, first_write) = (self.state.applied(), out.persist.len());
         let Recovered {
             log_start,
             log_end,
@@ -199,9 +199,7 @@ impl Replica {
             mut damage,
             ..
         } = recovered;
-        let known = self
-            .state
-            .applied_origin
+        let known = (self.state.progress().applied_origin)
             .or((applied == Seq::ZERO).then_some(ORIGIN_NONE));
         // If a truncation entry was corrupted, the truncated records reappear. The state holds only
         // committed records, so its origin is authoritative.
@@ -244,8 +242,8 @@ impl Replica {
                 false => format!("the log holds {log_start}..{log_end}, the state is at {applied}"),
             });
             match known {
-                Some(origin) if self.state.scan.is_none() => self.reset_log(applied, origin, out),
-                _ => self.transfer_needed = true,
+                Some(origin) if !self.state.is_partial() => self.reset_log(applied, origin, out),
+                _ => self.state.invalidate(),
             }
         }
         // S1: a crash must not leave the shorter log without the metadata that marks it unsynced.

@@ -15,6 +15,7 @@ use crate::replica::epoch::deletion::Deletion;
 use crate::replica::expiry::Expiry;
 use crate::replica::log::clock::LogClock;
 use crate::replica::log::descent::Descent;
+use crate::replica::log::engine_state::EngineState;
 use crate::replica::log::overlay::Overlay;
 use crate::replica::log::positions::Positions;
 use crate::replica::session::sessions::Sessions;
@@ -180,10 +181,9 @@ impl Replica {
             inherited: fork.at,
             ..meta
         };
-        self.state = fork.progress();
+        self.state = EngineState::new(fork.progress(), false);
         // The parent's log has these records until the engine has flushed them.
         self.positions = Positions::flushed_at(fork.at);
-        self.transfer_needed = false;
         self.sessions = Sessions::new(fork.sessions);
         self.clock = LogClock::new(fork.log_time, now);
         self.expiry = Expiry::default();

@@ -32,7 +32,7 @@ impl Replica {
     /// Returns the keys of an orphan that still has data.
     pub(in crate::replica) fn orphaned_rows(&self) -> Option<KeyRange> {
         let has_data = match self.deletion {
-            Deletion::None => self.log.last() > Seq::ZERO || self.state.scan.is_some(),
+            Deletion::None => self.log.last() > Seq::ZERO || self.state.is_partial(),
             Deletion::Recorded | Deletion::Flushing => true,
             Deletion::Done => false,
         };

@@ -242,7 +242,7 @@ impl Replica {
         if !is_before(&key, meta.data_end.as_ref()) {
             return;
         }
-        if (self.transfer_needed && !is_salvaged) || self.state.scan.is_some() {
+        if (self.state.is_invalid() && !is_salvaged) || self.state.is_partial() {
             return self.cede(&key, out);
         }
         let end = meta.data_end.clone();
@@ -402,7 +402,9 @@ impl Replica {
             stage: Stage::Ceded,
         });
         // An unfinished state transfer starts again, which wipes the rows that were given up.
-        self.transfer_needed |= self.state.scan.is_some();
+        if self.state.is_partial() {
+            self.state.invalidate();
+        }
         out.events.push(Event::Ceded);
     }
 

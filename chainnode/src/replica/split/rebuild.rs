@@ -107,7 +107,7 @@ impl Replica {
     pub(in crate::replica) fn repeat_forks(&mut self, out: &mut Outputs) {
         let listed = self.meta.newest().map(|meta| meta.forks.clone());
         let listed = listed.unwrap_or_default();
-        let (applied, last) = (self.state.applied, self.log.last());
+        let (applied, last) = (self.state.applied(), self.log.last());
         let mut has_forked = false;
         for fork in &listed {
             for logged in self.splits.take_logged(fork.at..=fork.last()) {

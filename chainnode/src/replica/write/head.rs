@@ -79,7 +79,7 @@ impl Replica {
             .exceeds(self.commit(), self.last(), self.memory.pending)
             || self
                 .log
-                .exceeds(self.state.applied, self.last(), 2 * self.memory.pending)
+                .exceeds(self.state.applied(), self.last(), 2 * self.memory.pending)
             || self.waiters.len() > limits::PENDING_RECORDS_MAX
         {
             return Some(Refusal::Overloaded { shard });

@@ -1,0 +1,87 @@
+//! A replica's knowledge of its state in the engine.
+
+use catena_proto::ids::{Origin, Seq};
+
+use crate::replica::{StateProgress, TransferCursor};
+
+/// The position of the state, and whether it can be used.
+#[derive(Clone, Debug)]
+pub(in crate::replica) struct EngineState {
+    /// As last reported by the engine, or as a wipe, a chunk or a fork will leave it. `applied` and
+    /// `merge_until` only rise, until the state is replaced as a whole.
+    progress: StateProgress,
+    /// True if the state must not be served or continued. Only a state transfer, a fork or a
+    /// recovery ends that.
+    is_invalid: bool,
+}
+
+impl EngineState {
+    pub(in crate::replica) const fn new(progress: StateProgress, is_invalid: bool) -> Self {
+        Self {
+            progress,
+            is_invalid,
+        }
+    }
+
+    pub(in crate::replica) const fn progress(&self) -> &StateProgress {
+        &self.progress
+    }
+
+    pub(in crate::replica) const fn applied(&self) -> Seq {
+        self.progress.applied
+    }
+
+    /// Returns the position up to which transferred rows may be newer than `applied` (M4).
+    pub(in crate::replica) const fn merge_until(&self) -> Seq {
+        self.progress.merge_until
+    }
+
+    /// Returns true if the state holds only the first chunks of a state transfer.
+    pub(in crate::replica) const fn is_partial(&self) -> bool {
+        self.progress.scan.is_some()
+    }
+
+    pub(in crate::replica) const fn is_invalid(&self) -> bool {
+        self.is_invalid
+    }
+
+    /// Returns true if the log can be applied to the state.
+    pub(in crate::replica) const fn is_complete(&self) -> bool {
+        !self.is_invalid && !self.is_partial()
+    }
+
+    pub(in crate::replica) const fn invalidate(&mut self) {
+        self.is_invalid = true;
+    }
+
+    /// M3: accepts the state as it is, because a recovery has chosen this replica.
+    pub(in crate::replica) const fn accept(&mut self) {
+        self.is_invalid = false;
+    }
+
+    /// Replaces the position after a wipe or a fork. An invalid state stays invalid.
+    pub(in crate::replica) fn replace(&mut self, progress: StateProgress) {
+        self.progress = progress;
+    }
+
+    /// Records the engine's report. `origin_at` returns the origin of a record.
+    pub(in crate::replica) fn on_applied(
+        &mut self,
+        applied: Seq,
+        origin_at: impl FnOnce(Seq) -> Option<Origin>,
+    ) {
+        self.progress.applied = self.progress.applied.max(applied);
+        self.progress.applied_origin = origin_at(self.progress.applied);
+    }
+
+    /// Records a chunk whose rows are as of `applied`.
+    pub(in crate::replica) fn on_chunk(&mut self, applied: Seq, cursor: TransferCursor) {
+        self.progress.merge_until = self.progress.merge_until.max(applied);
+        self.progress.scan = Some(cursor);
+    }
+
+    /// Records that the engine has written the last chunk.
+    pub(in crate::replica) fn finish_transfer(&mut self) {
+        self.progress.scan = None;
+    }
+}
