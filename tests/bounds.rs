@@ -29,10 +29,11 @@ use catena_proto::errors::{Reason, Refusal};
 use catena_proto::wire;
 use catena_proto::wire::kv_client::KvClient;
 use catena_proto::wire::kv_stream_client::KvStreamClient;
+use catena_testkit::{WAIT_TIMEOUT, wait_until};
 use futures::StreamExt;
 use futures::stream::{self, FuturesUnordered};
 use harness::nodes::memory_kib;
-use harness::{Cluster, WAIT_TIMEOUT, signal, wait_until};
+use harness::{Cluster, signal};
 use rustix::process::{Resource, Signal, getrlimit, setrlimit};
 use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
@@ -235,7 +236,7 @@ fn requests_that_expire_in_a_stopped_node_are_not_executed() {
         let long_timeout_client = self::client(&cluster, WAIT_TIMEOUT).await;
         // Wait until the node has read them, so that the next increment comes after them.
         wait_until("the node counts the requests as expired", || {
-            let response = cluster.http_get(1, "/metrics");
+            let response = cluster.http_get(1, "/metrics").body;
             let line = response.lines().find(|line| line.contains("DEADLINE"));
             let count = line.and_then(|line| line.rsplit(' ').next()?.parse().ok());
             count >= Some(REQUESTS)

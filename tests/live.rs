@@ -10,7 +10,7 @@ mod harness;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use harness::require;
+use catena_testkit::require;
 use serde_json::Value;
 
 /// Runs the binary to completion. Returns its exit code, stdout and stderr.

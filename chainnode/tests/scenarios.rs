@@ -12,9 +12,7 @@ use std::path::Path;
 
 use catena_chainnode::sim;
 use catena_proto::report::RANGE_CEDED;
-
-#[path = "../../tests/harness/transcripts.rs"]
-mod transcripts;
+use catena_testkit::transcripts;
 
 #[test]
 fn every_scenario_matches_its_transcript() {

@@ -11,9 +11,7 @@ use catena_jepsen::check::model::Model;
 use catena_jepsen::check::report::{Report, Verdict};
 use catena_jepsen::check::specification::{CheckResult, Specification};
 use catena_jepsen::check::{Options, check_history, parse, run_file};
-
-#[path = "../../tests/harness/require.rs"]
-mod require;
+use catena_testkit::require;
 
 /// All recorded histories together need about a thousandth of this.
 const STEPS_MAX: u64 = 1_000_000;

@@ -10,9 +10,6 @@
     reason = "a process test: it reads clocks, files and processes directly"
 )]
 
-#[path = "../../tests/harness/require.rs"]
-mod require;
-
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -22,11 +19,10 @@ use std::time::{Duration, Instant, SystemTime};
 use catena_jepsen::live::testbed::{
     Delay, Entered, Launch, Link, Member, NetFault, Peer, Sandbox, Testbed, enter_with,
 };
+use catena_testkit::{WAIT_TIMEOUT, eventually, require};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-/// Timeout of every wait.
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// Exit status of the inner process after a passing test. It differs from 0, which a process that
 /// ran no test returns.
 const DONE: u8 = 77;
@@ -99,7 +95,7 @@ impl Endpoint {
             Peer::Clients => bind(),
             Peer::Member(member) => on_host(member, bind),
         };
-        socket.set_read_timeout(Some(TIMEOUT)).expect("set");
+        socket.set_read_timeout(Some(WAIT_TIMEOUT)).expect("set");
         Self { socket, addr }
     }
 
@@ -173,7 +169,8 @@ fn a_partition_is_silent_to_a_client() {
         let _listener = on_host(ONE, || TcpListener::bind(addr).expect("bound"));
         let cut = Link::both(Peer::Clients, ONE).map(NetFault::Cut);
         let cut = testbed.inject(cut.to_vec()).await.expect("cut");
-        let connecting = std::thread::spawn(move || TcpStream::connect_timeout(&addr, TIMEOUT));
+        let connecting =
+            std::thread::spawn(move || TcpStream::connect_timeout(&addr, WAIT_TIMEOUT));
         // Wait until the kernel shows the connection in SYN_SENT.
         while !std::fs::read_to_string("/proc/net/tcp")
             .expect("sockets")
@@ -291,14 +288,6 @@ fn looping(log: &std::path::Path, command: &str) -> Launch {
     }
 }
 
-async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !condition() {
-        assert!(began.elapsed() < TIMEOUT, "timed out waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
 /// Returns the kernel's state letter for a process; `T` is stopped.
 fn state(pid: u32) -> Option<char> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
@@ -314,19 +303,19 @@ fn processes_pause_resume_exit_and_restart() {
         testbed.start(ONE, launch).await.expect("started");
         let pid = testbed.pid(ONE).expect("it runs");
         let length = || std::fs::metadata(&log).map_or(0, |file| file.len());
-        wait_until("it writes to its log", || length() > 0).await;
+        eventually("it writes to its log", async || length() > 0).await;
         testbed.stop(ONE);
-        wait_until("it is stopped", || state(pid) == Some('T')).await;
+        eventually("it is stopped", async || state(pid) == Some('T')).await;
         assert_eq!(testbed.pid(ONE), Some(pid));
         testbed.resume(ONE);
         let before = length();
-        wait_until("it writes to its log again", || length() > before).await;
+        eventually("it writes to its log again", async || length() > before).await;
         testbed.stop(ONE);
         testbed.kill(ONE).await;
         assert_eq!((testbed.pid(ONE), state(pid)), (None, None));
         testbed.ensure_running(ONE).await.expect("started again");
         assert_ne!(testbed.pid(ONE), Some(pid));
-        let left = testbed.terminate(ONE, TIMEOUT).await;
+        let left = testbed.terminate(ONE, WAIT_TIMEOUT).await;
         assert!(left.is_some_and(|status| !status.success()), "{left:?}");
         testbed.ensure_running(ONE).await.expect("started again");
         let other = looping(&dir.path().join("other"), "echo here");
@@ -422,7 +411,7 @@ fn only_the_wall_clock_jumps() {
         for offset in [0, 7_200, -86_400, 0] {
             testbed.set_clock(ONE, offset).expect("set");
             let near = |ahead: i64, offset: i64| (ahead - offset).abs() < 600;
-            wait_until("its wall clock jumps", || {
+            eventually("its wall clock jumps", async || {
                 ahead().is_some_and(|[wall, ..]| near(wall, offset))
             })
             .await;
@@ -516,7 +505,7 @@ fn a_testbed_leaves_nothing_behind_however_its_harness_exits() {
         let began = Instant::now();
         while !processes_with(&marker).is_empty() {
             let left = processes_with(&marker);
-            assert!(began.elapsed() < TIMEOUT, "{signal:?} left {left:?}");
+            assert!(began.elapsed() < WAIT_TIMEOUT, "{signal:?} left {left:?}");
             std::thread::sleep(Duration::from_millis(5));
         }
         assert_eq!(traces(), before, "after {signal:?}");

@@ -6,8 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{assert_none, repository, sdk};
 
+/// The package that only tests may use.
+pub(crate) const TESTKIT: &str = "catena-testkit";
+
 /// Each package, its directory, and the workspace packages that it may depend on.
-const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
+pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
     ("catena-input", "crates/input", &[]),
     ("catena-proto", "proto", &[]),
     ("catena-platform", "crates/platform", &[]),
@@ -20,6 +23,11 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
         "catena-security",
         "crates/security",
         &["catena-input", "catena-proto"],
+    ),
+    (
+        TESTKIT,
+        "crates/testkit",
+        &["catena-proto", "catena-security"],
     ),
     (
         "catena-daemon",
@@ -199,9 +207,9 @@ fn forbidden_dependencies(name: &str, manifest: &toml::Table) -> Vec<String> {
             .and_then(toml::Value::as_str)
             .unwrap_or(dependency);
         let ours = dependency == "catena" || dependency.starts_with("catena-");
-        // A crate's tests may enable more of its own features.
-        let own_tests = dependency == name && kind == "dev-dependencies";
-        if ours && !own_tests && !allowed.contains(&dependency) {
+        // A crate's tests may use the test kit, and enable more of its own features.
+        let is_for_tests = [name, TESTKIT].contains(&dependency) && kind == "dev-dependencies";
+        if ours && !is_for_tests && !allowed.contains(&dependency) {
             violations.push(format!(
                 "{name}, [{kind}]: {dependency}; allowed: {allowed:?}"
             ));
@@ -266,6 +274,7 @@ fn a_forbidden_dependency_is_detected_in_every_table() {
     for text in [
         "[dependencies]\ncatena-master.workspace = true",
         "[dev-dependencies]\ncatena-master.workspace = true",
+        "[dependencies]\ncatena-testkit.workspace = true",
         "[build-dependencies]\ncatena-jepsen = { path = \"../jepsen\" }",
         "[dependencies]\nboss = { package = \"catena-master\", path = \"../master\" }",
         "[target.'cfg(unix)'.dependencies]\ncatena-client.workspace = true",

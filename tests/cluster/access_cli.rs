@@ -1,9 +1,10 @@
 //! `catena user`, `role`, `whoami` and `security status` on a secured cluster.
 
+use catena_testkit::wait_until;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::harness::{Cluster, Finished, catena, finish, is_alive, signal, wait_until};
+use crate::harness::{Cluster, Finished, catena, finish, is_alive, signal};
 
 /// Runs a command line as the admin, or with only `token`.
 fn run(cluster: &Cluster, token: Option<&str>, line: &str) -> Finished {

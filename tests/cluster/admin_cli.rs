@@ -1,11 +1,11 @@
 //! The CLI's admin commands: masters, config versions, chain changes, settings, events, pausing
 //! controllers, and what still works when every master is dead.
 
+use catena_testkit::{http, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::nodes::http_get;
-use crate::harness::{Cluster, Finished, is_alive, signal, wait_until};
+use crate::harness::{Cluster, Finished, is_alive, signal};
 
 /// The steps share one cluster, because starting one takes longer than all of these commands.
 #[test]
@@ -69,7 +69,7 @@ fn masters_and_versions(cluster: &Cluster) {
     });
     // The leader exports the same versions as metrics.
     let masters = &cluster.ready().masters;
-    let responses = masters.iter().map(|m| http_get(&m.http, "/metrics"));
+    let responses = masters.iter().map(|m| http::get(&m.http, "/metrics").body);
     let has_versions = |response: &String| {
         let versions = response.lines().filter(|line| {
             line.starts_with("catena_master_node_config_version{") && !line.ends_with(" 0")

@@ -3,16 +3,17 @@
 use std::time::Duration;
 
 use catena_client::{Client, Consistency, Options, ReadFrom, ScanRange};
+use catena_testkit::{http, wait_until};
 use futures::future::join_all;
 use tokio::runtime::Runtime;
 
-use crate::harness::{Cluster, post, wait_until};
+use crate::harness::Cluster;
 
 /// More than the threads and jobs that a node gives one connection.
 const COLD_KEYS: usize = 3000;
 
 fn gauge(cluster: &Cluster, id: u64, name: &str) -> u64 {
-    let metrics = cluster.http_get(id, "/metrics");
+    let metrics = cluster.http_get(id, "/metrics").body;
     let mut lines = metrics.lines().filter(|line| line.starts_with(name));
     let value = lines.find_map(|line| line.rsplit(' ').next()?.parse().ok());
     value.unwrap_or_else(|| panic!("no {name} in {metrics}"))
@@ -20,7 +21,7 @@ fn gauge(cluster: &Cluster, id: u64, name: &str) -> u64 {
 
 fn post_to_all(cluster: &Cluster, path: &str) {
     for id in cluster.node_ids() {
-        post(&cluster.node(id).http, path);
+        http::post(&cluster.node(id).http, path);
     }
 }
 

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use catena_testkit::wait_until;
 use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::harness::daemon::Daemon;
-use crate::harness::{self, Finished, wait_until};
+use crate::harness::{self, Finished};
 
 /// Two masters and two nodes on loopback addresses of their own.
 struct Site {

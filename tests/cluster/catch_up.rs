@@ -2,10 +2,11 @@
 //! after a crash of either side.
 
 use catena_client::{Client, Options};
+use catena_testkit::{WAIT_TIMEOUT, wait_until};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
-use crate::harness::{self, Cluster, WAIT_TIMEOUT, wait_until};
+use crate::harness::{self, Cluster};
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;

@@ -1,8 +1,9 @@
 //! The CLI's data, status and `bench` commands against a running cluster, including hex and stdin.
 
+use catena_testkit::wait_until;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, finish, wait_until};
+use crate::harness::{Cluster, finish};
 
 /// The steps share one cluster, because starting one takes longer than all of these commands.
 #[test]

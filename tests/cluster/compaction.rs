@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use catena_client::{Client, NodeId, Options, ScanRange};
+use catena_testkit::{WAIT_TIMEOUT, wait_until};
 
-use crate::harness::{Cluster, WAIT_TIMEOUT};
+use crate::harness::Cluster;
 
 const MIB: u64 = 1 << 20;
 pub(crate) const VALUE_BYTES: usize = 32 << 10;
@@ -42,7 +43,7 @@ pub(crate) fn fill(cluster: &Cluster, prefixes: &[&str]) {
 
 /// Waits until a node's engine has every acknowledged write.
 pub(crate) fn wait_applied(cluster: &Cluster, node: u64) {
-    crate::harness::wait_until("the node has applied its log", || {
+    wait_until("the node has applied its log", || {
         let status = cluster.node_status(node);
         status.is_some_and(|s| s.replicas.iter().all(|r| r.applied_seq == r.last_seq))
     });
@@ -58,7 +59,7 @@ fn directory_bytes(path: &Path) -> u64 {
 }
 
 fn metric(cluster: &Cluster, node: u64, name: &str) -> u64 {
-    let response = cluster.http_get(node, "/metrics");
+    let response = cluster.http_get(node, "/metrics").body;
     let mut samples = response.lines().filter_map(|line| line.split_once(' '));
     let (_, value) = samples.find(|(found, _)| *found == name).expect(name);
     value.parse().expect("a number")

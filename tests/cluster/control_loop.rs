@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::process::Command;
 
+use catena_testkit::wait_until;
 use serde_json::Value;
 
-use crate::harness::{Cluster, wait_until};
+use crate::harness::Cluster;
 
 fn chain(cluster: &Cluster) -> Value {
     cluster.status().unwrap_or(Value::Null)["chains"][0].clone()

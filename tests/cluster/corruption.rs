@@ -7,9 +7,11 @@
 
 use std::path::PathBuf;
 
+use catena_testkit::{http, wait_until};
+
+use crate::harness::Cluster;
 use crate::harness::contents::Contents;
 use crate::harness::segments::Segment;
-use crate::harness::{Cluster, post, wait_until};
 
 /// The number of test keys. Each is written in its own log frame.
 const KEYS: usize = 200;
@@ -136,7 +138,7 @@ fn flip_log_byte(cluster: &Cluster, id: u64) {
 /// Returns the value of a node's metric.
 #[track_caller]
 fn metric(cluster: &Cluster, id: u64, name: &str) -> u64 {
-    let metrics = cluster.http_get(id, "/metrics");
+    let metrics = cluster.http_get(id, "/metrics").body;
     let line = metrics
         .lines()
         .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
@@ -149,7 +151,7 @@ fn metric(cluster: &Cluster, id: u64, name: &str) -> u64 {
 fn corrupt_row(cluster: &Cluster, id: u64, key: &str, value: Option<&str>) {
     let value = value.map_or_else(String::new, |value| format!("&value={value}"));
     let path = format!("/debug/testing/harm-row?key={key}{value}");
-    post(&cluster.node(id).http, &path);
+    http::post(&cluster.node(id).http, &path);
 }
 
 /// Waits until every node has applied its entire log to its engine.

@@ -17,7 +17,7 @@ struct IoCounts {
 }
 
 fn io_counts(cluster: &Cluster, node: &Process) -> IoCounts {
-    let metrics = cluster.http_get(node.id, "/metrics");
+    let metrics = cluster.http_get(node.id, "/metrics").body;
     let syncs = metrics
         .lines()
         .find_map(|line| line.strip_prefix("catena_log_sync_seconds_count "));

@@ -1,8 +1,10 @@
 //! Nodes are killed under load, one at a time and all at once. The chain recovers automatically, no
 //! acknowledged write is lost, and no write is applied twice.
 
+use catena_testkit::wait_until;
+
+use crate::harness::Cluster;
 use crate::harness::load::Load;
-use crate::harness::{Cluster, wait_until};
 
 /// Acknowledged writes to wait for, per writer, before and after each crash.
 const PROGRESS_WRITES: u64 = 30;

@@ -5,9 +5,10 @@ use std::path::Path;
 
 use catena_chainnode::engine::{self, EngineKind, EngineOptions};
 use catena_proto::ids::ShardId;
+use catena_testkit::wait_until;
 
+use crate::harness::Cluster;
 use crate::harness::contents::Contents;
-use crate::harness::{Cluster, wait_until};
 
 const KEYS: usize = 40;
 const SERIES: &str = "{shard=\"1\"}";
@@ -31,7 +32,7 @@ fn wait_deleted(cluster: &Cluster, node: u64) {
             .node_status(node)
             .is_some_and(|status| status.replicas.is_empty())
     });
-    let metrics = cluster.http_get(node, "/metrics");
+    let metrics = cluster.http_get(node, "/metrics").body;
     assert!(metrics.contains("catena_config_version"), "{metrics}");
     assert!(!metrics.contains(SERIES), "{metrics}");
 }
@@ -45,7 +46,7 @@ fn a_drained_node_deletes_its_replica_and_rejoins_with_the_right_contents() {
     cluster.run(&["put", "gone", "1"]).ended(0);
     let node = cluster.with_role(1, "head");
     let name = node.to_string();
-    assert!(cluster.http_get(node, "/metrics").contains(SERIES));
+    assert!(cluster.http_get(node, "/metrics").body.contains(SERIES));
 
     cluster.run(&["node", "drain", &name]).ended(0);
     wait_deleted(&cluster, node);
@@ -72,7 +73,7 @@ fn a_drained_node_deletes_its_replica_and_rejoins_with_the_right_contents() {
         let tail = &status["chains"][0]["members"][2];
         tail["node"] == node && tail["in_sync"] == true
     });
-    assert!(cluster.http_get(node, "/metrics").contains(SERIES));
+    assert!(cluster.http_get(node, "/metrics").body.contains(SERIES));
     old.check(&cluster);
     new.check(&cluster);
     assert_eq!(stored(&cluster.node(absent).dir).0, KEYS);

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use catena_testkit::wait_until;
 use rustix::process::Signal;
 
-use crate::harness::{self, Cluster, Ready, finish, is_alive, signal, wait_until};
+use crate::harness::{self, Cluster, Ready, finish, is_alive, signal};
 
 /// Three times the documented 5 s, to allow for a test machine whose cores are all busy.
 const STARTUP_TIME_MAX: Duration = Duration::from_secs(15);
@@ -273,4 +274,23 @@ fn with_supervise_a_node_that_dies_is_started_again() {
     wait_until("node 2 is gone", || !is_alive(old));
     cluster.wait_healthy();
     assert_eq!(cluster.json(&["incr", "k"])["value"], "2");
+}
+
+#[test]
+fn the_ports_of_a_stopped_node_stay_claimed() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let dir = scratch.path().display().to_string();
+    // The first start chooses the ports, and the second reads them. Each has its own thread, since
+    // the harness claims the ports of a stopped cluster until its thread ends.
+    let start = || {
+        let mut cluster = Cluster::start(&["--nodes", "1", "--dir", &dir]);
+        cluster.kill(1);
+        let node = cluster.node(1);
+        for addr in [&node.addr, &node.http, &cluster.resp_addr(1).to_string()] {
+            assert!(std::net::UdpSocket::bind(addr).is_err(), "{addr}");
+        }
+    };
+    for _ in 0..2 {
+        std::thread::scope(|scope| scope.spawn(start).join().expect("it passes"));
+    }
 }

@@ -4,10 +4,11 @@
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
+use catena_testkit::wait_until;
 use rustix::process::Signal;
 
 use crate::harness::load::Load;
-use crate::harness::{Cluster, Process, catena, run, signal, wait_until};
+use crate::harness::{Cluster, Process, catena, run, signal};
 
 /// A process on a copy of another one's directory, at another loopback address.
 struct Duplicate {

@@ -1,6 +1,7 @@
-//! Members that go silent or run out of file descriptors. `bench/heal` measures the times.
+//! Members that go silent or run out of file descriptors. `bench/run heal` measures the times.
 
 use catena_client::Client;
+use catena_testkit::wait_until;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
 use crate::harness::load::Load;
@@ -53,7 +54,7 @@ async fn a_node_without_a_free_file_descriptor_flushes_when_it_has_one_again() {
     client.put("during", "2").await.expect("written");
     cluster.wait_logged(1, "cannot flush: no file descriptor is free");
     prlimit(pid, Resource::Nofile, usual).expect("the usual limit");
-    crate::harness::wait_until("the node accepts writes", || {
+    wait_until("the node accepts writes", || {
         cluster.run(&["put", "after", "3"]).status == 0
     });
     assert_eq!(cluster.run(&["get", "during"]).ended(0).text().trim(), "2");

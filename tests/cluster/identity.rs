@@ -2,8 +2,10 @@
 //! at an address, and a wiped directory. Each is refused with a specific error, and no data
 //! changes.
 
+use catena_testkit::wait_until;
+
 use crate::harness::contents::Contents;
-use crate::harness::{Cluster, finish, wait_until};
+use crate::harness::{Cluster, finish};
 
 /// The number of test keys.
 const KEYS: usize = 100;
@@ -102,12 +104,8 @@ fn a_wiped_directory_counts_as_a_new_disk_and_never_serves() {
             .all(|replica| !replica.serving_reads && !replica.in_sync),
         "{status:?}"
     );
-    assert!(
-        cluster
-            .http_get(tail, "/readyz")
-            .starts_with("HTTP/1.1 503")
-    );
-    assert!(cluster.http_get(tail, "/livez").starts_with("HTTP/1.1 200"));
+    assert_eq!(cluster.http_get(tail, "/readyz").status, 503);
+    assert_eq!(cluster.http_get(tail, "/livez").status, 200);
     for from in [cluster.node(tail).addr.clone(), cluster.endpoints()] {
         let read = cluster.run(&[
             "get",

@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::net::TcpStream;
 
+use catena_testkit::{http, wait_until};
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::harness::{self, Cluster};
@@ -64,8 +65,8 @@ fn idle_clients_on_both_ports_stop_neither_failover_nor_probes() {
         held.push(idle(&daemon.http, b"GET /livez HTTP/1.1\r\n", FILES / 2));
     }
     for daemon in &daemons {
-        harness::wait_until("a probe is served", || {
-            harness::nodes::http_get(&daemon.http, "/livez").contains("200 OK")
+        wait_until("a probe is served", || {
+            http::get(&daemon.http, "/livez").status == 200
         });
     }
     cluster.wait_control_plane();
@@ -74,7 +75,7 @@ fn idle_clients_on_both_ports_stop_neither_failover_nor_probes() {
     let (leader, middle) = (cluster.leader(), cluster.with_role(1, "middle"));
     cluster.kill_master(leader);
     cluster.kill(middle);
-    harness::wait_until("the dead member is removed", || {
+    wait_until("the dead member is removed", || {
         let status = cluster.status().unwrap_or_default();
         let members = status["chains"][0]["members"].as_array();
         members.is_some_and(|members| members.len() == 2)

@@ -5,11 +5,11 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, PipeReader, PipeWriter, Write};
 use std::process::Stdio;
 
+use catena_testkit::{http, wait_until};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::Signal;
 
-use crate::harness::nodes::http_get;
-use crate::harness::{self, Cluster, Ready, is_alive, post, signal, wait_until};
+use crate::harness::{self, Cluster, Ready, is_alive, signal};
 
 /// Returns a pipe on which the next write blocks.
 fn full_pipe() -> (PipeReader, PipeWriter) {
@@ -21,7 +21,7 @@ fn full_pipe() -> (PipeReader, PipeWriter) {
 }
 
 fn dropped_lines(http: &str) -> u64 {
-    let response = http_get(http, "/metrics");
+    let response = http::get(http, "/metrics").body;
     let mut values = response.lines().filter_map(|line| {
         let (_, value) = line.split_once("_log_lines_dropped_total ")?;
         value.parse().ok()
@@ -31,7 +31,7 @@ fn dropped_lines(http: &str) -> u64 {
 
 fn wait_live(http: &str) {
     wait_until("the daemon is live", || {
-        http_get(http, "/livez").starts_with("HTTP/1.1 200")
+        http::get(http, "/livez").status == 200
     });
 }
 
@@ -59,7 +59,7 @@ fn daemons_serve_count_lost_lines_and_stop_whatever_state_stderr_is_in() {
         });
         for http in [&cluster.master(1).http, &cluster.node(1).http] {
             wait_live(http);
-            post(http, "/debug/testing/flood-log");
+            http::post(http, "/debug/testing/flood-log");
             wait_until("lost lines are counted", || dropped_lines(http) > 1000);
         }
         cluster.wait_control_plane();
@@ -88,7 +88,7 @@ fn a_panic_in_an_essential_task_stops_the_daemon_and_flushes_its_log() {
         let mut daemon = command.stderr(writer).spawn().expect("the process starts");
         drop(command);
         wait_live(http);
-        post(http, "/debug/testing/flood-log");
+        http::post(http, "/debug/testing/flood-log");
         let mut lines = BufReader::new(reader).lines().map_while(Result::ok);
         assert!(lines.any(|line| line.contains("log lines were dropped")));
 

@@ -6,6 +6,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use catena_proto::codec::{BoundedCodec, BoundedDecoder};
+use catena_proto::rng::Rng;
 use catena_proto::{limits, wire};
 use tonic::codec::{Codec, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
@@ -48,21 +49,8 @@ const METHODS: &[&str] = &[
     "/catena.v1.Nothing/Such",
 ];
 
-/// Deterministic garbage bytes (xorshift).
-#[derive(Debug)]
-struct Garbage(u64);
-
-impl Garbage {
-    fn next(&mut self) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0
-    }
-
-    fn bytes(&mut self, count: usize) -> Vec<u8> {
-        (0..count).map(|_| self.next().to_le_bytes()[3]).collect()
-    }
+fn garbage(rng: &mut Rng, count: usize) -> Vec<u8> {
+    (0..count).map(|_| rng.next_u64() as u8).collect()
 }
 
 /// Builds an HTTP/2 frame whose header claims `length` bytes.
@@ -138,7 +126,7 @@ fn send(addr: &str, bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the malformed inputs for the gRPC port.
-fn malformed_calls(garbage: &mut Garbage) -> Vec<Vec<u8>> {
+fn malformed_calls(rng: &mut Rng) -> Vec<Vec<u8>> {
     let hello = [PREFACE, &frame(SETTINGS, 0, 0, b"")].concat();
     let after_hello = |bytes: Vec<u8>| [hello.clone(), bytes].concat();
     let mut all = vec![
@@ -149,21 +137,21 @@ fn malformed_calls(garbage: &mut Garbage) -> Vec<Vec<u8>> {
         LINK_GREETING[..10].to_vec(),
         [LINK_GREETING, &[0x7f; 99]].concat(),
         [LINK_GREETING, &[0xff; 99]].concat(),
-        [LINK_GREETING, &[0, 0, 0, 200], &garbage.bytes(200)].concat(),
+        [LINK_GREETING, &[0, 0, 0, 200], &garbage(rng, 200)].concat(),
         // A TLS hello.
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03".to_vec(),
         after_hello(frame_of(100, HEADERS, END_HEADERS, 1, &[0; 10])),
         after_hello(frame_of((1 << 24) - 1, DATA, 0, 1, &[0; 99])),
-        after_hello(frame(HEADERS, END_HEADERS, 1, &garbage.bytes(200))),
+        after_hello(frame(HEADERS, END_HEADERS, 1, &garbage(rng, 200))),
         after_hello(frame(HEADERS, END_HEADERS, 2, &call_headers(METHODS[0]))),
         after_hello(frame(9, END_HEADERS, 1, b"a continuation of nothing")),
         after_hello(frame(8, 0, 0, &[0; 4])),
         after_hello(frame(3, 0, 7, &[0; 4])),
         after_hello(frame(SETTINGS, 0, 0, &[0xff; 12])),
-        after_hello(frame(0xee, 0xff, 0x7fff_ffff, &garbage.bytes(50))),
+        after_hello(frame(0xee, 0xff, 0x7fff_ffff, &garbage(rng, 50))),
     ];
     for path in METHODS {
-        let random = garbage.bytes(300);
+        let random = garbage(rng, 300);
         all.push(call(path, &[]));
         all.push(call(path, &[0, 0]));
         all.push(call(path, &message(0, 300, &random)));
@@ -179,15 +167,15 @@ fn malformed_calls(garbage: &mut Garbage) -> Vec<Vec<u8>> {
         all.push(call(path, &message(0, 64, &[0x0b; 64])));
     }
     for _ in 0..40 {
-        let count = 1 + usize::try_from(garbage.next() % 2000).expect("small");
-        all.push(garbage.bytes(count));
-        all.push(after_hello(garbage.bytes(count)));
+        let count = 1 + rng.index(2000);
+        all.push(garbage(rng, count));
+        all.push(after_hello(garbage(rng, count)));
     }
     all
 }
 
 /// Returns the malformed inputs for the HTTP port.
-fn malformed_requests(garbage: &mut Garbage) -> Vec<Vec<u8>> {
+fn malformed_requests(rng: &mut Rng) -> Vec<Vec<u8>> {
     let mut all = vec![
         b"GET".to_vec(),
         b"GET /metrics HTTP/9.9\r\n\r\n".to_vec(),
@@ -198,7 +186,7 @@ fn malformed_requests(garbage: &mut Garbage) -> Vec<Vec<u8>> {
         b"GET /../../etc/passwd HTTP/1.1\r\nHost: x\r\n\r\n".to_vec(),
         PREFACE.to_vec(),
     ];
-    all.extend((0..20).map(|_| garbage.bytes(500)));
+    all.extend((0..20).map(|_| garbage(rng, 500)));
     all
 }
 
@@ -217,16 +205,8 @@ fn assert_serving(cluster: &Cluster, contents: &Contents) {
             "{}",
             cluster.log(node.id)
         );
-        assert!(
-            cluster
-                .http_get(node.id, "/livez")
-                .starts_with("HTTP/1.1 200")
-        );
-        assert!(
-            cluster
-                .http_get(node.id, "/readyz")
-                .starts_with("HTTP/1.1 200")
-        );
+        assert_eq!(cluster.http_get(node.id, "/livez").status, 200);
+        assert_eq!(cluster.http_get(node.id, "/readyz").status, 200);
     }
     cluster.wait_healthy();
     contents.check(cluster);
@@ -253,12 +233,12 @@ fn malformed_bytes_on_both_ports_cause_at_most_an_error() {
         let nodes = cluster.ready().nodes.iter();
         for (node, sender) in nodes.flat_map(|node| (0..SENDERS).map(move |no| (node, no))) {
             scope.spawn(move || {
-                let mut garbage = Garbage(SEED + node.id);
-                let calls = malformed_calls(&mut garbage);
+                let mut rng = Rng::new(SEED + node.id);
+                let calls = malformed_calls(&mut rng);
                 for bytes in calls.iter().skip(sender).step_by(SENDERS) {
                     send(&node.addr, bytes);
                 }
-                let requests = malformed_requests(&mut garbage);
+                let requests = malformed_requests(&mut rng);
                 for bytes in requests.iter().skip(sender).step_by(SENDERS) {
                     send(&node.http, bytes);
                 }

@@ -1,8 +1,10 @@
 //! Membership changes of the masters in a running cluster: adding, removing and replacing masters,
 //! and refusing one that has lost its votes.
 
+use catena_testkit::wait_until;
+
+use crate::harness::Cluster;
 use crate::harness::load::Load;
-use crate::harness::{self, Cluster};
 
 /// Acknowledged writes to wait for, per writer, before and after each step.
 const PROGRESS_WRITES: u64 = 30;
@@ -27,7 +29,7 @@ fn all_masters_are_replaced_under_load_and_nodes_find_the_new_ones() {
             );
         }
         // The process may still be starting.
-        harness::wait_until("the new master is added", || {
+        wait_until("the new master is added", || {
             cluster.run(&["master", "add", &id, &addr]).status == 0
         });
         assert!(cluster.master_ids().contains(&new));
@@ -89,14 +91,14 @@ fn a_master_with_a_wiped_directory_cannot_vote_until_it_is_added_again() {
     let refused = cluster.run(&["master", "remove", "3", "--yes", "--timeout", "3s"]);
     assert!(matches!(refused.status, 1 | 5), "{refused:?}");
     cluster.restart_master(2);
-    harness::wait_until("the restored majority removes the lost master", || {
+    wait_until("the restored majority removes the lost master", || {
         let removed = cluster.run(&["master", "remove", "1", "--yes"]);
         // An earlier attempt may have been committed although it timed out.
         removed.status == 0 || cluster.master_ids() == [2, 3]
     });
     cluster.restart_master_with(1, &["--join"]);
     let addr = cluster.master(1).addr.clone();
-    harness::wait_until("master 1 is added again", || {
+    wait_until("master 1 is added again", || {
         cluster.run(&["master", "add", "1", &addr]).status == 0
     });
     cluster.wait_control_plane();

@@ -3,11 +3,12 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use catena_testkit::{http, poll_until, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::harness::load::Load;
-use crate::harness::{self, Cluster, signal, wait_until};
+use crate::harness::{self, Cluster, signal};
 
 /// Acknowledged writes to wait for, per writer, before and after each fault.
 pub(crate) const PROGRESS_WRITES: u64 = 30;
@@ -45,21 +46,13 @@ pub(crate) fn wait_in_sync(cluster: &Cluster, shard: u64, count: usize) {
 
 /// Like `wait_until`, but prints the cluster's status and logs on failure.
 #[track_caller]
-pub(crate) fn wait_until_or_dump(
-    what: &str,
-    cluster: &Cluster,
-    mut condition: impl FnMut() -> bool,
-) {
-    let started = std::time::Instant::now();
-    while !condition() {
-        assert!(
-            started.elapsed() < harness::WAIT_TIMEOUT,
-            "timed out waiting until {what}\n{}\n{}",
-            cluster.run(&["status"]).text(),
-            cluster.diagnostics()
-        );
-        std::thread::sleep(std::time::Duration::from_millis(20));
-    }
+pub(crate) fn wait_until_or_dump(what: &str, cluster: &Cluster, condition: impl FnMut() -> bool) {
+    assert!(
+        poll_until(condition),
+        "timed out waiting until {what}\n{}\n{}",
+        cluster.run(&["status"]).text(),
+        cluster.diagnostics()
+    );
 }
 
 /// Returns the event log, oldest first.
@@ -365,7 +358,7 @@ fn a_leader_partitioned_from_all_nodes_excludes_none_and_raises_an_alarm() {
     let leader = cluster.leader();
     let http = cluster.master(leader).http.clone();
     let before = members(&cluster, 1);
-    harness::post(&http, "/debug/testing/cut-nodes?on=true");
+    http::post(&http, "/debug/testing/cut-nodes?on=true");
     wait_until_or_dump("SUSPICION_HOLD is raised", &cluster, || {
         cluster.status().is_some_and(|s| {
             let alarms = s["alarms"].as_array().cloned().unwrap_or_default();
@@ -374,7 +367,7 @@ fn a_leader_partitioned_from_all_nodes_excludes_none_and_raises_an_alarm() {
     });
     assert_eq!(members(&cluster, 1), before, "no member may be excluded");
     cluster.run(&["put", "k", "v"]).ended(0);
-    harness::post(&http, "/debug/testing/cut-nodes?on=false");
+    http::post(&http, "/debug/testing/cut-nodes?on=false");
     wait_until_or_dump("the alarm clears", &cluster, || {
         cluster
             .status()
@@ -394,7 +387,7 @@ fn a_node_that_refuses_configs_is_excluded_and_rejoins() {
         .filter(|id| *id != head)
         .collect();
     let http = cluster.node(head).http.clone();
-    harness::post(&http, "/debug/testing/refuse-configs?on=true&mode=nack");
+    http::post(&http, "/debug/testing/refuse-configs?on=true&mode=nack");
     // Make a config change, which the head refuses.
     let node = others[1].to_string();
     cluster
@@ -429,7 +422,7 @@ fn a_node_that_refuses_configs_is_excluded_and_rejoins() {
     cluster
         .run(&["put", "k", "v", "--endpoints", &others.join(",")])
         .ended(0);
-    harness::post(&http, "/debug/testing/refuse-configs?on=false");
+    http::post(&http, "/debug/testing/refuse-configs?on=false");
     wait_until_or_dump("the node is a member again", &cluster, || {
         members(&cluster, 1).contains(&head)
     });
@@ -449,7 +442,7 @@ fn a_stale_last_in_sync_member_is_kept_and_raises_an_alarm() {
     let solo = cluster.with_role(1, "solo");
     let other = if solo == 1 { "2" } else { "1" };
     let http = cluster.node(solo).http.clone();
-    harness::post(&http, "/debug/testing/refuse-configs?on=true&mode=nack");
+    http::post(&http, "/debug/testing/refuse-configs?on=true&mode=nack");
     cluster
         .run(&["chain", "add-member", "1", other, "--no-wait"])
         .ended(0);
@@ -468,7 +461,7 @@ fn a_stale_last_in_sync_member_is_kept_and_raises_an_alarm() {
     cluster
         .run(&["put", "k", "v", "--endpoints", &direct])
         .ended(0);
-    harness::post(&http, "/debug/testing/refuse-configs?on=false");
+    http::post(&http, "/debug/testing/refuse-configs?on=false");
     wait_in_sync(&cluster, 1, 2);
 }
 

@@ -3,7 +3,9 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::harness::{self, Cluster, Finished, finish, require};
+use catena_testkit::require;
+
+use crate::harness::{self, Cluster, Finished, finish};
 
 const BUILD_DEB: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/build-deb");
 

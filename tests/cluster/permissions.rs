@@ -5,9 +5,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use catena_testkit::wait_until;
 use rustix::process::Signal;
 
-use crate::harness::{Cluster, wait_until};
+use crate::harness::Cluster;
 
 pub(crate) fn mode(path: &Path) -> u32 {
     let found = path.metadata();

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 
+use catena_testkit::wait_until;
 use serde_json::{Value, json};
 
+use crate::harness::Cluster;
 use crate::harness::load::Load;
-use crate::harness::{Cluster, wait_until};
 
 /// Acknowledged writes to wait for, per writer, before and after each change.
 const PROGRESS_WRITES: u64 = 30;

@@ -1,5 +1,6 @@
 //! `/livez`, `/readyz` and gRPC health follow the state of nodes and masters.
 
+use catena_testkit::{WAIT_TIMEOUT, http, wait_until};
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
 use tonic::Streaming;
@@ -8,13 +9,12 @@ use tonic_health::pb::health_check_response::ServingStatus::{self, NotServing, S
 use tonic_health::pb::health_client::HealthClient;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use crate::harness::nodes::http_get;
-use crate::harness::{Cluster, Process, WAIT_TIMEOUT, post, signal, wait_until};
+use crate::harness::{Cluster, Process, signal};
 
 #[track_caller]
 fn wait_http_status(process: &Process, path: &str, status: u16) {
     wait_until(&format!("{path} of {process:?} is {status}"), || {
-        http_get(&process.http, path).starts_with(&format!("HTTP/1.1 {status}"))
+        http::get(&process.http, path).status == status
     });
 }
 
@@ -111,9 +111,9 @@ fn a_stuck_task_fails_both_probes() {
     let cluster = Cluster::start(&["--masters", "1", "--nodes", "1"]);
     for process in [cluster.node(1), cluster.master(1)] {
         wait_http_status(process, "/readyz", 200);
-        post(&process.http, "/debug/testing/stall");
+        http::post(&process.http, "/debug/testing/stall");
         wait_http_status(process, "/livez", 503);
-        let response = http_get(&process.http, "/readyz");
+        let response = http::get(&process.http, "/readyz").body;
         assert!(response.contains("`failpoint` is stuck"), "{response}");
         signal(process.pid, Signal::KILL);
     }
@@ -179,8 +179,10 @@ fn a_leader_whose_disk_hangs_gives_way_and_is_not_ready() {
     cluster.kill(tail);
     cluster.run(&["put", "k", "v", "--timeout", "60s"]).ended(0);
     // Its successor may repair the chain before it notices the stall.
-    crate::harness::wait_until("the old leader is not ready", || {
-        http_get(&cluster.master(leader).http, "/readyz").contains("the disk does not respond")
+    wait_until("the old leader is not ready", || {
+        http::get(&cluster.master(leader).http, "/readyz")
+            .body
+            .contains("the disk does not respond")
     });
     let status = cluster.run(&["status"]).text();
     assert!(status.contains("its disk does not respond"), "{status}");

@@ -6,9 +6,10 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use catena_client::{Client, Error, Options, ScanRange};
+use catena_testkit::{WAIT_TIMEOUT, require};
 use tokio::runtime::Runtime;
 
-use crate::harness::{Cluster, WAIT_TIMEOUT, require};
+use crate::harness::Cluster;
 
 const LINES_MIN: usize = 100_000;
 /// Longer files are truncated: more lines take time and test nothing new.

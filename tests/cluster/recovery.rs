@@ -2,9 +2,10 @@
 //! prints works.
 
 use catena_client::{Client, Options};
+use catena_testkit::wait_until;
 use serde_json::Value;
 
-use crate::harness::{Cluster, wait_until};
+use crate::harness::Cluster;
 
 fn chain(cluster: &Cluster) -> Value {
     cluster.status().unwrap_or_default()["chains"][0].clone()

@@ -1,6 +1,7 @@
 //! Restoring the control plane from an older backup after all masters and their directories are
 //! lost.
 
+use catena_testkit::wait_until;
 use serde_json::Value;
 
 use crate::harness::load::Load;
@@ -62,7 +63,7 @@ fn masters_restored_from_an_old_backup_adopt_the_configs_of_the_nodes() {
     restore(&mut cluster, &file);
     load.wait_progress(PROGRESS_WRITES);
     cluster.wait_control_plane();
-    harness::wait_until("the masters advance past the newest epoch", || {
+    wait_until("the masters advance past the newest epoch", || {
         epoch(&cluster) > before + 1
     });
     cluster.wait_healthy();
@@ -107,7 +108,7 @@ fn restored_masters_stay_frozen_while_a_member_is_missing_until_thawed() {
         cluster.wipe_master(id);
         cluster.restart_master_with(id, &["--restore", &file]);
     }
-    harness::wait_until("an alarm names the missing node", || {
+    wait_until("an alarm names the missing node", || {
         let status = cluster.status().unwrap_or(Value::Null);
         let alarms = status["alarms"].to_string();
         alarms.contains("master thaw") && alarms.contains(&format!("node {tail}"))
@@ -122,7 +123,7 @@ fn restored_masters_stay_frozen_while_a_member_is_missing_until_thawed() {
         "the thaw was not confirmed: {unconfirmed:?}"
     );
     cluster.run(&["master", "thaw", "--yes"]).ended(0);
-    harness::wait_until("the missing member is excluded", || {
+    wait_until("the missing member is excluded", || {
         let done = cluster.run(&["put", "k", "v", "--timeout", "2s"]);
         done.status == 0
     });

@@ -9,9 +9,10 @@ use catena_client::{
     Cause, Client, Error, Expect, KeyChange, Options, Previous, ScanRange, Seq, Swap, WatchRange,
 };
 use catena_proto::limits::{BATCH_OPS_MAX, VALUE_BYTES_MAX, VERSION_FLOOR_MAX};
+use catena_testkit::wait_until;
 use tokio::runtime::Runtime;
 
-use crate::harness::{Cluster, wait_until};
+use crate::harness::Cluster;
 
 const FLOOR: Seq = Seq::new(2_000_000_000_000);
 const HOUR: Duration = Duration::from_secs(3600);

@@ -1,12 +1,14 @@
 //! The setting `log_retained_bytes` applies without a restart.
 
-use crate::harness::{self, Cluster, wait_until};
+use catena_testkit::wait_until;
+
+use crate::harness::{self, Cluster};
 
 const MIB: u64 = 1 << 20;
 
 /// Writes 130 MiB.
 fn fill(cluster: &Cluster) {
-    let fill = "bench --workload get --seconds 1 --clients 2 --keys 130 --value-size 1048576";
+    let fill = "bench --workload get --seconds 1 --clients 2 --keys 130 --value-size 1048576 --timeout 60s";
     cluster.run(&fill.split(' ').collect::<Vec<_>>()).ended(0);
 }
 

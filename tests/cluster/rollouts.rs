@@ -1,10 +1,11 @@
 //! Settings rollouts in waves: good settings reach every node, and settings that cause a regression
 //! stop at the first node and roll back automatically while traffic continues.
 
+use catena_testkit::wait_until;
 use serde_json::{Value, json};
 
+use crate::harness::Cluster;
 use crate::harness::load::Load;
-use crate::harness::{self, Cluster};
 
 /// Acknowledged writes to wait for, per writer, to show that traffic continues.
 const PROGRESS_WRITES: u64 = 20;
@@ -62,13 +63,13 @@ fn good_settings_reach_every_node_in_waves() {
     let message = error["message"].as_str().unwrap_or("");
     assert!(message.contains("are being rolled out"), "{message}");
     let mut last = Value::Null;
-    harness::wait_until("the rollout ends", || {
+    wait_until("the rollout ends", || {
         last = cluster.json(&["rollout", "status"]);
         last["state"] == "done" || last["state"] == "rolled-back"
     });
     assert_eq!(last["state"], "done", "{last:#}\n{}", cluster.diagnostics());
     assert_eq!(last["nodes"], json!([1, 2, 3]));
-    harness::wait_until("every node uses the new settings", || {
+    wait_until("every node uses the new settings", || {
         settings_versions(&cluster)
             .iter()
             .all(|version| *version == 2)
@@ -128,7 +129,7 @@ fn bad_settings_roll_back_after_the_first_node_while_traffic_continues() {
         }
         // A rollback publishes the old values as a newer version.
         version += 2;
-        harness::wait_until("every node uses the old values", || {
+        wait_until("every node uses the old values", || {
             settings_versions(&cluster)
                 .iter()
                 .all(|held| *held == version)

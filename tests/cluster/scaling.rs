@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use catena_client::{Client, Options};
 use catena_proto::rng::Rng;
+use catena_testkit::{WAIT_TIMEOUT, http, require, wait_until};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
+use crate::harness::Cluster;
 use crate::harness::contents::Contents;
-use crate::harness::nodes::http_get;
-use crate::harness::{Cluster, WAIT_TIMEOUT, wait_until};
 
 /// Returns the members of every chain.
 fn chains(cluster: &Cluster) -> Vec<BTreeSet<u64>> {
@@ -67,14 +67,14 @@ fn a_large_shard_gets_advice_and_is_split_only_after_scaling_is_enabled() {
     cluster.wait_healthy();
     contents.check(&cluster);
     assert_eq!(cluster.json(&["scaling", "status"])["splits_last_hour"], 1);
-    let metrics = http_get(&cluster.master(1).http, "/metrics");
+    let metrics = http::get(&cluster.master(1).http, "/metrics").body;
     assert!(metrics.contains("catena_master_scaling_splits_last_hour 1"));
 }
 
 #[test]
 fn half_of_a_hot_shard_moves_to_idle_nodes_without_a_failed_request() {
     if std::env::var_os("CATENA_TEST_SLOW").is_none() {
-        return crate::harness::require::report("it runs only with CATENA_TEST_SLOW=1");
+        return require::report("it runs only with CATENA_TEST_SLOW=1");
     }
     let cluster = Cluster::start(&["--masters", "1", "--nodes", "6"]);
     cluster.wait_healthy();

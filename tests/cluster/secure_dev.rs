@@ -5,9 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use catena_security::KeyPairFiles;
 use catena_security::issue::{Authority, Validity};
+use catena_testkit::wait_until;
 use rustix::process::Signal;
 
-use crate::harness::{self, Cluster, catena, signal, wait_until};
+use crate::harness::{self, Cluster, catena, signal};
 use crate::permissions::mode;
 
 fn text(path: &Path) -> &str {

@@ -4,10 +4,10 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::process::{Child, Command};
 
+use catena_testkit::{WAIT_TIMEOUT, http, wait_until};
 use rustix::process::Signal;
 
-use crate::harness::nodes::http_get;
-use crate::harness::{Cluster, WAIT_TIMEOUT, recorded_command, signal, wait_until};
+use crate::harness::{Cluster, recorded_command, signal};
 
 /// A daemon, and the socket on which its service manager would listen.
 struct Service {
@@ -43,7 +43,7 @@ impl Service {
         self.expect(&format!(
             "READY=1\nSTATUS={what} is listening on 127.0.0.1:"
         ));
-        assert!(http_get(http, "/livez").starts_with("HTTP/1.1 200"));
+        assert_eq!(http::get(http, "/livez").status, 200);
         signal(self.process.id(), Signal::TERM);
         self.expect(&format!("STOPPING=1\nSTATUS={what} "));
         assert_eq!(self.process.wait().expect("a status").code(), Some(0));

@@ -3,10 +3,11 @@
 use catena_client::{Connector, ProcessStatus, ScanRange};
 use catena_proto::ids::ShardId;
 use catena_proto::wire::ShardUsage;
+use catena_testkit::{WAIT_TIMEOUT, wait_until};
 use serde_json::Value;
 
 use crate::compaction::with_client;
-use crate::harness::{Cluster, WAIT_TIMEOUT, wait_until};
+use crate::harness::Cluster;
 
 /// The size of each row that `fill` writes: its key, its value, and 24 bytes.
 const ROW_BYTES: u64 = 1000;

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::harness::{Cluster, finish, run, wait_until};
+use catena_testkit::wait_until;
+
+use crate::harness::{Cluster, finish, run};
 
 const VALUE_BYTES: usize = 3 << 20;
 

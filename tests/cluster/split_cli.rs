@@ -1,9 +1,10 @@
 //! `catena chain split` and `catena chain keep-together`, and masters restored from before a split.
 
+use catena_testkit::wait_until;
 use serde_json::{Value, json};
 
+use crate::harness::Cluster;
 use crate::harness::contents::Contents;
-use crate::harness::{Cluster, wait_until};
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()

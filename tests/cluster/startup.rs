@@ -5,10 +5,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use catena_testkit::{WAIT_TIMEOUT, http, require, wait_until};
 use rustix::process::Signal;
 
-use crate::harness::nodes::http_get;
-use crate::harness::{self, Cluster, is_alive, require, signal, wait_until};
+use crate::harness::{self, Cluster, is_alive, signal};
 
 const CATENA: &str = env!("CARGO_BIN_EXE_catena");
 
@@ -24,7 +24,7 @@ fn sighup_ends_no_daemon_and_no_dev_under_nohup() {
             let log = std::fs::read_to_string(process.dir.with_extension("log"));
             log.is_ok_and(|log| log.contains("SIGHUP is ignored"))
         });
-        assert!(http_get(&process.http, "/livez").starts_with("HTTP/1.1 200"));
+        assert_eq!(http::get(&process.http, "/livez").status, 200);
     }
     cluster.json(&["put", "k", "v"]);
     cluster.wait_control_plane();
@@ -78,13 +78,12 @@ fn dev_killed_at_any_stage_of_its_first_start_starts_with_the_same_command() {
             let mut dev = dev.expect("the process starts");
             let began = std::time::Instant::now();
             // No pause: the stages are less than a millisecond apart.
-            while entries(&dir) < size && !ready.exists() && began.elapsed() < harness::WAIT_TIMEOUT
-            {
+            while entries(&dir) < size && !ready.exists() && began.elapsed() < WAIT_TIMEOUT {
                 assert_eq!(dev.try_wait().expect("a status"), None, "at {size} entries");
             }
             dev.kill().expect("killed");
             dev.wait().expect("an exit status");
-            assert!(began.elapsed() < harness::WAIT_TIMEOUT, "at {size} entries");
+            assert!(began.elapsed() < WAIT_TIMEOUT, "at {size} entries");
             if ready.exists() {
                 break;
             }

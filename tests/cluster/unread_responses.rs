@@ -2,11 +2,12 @@
 
 use catena_proto::limits::UNARY_BYTES_MAX;
 use catena_proto::wire::{self, kv_client::KvClient, kv_stream_client::KvStreamClient};
+use catena_testkit::wait_until;
 use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
 use crate::harness::nodes::memory_kib;
-use crate::harness::{Cluster, Process, finish, wait_until};
+use crate::harness::{Cluster, Process, finish};
 
 const VALUE_BYTES: usize = 2 << 20;
 const CALLS: usize = 200;

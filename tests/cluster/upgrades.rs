@@ -5,11 +5,12 @@ use std::path::Path;
 use std::process::Command;
 
 use catena_proto::level::Level;
+use catena_testkit::wait_until;
 use serde_json::Value;
 
 use crate::harness::contents::Contents;
 use crate::harness::load::Load;
-use crate::harness::{Cluster, catena, finish, previous_release, wait_until};
+use crate::harness::{Cluster, catena, finish, previous_release};
 
 /// Acknowledged writes to wait for, per writer, before and after each step.
 const PROGRESS_WRITES: u64 = 30;

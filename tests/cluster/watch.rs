@@ -11,11 +11,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use catena_client::{Client, KeyChange, Options, Watch, WatchEvent, WatchRange};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::{limits, wire};
+use catena_testkit::{WAIT_TIMEOUT, wait_until};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tonic::transport::Endpoint;
 
-use crate::harness::{self, Cluster, Finished, WAIT_TIMEOUT, wait_until};
+use crate::harness::{self, Cluster, Finished};
 
 /// Acknowledged or observed changes by `seq`: the key, and its value unless it was deleted.
 type Changes = BTreeMap<u64, (String, Option<String>)>;
@@ -303,7 +304,10 @@ async fn stall(cluster: &Cluster) -> (Vec<u64>, Vec<u64>) {
         written.push(put.expect("the write succeeds").version.get());
     }
     wait_until("the node cancels the watch", || {
-        cluster.http_get(1, "/metrics").contains("catena_watches 0")
+        cluster
+            .http_get(1, "/metrics")
+            .body
+            .contains("catena_watches 0")
     });
     let mut seen = Vec::new();
     let refusal = loop {

@@ -10,21 +10,20 @@ mod targets;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
+use catena_proto::rng::Rng;
+
 use self::targets::Decoder;
 
 /// Mutations per corpus input.
 const MUTATIONS: u64 = 200;
 
-/// A deterministic byte mutator (xorshift).
+/// A deterministic byte mutator.
 #[derive(Debug)]
-struct Mutator(u64);
+struct Mutator(Rng);
 
 impl Mutator {
     fn below(&mut self, limit: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 16) as usize % limit.max(1)
+        self.0.index(limit.max(1))
     }
 
     /// Truncates `bytes`, inserts a byte, duplicates a suffix, or flips a bit.
@@ -69,7 +68,7 @@ fn assert_no_panic(name: &str, decoder: Decoder, bytes: &[u8]) {
 
 #[test]
 fn no_decoder_panics_on_the_corpus_or_its_mutations() {
-    let mut mutator = Mutator(0x0dec_0de5);
+    let mut mutator = Mutator(Rng::new(0x0dec_0de5));
     for (name, decoder) in targets::ALL {
         for input in corpus(name) {
             assert_no_panic(name, *decoder, &input);

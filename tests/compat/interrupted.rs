@@ -7,8 +7,8 @@ use std::process::Command;
 use catena_chainnode::engine::open::open;
 use catena_chainnode::engine::{EngineError, EngineKind, EngineOptions};
 use catena_jepsen::live::disks::{DiskFault, DiskImage, FaultyDisk};
+use catena_testkit::require;
 
-use crate::harness::require;
 use crate::{describe, fixture};
 
 const KINDS: [EngineKind; 2] = [EngineKind::Sled, EngineKind::Fjall];

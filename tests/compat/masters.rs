@@ -14,13 +14,14 @@ use catena_proto::config::ConfigPosition;
 use catena_proto::ids::{ClusterId, DiskId, MasterId, ShardId};
 use catena_proto::level::ProtocolRange;
 use catena_snapshots::SnapshotStore;
+use catena_testkit::WAIT_TIMEOUT;
 use catena_wal::{Log, LogOptions, RealDisk};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::fixture;
-use crate::harness::{WAIT_TIMEOUT, run};
+use crate::harness::run;
 
 /// The prefix of each release's fixtures, and the ID of their cluster.
 const RELEASES: [(&str, ClusterId); 2] = [

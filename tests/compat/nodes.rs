@@ -8,9 +8,10 @@ use catena_chainnode::runtime::{Node, NodeConfig, StartError};
 use catena_client::{Client, Options, ScanRange};
 use catena_proto::ids::NodeId;
 use catena_proto::level::ProtocolRange;
+use catena_testkit::WAIT_TIMEOUT;
 use serde_json::Value;
 
-use crate::harness::{Cluster, WAIT_TIMEOUT};
+use crate::harness::Cluster;
 use crate::{describe, fixture};
 
 fn lines_of<'a>(state: &'a str, kinds: &[&str]) -> Vec<&'a str> {

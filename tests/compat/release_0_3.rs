@@ -8,10 +8,11 @@ use std::net::TcpListener;
 use catena_chainnode::engine::{EngineKind, EngineOptions, PageLimit, open};
 use catena_chainnode::runtime::Node;
 use catena_proto::config::KeyRange;
+use catena_testkit::wait_until;
 use redis::Commands;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Finished, catena, run, wait_until, write};
+use crate::harness::{Cluster, Finished, catena, run, write};
 use crate::masters::assert_covers;
 use crate::nodes::{entries, identity, node_config};
 use crate::{describe, fixture};

@@ -4,10 +4,12 @@ use std::io::Write;
 use std::path::Path;
 
 use catena_jepsen::live::disks::{SmallDisk, corruption};
+use catena_proto::rng::Rng;
+use catena_testkit::wait_until;
 
 use crate::can_mount;
 use crate::harness::contents::Contents;
-use crate::harness::{Cluster, Finished, finish, wait_until};
+use crate::harness::{Cluster, Finished, finish};
 
 /// Two log segments, the margin, the reserve and some 80 MiB of data.
 const DISK_BYTES: u64 = 200 << 20;
@@ -50,13 +52,8 @@ fn fill_to_zero(dir: &Path) {
 
 /// Puts a value that does not compress.
 fn put_large(cluster: &Cluster, key: &str, flags: &[&str]) -> Finished {
-    let mut state = u64::from(crc32fast::hash(key.as_bytes())) | 1;
-    let random = std::iter::repeat_with(|| {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state.to_le_bytes()
-    });
+    let mut rng = Rng::new(crc32fast::hash(key.as_bytes()).into());
+    let random = std::iter::repeat_with(|| rng.next_u64().to_le_bytes());
     let value: Vec<u8> = random.take(VALUE_BYTES / 8).flatten().collect();
     let args = [&["put", key, "-"], flags].concat();
     finish(&mut cluster.command(&args), &value)
@@ -164,6 +161,7 @@ fn another_program_fills_the_tail(engine: &str) {
     assert!(
         cluster
             .http_get(tail, "/metrics")
+            .body
             .contains("catena_disk_space_level 2")
     );
 
@@ -293,6 +291,6 @@ fn the_warning_threshold_is_configurable_and_refuses_nothing() {
     cluster.restart_with_env(1, &[], &[threshold]);
     cluster.wait_logged(1, "disk space is low");
     wait_accepted(&cluster);
-    let metrics = cluster.http_get(1, "/metrics");
+    let metrics = cluster.http_get(1, "/metrics").body;
     assert!(metrics.contains("catena_disk_space_level 1"), "{metrics}");
 }

@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use catena_jepsen::live::disks::{SmallDisk, corruption};
+use catena_testkit::wait_until;
 use serde_json::Value;
 
 use crate::can_mount;
+use crate::harness::Cluster;
 use crate::harness::contents::Contents;
-use crate::harness::{Cluster, wait_until};
 
 const DISK_BYTES: u64 = 400 << 20;
 /// Below the warning threshold of such a disk, and above the reserve.

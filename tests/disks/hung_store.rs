@@ -1,9 +1,9 @@
 //! A `file://` snapshot store on a mount that hangs.
 
 use catena_jepsen::live::disks::DiskFault;
+use catena_testkit::{http, wait_until};
 
-use crate::harness::nodes::http_get;
-use crate::harness::{Cluster, wait_until};
+use crate::harness::Cluster;
 use crate::{can_mount, mount_disk};
 
 #[test]
@@ -29,7 +29,7 @@ fn daemons_start_serve_and_stop_while_the_snapshot_store_hangs() {
     cluster.wait_control_plane();
     cluster.json(&["put", "k", "v"]);
     for http in [&cluster.node(1).http, &cluster.master(1).http] {
-        assert!(http_get(http, "/livez").starts_with("HTTP/1.1 200"));
+        assert_eq!(http::get(http, "/livez").status, 200);
     }
 
     // The kernel keeps a process until its FUSE requests end, so only the main thread's exit shows.

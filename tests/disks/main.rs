@@ -30,7 +30,7 @@ mod nodes;
 mod slow;
 
 use catena_jepsen::live::disks::FaultyDisk;
-use harness::require;
+use catena_testkit::require;
 
 /// Returns true if this machine can mount a faulty disk, and reports a skipped test otherwise.
 fn can_mount() -> bool {

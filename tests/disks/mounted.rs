@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use catena_jepsen::live::disks::{DiskFault, FaultyDisk, ROOM_LEFT_BYTES, SlowDisk, SmallDisk};
+use catena_testkit::{require, wait_until};
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::harness::{require, wait_until};
 use crate::{can_mount, mount_after_power_cut, mount_disk};
 
 /// The error code of a failed disk.

@@ -1,11 +1,12 @@
 //! `catena serve node` on a disk that fails.
 
 use catena_jepsen::live::disks::{DiskFault, FaultyDisk, corruption};
+use catena_testkit::wait_until;
 
 use crate::can_mount;
+use crate::harness::Cluster;
 use crate::harness::contents::Contents;
 use crate::harness::load::Load;
-use crate::harness::{Cluster, wait_until};
 
 const KEYS: usize = 40;
 

@@ -3,10 +3,11 @@
 use std::time::{Duration, Instant};
 
 use catena_jepsen::live::disks::DiskFault;
+use catena_testkit::wait_until;
 
 use crate::can_mount;
+use crate::harness::Cluster;
 use crate::harness::load::Load;
-use crate::harness::{Cluster, wait_until};
 use crate::nodes::on_a_faulty_disk;
 
 /// The delay added to each disk operation.

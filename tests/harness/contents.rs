@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use catena_client::{Client, Options, ReadFrom, ScanRange};
+use catena_testkit::WAIT_TIMEOUT;
 use tokio::runtime::Runtime;
 
-use super::{Cluster, WAIT_TIMEOUT};
+use super::Cluster;
 
 /// Passes over all keys. Reads are spread across the members, so each member serves many of them.
 const ROUNDS: usize = 6;

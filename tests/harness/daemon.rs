@@ -1,10 +1,9 @@
 //! A process that a test starts without `catena dev`.
 
+use catena_testkit::wait_until;
 use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-
-use super::wait_until;
 
 /// A running process with a log file. Dropping it kills the process, and prints the log if the test
 /// is failing.

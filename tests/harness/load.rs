@@ -10,10 +10,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use catena_client::{Batch, Client, Error, Options, ScanRange};
+use catena_testkit::{WAIT_TIMEOUT, wait_until};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
-
-use super::{WAIT_TIMEOUT, wait_until};
 
 /// The number of keys that each put writer cycles through.
 const KEYS_PER_WRITER: usize = 40;

@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::process::Command;
 
+use catena_testkit::wait_until;
 use serde_json::Value;
 
-use super::{Cluster, Process, recorded_command, wait_until};
+use super::{Cluster, Process, recorded_command};
 
 impl Cluster {
     /// Starts a new master with an empty directory and `--join`. It uses master 1's ports on its

@@ -19,19 +19,17 @@ mod masters;
 pub(crate) mod nodes;
 pub(crate) mod previous_release;
 mod processes;
-pub(crate) mod require;
 mod resp;
 pub(crate) mod segments;
 pub(crate) mod tools;
-mod waiting;
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use catena_testkit::{poll_until, ports, wait_until};
 use rustix::process::Signal;
 use serde::Deserialize;
 use serde_json::Value;
@@ -42,7 +40,6 @@ use serde_json::Value;
 )]
 pub(crate) use self::command::{Finished, catena, finish, run};
 pub(crate) use self::processes::{is_alive, signal};
-pub(crate) use self::waiting::{WAIT_TIMEOUT, poll_until, wait_until};
 
 /// The ready file of `catena dev`.
 #[derive(Clone, Debug, Deserialize)]
@@ -82,6 +79,8 @@ pub(crate) struct Cluster {
     restarted: BTreeMap<u64, Child>,
     /// Masters that this test restarted, by id.
     masters_restarted: BTreeMap<u64, Child>,
+    /// True if `dev` keeps its directory, so that the test may start it again on the same ports.
+    is_kept: bool,
     scratch: tempfile::TempDir,
 }
 
@@ -156,6 +155,7 @@ impl Cluster {
             started_in: began.elapsed(),
             restarted: BTreeMap::new(),
             masters_restarted: BTreeMap::new(),
+            is_kept: command.get_args().any(|arg| arg == "--dir"),
             scratch,
         }
     }
@@ -456,7 +456,19 @@ impl Cluster {
             ended = self.dev.try_wait().expect("the exit status is available");
             ended.is_some()
         });
+        self.claim_ports();
         ended.expect("the process has exited")
+    }
+
+    /// Takes over the claims of a `dev` that has exited, so that no other cluster gets its ports.
+    fn claim_ports(&self) {
+        let processes = self.ready.nodes.iter().chain(&self.ready.masters);
+        for process in processes.filter(|_| self.is_kept) {
+            let addrs = [&process.addr, &process.http].map(|addr| addr.parse().ok());
+            for addr in addrs.into_iter().chain([process.resp]).flatten() {
+                ports::claim(addr);
+            }
+        }
     }
 }
 
@@ -480,6 +492,7 @@ impl Drop for Cluster {
             let _ = self.dev.kill();
             let _ = self.dev.wait();
         }
+        self.claim_ports();
     }
 }
 
@@ -508,22 +521,6 @@ pub(crate) fn recorded_command(process: &Process, changes: &[(&str, &str)]) -> C
         .stdout(log.try_clone().expect("a log"))
         .stderr(log);
     command
-}
-
-/// Sends an empty POST to an HTTP endpoint, such as a failpoint, and asserts status 200.
-#[track_caller]
-pub(crate) fn post(http: &str, path: &str) {
-    use std::io::Read;
-    let mut stream = std::net::TcpStream::connect(http).expect("the HTTP port accepts");
-    let request = format!(
-        "POST {path} HTTP/1.1\r\nhost: {http}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
-    );
-    stream
-        .write_all(request.as_bytes())
-        .expect("the request is sent");
-    let mut response = String::new();
-    stream.read_to_string(&mut response).expect("a response");
-    assert!(response.starts_with("HTTP/1.1 200"), "{path}: {response}");
 }
 
 /// Writes a file in `dir`, and returns its path as a string.

@@ -1,13 +1,12 @@
 //! Inspecting a single node: its gRPC status, HTTP endpoints, log and memory use.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::time::Duration;
 
 use catena_client::node_status_at;
 use catena_proto::wire::NodeStatusResponse;
+use catena_testkit::{WAIT_TIMEOUT, http, wait_until};
 
-use super::{Cluster, WAIT_TIMEOUT, wait_until};
+use super::Cluster;
 
 /// The timeout of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,15 +22,15 @@ impl Cluster {
         runtime.block_on(request).ok()
     }
 
-    /// Returns the raw response to a GET on a node's HTTP port; empty if it does not respond.
-    pub(crate) fn http_get(&self, id: u64, path: &str) -> String {
-        http_get(&self.node(id).http, path)
+    /// Sends a GET to a node's HTTP port.
+    pub(crate) fn http_get(&self, id: u64, path: &str) -> http::Response {
+        http::get(&self.node(id).http, path)
     }
 
     /// Returns the value of a node's metric that has no labels.
     #[track_caller]
     pub(crate) fn gauge(&self, id: u64, name: &str) -> f64 {
-        let (metrics, prefix) = (self.http_get(id, "/metrics"), format!("{name} "));
+        let (metrics, prefix) = (self.http_get(id, "/metrics").body, format!("{name} "));
         let mut values = metrics.lines().filter_map(|it| it.strip_prefix(&prefix));
         let value = values.next().and_then(|it| it.parse().ok());
         value.unwrap_or_else(|| panic!("node {id} does not export {name}"))
@@ -85,22 +84,6 @@ impl Cluster {
             self.diagnostics()
         );
     }
-}
-
-/// Returns the raw response to a GET on the address `http`; empty if there is no response.
-pub(crate) fn http_get(http: &str, path: &str) -> String {
-    let request = || -> std::io::Result<String> {
-        let mut stream = TcpStream::connect(http)?;
-        stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
-        write!(
-            stream,
-            "GET {path} HTTP/1.1\r\nHost: daemon\r\nConnection: close\r\n\r\n"
-        )?;
-        let mut text = String::new();
-        stream.read_to_string(&mut text)?;
-        Ok(text)
-    };
-    request().unwrap_or_default()
 }
 
 /// Returns the current (`VmRSS`) or peak (`VmHWM`) resident memory of a process, in KiB.

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::require::skip;
+use catena_testkit::require::skip;
 
 /// The environment variable that names an existing binary of the previous release.
 const VARIABLE: &str = "CATENA_RELEASE_BEFORE";

@@ -1,8 +1,7 @@
 //! Liveness checks and signals for processes that need not be children of the test.
 
+use catena_testkit::wait_until;
 use rustix::process::{Pid, Signal, kill_process};
-
-use super::wait_until;
 
 /// Returns the state letter from the contents of a `/proc` `stat` file.
 fn state(stat: &str) -> Option<char> {

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::require::skip;
+use catena_testkit::require::skip;
 
 /// Returns a command for the Python that has the packages of `.ci/python.txt`.
 #[track_caller]

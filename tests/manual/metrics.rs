@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use catena_proto::wire::kv_client::KvClient;
 use catena_proto::wire::{PutRequest, RequestHeader};
+use catena_testkit::{http, wait_until};
 use tonic::transport::Endpoint;
 
 use crate::generated::{check, code, table};
-use crate::harness::nodes::http_get;
-use crate::harness::{Cluster, wait_until};
+use crate::harness::Cluster;
 
 #[derive(Default)]
 struct Family<'a> {
@@ -53,7 +53,7 @@ fn families(exposition: &str) -> String {
 fn scrape(http: &str, metric: &str) -> String {
     let mut exposition = String::new();
     wait_until(&format!("{http} exports {metric}"), || {
-        exposition = http_get(http, "/metrics");
+        exposition = http::get(http, "/metrics").body;
         exposition.lines().any(|line| line.starts_with(metric))
     });
     exposition

@@ -4,9 +4,10 @@ use std::io::Write;
 use std::thread;
 
 use catena_proto::limits::VALUE_BYTES_MAX;
+use catena_testkit::wait_until;
 
+use crate::harness::Cluster;
 use crate::harness::nodes::memory_kib;
-use crate::harness::{Cluster, wait_until};
 use crate::wire::{Connection, Value, encode};
 
 const BUFFERED: &str = "catena_resp_buffered_bytes";

@@ -3,9 +3,10 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use catena_testkit::wait_until;
 use rustix::process::Signal;
 
-use crate::harness::{Cluster, signal, wait_until};
+use crate::harness::{Cluster, signal};
 use crate::wire::{Connection, Value};
 
 #[test]
@@ -109,6 +110,7 @@ fn a_node_that_reaches_no_member_sends_its_clients_away_and_is_not_ready() {
     wait_until("the spare is not ready", || {
         cluster
             .http_get(spare, "/readyz")
+            .body
             .contains("reaches no member")
     });
     assert!(held.is_closed());

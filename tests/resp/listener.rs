@@ -3,10 +3,11 @@
 use std::net::TcpListener;
 use std::process::Command;
 
+use catena_testkit::wait_until;
 use rustix::process::Signal;
 
 use crate::harness::tools::export_redis_path;
-use crate::harness::{Cluster, catena, finish, is_alive, signal, wait_until};
+use crate::harness::{Cluster, catena, finish, is_alive, signal};
 use crate::wire::{Connection, Value};
 
 #[test]

@@ -5,7 +5,7 @@
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use crate::harness::{WAIT_TIMEOUT, wait_until};
+use catena_testkit::{WAIT_TIMEOUT, wait_until};
 
 /// A reply in RESP2 or RESP3.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]

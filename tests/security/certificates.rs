@@ -5,12 +5,13 @@ use std::time::Duration;
 use catena_client::Client;
 use catena_proto::snapshot;
 use catena_security::issue::Validity;
+use catena_testkit::wait_until;
 use rustix::process::Signal;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 use crate::cluster::{CLUSTER, MASTER, NODES, SecureCluster, YEAR, new_ca};
-use crate::harness::{signal, wait_until};
+use crate::harness::signal;
 
 const EXPIRY: &str = "certificate_expiry_timestamp_seconds{file=\"tls_cert\"}";
 

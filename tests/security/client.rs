@@ -1,6 +1,6 @@
 //! gRPC and HTTP clients that are not the SDK, and so can present any credentials.
 
-use std::io::{self, Read, Write};
+use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -8,6 +8,7 @@ use catena_proto::errors::Reason;
 use catena_proto::redirect;
 use catena_proto::wire::kv_client::KvClient;
 use catena_security::issue::Issued;
+use catena_testkit::{WAIT_TIMEOUT, http};
 use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::pem::PemObject;
@@ -20,8 +21,6 @@ use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Request, Status};
-
-use crate::harness::WAIT_TIMEOUT;
 
 /// The preface of an HTTP/2 client, and its empty SETTINGS frame.
 pub(crate) const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -105,34 +104,19 @@ impl Credentials {
 
     /// Returns the status and body of an HTTP request. The status is 0 if there is no response.
     pub(crate) fn http(&self, method: &str, addr: &str, path: &str) -> (u16, String) {
-        fn exchange(
-            stream: io::Result<impl Read + Write>,
-            request: &str,
-            into: &mut String,
-        ) -> io::Result<usize> {
-            let mut stream = stream?;
-            stream.write_all(request.as_bytes())?;
-            stream.read_to_string(into)
-        }
         let headers = self
             .headers
             .iter()
             .map(|(name, value)| format!("{name}: {value}\r\n"));
         let headers: String = headers.collect();
-        let request = format!(
-            "{method} {path} HTTP/1.1\r\nhost: {addr}\r\n{headers}connection: close\r\n\r\n"
-        );
-        let mut response = String::new();
-        let _ = match self.ca_pem {
-            None => exchange(socket(addr), &request, &mut response),
-            Some(_) => exchange(self.stream(addr, b"http/1.1"), &request, &mut response),
+        let request = format!("{method} {path}");
+        let response = match self.ca_pem {
+            None => http::send(addr, &request, &headers, ""),
+            Some(_) => (self.stream(addr, b"http/1.1"))
+                .map(|stream| http::exchange(stream, addr, &request, &headers, ""))
+                .unwrap_or_default(),
         };
-        let status = response
-            .split(' ')
-            .nth(1)
-            .and_then(|code| code.parse().ok());
-        let (_, body) = response.split_once("\r\n\r\n").unwrap_or_default();
-        (status.unwrap_or(0), body.to_owned())
+        (response.status, response.body)
     }
 }
 

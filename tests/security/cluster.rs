@@ -11,10 +11,11 @@ use catena_proto::access::Identity;
 use catena_proto::ids::ClusterId;
 use catena_proto::snapshot;
 use catena_security::issue::{Authority, Issued, Validity};
+use catena_testkit::wait_until;
 use serde_json::Value;
 
 use crate::client::Credentials;
-use crate::harness::{Finished, catena, finish, wait_until};
+use crate::harness::{Finished, catena, finish};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(0x5ec);
 pub(crate) const MASTER: &str = "master/1";

@@ -1,7 +1,8 @@
 //! A node that would refuse every user is not ready.
 
+use catena_testkit::wait_until;
+
 use crate::cluster::{MASTER, NODES, SecureCluster};
-use crate::harness::wait_until;
 
 #[test]
 fn a_node_that_enforces_auth_is_ready_only_with_an_access_table() {

@@ -2,11 +2,11 @@
 
 use std::net::TcpStream;
 
+use catena_testkit::wait_until;
 use rustls::{ClientConnection, StreamOwned};
 
 use crate::client::Credentials;
 use crate::cluster::{MASTER, NODES, SecureCluster, YEAR, expired};
-use crate::harness::wait_until;
 use crate::wire::{self, Value, encode};
 
 type Connection = wire::Connection<StreamOwned<ClientConnection, TcpStream>>;

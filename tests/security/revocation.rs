@@ -13,6 +13,7 @@ use catena_proto::errors::Reason;
 use catena_proto::ids::ConfigVersion;
 use catena_proto::wire::auth_client::AuthClient;
 use catena_proto::{snapshot, wire};
+use catena_testkit::{WAIT_TIMEOUT, wait_until};
 use prost::Message;
 use tokio::sync::oneshot;
 use tonic::body::Body;
@@ -21,7 +22,7 @@ use tonic::{Code, Status, Streaming};
 
 use crate::client::{Credentials, HTTP2_PREFACE, reason};
 use crate::cluster::{MASTER, NODES, SecureCluster, files_below};
-use crate::harness::{WAIT_TIMEOUT, finish, wait_until};
+use crate::harness::finish;
 
 type Watch = Streaming<wire::WatchResponse>;
 

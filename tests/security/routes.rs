@@ -11,6 +11,7 @@ use catena_proto::access::{self, GRPC_ROUTES, Rule, Token};
 use catena_proto::ids::ClusterId;
 use catena_proto::wire;
 use catena_security::issue::Validity;
+use catena_testkit::wait_until;
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use tonic::body::Body;
@@ -153,7 +154,7 @@ fn identities(cluster: &SecureCluster) -> Vec<(&'static str, Kind, Credentials)>
         &(cluster.read("ca.pem") + &other_cluster.1.cert_pem),
     );
     for process in [NODES[0], MASTER] {
-        crate::harness::wait_until("the CA is loaded", || {
+        wait_until("the CA is loaded", || {
             cluster.metric(process, "tls_reloads_total") == Some(1)
         });
     }

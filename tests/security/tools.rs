@@ -4,8 +4,9 @@
 use std::process::Command;
 
 use crate::cluster::{CLUSTER, MASTER, NODES, SecureCluster};
-use crate::harness::require::skip;
 use crate::harness::{Finished, finish};
+use catena_testkit::require::skip;
+use catena_testkit::wait_until;
 
 /// Calls `Kv` without generated code: field 2 of `GetRequest` is the key.
 const PYTHON: &str = r#"
@@ -234,7 +235,7 @@ fn certificates_from_another_ca_work() {
             ],
         );
     }
-    crate::harness::wait_until("a client that trusts only the public CA can write", || {
+    wait_until("a client that trusts only the public CA can write", || {
         cluster
             .as_holder(
                 "alice",

@@ -3,10 +3,10 @@
 use std::io::{ErrorKind, Read, Write};
 
 use catena_proto::wire;
+use catena_testkit::wait_until;
 
 use crate::client::{HTTP2_PREFACE, socket};
 use crate::cluster::{MASTER, NODES, SecureCluster};
-use crate::harness::wait_until;
 
 const OPEN: &str = "unauthenticated_connections";
 

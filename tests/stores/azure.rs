@@ -4,13 +4,13 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use catena_testkit::{WAIT_TIMEOUT, require};
 use object_store::ClientOptions;
 use object_store::azure::{AzureAccessKey, AzureAuthorizer, AzureCredential};
 use object_store::client::{HttpConnector, HttpRequest, HttpRequestBody, ReqwestConnector};
 use tempfile::TempDir;
 
 use super::contract::{self, Location};
-use super::harness::{WAIT_TIMEOUT, require};
 
 const CONTAINER: &str = "snapshots";
 const ACCOUNT: &str = "catena";

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use catena_daemon::clock::wall_ms;
+use catena_testkit::wait_until;
 use serde_json::Value;
 
 use super::contract::Location;
-use super::harness::{Cluster, Finished, catena, finish, wait_until};
+use super::harness::{Cluster, Finished, catena, finish};
 
 pub(super) const OFTEN: [&str; 4] = ["--backup-interval", "300ms", "--backup-full-interval", "3s"];
 

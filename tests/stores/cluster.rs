@@ -2,8 +2,9 @@
 //! boots from it.
 
 use catena_proto::config::ConfigPosition;
+use catena_testkit::wait_until;
 
-use super::harness::{Cluster, wait_until};
+use super::harness::Cluster;
 use super::s3::S3Server;
 
 /// Counts the configs that a node has loaded from a snapshot store, across all its restarts.

@@ -4,11 +4,12 @@
 use std::path::{Path, PathBuf};
 
 use catena_daemon::clock::wall_ms;
+use catena_testkit::wait_until;
 
 use super::backups::{OFTEN, backup, contents, directory, instant, start, wait_restorable};
 use super::contract::Location;
 use super::harness::load::Load;
-use super::harness::{self, Cluster, wait_until};
+use super::harness::{self, Cluster};
 use super::s3::S3Server;
 
 fn drill(store: &Location) {

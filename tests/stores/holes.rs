@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use axum::http::Method;
+use catena_testkit::wait_until;
 use parking_lot::Mutex;
 
 use super::backups::{
     backup, backup_status, contents, directory, fill, instant, start, wait_restorable,
 };
+use super::harness::Cluster;
 use super::harness::load::Load;
-use super::harness::{Cluster, wait_until};
 use super::s3::S3Server;
 
 fn has_alarm(cluster: &Cluster, name: &str, fragment: &str) -> bool {

@@ -3,10 +3,11 @@
 use std::process::Command;
 
 use catena_proto::wire::{self, kv_client::KvClient};
+use catena_testkit::{require, wait_until};
 use serde_json::{Value, json};
 
 use super::backups::{OFTEN, backup, contents, directory, fill, instant, start, wait_restorable};
-use super::harness::{self, Cluster, catena, finish, wait_until};
+use super::harness::{self, Cluster, catena, finish};
 
 const SMALL: [&str; 6] = [
     "--masters",
@@ -198,7 +199,7 @@ fn a_restore_with_the_wrong_flags_says_so_and_takes_no_version_back() {
 #[test]
 fn a_range_delete_asks_at_a_terminal() {
     if Command::new("script").arg("--version").output().is_err() {
-        return harness::require::skip("script", "util-linux's `script` provides the terminal");
+        return require::skip("script", "util-linux's `script` provides the terminal");
     }
     let cluster = Cluster::start(&SMALL[..4]);
     let at_terminal = |flags: &str, answer: &str| {

@@ -7,11 +7,12 @@ use catena_proto::access::{AccessTable, Grant, Name, Role, Token, User};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::wire;
 use catena_security::Security;
+use catena_testkit::{WAIT_TIMEOUT, eventually};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 
-use super::nodes::{Nodes, TIMEOUT, eventually};
+use super::nodes::Nodes;
 
 fn token() -> Token {
     Token::from_random([7; 32])
@@ -84,7 +85,7 @@ impl Exchange {
 
     /// Returns the next version that the node announces.
     async fn announced(&mut self) -> Option<u64> {
-        let frame = tokio::time::timeout(TIMEOUT, self.inbound.message()).await;
+        let frame = tokio::time::timeout(WAIT_TIMEOUT, self.inbound.message()).await;
         let frame = frame.expect("in time").expect("open").expect("a frame");
         frame.held.map(|version| version.number)
     }
@@ -128,12 +129,18 @@ async fn table_spreads_between_nodes_and_survives_restarts() {
     nodes.start(3).await;
     assert_eq!(token_refusal(&nodes, 3).await, Some(Reason::NotReady));
     nodes.start(2).await;
-    eventually(async || token_refusal(&nodes, 3).await.is_none()).await;
+    eventually("the token is accepted", async || {
+        token_refusal(&nodes, 3).await.is_none()
+    })
+    .await;
 
     // Only node 1 knows of the revocation, and the older table of the others must not undo it.
     nodes.start(1).await;
     for n in [3, 2, 1] {
-        eventually(async || token_refusal(&nodes, n).await == Some(Reason::Unauthenticated)).await;
+        eventually("the token is refused", async || {
+            token_refusal(&nodes, n).await == Some(Reason::Unauthenticated)
+        })
+        .await;
     }
 }
 
@@ -145,7 +152,10 @@ async fn table_applies_at_once_and_is_announced_only_when_stored() {
     std::fs::create_dir(&obstacle).expect("created");
     let sender = Exchange::with(&nodes, 1).await;
     sender.send(&with_alice(1), &nodes.signer).await;
-    eventually(async || token_refusal(&nodes, 1).await.is_none()).await;
+    eventually("the token is accepted", async || {
+        token_refusal(&nodes, 1).await.is_none()
+    })
+    .await;
     let mut exchange = Exchange::with(&nodes, 1).await;
     assert_eq!(exchange.announced().await, None);
     std::fs::remove_dir(obstacle).expect("removed");
@@ -186,7 +196,10 @@ async fn forwarded_calls_have_the_rights_of_their_caller_until_it_is_revoked() {
         .await
         .expect("forwarded")
         .expect("a position");
-    eventually(async || call!(put, PutRequest { key: "a1".into() }).is_ok()).await;
+    eventually("the put succeeds", async || {
+        call!(put, PutRequest { key: "a1".into() }).is_ok()
+    })
+    .await;
     call!(put, PutRequest { key: "w1".into() }).expect("allowed");
     let row = call!(get, GetRequest { key: "a1".into() });
     assert!(row.expect("allowed").get_ref().found);
@@ -239,6 +252,8 @@ async fn forwarded_calls_have_the_rights_of_their_caller_until_it_is_revoked() {
         while watch.message().await?.is_some() {}
         Ok::<_, Status>(())
     };
-    let ended = tokio::time::timeout(TIMEOUT, ended).await.expect("in time");
+    let ended = tokio::time::timeout(WAIT_TIMEOUT, ended)
+        .await
+        .expect("in time");
     assert_eq!(ended.expect_err("revoked").code(), Code::Unauthenticated);
 }

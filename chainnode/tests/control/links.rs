@@ -7,13 +7,14 @@ use catena_proto::conversion::chain::LinkOpen;
 use catena_proto::ids::{Incarnation, NodeId};
 use catena_proto::report::Report;
 use catena_proto::wire;
+use catena_testkit::WAIT_TIMEOUT;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::master::{Master, Session};
-use super::nodes::{CLUSTER, Nodes, TIMEOUT, at, delta};
+use super::nodes::{CLUSTER, Nodes, at, delta};
 
 fn alive(report: &Report) -> Vec<(u64, bool)> {
     let link = |l: &catena_proto::report::LinkReport| (l.fellow.get(), l.alive);
@@ -215,7 +216,7 @@ async fn grpc_only_peer_receives_frames_over_grpc() {
         assert_eq!(open.map(|open| open.node_id), Some(1));
         while frames.recv().await.expect("a frame").messages.is_empty() {}
     };
-    tokio::time::timeout(TIMEOUT, received)
+    tokio::time::timeout(WAIT_TIMEOUT, received)
         .await
         .expect("in time");
 }

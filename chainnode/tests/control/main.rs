@@ -6,7 +6,6 @@
 )]
 
 mod access;
-mod certificates;
 mod links;
 mod master;
 mod nodes;

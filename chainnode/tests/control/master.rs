@@ -7,13 +7,12 @@ use std::time::Duration;
 use catena_proto::config::{ClusterConfig, ConfigPosition, Delta};
 use catena_proto::report::{MasterFrame, NodeFrame, NodeOpen, PushOutcome, Report};
 use catena_proto::wire;
+use catena_testkit::WAIT_TIMEOUT;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
-
-use super::nodes::TIMEOUT;
 
 /// Interval between the master's heartbeats.
 const ALIVE_EVERY: Duration = Duration::from_millis(500);
@@ -71,7 +70,7 @@ impl Master {
 
     /// Returns the next subscription that a node opens.
     pub(crate) async fn session(&mut self) -> Session {
-        let opened = tokio::time::timeout(TIMEOUT, self.sessions.recv()).await;
+        let opened = tokio::time::timeout(WAIT_TIMEOUT, self.sessions.recv()).await;
         opened.expect("a node subscribes in time").expect("served")
     }
 
@@ -214,7 +213,7 @@ impl Session {
     /// Returns the first report that matches `wanted`.
     pub(crate) async fn report_where(&mut self, wanted: impl Fn(&Report) -> bool) -> Report {
         let mut last = None;
-        let found = tokio::time::timeout(TIMEOUT, async {
+        let found = tokio::time::timeout(WAIT_TIMEOUT, async {
             loop {
                 let report = self.report().await;
                 if wanted(&report) {
@@ -249,7 +248,7 @@ impl Session {
     }
 
     async fn frame(&mut self) -> NodeFrame {
-        let frame = tokio::time::timeout(TIMEOUT, self.received.recv()).await;
+        let frame = tokio::time::timeout(WAIT_TIMEOUT, self.received.recv()).await;
         frame
             .expect("a frame in time")
             .expect("the node keeps the subscription")

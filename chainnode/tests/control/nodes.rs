@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use catena_chainnode::engine::EngineKind;
 use catena_chainnode::runtime::{Node, NodeConfig, NodeOptions, RunningNode, data_dir};
@@ -17,14 +16,11 @@ use catena_proto::ids::{
 use catena_proto::{snapshot, wire};
 use catena_security::{Peer, Security};
 use catena_snapshots::SnapshotStore;
+use catena_testkit::{Certificates, eventually_some, ports};
 use tonic::transport::{Channel, Endpoint};
-
-use super::certificates::Certificates;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(0xca7);
 pub(crate) const SHARD: ShardId = ShardId::new(1);
-/// A generous timeout: a condition that does not hold by then never will.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) const fn at(version: u64) -> ConfigPosition {
     ConfigPosition {
@@ -132,6 +128,9 @@ impl Nodes {
     /// Starts node `n` on its data directory, at its previous address if it had one.
     pub(crate) async fn start(&mut self, n: u64) {
         let at = n as usize - 1;
+        if self.addr(n).port() == 0 {
+            self.addrs[at] = (ports::free(), ports::free());
+        }
         let (listen, http) = self.addrs[at];
         let mut options = NodeOptions::default();
         options.security = self.security(Identity::Node(NodeId::new(n)));
@@ -150,7 +149,6 @@ impl Nodes {
             speaks: catena_proto::level::ProtocolRange::of_this_build("test"),
         };
         let node = Node::start_with(config, options).await.expect("started");
-        self.addrs[at] = (node.addr, node.http);
         self.running[at] = Some(node);
     }
 
@@ -252,29 +250,9 @@ impl Nodes {
         n: u64,
         wanted: impl Fn(&wire::NodeStatusResponse) -> bool,
     ) -> wire::NodeStatusResponse {
-        let polling = async {
-            loop {
-                if let Some(status) = self.status(n).await.filter(&wanted) {
-                    return status;
-                }
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        };
-        let found = tokio::time::timeout(TIMEOUT, polling).await;
-        found.unwrap_or_else(|_| panic!("node {n} did not reach the expected state"))
+        let what = format!("node {n} reaches the expected state");
+        eventually_some(&what, async || self.status(n).await.filter(&wanted)).await
     }
-}
-
-/// Waits until `condition` holds.
-pub(crate) async fn eventually(mut condition: impl AsyncFnMut() -> bool) {
-    let polling = async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, polling)
-        .await
-        .expect("the condition holds in time");
 }
 
 /// Returns the version of a node's config.

@@ -6,9 +6,10 @@ use catena_proto::config::{ConfigPosition, DeltaItem, KeyRange, Settings};
 use catena_proto::ids::{ClusterId, ShardId};
 use catena_proto::report::{MasterFrame, ReplicaRole};
 use catena_proto::{config::Role, wire};
+use catena_testkit::WAIT_TIMEOUT;
 
 use super::master::Master;
-use super::nodes::{Nodes, TIMEOUT, at, delta, version};
+use super::nodes::{Nodes, at, delta, version};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
@@ -220,7 +221,7 @@ async fn invalid_master_frame_ends_the_subscription_with_a_long_backoff() {
         let mut session = master.session().await;
         assert_eq!(session.open.position, ConfigPosition::default());
         session.send(frame).await;
-        assert!(session.ends_within(TIMEOUT).await);
+        assert!(session.ends_within(WAIT_TIMEOUT).await);
         let soon = tokio::time::timeout(Duration::from_secs(1), master.session()).await;
         assert!(soon.is_err(), "the node backs off");
     }

@@ -8,9 +8,10 @@ use catena_proto::level::ProtocolRange;
 use catena_proto::report::CERT_EXPIRING;
 use catena_proto::wire;
 use catena_security::{Peer, Security};
+use catena_testkit::WAIT_TIMEOUT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::nodes::{CLUSTER, Nodes, TIMEOUT};
+use super::nodes::{CLUSTER, Nodes};
 
 const GREETING: &[u8] = b"catena.v1.Chain/Link\r\n\r\n";
 
@@ -35,7 +36,7 @@ fn opening(nodes: &Nodes) -> LinkFrame {
 /// Opens a TCP link to node 1, and returns the reason for its refusal.
 async fn refusal_on_tcp(nodes: &Nodes, sender: &Security) -> String {
     let (addr, peer) = (nodes.addr(1).to_string(), Peer::Node(NodeId::new(1)));
-    let link = catena_transport::connect_link(&addr, sender, peer, super::nodes::TIMEOUT).await;
+    let link = catena_transport::connect_link(&addr, sender, peer, WAIT_TIMEOUT).await;
     let (mut link, mut frame) = (link.expect("connected"), Frame::default());
     opening(nodes).put(&mut frame);
     let mut bytes = [GREETING, &(frame.bytes() as u32).to_be_bytes()].concat();
@@ -43,7 +44,7 @@ async fn refusal_on_tcp(nodes: &Nodes, sender: &Security) -> String {
     link.write_all(&bytes).await.expect("written");
     link.flush().await.expect("flushed");
     let mut received = Vec::new();
-    let reading = tokio::time::timeout(TIMEOUT, link.read_to_end(&mut received));
+    let reading = tokio::time::timeout(WAIT_TIMEOUT, link.read_to_end(&mut received));
     reading.await.expect("closed in time").expect("read");
     String::from_utf8_lossy(received.strip_prefix(GREETING).expect("greeted")).into_owned()
 }

@@ -7,10 +7,11 @@ use catena_proto::errors::{Reason, Refusal};
 use catena_proto::redirect;
 use catena_proto::report::MasterFrame;
 use catena_proto::wire;
+use catena_testkit::WAIT_TIMEOUT;
 use tonic::Status;
 
 use super::master::Master;
-use super::nodes::{Nodes, TIMEOUT, at, delta, version};
+use super::nodes::{Nodes, at, delta, version};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_without_config_refuses_scans() {
@@ -142,7 +143,7 @@ async fn refused_subscriptions_do_not_affect_serving() {
             .await;
         assert_eq!(version(&status), 2);
         master.refuse(None);
-        let found = tokio::time::timeout(TIMEOUT, master.session()).await;
+        let found = tokio::time::timeout(WAIT_TIMEOUT, master.session()).await;
         session = found.expect("the node resubscribes");
     }
 }

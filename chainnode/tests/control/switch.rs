@@ -2,21 +2,14 @@
 
 use catena_proto::config::DeltaItem;
 use catena_proto::report::{MasterFrame, Report};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use catena_testkit::http;
 
 use super::master::{Master, Session};
 use super::nodes::{Nodes, at, delta};
 
-async fn switch(nodes: &Nodes, n: u64, query: &str) {
-    let stream = tokio::net::TcpStream::connect(nodes.http(n)).await;
-    let mut stream = stream.expect("connected");
-    let request = format!(
-        "POST /debug/testing/refuse-configs?{query} HTTP/1.1\r\nhost: x\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
-    );
-    stream.write_all(request.as_bytes()).await.expect("sent");
-    let mut text = String::new();
-    stream.read_to_string(&mut text).await.expect("a response");
-    assert!(text.starts_with("HTTP/1.1 200"), "{text}");
+fn switch(nodes: &Nodes, n: u64, query: &str) {
+    let path = format!("/debug/testing/refuse-configs?{query}");
+    http::post(&nodes.http(n).to_string(), &path);
 }
 
 /// Starts two nodes in one chain, in epoch 2 at version 2.
@@ -53,7 +46,7 @@ async fn node_keeps_its_epoch_until_the_fault_switch_is_off() {
     for (mode, refused) in [("nack", 1), ("ignore", 0)] {
         let mut master = Master::start().await;
         let (nodes, mut one, mut two) = two(&mut master).await;
-        switch(&nodes, 2, &format!("on=true&mode={mode}")).await;
+        switch(&nodes, 2, &format!("on=true&mode={mode}"));
         let next = delta(2, 3, vec![DeltaItem::Chain(nodes.chain(&[1, 2], 3))]);
         assert_eq!(one.push(&next).await.refused.len(), 0);
         let outcome = two.push(&next).await;
@@ -64,7 +57,7 @@ async fn node_keeps_its_epoch_until_the_fault_switch_is_off() {
             let report = two.report().await;
             assert_eq!((epoch(&report), report.effective), (2, at(2)));
         }
-        switch(&nodes, 2, "on=false").await;
+        switch(&nodes, 2, "on=false");
         let mut two = master.session_of(2).await;
         if mode == "nack" {
             assert_eq!(two.open.position, at(2));
@@ -80,7 +73,7 @@ async fn node_keeps_its_epoch_until_the_fault_switch_is_off() {
 async fn silent_mode_ignores_pushes_and_still_reports() {
     let mut master = Master::start().await;
     let (nodes, _one, mut two) = two(&mut master).await;
-    switch(&nodes, 2, "on=true&mode=silent").await;
+    switch(&nodes, 2, "on=true&mode=silent");
     let next = delta(2, 3, vec![DeltaItem::Chain(nodes.chain(&[1, 2], 3))]);
     two.send(MasterFrame::Push(next).into()).await;
     for _ in 0..3 {

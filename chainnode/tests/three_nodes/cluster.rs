@@ -1,4 +1,4 @@
-//! Three in-process nodes on ephemeral ports. The test publishes configs in place of a master.
+//! Three in-process nodes on loopback. The test publishes configs in place of a master.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -13,6 +13,7 @@ use catena_proto::conversion::pipe;
 use catena_proto::ids::{ClusterId, ConfigVersion, DiskId, Epoch, Generation, NodeId, ShardId};
 use catena_proto::op::{Command, Outcome, WriteOp};
 use catena_proto::{snapshot, wire};
+use catena_testkit::{WAIT_TIMEOUT, eventually_some, ports};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
@@ -20,8 +21,6 @@ use tonic::transport::Channel;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(0xca7);
 pub(crate) const SHARD: ShardId = ShardId::new(1);
-/// A generous timeout: a condition that does not hold by then never will.
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A cluster of three nodes with one shard; the chain is 1, 2, 3.
 pub(crate) struct Cluster {
@@ -39,12 +38,11 @@ impl Cluster {
     pub(crate) async fn start(engine: EngineKind) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::create_dir(dir.path().join("store")).expect("the store");
-        let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let mut cluster = Self {
             dir,
             engine,
             disks: Vec::new(),
-            addrs: vec![(any, any); 3],
+            addrs: (0..3).map(|_| (ports::free(), ports::free())).collect(),
             nodes: Vec::new(),
             version: 0,
         };
@@ -87,10 +85,9 @@ impl Cluster {
         self.dir.path().join("store")
     }
 
-    /// Starts node `n` on its data directory, at its previous address if it had one.
+    /// Starts node `n` on its data directory and address.
     pub(crate) async fn start_node(&mut self, n: u64) {
         let node = Node::start(self.config(n)).await.expect("started");
-        self.addrs[n as usize - 1] = (node.addr, node.http);
         self.nodes[n as usize - 1] = Some(node);
     }
 
@@ -163,8 +160,8 @@ impl Cluster {
 
     /// Waits until the replica of node `n` matches `wanted`.
     pub(crate) async fn until_node(&self, n: u64, wanted: impl Fn(&wire::ReplicaStatus) -> bool) {
-        eventually(
-            &format!("node {n} did not reach the expected state"),
+        eventually_some(
+            &format!("node {n} reaches the expected state"),
             async || self.replica(n).await.filter(&wanted),
         )
         .await;
@@ -199,21 +196,6 @@ pub(crate) fn put(store: &Path, config: &ClusterConfig) {
     std::fs::rename(staging, store.join(name)).expect("renamed");
 }
 
-/// Calls `poll` until it returns a value. Panics with `what` on timeout.
-pub(crate) async fn eventually<T>(what: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
-    let polling = async {
-        loop {
-            if let Some(found) = poll().await {
-                return found;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, polling)
-        .await
-        .unwrap_or_else(|_| panic!("{what}"))
-}
-
 /// A client's pipe that sends one frame at a time.
 pub(crate) struct Pipe {
     frames: mpsc::Sender<wire::PipeRequest>,
@@ -245,7 +227,7 @@ impl Pipe {
                 id,
                 shard: SHARD,
                 epoch: None,
-                timeout: Some(TIMEOUT),
+                timeout: Some(WAIT_TIMEOUT),
                 body,
             }
         });
@@ -257,7 +239,7 @@ impl Pipe {
         self.frames.send(frame).await.expect("the node lives");
         let mut responses: Vec<Option<CallResponse>> = vec![None; count];
         while responses.iter().any(Option::is_none) {
-            let frame = tokio::time::timeout(TIMEOUT, self.responses.message()).await;
+            let frame = tokio::time::timeout(WAIT_TIMEOUT, self.responses.message()).await;
             let frame = frame
                 .expect("in time")
                 .expect("a frame")

@@ -14,9 +14,10 @@ use catena_proto::codec::{Frame, FrameCodec, PIPE_PATH};
 use catena_proto::conversion::frames::Responses;
 use catena_proto::op::{Outcome, WriteOp};
 use catena_proto::wire;
+use catena_testkit::{eventually_some, http};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use cluster::{Cluster, SHARD, channel, eventually, get, write};
+use cluster::{Cluster, SHARD, channel, get, write};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
@@ -157,26 +158,16 @@ async fn any_node_serves_unary_calls_and_scan_returns_each_row_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn http_endpoints_report_liveness_readiness_and_metrics() {
     let cluster = Cluster::start(EngineKind::Memory).await;
-    let page = async |path: &str| -> String {
-        use tokio::io::{AsyncReadExt, AsyncWriteExt};
-        let mut stream = tokio::net::TcpStream::connect(cluster.http(1))
-            .await
-            .expect("connected");
-        let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await.expect("sent");
-        let mut text = String::new();
-        stream.read_to_string(&mut text).await.expect("a response");
-        text
-    };
-    assert!(page("/livez").await.starts_with("HTTP/1.1 200"));
-    assert!(page("/readyz").await.starts_with("HTTP/1.1 200"));
-    let metrics = page("/metrics").await;
+    let page = |path: &str| http::get(&cluster.http(1).to_string(), path);
+    assert_eq!(page("/livez").status, 200);
+    assert_eq!(page("/readyz").status, 200);
+    let metrics = page("/metrics").body;
     assert!(
         metrics.contains("catena_replica_epoch{shard=\"1\"} 2"),
         "{metrics}"
     );
-    eventually("no sync was counted", async || {
-        let text = page("/metrics").await;
+    eventually_some("a sync is counted", async || {
+        let text = page("/metrics").body;
         text.lines()
             .find_map(|l| l.strip_prefix("catena_log_sync_seconds_count "))
             .and_then(|n| n.parse::<u64>().ok())

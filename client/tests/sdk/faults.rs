@@ -4,9 +4,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::fake::{Cluster, Fault, eventually};
+use crate::fake::{Cluster, Fault};
 use catena_client::{Cause, Client, Consistency, Error, Options, ScanRange};
 use catena_proto::errors::{Reason, Refusal};
+use catena_testkit::eventually;
 
 fn refuse(reason: Reason) -> Fault {
     Fault::Refuse(Refusal::new(reason, "on purpose"))

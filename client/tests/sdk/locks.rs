@@ -6,9 +6,10 @@
 use std::time::Duration;
 
 use catena_client::{LockLoss, Options, Seq};
+use catena_testkit::eventually;
 use tokio::time::timeout;
 
-use crate::fake::{Cluster, eventually};
+use crate::fake::Cluster;
 
 const HOUR: Duration = Duration::from_secs(3600);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -3,12 +3,13 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests of the runtime")]
 
-use crate::fake::{Cluster, eventually};
+use crate::fake::Cluster;
 use bytes::Bytes;
 use catena_client::{
     Batch, BatchOutcome, Cause, Client, Consistency, Error, Expect, NodeId, Options, Previous,
     ReadFrom, ScanRange, Seq, Swap, node_status_at,
 };
+use catena_testkit::eventually;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn single_key_operations_return_the_documented_results() {

@@ -10,9 +10,10 @@ use catena_client::{
     Client, Connector, Error, Masters, Options, ScanRange, SecurityFailure, WatchRange,
 };
 use catena_proto::errors::Reason;
+use catena_testkit::eventually;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::fake::{Cluster, Fault, eventually};
+use crate::fake::{Cluster, Fault};
 
 /// A timeout that no test outlasts, so an error that waits for it fails the test.
 const NEVER: Duration = Duration::from_secs(3600);

@@ -4,8 +4,9 @@
 
 use catena_client::{Options, ShardId};
 use catena_proto::errors::{Reason, Refusal};
+use catena_testkit::eventually;
 
-use crate::fake::{Cluster, Fault, eventually};
+use crate::fake::{Cluster, Fault};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_whose_response_was_lost_before_a_split_runs_once() {

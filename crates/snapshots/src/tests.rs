@@ -1,13 +1,10 @@
 //! Signed, unsigned, forged and re-signed snapshots in a directory.
 
-use std::time::Duration;
-
-use catena_proto::access::Identity;
 use catena_proto::config::{ClusterConfig, ConfigPosition};
 use catena_proto::ids::{ClusterId, ConfigVersion};
 use catena_proto::snapshot;
-use catena_security::issue::{Authority, Validity};
-use catena_security::{KeyPairFiles, Security, SecurityConfig, TlsFiles, TlsMode};
+use catena_security::{AuthMode, TlsMode};
+use catena_testkit::Certificates;
 use tempfile::TempDir;
 
 use crate::{READ_FAILURES_MAX, RETAINED, SnapshotStore};
@@ -20,42 +17,10 @@ fn config(version: u64) -> ClusterConfig {
     config
 }
 
-/// A CA, and the directory for the files of its processes.
-struct Ca(Authority, TempDir);
-
-impl Ca {
-    fn validity() -> Validity {
-        Validity::from_now(Duration::from_secs(100 * 86_400))
-    }
-
-    fn new() -> Self {
-        let (authority, issued) = Authority::create(CLUSTER, Self::validity()).expect("a CA");
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::write(dir.path().join("ca.pem"), issued.cert_pem).expect("written");
-        Self(authority, dir)
-    }
-
-    /// Opens the store in `dir` as the process `me`.
-    fn open(&self, dir: &TempDir, me: &str, tls: TlsMode) -> SnapshotStore {
-        let me: Identity = me.parse().expect("an identity");
-        let issued = self.0.issue(&me, &[], Self::validity()).expect("issued");
-        let file = |kind| self.1.path().join(format!("{}.{kind}", issued.info.key));
-        let (cert, key) = (file("pem"), file("key"));
-        std::fs::write(&cert, &issued.cert_pem).expect("written");
-        std::fs::write(&key, &issued.key_pem).expect("written");
-        let files = Some(TlsFiles {
-            own: KeyPairFiles { cert, key },
-            ca: self.1.path().join("ca.pem"),
-            user_ca: None,
-            server: None,
-        });
-        let config = SecurityConfig {
-            tls,
-            files,
-            ..SecurityConfig::default()
-        };
-        plain(dir).with_security(Security::load(config, CLUSTER, me).expect("loaded"))
-    }
+/// Opens the store in `dir` as the process `me`.
+fn open(ca: &Certificates, dir: &TempDir, me: &str, tls: TlsMode) -> SnapshotStore {
+    let me = me.parse().expect("an identity");
+    plain(dir).with_security(ca.security_in(tls, AuthMode::Off, me))
 }
 
 fn plain(dir: &TempDir) -> SnapshotStore {
@@ -73,14 +38,17 @@ async fn newest(store: &SnapshotStore) -> Option<ClusterConfig> {
 
 #[tokio::test]
 async fn an_unsigned_snapshot_is_used_until_tls_is_required_and_a_master_signs_it() {
-    let (ca, dir) = (Ca::new(), tempfile::tempdir().expect("a directory"));
+    let (ca, dir) = (
+        Certificates::new(CLUSTER),
+        tempfile::tempdir().expect("a directory"),
+    );
     plain(&dir).write(&config(1)).await.expect("written");
-    let migrating = ca.open(&dir, "node/1", TlsMode::Dial);
+    let migrating = open(&ca, &dir, "node/1", TlsMode::Dial);
     assert_eq!(newest(&migrating).await, Some(config(1)));
-    let node = ca.open(&dir, "node/1", TlsMode::Require);
+    let node = open(&ca, &dir, "node/1", TlsMode::Require);
     assert_eq!(newest(&node).await, None);
 
-    let master = ca.open(&dir, "master/1", TlsMode::Accept);
+    let master = open(&ca, &dir, "master/1", TlsMode::Accept);
     master.write(&config(1)).await.expect("signed");
     assert_eq!(newest(&node).await, Some(config(1)));
     assert_eq!(newest(&plain(&dir)).await, Some(config(1)));
@@ -92,14 +60,17 @@ async fn an_unsigned_snapshot_is_used_until_tls_is_required_and_a_master_signs_i
 
 #[tokio::test]
 async fn forged_snapshots_neither_hide_nor_displace_the_signed_one() {
-    let (ca, dir) = (Ca::new(), tempfile::tempdir().expect("a directory"));
-    let master = ca.open(&dir, "master/1", TlsMode::Require);
-    let node = ca.open(&dir, "node/1", TlsMode::Require);
-    let (other_ca, signed) = (Ca::new(), config(1));
+    let (ca, dir) = (
+        Certificates::new(CLUSTER),
+        tempfile::tempdir().expect("a directory"),
+    );
+    let master = open(&ca, &dir, "master/1", TlsMode::Require);
+    let node = open(&ca, &dir, "node/1", TlsMode::Require);
+    let (other_ca, signed) = (Certificates::new(CLUSTER), config(1));
     master.write(&signed).await.expect("written");
     // Signed by a node, signed under another CA, renamed, and many unsigned ones.
     node.write(&config(2)).await.expect("written");
-    let stranger = other_ca.open(&dir, "master/1", TlsMode::Require);
+    let stranger = open(&other_ca, &dir, "master/1", TlsMode::Require);
     stranger.write(&config(3)).await.expect("written");
     std::fs::copy(path(&dir, 1), path(&dir, 4)).expect("copied");
     for version in (5..).take(RETAINED + READ_FAILURES_MAX) {
@@ -117,11 +88,11 @@ async fn forged_snapshots_neither_hide_nor_displace_the_signed_one() {
 
 #[tokio::test]
 async fn a_master_under_a_new_ca_signs_the_snapshot_again() {
-    let (old, new) = (Ca::new(), Ca::new());
+    let (old, new) = (Certificates::new(CLUSTER), Certificates::new(CLUSTER));
     let dir = tempfile::tempdir().expect("a directory");
-    let node = new.open(&dir, "node/1", TlsMode::Require);
+    let node = open(&new, &dir, "node/1", TlsMode::Require);
     for (ca, expected) in [(&old, None), (&new, Some(config(1)))] {
-        let master = ca.open(&dir, "master/1", TlsMode::Require);
+        let master = open(ca, &dir, "master/1", TlsMode::Require);
         master.write(&config(1)).await.expect("written");
         assert_eq!(newest(&node).await, expected);
     }

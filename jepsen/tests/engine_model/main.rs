@@ -18,9 +18,6 @@
     reason = "runtime: the test uses files and threads"
 )]
 
-#[path = "../../../tests/harness/require.rs"]
-mod require;
-
 mod check;
 mod model;
 mod run;
@@ -30,6 +27,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use catena_chainnode::engine::EngineKind;
 use catena_jepsen::live::disks::FaultyDisk;
+use catena_testkit::require;
 use parking_lot::Mutex;
 
 use self::run::Coverage;

@@ -21,10 +21,8 @@ mod traffic;
 mod upgrade;
 mod world;
 
+use catena_testkit::transcripts;
 use std::path::Path;
-
-#[path = "../../../tests/harness/transcripts.rs"]
-mod transcripts;
 
 #[test]
 fn every_scenario_matches_its_transcript() {

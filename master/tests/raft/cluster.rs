@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use catena_master::raft::{COMMAND_BYTES_MAX, ProposeError};
+use catena_testkit::soon;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use crate::harness::{Masters, TIMEOUT, create, master, note, subjects, wait};
+use crate::harness::{Masters, create, master, note, subjects};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
@@ -25,7 +26,7 @@ async fn a_lost_leader_is_replaced_and_all_masters_converge() {
     let after = *masters.raft(second).leadership().borrow();
     assert!(after > before, "a later leader has a later term");
     // Failover takes under a second on an idle machine; this bound only catches hangs.
-    assert!(replaced < TIMEOUT / 2, "{replaced:?}");
+    assert!(replaced < Duration::from_secs(15), "{replaced:?}");
     // A new leader has applied everything that the old one committed.
     assert!(subjects(&masters.raft(second).states().borrow()).contains(&"one".to_owned()));
 
@@ -81,8 +82,8 @@ async fn a_leader_without_a_majority_steps_down() {
     let raft = masters.raft(leader);
     let mut leadership = raft.leadership();
     let gone = leadership.wait_for(Option::is_none);
-    wait("it steps down", gone).await.expect("it runs");
-    let refused = wait("a response", raft.propose(note("one"))).await;
+    soon("it steps down", gone).await.expect("it runs");
+    let refused = soon("a response", raft.propose(note("one"))).await;
     assert!(
         matches!(
             refused,

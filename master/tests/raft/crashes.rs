@@ -7,10 +7,11 @@ use catena_master::raft::{
     Entry, FatalSignal, InitMode, LogId, LogStore, StartError, StateMachine, Vote,
 };
 use catena_master::state::MasterState;
+use catena_testkit::soon;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::{CommittedLeaderId, EntryPayload, RaftLogReader, RaftSnapshotBuilder};
 
-use crate::harness::{CLUSTER, Masters, create, master, note, subjects, wait};
+use crate::harness::{CLUSTER, Masters, create, master, note, subjects};
 
 /// The last entry of the snapshot that is installed.
 const SNAPSHOT_INDEX: u64 = 40;
@@ -156,7 +157,7 @@ async fn the_log_is_not_purged_unless_the_snapshot_was_stored() {
         .run(config.clone(), listener)
         .await
         .expect("it starts");
-    let fatal = wait("it fails", masters.raft(master(1)).failed()).await;
+    let fatal = soon("it fails", masters.raft(master(1)).failed()).await;
     assert_eq!(fatal.exit_status(), 4, "{fatal}");
     masters.stop_all().await;
 

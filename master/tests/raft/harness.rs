@@ -11,6 +11,7 @@ use catena_master::state::{Applied, Change, Command, Controller, MasterState, Wa
 use catena_proto::config::Settings;
 use catena_proto::ids::{ClusterId, MasterId};
 use catena_proto::level::Level;
+use catena_testkit::{ports, soon};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -20,8 +21,6 @@ use tonic::transport::server::TcpIncoming;
 use crate::relay::Relay;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(0xca7e);
-/// The timeout for operations that take at most a second; the machine may be busy.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn master(id: u64) -> MasterId {
     MasterId::new(id)
@@ -64,14 +63,6 @@ pub(crate) fn raise(level: Level) -> Command {
 pub(crate) fn subjects(state: &MasterState) -> Vec<String> {
     let notes = state.events().filter(|event| event.action == "hold");
     notes.map(|event| event.subject.clone()).collect()
-}
-
-/// Waits for a condition, and panics with its description on a timeout.
-pub(crate) async fn wait<T>(what: &str, condition: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(TIMEOUT, condition).await {
-        Ok(met) => met,
-        Err(_) => panic!("timed out waiting until: {what}"),
-    }
 }
 
 /// A running master and its server.
@@ -169,7 +160,7 @@ impl Masters {
 
     /// Creates an empty data directory and a listener for a new master.
     pub(crate) async fn prepare(&mut self, id: MasterId) -> TcpListener {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let listener = TcpListener::bind(ports::free()).await.expect("a port");
         let address = listener.local_addr().expect("an address");
         self.addresses.insert(id, address);
         let dir = tempfile::tempdir().expect("a directory");
@@ -217,7 +208,7 @@ impl Masters {
         let running = self.running.remove(&id).expect("it runs");
         running.raft.shutdown().await;
         let _ = running.stop.send(());
-        wait("its server ends", running.server)
+        soon("its server ends", running.server)
             .await
             .expect("it stops cleanly");
     }
@@ -242,7 +233,7 @@ impl Masters {
                 *id
             })
         });
-        let (leader, ..) = wait("a leader", futures::future::select_all(leads)).await;
+        let (leader, ..) = soon("a leader", futures::future::select_all(leads)).await;
         leader
     }
 
@@ -256,7 +247,7 @@ impl Masters {
                 }
             }
         };
-        wait("the command commits", until_taken).await
+        soon("the command commits", until_taken).await
     }
 
     /// Waits until every running master has this note, asserts that their states are equal, and
@@ -267,7 +258,7 @@ impl Masters {
             let mut states = running.raft.states();
             let seen = states.wait_for(|state| subjects(state).iter().any(|s| s == subject));
             let what = format!("master {id} applies {subject}");
-            let state = Arc::clone(&*wait(&what, seen).await.expect("it runs"));
+            let state = Arc::clone(&*soon(&what, seen).await.expect("it runs"));
             if let Some(agreed) = &agreed {
                 assert_eq!(*agreed, state, "masters hold the same state");
             }

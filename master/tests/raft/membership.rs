@@ -1,13 +1,13 @@
 //! Membership changes: masters that are added, removed, moved, wiped or restored.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use catena_master::raft::{Fatal, InitMode, MembershipChange, MembershipError, ProposeError};
 use catena_proto::ids::MasterId;
+use catena_testkit::{eventually, ports, soon};
 use tokio::net::TcpListener;
 
-use crate::harness::{Masters, create, master, note, subjects, wait};
+use crate::harness::{Masters, create, master, note, subjects};
 
 /// Submits a change to the current leader until it succeeds.
 async fn change(masters: &Masters, change: MembershipChange) {
@@ -21,26 +21,17 @@ async fn change(masters: &Masters, change: MembershipChange) {
             }
         }
     };
-    wait("the masters are changed", until_done).await;
+    soon("the masters are changed", until_done).await;
 }
 
 async fn wait_voters(masters: &Masters, ids: &[u64]) {
     let wanted: BTreeSet<MasterId> = ids.iter().copied().map(master).collect();
-    let until_so = async {
-        loop {
-            let voters = masters.raft(masters.leader().await).voters();
-            if voters
-                .iter()
-                .map(|info| info.master)
-                .collect::<BTreeSet<_>>()
-                == wanted
-            {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    wait(&format!("{ids:?} vote"), until_so).await;
+    eventually(&format!("{ids:?} vote"), async || {
+        let voters = masters.raft(masters.leader().await).voters();
+        let voters: BTreeSet<_> = voters.iter().map(|info| info.master).collect();
+        voters == wanted
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -61,7 +52,7 @@ async fn a_replaced_master_exits_when_it_comes_back() {
     assert_eq!(subjects(&state), ["one", "two"]);
 
     masters.restart(dead).await.expect("it starts");
-    let fatal = wait(
+    let fatal = soon(
         "it detects that it is no member",
         masters.raft(dead).failed(),
     )
@@ -87,7 +78,7 @@ async fn a_wiped_master_does_not_count_toward_a_majority() {
         let listener = masters.prepare(emptied).await;
         let config = masters.config(emptied, Some(beginning));
         masters.run(config, listener).await.expect("it starts");
-        let fatal = wait(
+        let fatal = soon(
             "it detects that it is no member",
             masters.raft(emptied).failed(),
         )
@@ -144,7 +135,7 @@ async fn masters_that_have_all_moved_reconnect_through_their_configs() {
     masters.stop_all().await;
     let mut listeners = Vec::new();
     for id in [1, 2, 3].map(master) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let listener = TcpListener::bind(ports::free()).await.expect("a port");
         masters.moved(id, listener.local_addr().expect("an address"));
         listeners.push((id, listener));
     }
@@ -154,19 +145,11 @@ async fn masters_that_have_all_moved_reconnect_through_their_configs() {
     }
     masters.propose(&note("two")).await;
     masters.agree_on("two").await;
-    let moved = async {
-        loop {
-            let voters = masters.raft(masters.leader().await).voters();
-            let moved = |info: &catena_proto::config::MasterInfo| {
-                info.addr == masters.config(info.master, None).addr
-            };
-            if voters.iter().all(moved) {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    wait("the membership has the new addresses", moved).await;
+    eventually("the membership has the new addresses", async || {
+        let voters = masters.raft(masters.leader().await).voters();
+        (voters.iter()).all(|info| info.addr == masters.config(info.master, None).addr)
+    })
+    .await;
     masters.stop_all().await;
 }
 

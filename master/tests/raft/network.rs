@@ -3,17 +3,9 @@
 use std::time::Duration;
 
 use catena_master::raft::{MembershipChange, Timing};
+use catena_testkit::{eventually, soon};
 
-use crate::harness::{Masters, create, master, note, wait};
-
-async fn until(what: &str, condition: impl Fn() -> bool) {
-    let polling = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    wait(what, polling).await;
-}
+use crate::harness::{Masters, create, master, note};
 
 /// Elects a leader, commits, loses the leader, commits again, and takes the old leader back.
 async fn fails_over(rtt: Duration, timing: Timing) {
@@ -61,7 +53,7 @@ async fn leadership_transfers_among_five_masters_at_a_round_trip_of_200_ms() {
                 .await;
         }
     };
-    wait("master 3 leads", handing_over).await;
+    soon("master 3 leads", handing_over).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -80,8 +72,8 @@ async fn the_leader_reports_a_silent_master_and_redials_it() {
 
     masters.relays[&victim].block();
     masters.propose(&note("during")).await;
-    until("the leader reports it", || reported() == [victim]).await;
+    eventually("the leader reports it", async || reported() == [victim]).await;
     masters.relays[&victim].unblock();
     masters.agree_on("during").await;
-    until("the report ends", || reported().is_empty()).await;
+    eventually("the report ends", async || reported().is_empty()).await;
 }

@@ -12,10 +12,8 @@ mod properties;
 mod script;
 mod world;
 
+use catena_testkit::transcripts;
 use std::path::Path;
-
-#[path = "../../../tests/harness/transcripts.rs"]
-mod transcripts;
 
 #[test]
 fn every_scenario_matches_its_transcript() {

@@ -17,5 +17,3 @@ mod size;
 mod split;
 mod stored_format;
 mod table;
-#[path = "../../../tests/harness/transcripts.rs"]
-mod transcripts;

@@ -4,8 +4,9 @@
 
 use std::path::Path;
 
+use catena_testkit::transcripts;
+
 use crate::script::Script;
-use crate::transcripts;
 
 #[test]
 fn every_scenario_matches_its_transcript() {

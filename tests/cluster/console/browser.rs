@@ -8,10 +8,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use catena_testkit::{WAIT_TIMEOUT, require, wait_until};
 use rustix::process::{Pid, Signal};
 use serde_json::{Value, json};
-
-use crate::harness::{WAIT_TIMEOUT, require, wait_until};
 
 const FLAGS: &[&str] = &[
     "--headless",

@@ -3,11 +3,12 @@
 
 use std::process::Command;
 
+use catena_testkit::{require, wait_until};
 use serde_json::Value;
 
 use super::compose::{exec_form, instructions, services};
 use super::network::{Machine, Network, wait_healthy};
-use crate::harness::{self, require, wait_until};
+use crate::harness::{self};
 
 /// A service of the compose file, with its files and network.
 struct Container<'a> {

@@ -2,11 +2,12 @@
 
 use std::process::Command;
 
+use catena_testkit::{require, wait_until};
 use serde_json::Value;
 
 use super::network::{Machine, Network, USER_ID, wait_healthy};
 use crate::harness::daemon::Daemon;
-use crate::harness::{self, require, wait_until};
+use crate::harness::{self};
 
 const UNIT: &str = include_str!("../../../packaging/systemd/catena.service.in");
 /// The hosts as `catena init` gets them: a name, an IPv4 address and an IPv6 address.

@@ -8,10 +8,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use catena_testkit::{require, wait_until};
 use tempfile::TempDir;
 
 use crate::harness::daemon::Daemon;
-use crate::harness::{self, Finished, require};
+use crate::harness::{self, Finished};
 
 /// The ID of the user and the group `catena`.
 pub(super) const USER_ID: u32 = 10_001;
@@ -196,7 +197,7 @@ pub(super) fn wait_healthy(chains: u32, status: impl Fn() -> Finished) {
         "healthy (3 of 3 masters respond)   nodes 3/3 up   chains {chains}/{chains} healthy"
     );
     let mut last = String::new();
-    harness::wait_until(&expected, || {
+    wait_until(&expected, || {
         let finished = status();
         let text = finished.text() + &finished.stderr;
         if last != text {

@@ -10,11 +10,12 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use catena_client::{Client, Options};
+use catena_testkit::{WAIT_TIMEOUT, poll_until, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 
 use self::process::Gateway;
-use crate::harness::{self, Cluster, finish, is_alive, signal, wait_until};
+use crate::harness::{self, Cluster, finish, is_alive, signal};
 
 const ONE_NODE: [&str; 2] = ["--nodes", "1"];
 
@@ -40,7 +41,7 @@ fn kill_cluster(mut cluster: Cluster) {
     cluster.stop(Signal::KILL);
     let ready = cluster.ready();
     let mut all = ready.nodes.iter().chain(&ready.masters);
-    assert!(all.all(|it| harness::poll_until(|| !is_alive(it.pid))));
+    assert!(all.all(|it| poll_until(|| !is_alive(it.pid))));
 }
 
 fn mentions(value: &Value, text: &str) -> bool {
@@ -223,7 +224,7 @@ fn no_key_that_is_added_while_the_gateway_starts_is_missed() {
     let (written, stop) = (AtomicU64::new(0), AtomicBool::new(false));
     let write = || {
         let began = std::time::Instant::now();
-        while !stop.load(Ordering::Relaxed) && began.elapsed() < harness::WAIT_TIMEOUT {
+        while !stop.load(Ordering::Relaxed) && began.elapsed() < WAIT_TIMEOUT {
             let key = key_row(&written.fetch_add(1, Ordering::Relaxed).to_string());
             runtime.block_on(client.put(key, "alice")).expect("written");
         }

@@ -4,15 +4,13 @@
 //! which does what the example's `main` does.
 
 use std::ffi::OsString;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
+use catena_testkit::{http, poll_until, wait_until};
 use serde_json::Value;
 
 use crate::harness::daemon::Daemon;
-use crate::harness::{WAIT_TIMEOUT, poll_until, wait_until};
 
 /// The variable with the child's arguments, one per line.
 const ARGS: &str = "GATEWAY_TEST_ARGS";
@@ -47,14 +45,6 @@ pub(super) struct Gateway {
     pub(super) addr: String,
 }
 
-/// An HTTP response.
-#[derive(Debug)]
-pub(super) struct Response {
-    pub(super) status: u16,
-    pub(super) head: String,
-    pub(super) body: String,
-}
-
 impl Gateway {
     pub(super) fn start(scratch: &Path, endpoints: &str) -> Self {
         Self::spawn(scratch, &mut command(scratch, &["--endpoints", endpoints]))
@@ -74,27 +64,12 @@ impl Gateway {
         Self { process, addr }
     }
 
-    /// Sends an HTTP/1.0 request, whose response is never chunked. `headers` are complete lines.
-    pub(super) fn send(&self, method_and_path: &str, headers: &str, body: &str) -> Response {
-        let mut stream = TcpStream::connect(&self.addr).expect("the gateway accepts");
-        let limited = stream.set_read_timeout(Some(WAIT_TIMEOUT));
-        limited.expect("a timeout");
-        let length = body.len();
-        let request = format!(
-            "{method_and_path} HTTP/1.0\r\n{headers}content-length: {length}\r\n\r\n{body}"
-        );
-        stream.write_all(request.as_bytes()).expect("sent");
-        let mut text = String::new();
-        stream.read_to_string(&mut text).expect("a response");
-        let (head, body) = text.split_once("\r\n\r\n").expect("an HTTP response");
-        Response {
-            status: head[9..12].parse().expect("a status"),
-            head: head.to_owned(),
-            body: body.to_owned(),
-        }
+    /// Sends a request. `headers` are complete lines.
+    pub(super) fn send(&self, method_and_path: &str, headers: &str, body: &str) -> http::Response {
+        http::send(&self.addr, method_and_path, headers, body)
     }
 
-    pub(super) fn get(&self, key: &str) -> Response {
+    pub(super) fn get(&self, key: &str) -> http::Response {
         self.send("GET /hello", &format!("x-api-key: {key}\r\n"), "")
     }
 

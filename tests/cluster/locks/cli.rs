@@ -5,11 +5,12 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 
 use catena_platform::process::Process;
+use catena_testkit::{WAIT_TIMEOUT, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::one_node;
-use crate::harness::{self, Cluster, WAIT_TIMEOUT, is_alive, signal, wait_until};
+use crate::harness::{self, Cluster, is_alive, signal};
 
 /// A command that survives SIGTERM and reports it. Its orphaned child in another session ignores
 /// SIGTERM. It prints both pids and its token.

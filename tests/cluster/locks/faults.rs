@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use catena_client::{Client, LockLoss, Options};
+use catena_testkit::{eventually, soon};
 
-use super::{HOUR, connect, soon, until, until_keys};
+use super::{HOUR, connect, until_keys};
 use crate::harness::Cluster;
 
 /// A resource that only the holder of the lock may use.
@@ -50,7 +51,7 @@ async fn locks_exclude_across_a_failover_and_without_masters() {
         for (task, turns) in &contenders {
             let goal = turns.load(SeqCst) + 3;
             let has_turns = async || task.is_finished() || turns.load(SeqCst) >= goal;
-            until("every contender gets its turns", has_turns).await;
+            eventually("every contender gets its turns", has_turns).await;
         }
     };
     let client = connect(&cluster, Options::default()).await;

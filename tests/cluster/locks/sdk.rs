@@ -5,9 +5,10 @@ use std::time::Duration;
 use catena_client::{
     Batch, BatchOutcome, Cause, Client, Error, Expect, LockLoss, Options, WatchRange,
 };
+use catena_testkit::{eventually, soon};
 use tokio::sync::mpsc;
 
-use super::{HOUR, connect, one_node, soon, until, until_keys};
+use super::{HOUR, connect, one_node, until_keys};
 
 #[tokio::test]
 async fn locks_and_elections_work_through_the_sdk() {
@@ -174,7 +175,7 @@ async fn an_observer_sees_each_leader_once(client: &Client) {
 async fn an_expired_key_is_not_renewed(client: &Client) {
     let ttl = Duration::from_millis(1);
     client.put_with_ttl("expired", "x", ttl).await.unwrap();
-    until("it expires", async || {
+    eventually("it expires", async || {
         client.get("expired").await == Ok(None)
     })
     .await;

@@ -7,15 +7,9 @@ mod resources;
 
 use std::collections::BTreeMap;
 
-use crate::harness::nodes::http_get;
-use crate::harness::{Process, wait_until};
+use catena_testkit::{http, wait_until};
 
-/// Returns the body of an HTTP response that must have succeeded.
-#[track_caller]
-fn body(response: &str) -> &str {
-    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
-    response.split_once("\r\n\r\n").expect("a body").1
-}
+use crate::harness::Process;
 
 /// The samples of one scrape, by their name with labels.
 #[derive(Debug)]
@@ -24,8 +18,9 @@ struct Samples(BTreeMap<String, f64>);
 impl Samples {
     #[track_caller]
     fn of(process: &Process) -> Self {
-        let response = http_get(&process.http, "/metrics");
-        let samples = body(&response).lines().filter(|it| !it.starts_with('#'));
+        let response = http::get(&process.http, "/metrics");
+        assert_eq!(response.status, 200, "{response:?}");
+        let samples = response.body.lines().filter(|it| !it.starts_with('#'));
         let parse = |line: &str| {
             let (series, value) = line.rsplit_once(' ').expect("a sample");
             (series.to_owned(), value.parse().expect("a number"))

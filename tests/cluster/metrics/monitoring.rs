@@ -7,11 +7,11 @@ use std::path::Path;
 use std::process::{Child, Command};
 
 use catena_proto::errors::Reason;
+use catena_testkit::{http, poll_until, wait_until};
 use serde_json::Value;
 
-use crate::harness::nodes::http_get;
-use crate::harness::require::skip;
-use crate::harness::{Cluster, Process, finish, poll_until, wait_until, write};
+use crate::harness::{Cluster, Process, finish, write};
+use catena_testkit::require::skip;
 
 const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/monitoring");
 
@@ -75,7 +75,7 @@ impl Prometheus {
     fn has_data(&self, query: &str) -> bool {
         let counted = format!("count(({query}) > -Inf)");
         let encoded: String = counted.bytes().map(|it| format!("%{it:02x}")).collect();
-        let response = http_get(&self.http, &format!("/api/v1/query?query={encoded}"));
+        let response = http::get(&self.http, &format!("/api/v1/query?query={encoded}")).body;
         assert!(!response.contains("\"errorType\""), "{query}: {response}");
         response.contains("\"result\":[{")
     }

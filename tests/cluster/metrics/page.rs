@@ -1,12 +1,11 @@
 //! The page as a whole: its two formats, the released names and its size.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::process::Command;
 
+use catena_testkit::http;
+
+use super::Samples;
 use super::monitoring::has_prometheus;
-use super::{Samples, body};
-use crate::harness::nodes::http_get;
 use crate::harness::{Cluster, finish};
 
 /// The samples of release 0.2, without the prefix `catena_`.
@@ -20,15 +19,9 @@ const RELEASED_ON_MASTERS: &str = "node_config_version nodes_refusing is_leader 
     raft_applied config_version nodes chains alarms";
 
 /// Returns the response to a scrape that prefers OpenMetrics, as Prometheus does.
-fn scrape_open_metrics(http: &str) -> String {
+fn scrape_open_metrics(addr: &str) -> http::Response {
     let accept = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5";
-    let request = format!(
-        "GET /metrics HTTP/1.1\r\nhost: a\r\naccept: {accept}\r\nconnection: close\r\n\r\n"
-    );
-    let (mut stream, mut response) = (TcpStream::connect(http).expect("connected"), String::new());
-    stream.write_all(request.as_bytes()).expect("sent");
-    stream.read_to_string(&mut response).expect("a response");
-    response
+    http::send(addr, "GET /metrics", &format!("accept: {accept}\r\n"), "")
 }
 
 #[test]
@@ -43,10 +36,17 @@ fn both_formats_have_the_released_names_and_promtool_accepts_the_default() {
         (node, "catena_", RELEASED_ON_NODES),
         (master, "catena_master_", RELEASED_ON_MASTERS),
     ] {
-        let text = http_get(&process.http, "/metrics");
+        let text = http::get(&process.http, "/metrics");
         let open = scrape_open_metrics(&process.http);
-        assert!(text.contains("content-type: text/plain; version=0.0.4"));
-        assert!(open.contains("content-type: application/openmetrics-text; version=1.0.0"));
+        assert!(
+            text.head
+                .contains("content-type: text/plain; version=0.0.4")
+        );
+        assert!(
+            open.head
+                .contains("content-type: application/openmetrics-text; version=1.0.0")
+        );
+        let (text, open) = (text.body, open.body);
         assert!(open.contains("# TYPE process_cpu_seconds counter\n") && open.ends_with("# EOF\n"));
         for name in released.split(' ') {
             let is_sample = |line: &str| {
@@ -60,7 +60,7 @@ fn both_formats_have_the_released_names_and_promtool_accepts_the_default() {
         }
         if has_prometheus() {
             let mut check = Command::new("promtool");
-            finish(check.args(["check", "metrics"]), body(&text).as_bytes()).ended(0);
+            finish(check.args(["check", "metrics"]), text.as_bytes()).ended(0);
         }
     }
 

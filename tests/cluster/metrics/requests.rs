@@ -8,13 +8,14 @@ use catena_proto::wire::kv_client::KvClient;
 use catena_proto::wire::kv_stream_client::KvStreamClient;
 use catena_proto::wire::request::Op;
 use catena_proto::wire::{self, PipeRequest, PipeResponse};
+use catena_testkit::{WAIT_TIMEOUT, wait_until};
 use futures::StreamExt;
 use rustix::process::Signal;
 use tonic::transport::Channel;
 use tonic::{Request, Streaming};
 
 use super::{Samples, wait_value};
-use crate::harness::{Cluster, Process, WAIT_TIMEOUT, signal, wait_until};
+use crate::harness::{Cluster, Process, signal};
 
 const SUCCESSES: &str = "catena_request_duration_seconds_count";
 const ERRORS: &str = "catena_request_errors_total";

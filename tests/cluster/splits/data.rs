@@ -7,10 +7,10 @@ use std::time::Duration;
 use catena_client::{Batch, Cause, Client, Consistency, Error, ScanRange};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::wire;
+use catena_testkit::wait_until;
 
 use super::{Kv, Workers, connect, grpc, increment, open_session, spare, split, start};
 use crate::harness::load::Load;
-use crate::harness::wait_until;
 
 /// Concurrent counters of one client, all of which a split refuses at once.
 const COUNTERS: usize = 200;

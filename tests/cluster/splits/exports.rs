@@ -4,10 +4,11 @@ use std::io::{BufRead, BufReader, Read};
 use std::net::TcpListener;
 use std::process::{Child, Stdio};
 
+use catena_testkit::wait_until;
 use serde_json::Value;
 
 use super::{connect, move_member, split};
-use crate::harness::{Cluster, finish, wait_until};
+use crate::harness::{Cluster, finish};
 
 /// Rows of the second shard. Together they exceed all buffers, so that its node waits in the middle.
 const ROWS: usize = 120;

@@ -1,12 +1,13 @@
 //! Splits with dead masters, crashes, and nodes that miss them.
 
 use catena_proto::wire;
+use catena_testkit::wait_until;
 
 use super::watches::{Counts, follow_plainly, watch_plainly};
 use super::{connect, grpc, increment, open_session, spare, split, split_with, start};
+use crate::harness::Cluster;
 use crate::harness::contents::Contents;
 use crate::harness::load::Load;
-use crate::harness::{Cluster, wait_until};
 
 /// Acknowledged writes to wait for, per writer, before and after each step.
 const PROGRESS_WRITES: u64 = 10;

@@ -21,11 +21,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use catena_client::{Client, Options};
 use catena_proto::level::Level;
 use catena_proto::wire::{self, kv_client::KvClient};
+use catena_testkit::{WAIT_TIMEOUT, soon, wait_until};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
-use crate::harness::{Cluster, WAIT_TIMEOUT, wait_until};
+use crate::harness::Cluster;
 
 type Kv = KvClient<Channel>;
 
@@ -126,11 +127,6 @@ async fn grpc(cluster: &Cluster, node: u64) -> Kv {
     KvClient::new(endpoint.connect().await.unwrap())
 }
 
-async fn soon<T>(work: impl Future<Output = T>) -> T {
-    let result = tokio::time::timeout(WAIT_TIMEOUT, work).await;
-    result.expect("the step ends in time")
-}
-
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
@@ -193,7 +189,9 @@ impl Workers {
     fn finish(self, runtime: &Runtime) -> Vec<i64> {
         self.stop.store(true, Ordering::SeqCst);
         let steps = self.tasks.into_iter().map(|(done, task)| {
-            runtime.block_on(soon(task)).expect("the worker succeeds");
+            runtime
+                .block_on(soon("the worker ends", task))
+                .expect("the worker succeeds");
             done.load(Ordering::SeqCst) as i64
         });
         steps.collect()

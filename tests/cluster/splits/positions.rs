@@ -4,10 +4,10 @@ use catena_client::{Cause, Client, Consistency, KeyChange, Options, ReadFrom, Wa
 use catena_proto::call::ROUTE_EPOCH_METADATA;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::wire;
+use catena_testkit::{WAIT_TIMEOUT, soon, wait_until};
 use tokio::runtime::Runtime;
 
-use super::{connect, empty_store, grpc, move_member, retry, run, soon, start_placed};
-use crate::harness::{WAIT_TIMEOUT, wait_until};
+use super::{connect, empty_store, grpc, move_member, retry, run, start_placed};
 
 #[test]
 #[ignore = "slow"]
@@ -31,7 +31,7 @@ fn a_watch_from_a_version_needs_no_log_while_the_key_is_unchanged() {
         client.delete("removed").await.unwrap();
         let last = client.put("z", "").await.unwrap().version.get();
         wait_until("the engine has the changes", || {
-            let metrics = cluster.http_get(first, "/metrics");
+            let metrics = cluster.http_get(first, "/metrics").body;
             let applied = metrics
                 .lines()
                 .filter(|line| line.starts_with("catena_replica_applied_seq"));
@@ -51,7 +51,7 @@ fn a_watch_from_a_version_needs_no_log_while_the_key_is_unchanged() {
         for range in missed {
             let error = match client.watch(range).await {
                 Ok(mut watch) => loop {
-                    match soon(watch.next()).await {
+                    match soon("the watch responds", watch.next()).await {
                         Ok(events) => assert_eq!(events, []),
                         Err(error) => break error,
                     }
@@ -68,7 +68,7 @@ fn a_watch_from_a_version_needs_no_log_while_the_key_is_unchanged() {
                 .unwrap();
             // The first message may come from the parent's log.
             for _ in 0..2 {
-                assert_eq!(soon(watch.next()).await.unwrap(), []);
+                assert_eq!(soon("the watch responds", watch.next()).await.unwrap(), []);
             }
             watches.push(watch);
         }
@@ -80,20 +80,27 @@ fn a_watch_from_a_version_needs_no_log_while_the_key_is_unchanged() {
         };
         let plain = grpc(&cluster, first).await.watch(request).await;
         let mut plain = plain.unwrap().into_inner();
-        assert_eq!(soon(plain.message()).await.unwrap().unwrap().changes, []);
+        assert_eq!(
+            soon("the watch responds", plain.message())
+                .await
+                .unwrap()
+                .unwrap()
+                .changes,
+            []
+        );
 
         let next = client.put("same", "new").await.unwrap().version;
         for mut watch in watches {
             let mut events = Vec::new();
             while events.is_empty() {
-                events = soon(watch.next()).await.unwrap();
+                events = soon("the watch responds", watch.next()).await.unwrap();
             }
             assert_eq!(
                 (events[0].seq, &events[0].now),
                 (next, &KeyChange::Put("new".into()))
             );
         }
-        while soon(plain.message())
+        while soon("the watch responds", plain.message())
             .await
             .unwrap()
             .unwrap()

@@ -1,7 +1,9 @@
 //! Recoveries, rebuilds and forced thaws after splits, by the commands that Catena advises.
 
+use catena_testkit::wait_until;
+
 use super::{empty_store, move_member, retry, run, start_placed};
-use crate::harness::{Cluster, wait_until};
+use crate::harness::Cluster;
 
 fn get(cluster: &Cluster, key: &str) -> String {
     run(cluster, &format!("get {key}")).trim().to_owned()

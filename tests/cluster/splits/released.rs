@@ -4,12 +4,13 @@ use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
+use catena_testkit::wait_until;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::watches::Counts;
 use super::{split, start};
-use crate::harness::{Cluster, Finished, finish, previous_release, signal, wait_until};
+use crate::harness::{Cluster, Finished, finish, previous_release, signal};
 
 /// Returns an export file with these keys.
 fn export_of(keys: impl Iterator<Item = String>) -> String {

@@ -6,9 +6,10 @@ use std::time::Duration;
 use catena_client::{Cause, Client, KeyChange, LockLoss, Previous, Seq, Watch, WatchRange};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::wire;
+use catena_testkit::soon;
 use tonic::Streaming;
 
-use super::{Kv, Workers, connect, grpc, soon, spare, split, start, text};
+use super::{Kv, Workers, connect, grpc, spare, split, start, text};
 
 const KEYS: [&str; 5] = ["w/a", "w/h", "w/n", "w/u", "w/x"];
 /// Points at which a watch is resumed from its token, besides those at which its shards change.
@@ -35,7 +36,7 @@ impl Counts {
 async fn follow(mut watch: Watch, mut seen: Counts, end: Counts) -> Vec<(String, Counts)> {
     let mut points = vec![(watch.token(), seen.clone())];
     while seen != end {
-        let events = soon(watch.next()).await.unwrap();
+        let events = soon("the watch responds", watch.next()).await.unwrap();
         for event in &events {
             let KeyChange::Put(value) = &event.now else {
                 panic!("{event:?}");
@@ -71,7 +72,10 @@ pub(super) async fn follow_plainly(
 ) -> Vec<(Vec<wire::WatchPosition>, Counts)> {
     let (mut positions, mut points) = (BTreeMap::new(), Vec::new());
     while seen != end {
-        let message = soon(messages.message()).await.unwrap().unwrap();
+        let message = soon("the watch responds", messages.message())
+            .await
+            .unwrap()
+            .unwrap();
         for change in &message.changes {
             seen.add(&change.key, &change.value);
         }
@@ -187,7 +191,7 @@ fn watches_and_tokens_continue_across_splits() {
 async fn previous_values(watch: &mut Watch) -> Vec<Option<Seq>> {
     let mut versions = Vec::new();
     while versions.len() < 2 {
-        for event in soon(watch.next()).await.unwrap() {
+        for event in soon("the watch responds", watch.next()).await.unwrap() {
             let Some(Previous::Known(row)) = event.previous else {
                 panic!("{event:?}");
             };
@@ -226,12 +230,26 @@ fn previous_values_locks_and_new_watches_follow_a_split() {
         }
         assert_eq!(previous_values(&mut live).await, old);
         assert_eq!(previous_values(&mut whole).await, old);
-        while soon(upper.next()).await.unwrap().is_empty() {}
+        while soon("the watch responds", upper.next())
+            .await
+            .unwrap()
+            .is_empty()
+        {}
 
         client.delete("taken").await.unwrap();
-        assert!(matches!(soon(taken.lost()).await, LockLoss::Removed));
+        assert!(matches!(
+            soon("the lock is lost", taken.lost()).await,
+            LockLoss::Removed
+        ));
         let token = passed.token();
         passed.release().await.unwrap();
-        assert!(soon(waiter).await.unwrap().unwrap().token() > token);
+        assert!(
+            soon("the waiter wakes", waiter)
+                .await
+                .unwrap()
+                .unwrap()
+                .token()
+                > token
+        );
     });
 }

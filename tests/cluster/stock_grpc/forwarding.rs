@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::wire::{self, kv_client::KvClient};
+use catena_testkit::{WAIT_TIMEOUT, wait_until};
 use futures::future::join_all;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use crate::harness::{Cluster, WAIT_TIMEOUT, wait_until};
+use crate::harness::Cluster;
 
 const KEY: &str = "a key that only this test sends";
 /// More calls than could each wait out a connect timeout of one second before their deadline.

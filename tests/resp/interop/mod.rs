@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::harness::{Cluster, Finished, poll_until};
+use catena_testkit::poll_until;
+
+use crate::harness::{Cluster, Finished};
 
 /// The time after which a client or a unit of a suite counts as stuck. It allows for a machine
 /// that is many times slower than an idle one.

@@ -5,7 +5,8 @@
 )]
 
 use std::ops::Range;
-use std::time::{Duration, Instant};
+
+use catena_testkit::wait_until;
 
 use super::mirror::Mirror;
 use super::*;
@@ -38,18 +39,11 @@ fn set(store: &impl Store, numbers: Range<u32>, row: Option<&[u8]>) {
 }
 
 #[track_caller]
-fn wait_until(mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < Duration::from_secs(60), "timed out");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
-#[track_caller]
 fn wait_for_mirror(store: &SledStore) {
     let mirror = &store.stores.mirror;
-    wait_until(|| mirror.read().as_ref().is_some_and(Mirror::is_complete));
+    wait_until("the mirror is complete", || {
+        mirror.read().as_ref().is_some_and(Mirror::is_complete)
+    });
 }
 
 fn mirrored(store: &SledStore, number: u32) -> Option<Option<Bytes>> {
@@ -122,10 +116,14 @@ fn space_comes_back_after_deletes_without_a_request() {
     wait_for_mirror(&store);
     set(&store, 0..50_000, Some(ROW));
     store.flush().expect("a flush");
-    wait_until(|| store.disk_usage().disk_bytes > 40 << 20);
+    wait_until("the mirror has grown", || {
+        store.disk_usage().disk_bytes > 40 << 20
+    });
     set(&store, 100..50_000, None);
     store.flush().expect("a flush");
-    wait_until(|| size_of_files(dir.path()).max(store.disk_usage().disk_bytes) < 10 << 20);
+    wait_until("the space is free", || {
+        size_of_files(dir.path()).max(store.disk_usage().disk_bytes) < 10 << 20
+    });
     wait_for_mirror(&store);
     assert_eq!(mirrored(&store, 99), Some(Some(ROW.into())));
 }

@@ -264,10 +264,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiver<S> {
 }
 
 #[cfg(test)]
-#[path = "../../../tests/control/certificates.rs"]
-mod certificates;
-
-#[cfg(test)]
 mod tests {
     use catena_proto::access::Identity;
     use catena_proto::ids::{ClusterId, Epoch, Incarnation, LinkId, NodeId, Origin, Seq, ShardId};
@@ -353,7 +349,7 @@ mod tests {
     #[tokio::test]
     async fn frames_written_before_a_tls_socket_filled_arrive_without_a_further_write() {
         let (ca, node) = (
-            certificates::Certificates::new(ClusterId::new(1)),
+            catena_testkit::Certificates::new(ClusterId::new(1)),
             NodeId::new(1),
         );
         let security = ca.security(Identity::Node(node));

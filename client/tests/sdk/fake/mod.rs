@@ -20,6 +20,7 @@ use bytes::Bytes;
 use catena_client::{Client, Options};
 use catena_proto::config::*;
 use catena_proto::ids::*;
+use catena_testkit::{ports, wait_until};
 
 pub use world::{Fault, World};
 
@@ -34,7 +35,7 @@ impl Cluster {
     /// nodes, with node 1 as head.
     pub fn start(nodes: usize, split_keys: &[&'static str]) -> Self {
         let listeners: Vec<_> = (0..nodes)
-            .map(|_| std::net::TcpListener::bind("127.0.0.1:0").expect("loopback"))
+            .map(|_| std::net::TcpListener::bind(ports::free()).expect("loopback"))
             .collect();
         let infos: Vec<NodeInfo> = (listeners.iter().enumerate())
             .map(|(at, listener)| NodeInfo {
@@ -101,7 +102,12 @@ impl Cluster {
     /// Restarts a node on its old address.
     pub fn restart(&mut self, node: u64) {
         let addr = self.addr(node);
-        let listener = wait_for(|| std::net::TcpListener::bind(&addr).ok());
+        let mut listener = None;
+        wait_until("the port is closed", || {
+            listener = std::net::TcpListener::bind(&addr).ok();
+            listener.is_some()
+        });
+        let listener = listener.expect("a listener");
         self.nodes[node as usize - 1] = Some(serve(&self.world, node, listener));
     }
 }
@@ -132,26 +138,4 @@ fn serve(
         listener,
     ));
     runtime
-}
-
-/// Polls until `poll` returns a value. It blocks the calling thread.
-fn wait_for<T>(mut poll: impl FnMut() -> Option<T>) -> T {
-    for _ in 0..2000 {
-        if let Some(found) = poll() {
-            return found;
-        }
-        std::thread::sleep(std::time::Duration::from_millis(5));
-    }
-    panic!("timed out after ten seconds");
-}
-
-/// Polls until a condition holds.
-pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    for _ in 0..2000 {
-        if holds().await {
-            return;
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-    }
-    panic!("{what}: timed out after ten seconds");
 }

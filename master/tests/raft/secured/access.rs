@@ -16,14 +16,15 @@ use catena_proto::wire::control_client::ControlClient;
 use catena_proto::wire::discovery_client::DiscoveryClient;
 use catena_proto::wire::{self, AccessFrame};
 use catena_security::Security;
+use catena_testkit::{eventually_some, soon};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 
-use super::{Cluster, bootstrap, open, until};
-use crate::harness::{create, raise, wait};
+use super::{Cluster, bootstrap, open};
+use crate::harness::{create, raise};
 
 fn token(user: &str) -> Token {
     Token::from_random([user.as_bytes()[0]; 32])
@@ -73,7 +74,7 @@ async fn refusal(master: &Channel, user: &str) -> Option<Reason> {
 
 async fn wait_for(master: &Channel, user: &str, expected: Option<Reason>) {
     let is_met = async || (refusal(master, user).await == expected).then_some(());
-    until(&format!("{user} gets {expected:?}"), is_met).await;
+    eventually_some(&format!("{user} gets {expected:?}"), is_met).await;
 }
 
 /// Returns the actions of all events, each with its actor.
@@ -115,7 +116,7 @@ impl Exchange {
 
     async fn next_table(&mut self) -> Result<AccessTable, Status> {
         loop {
-            let frame = wait("a frame arrives", self.1.message()).await?;
+            let frame = soon("a frame arrives", self.1.message()).await?;
             if let Some(table) = frame.expect("the stream is open").table {
                 return Ok(table.try_into().expect("a valid table"));
             }
@@ -131,7 +132,7 @@ async fn every_master_follows_the_table_and_distrusts_it_after_a_restart_without
         running.push(cluster.start(id, bootstrap()).await);
     }
     let masters = [1, 2].map(|id| cluster.channel("node/1", id));
-    let (leader, mut replaced) = until("a master leads", async || {
+    let (leader, mut replaced) = eventually_some("a master leads", async || {
         for master in &masters {
             if let Some(exchange) = Exchange::open(master, None).await {
                 return Some((master.clone(), exchange));
@@ -226,14 +227,14 @@ async fn an_old_backup_revives_no_token() {
 
     // The node returns its config, which would suffice to thaw plaintext masters.
     let held = wire::NodeFrame::from(NodeFrame::Held(Box::new(config)));
-    let subscription = until("it leads", async || {
+    let subscription = eventually_some("it leads", async || {
         let frames = stream::iter([open(1), held.clone()]).chain(stream::pending());
         let mut control = ControlClient::new(leader.clone());
         control.subscribe(frames).await.ok()
     });
     let subscription = subscription.await;
     let mut admin = AdminClient::new(leader.clone());
-    until("no chain waits for a config", async || {
+    eventually_some("no chain waits for a config", async || {
         let status = admin.master_status(wire::MasterStatusRequest::default());
         let chains = status.await.ok()?.into_inner().chains;
         chains.first()?.why.is_empty().then_some(())

@@ -3,7 +3,6 @@
 mod access;
 mod senders;
 
-use std::net::TcpListener;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -11,46 +10,31 @@ use catena_master::raft::Timing;
 use catena_master::runtime::{
     Bootstrap, Master, MasterConfig, MasterOptions, RunningMaster, StartMode,
 };
-use catena_proto::access::Identity;
 use catena_proto::config::{ConfigPosition, Settings};
 use catena_proto::ids::{DiskId, Incarnation, NodeId};
 use catena_proto::level::ProtocolRange;
 use catena_proto::report::{NodeFrame, NodeOpen};
 use catena_proto::wire;
-use catena_security::issue::{Authority, Validity};
-use catena_security::{AuthMode, KeyPairFiles, Peer, Security, SecurityConfig, TlsFiles, TlsMode};
+use catena_security::{Peer, Security};
+use catena_testkit::{Certificates, ports};
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::harness::{CLUSTER, master, wait};
+use crate::harness::{CLUSTER, master};
 
 /// The CA, addresses and directories of a group of masters.
 struct Cluster {
-    authority: Authority,
+    certificates: Certificates,
     dir: TempDir,
     addrs: Vec<String>,
 }
 
-fn validity() -> Validity {
-    // Within the warning period, so that every process raises `CERT_EXPIRING`.
-    Validity {
-        from: std::time::UNIX_EPOCH,
-        ..Validity::from_now(Duration::from_secs(86_400))
-    }
-}
-
 impl Cluster {
     fn new(masters: usize) -> Self {
-        let (authority, ca) = Authority::create(CLUSTER, validity()).expect("a CA");
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::write(dir.path().join("ca.pem"), ca.cert_pem).expect("written");
-        let ports = (0..masters).map(|_| TcpListener::bind("127.0.0.1:0").expect("a port"));
-        let ports: Vec<_> = ports.collect();
-        let addrs = ports.iter().map(|port| port.local_addr().expect("bound"));
         Self {
-            authority,
-            addrs: addrs.map(|addr| addr.to_string()).collect(),
-            dir,
+            certificates: Certificates::new(CLUSTER),
+            addrs: (0..masters).map(|_| ports::free().to_string()).collect(),
+            dir: tempfile::tempdir().expect("a directory"),
         }
     }
 
@@ -58,32 +42,8 @@ impl Cluster {
         self.dir.path().join(name)
     }
 
-    /// Issues a new certificate for `me`, in place of its last one.
-    fn issue(&self, me: &str) -> KeyPairFiles {
-        let identity = me.parse().expect("an identity");
-        let issued = self.authority.issue(&identity, &[], validity());
-        let issued = issued.expect("issued");
-        let file = |kind| self.path(&format!("{}.{kind}", me.replace('/', "-")));
-        let (cert, key) = (file("pem"), file("key"));
-        std::fs::write(&cert, issued.cert_pem).expect("written");
-        std::fs::write(&key, issued.key_pem).expect("written");
-        KeyPairFiles { cert, key }
-    }
-
     fn security(&self, me: &str) -> Security {
-        let config = SecurityConfig {
-            tls: TlsMode::Require,
-            auth: AuthMode::Enforce,
-            files: Some(TlsFiles {
-                own: self.issue(me),
-                ca: self.path("ca.pem"),
-                user_ca: None,
-                server: None,
-            }),
-            ..SecurityConfig::default()
-        };
-        let me: Identity = me.parse().expect("an identity");
-        Security::load(config, CLUSTER, me).expect("loaded")
+        (self.certificates).security(me.parse().expect("an identity"))
     }
 
     async fn start(&self, id: usize, beginning: StartMode) -> RunningMaster {
@@ -138,17 +98,4 @@ fn open(node: u64) -> wire::NodeFrame {
         speaks: ProtocolRange::of_this_build("test"),
     };
     NodeFrame::Open(open).into()
-}
-
-/// Repeats `attempt` until it returns a value.
-async fn until<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-    let polling = async {
-        loop {
-            match attempt().await {
-                Some(value) => return value,
-                None => tokio::time::sleep(Duration::from_millis(10)).await,
-            }
-        }
-    };
-    wait(what, polling).await
 }

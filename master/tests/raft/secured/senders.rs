@@ -7,10 +7,11 @@ use catena_proto::wire::admin_client::AdminClient;
 use catena_proto::wire::control_client::ControlClient;
 use catena_proto::wire::raft_client::RaftClient;
 use catena_proto::{snapshot, wire};
+use catena_testkit::eventually_some;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use super::{Cluster, bootstrap, open, until};
+use super::{Cluster, bootstrap, open};
 use crate::harness::CLUSTER;
 
 #[track_caller]
@@ -79,7 +80,7 @@ async fn a_node_cannot_speak_for_another_one() {
         node_id,
         ..wire::FetchConfigRequest::default()
     };
-    until("it leads", async || {
+    eventually_some("it leads", async || {
         client.fetch_config(fetch(1)).await.ok()
     })
     .await;
@@ -97,7 +98,7 @@ async fn the_leader_reports_an_expiring_certificate_and_signs_with_its_replaceme
     let running = cluster.start(1, bootstrap()).await;
     let mut admin = AdminClient::new(cluster.channel("node/1", 1));
     // At the last position of the start, only a reload can change the signature.
-    let status = until("the masters are published", async || {
+    let status = eventually_some("the masters are published", async || {
         let status = admin.master_status(wire::MasterStatusRequest::default());
         let status = status.await.ok()?.into_inner();
         (!status.config.as_ref()?.masters.is_empty()).then_some(status)
@@ -111,9 +112,9 @@ async fn the_leader_reports_an_expiring_certificate_and_signs_with_its_replaceme
         let bytes = std::fs::read(cluster.path("store").join(&name)).ok()?;
         Some(snapshot::split_signature(&bytes.into()).0?.certificates)
     };
-    let first = until("a signed snapshot is stored", async || signer()).await;
-    cluster.issue("master/1");
+    let first = eventually_some("a signed snapshot is stored", async || signer()).await;
+    (cluster.certificates).issue(&"master/1".parse().expect("an identity"));
     let renewed = async || signer().filter(|signer| *signer != first);
-    until("it is signed again", renewed).await;
+    eventually_some("it is signed again", renewed).await;
     running.shutdown().await;
 }

@@ -13,11 +13,13 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
+use catena_testkit::{WAIT_TIMEOUT, wait_until};
+
 use self::commands::{Command, Commands, KEYS};
 use self::compare::{Rule, agree};
 use self::steps::Step;
 use crate::harness::daemon::Daemon;
-use crate::harness::{Cluster, WAIT_TIMEOUT, tools, wait_until};
+use crate::harness::{Cluster, tools};
 use crate::wire::{self, Connection, Value};
 
 const SEEDS_DEFAULT: u64 = 10;

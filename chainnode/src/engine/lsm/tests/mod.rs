@@ -105,13 +105,8 @@ fn size(file: &Path) -> u64 {
 
 fn wait_for_size(dir: &Path, bytes_max: u64) {
     let bytes = || files(dir).iter().map(|file| size(file)).sum::<u64>();
-    for _ in 0..6000 {
-        if bytes() <= bytes_max {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    panic!(
+    assert!(
+        catena_testkit::poll_until(|| bytes() <= bytes_max),
         "the directory keeps {} bytes, more than {bytes_max}",
         bytes()
     );

@@ -7,7 +7,7 @@
 /// # Panics
 /// If `CATENA_REQUIRE` is `all`, or a comma-separated list that contains `prerequisite`.
 #[track_caller]
-pub(crate) fn skip(prerequisite: &str, why: &str) {
+pub fn skip(prerequisite: &str, why: &str) {
     let required = std::env::var("CATENA_REQUIRE").unwrap_or_default();
     assert!(
         !is_required(&required, prerequisite),
@@ -19,7 +19,7 @@ pub(crate) fn skip(prerequisite: &str, why: &str) {
 }
 
 /// Says that the calling test is skipped. The test runner would hide the output of `eprintln!`.
-pub(crate) fn report(why: &str) {
+pub fn report(why: &str) {
     let thread = std::thread::current();
     let line = format!("\nSKIPPED {}: {why}\n", thread.name().unwrap_or("a test"));
     let _ = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());

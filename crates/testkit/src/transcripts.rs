@@ -1,14 +1,14 @@
 //! Golden transcripts: files of commands and their complete output, which are replayed and
 //! compared.
 //!
-//! Crates include this file by path and supply their own scenario interpreter. `UPDATE=1` rewrites
-//! the transcripts; review the diff.
+//! Each crate supplies its own scenario interpreter. `UPDATE=1` rewrites the transcripts; review
+//! the diff.
 
 use std::path::Path;
 
 /// Replays every file in `dir`, and fails the test with the first differing line of each.
 #[track_caller]
-pub(crate) fn check(dir: &Path, play: impl Fn(&str) -> Result<String, String>) {
+pub fn check(dir: &Path, play: impl Fn(&str) -> Result<String, String>) {
     let update = std::env::var_os("UPDATE").is_some();
     let mut files: Vec<_> = std::fs::read_dir(dir)
         .expect("the scenario directory")
