@@ -26,7 +26,6 @@ mod stats;
 mod store;
 mod store_engine;
 mod table_list;
-mod versions;
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

@@ -18,7 +18,6 @@ mod observe;
 mod placement;
 mod reconcile;
 mod restore;
-mod restore_layout;
 mod round;
 mod scaling;
 mod split;

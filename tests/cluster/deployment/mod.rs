@@ -5,3 +5,4 @@ mod containers;
 mod files;
 mod hosts;
 mod network;
+mod package;

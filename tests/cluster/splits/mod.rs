@@ -5,6 +5,7 @@
     reason = "the scenarios are parts of tests, so they lack `#[test]`"
 )]
 
+mod cli;
 mod data;
 mod exports;
 mod faults;
@@ -12,7 +13,9 @@ mod positions;
 mod recovery;
 mod redis;
 mod released;
+mod scaling;
 mod scans;
+mod shard_load;
 mod watches;
 
 use std::sync::Arc;

@@ -14,6 +14,8 @@
 //! earlier restore that no member has acted on yet, and could spread them over its links at any
 //! time (rule C3).
 
+mod layout;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -22,10 +24,10 @@ use catena_proto::ids::NodeId;
 use catena_proto::limits::RESTORE_FENCE_DURATION;
 use catena_proto::time::Mono;
 
+use self::layout::Layout;
 use super::discrepancy::Discrepancy;
 use super::limits::{ALARM_AFTER, NEW_LEADER_GRACE};
 use super::observe::Observed;
-use super::restore_layout::Layout;
 use super::round::Round;
 use crate::state::{Change, Frozen, Mutant};
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use catena_proto::config::{ChainConfig, ClusterConfig, KeyRange};
 use catena_proto::ids::ShardId;
 
-use super::observe::HeldConfigs;
+use crate::control::observe::HeldConfigs;
 use crate::state::SHARD_IDS_SKIPPED;
 
 /// The chains with which restored masters would thaw.

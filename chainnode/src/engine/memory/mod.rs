@@ -3,16 +3,18 @@
 //! Its contents are lost when the process ends. The replica then recovers as after any other loss
 //! of its state.
 
+mod versions;
+
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
+use self::versions::{CommitNo, OpenViews, VersionedMap};
 use super::EngineError;
 use super::row_sample::RowSample;
 use super::store::{ChangeList, Reads, Space, Span, Store};
-use super::versions::{CommitNo, OpenViews, VersionedMap};
 
 /// A store that keeps both key spaces in multi-version maps.
 #[derive(Debug, Default)]

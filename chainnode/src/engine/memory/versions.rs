@@ -9,7 +9,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::store::Span;
+use crate::engine::store::Span;
 
 /// The number of a commit; a view sees the commits up to its own number.
 pub(super) type CommitNo = u64;

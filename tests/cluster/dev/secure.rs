@@ -8,8 +8,8 @@ use catena_security::issue::{Authority, Validity};
 use catena_testkit::wait_until;
 use rustix::process::Signal;
 
+use crate::daemon::permissions::mode;
 use crate::harness::{self, Cluster, catena, signal};
-use crate::permissions::mode;
 
 fn text(path: &Path) -> &str {
     path.to_str().expect("UTF-8")

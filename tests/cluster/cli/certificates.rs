@@ -4,8 +4,8 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
+use crate::daemon::permissions::{mode, set_mode};
 use crate::harness::{Finished, catena, finish};
-use crate::permissions::{mode, set_mode};
 
 /// Runs a command line, whose words have no spaces, in `dir`.
 fn run_in(dir: &Path, line: &str) -> Finished {

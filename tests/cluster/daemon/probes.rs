@@ -158,7 +158,10 @@ fn a_node_that_responds_is_up_while_a_new_leader_has_not_heard_from_it() {
 fn a_leader_whose_disk_hangs_gives_way_and_is_not_ready() {
     let scratch = tempfile::tempdir().expect("a directory");
     let path = |name: &str| scratch.path().join(name).display().to_string();
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/hung_disk.c");
+    let source = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/cluster/daemon/hung_disk.c"
+    );
     let mut compile = std::process::Command::new("cc");
     compile.args(["-shared", "-fPIC", source, "-o", &path("hung.so")]);
     crate::harness::finish(&mut compile, b"").ended(0);

@@ -1,0 +1,14 @@
+//! The control plane: membership, placement, settings, restores and upgrades.
+
+mod bootstrap;
+mod control_loop;
+mod healing;
+mod master_membership;
+mod masters;
+mod placement;
+mod recovery;
+mod restore;
+mod rollouts;
+mod scale;
+mod snapshot_store;
+mod upgrades;

@@ -1,0 +1,12 @@
+//! A daemon as a process: its start, identity, files, logs, probes and limits.
+
+mod duplicates;
+mod identity;
+mod idle_clients;
+mod logging;
+mod malformed_input;
+pub(crate) mod permissions;
+mod probes;
+mod service_manager;
+mod startup;
+mod unread_responses;

@@ -1,0 +1,9 @@
+//! Reads, writes and watches.
+
+mod costs;
+mod operations;
+mod real_file;
+mod restored_rows;
+mod sessions;
+mod slow_link;
+mod watch;

@@ -1,0 +1,4 @@
+//! `catena dev`.
+
+mod lifecycle;
+mod secure;

@@ -1,0 +1,9 @@
+//! A node's log and state: crashes, corruption, catch-up and disk use.
+
+mod blocked_reads;
+mod catch_up;
+pub(crate) mod compaction;
+mod corruption;
+mod crashes;
+mod deletion;
+mod retention;
