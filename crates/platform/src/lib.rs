@@ -19,6 +19,8 @@
 pub mod clock;
 pub mod family;
 pub mod file;
+#[doc(hidden)]
+pub mod internal;
 pub mod machine;
 pub mod process;
 pub mod service;

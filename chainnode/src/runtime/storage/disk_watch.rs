@@ -4,12 +4,17 @@
 //! so the node reports how long it waits, and the masters compare that with the other members. As a
 //! last resort, a node whose disk hangs while a peer's works closes its streams. It is then excluded
 //! like a partitioned node, also by masters of release 0.3 and from a chain of two.
+//!
+//! A disk call sleeps several times, and on a busy or throttled node it waits for the CPU after each.
+//! That time is subtracted, or overload would look like a slow disk.
 
 use std::io::Write as _;
 use std::path::Path;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use catena_platform::internal::ThreadStats;
 use catena_proto::report::NodeHealth;
 use catena_proto::time::Mono;
 use parking_lot::Mutex;
@@ -41,6 +46,8 @@ const PROBE_FILE: &str = "disk-probe";
 pub(crate) struct DiskWatch {
     /// The start of the current call, in nanoseconds of the node's clock; 0 if there is none.
     since: AtomicU64,
+    /// The thread that makes the calls, where the kernel has its statistics.
+    thread: OnceLock<Option<ThreadStats>>,
     measured: Mutex<Measured>,
     has_left: watch::Sender<bool>,
 }
@@ -57,6 +64,9 @@ struct Measured {
     running_since: Mono,
     /// The last time at which the node had peers, and none with a working disk.
     shared_at: Mono,
+    /// The thread's total wait for the CPU, as last read, and as read before its current write.
+    cpu_wait: Duration,
+    cpu_wait_before: Duration,
 }
 
 impl Measured {
@@ -66,16 +76,27 @@ impl Measured {
         sorted[SAMPLES / 2]
     }
 
-    /// Returns the part of the time since `began` in which the process is known to have run.
+    /// Returns the part of the time since `began` in which the process is known to have run, and the
+    /// thread did not wait for the CPU.
     fn waited(&self, began: Mono, now: Mono) -> Duration {
         if now.since(self.checked_at) >= PAUSE_MIN {
             return Duration::ZERO;
         }
-        now.since(began.max(self.running_since))
+        let cpu_wait = self.cpu_wait.saturating_sub(self.cpu_wait_before);
+        (now.since(began.max(self.running_since))).saturating_sub(cpu_wait)
     }
 }
 
 impl DiskWatch {
+    /// Names the calling thread as the one that makes the disk calls.
+    pub(crate) fn watch_this_thread(&self) {
+        self.thread.get_or_init(ThreadStats::current);
+    }
+
+    fn cpu_wait(&self) -> Option<Duration> {
+        self.thread.get()?.as_ref()?.cpu_wait()
+    }
+
     /// Runs a disk call under the watchdog.
     pub(crate) fn track<T>(&self, act: impl FnOnce() -> T) -> T {
         let began = clock::now().as_nanos().max(1);
@@ -87,8 +108,13 @@ impl DiskWatch {
 
     /// Records a write and its fsync.
     pub(crate) fn record_sync(&self, began: Mono, now: Mono) {
+        // A fast write is not worth a system call; `check` keeps the value recent.
+        let is_slow = now.since(began) >= PROBED_FROM;
+        let cpu_wait = is_slow.then(|| self.cpu_wait()).flatten();
         let measured = &mut *self.measured.lock();
+        measured.cpu_wait = measured.cpu_wait.max(cpu_wait.unwrap_or_default());
         let took = measured.waited(began, now);
+        measured.cpu_wait_before = measured.cpu_wait;
         measured.syncs.rotate_left(1);
         (measured.syncs[SAMPLES - 1], measured.synced_at) = (took, now);
         if took >= STALL_MIN {
@@ -140,7 +166,12 @@ impl DiskWatch {
     /// Decides whether the node leaves its peers. Must be called often, from a thread that does no
     /// disk I/O. `is_shared` returns true if the node has peers, and none with a working disk.
     pub(crate) fn check(&self, now: Mono, is_shared: impl FnOnce() -> bool) {
+        let cpu_wait = self.cpu_wait().unwrap_or_default();
         let mut measured = self.measured.lock();
+        measured.cpu_wait = measured.cpu_wait.max(cpu_wait);
+        if self.since.load(Ordering::Relaxed) == 0 {
+            measured.cpu_wait_before = measured.cpu_wait;
+        }
         if now.since(measured.checked_at) >= PAUSE_MIN {
             measured.running_since = now;
         }
@@ -237,6 +268,29 @@ mod tests {
         });
         disk.record_sync(began, now);
         assert_eq!(disk.health(now), NodeHealth::default());
+    }
+
+    #[test]
+    fn a_wait_for_the_cpu_is_neither_a_stall_nor_latency() {
+        let (disk, mut now) = (DiskWatch::default(), clock::now());
+        let wait_for_cpu = |span| disk.measured.lock().cpu_wait += span;
+        disk.track(|| {
+            wait_for_cpu(2 * HANG_TIMEOUT);
+            assert!(!run(&disk, &mut now, 2 * HANG_TIMEOUT, false));
+            assert_eq!(disk.health(now), NodeHealth::default());
+        });
+        // A wait between two calls excuses neither.
+        wait_for_cpu(STEP);
+        run(&disk, &mut now, STEP, false);
+        for _ in 0..SAMPLES {
+            let began = now;
+            now = now.plus(4 * STEP);
+            disk.track(|| disk.check(now, || false));
+            wait_for_cpu(STEP);
+            disk.record_sync(began, now);
+            assert_eq!(disk.health(now).last_stall, 3 * STEP);
+        }
+        assert_eq!(disk.health(now).disk_latency, 3 * STEP);
     }
 
     #[test]

@@ -102,6 +102,7 @@ pub(crate) struct LogThread {
 impl LogThread {
     /// Runs until the queue is closed or the disk fails.
     pub(crate) fn run(mut self) {
+        self.disk.watch_this_thread();
         let mut taken = Vec::new();
         let mut trimmed = clock::now();
         let mut trim_every = TRIM_EVERY_TIGHT;
