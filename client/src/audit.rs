@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::audit::SOURCE_BYTES_MAX;
+use catena_proto::internal::audit::SOURCE_BYTES_MAX;
 use catena_proto::wire::{self, OperationKind, audit_client::AuditClient};
 use tokio::time::Instant;
 

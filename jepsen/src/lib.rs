@@ -3,6 +3,8 @@
 
 pub mod check;
 mod compat;
+#[doc(hidden)]
+pub mod internal;
 pub mod live;
 pub mod model;
 pub mod scale;

@@ -5,9 +5,9 @@
 use std::collections::BTreeSet;
 
 use catena_chainnode::sim;
+use catena_jepsen::internal::recovery;
 use catena_jepsen::model::{
-    Bounds, Limits, Mutation, Rules, Scenario, check, format_steps, recovery, scenario, script,
-    split,
+    Bounds, Limits, Mutation, Rules, Scenario, check, format_steps, scenario, script, split,
 };
 use catena_proto::rng::Rng;
 use stateright::Model;

@@ -5,7 +5,6 @@
 
 pub mod access;
 #[doc(hidden)]
-pub mod audit;
 pub mod batch;
 pub mod call;
 pub mod candidate;
@@ -15,6 +14,8 @@ pub mod config;
 pub mod conversion;
 pub mod errors;
 pub mod ids;
+#[doc(hidden)]
+pub mod internal;
 pub mod level;
 pub mod limits;
 pub mod load;

@@ -104,7 +104,7 @@ pub(crate) const EXEMPTIONS: &[Exemption] = &[
         reason: "a master's refusals are gRPC statuses with details, which tonic keeps in a `HashMap`",
     },
     Exemption {
-        prefix: "proto/src/audit",
+        prefix: "proto/src/internal/audit",
         may_use: &["crate::wire"],
         reason: "a recorded operation is only passed on and shown, and no rule depends on it",
     },

@@ -9,6 +9,8 @@ impl Replica {
     ///
     /// # Panics
     /// If an invariant is violated. The process must not continue.
+    // A function of its own, so that a profile shows its cost.
+    #[inline(never)]
     pub fn check_invariants(&self) {
         #[cfg(feature = "mutants")]
         if self.mutant.is_some() {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use catena_input::lookup::resolve;
+use catena_input::internal::lookup::resolve;
 use catena_proto::codec::ALPN_PIPE;
 use futures::future::BoxFuture;
 use hyper_util::client::legacy::connect::HttpConnector;

@@ -100,7 +100,8 @@ fn client_config(
     let mut config = match identity {
         [cert, key] => {
             let (chain, given) = (certificates(cert)?, private_key(key)?);
-            let completed = catena_input::pem::with_public_key(given.secret_der(), &chain[0]);
+            let completed =
+                catena_input::internal::java_key::with_public_key(given.secret_der(), &chain[0]);
             let is_completed = completed.is_some();
             let secret = completed.map_or(given, |der| PrivateKeyDer::Sec1(der.into()));
             let built = builder.with_client_auth_cert(chain, secret);

@@ -10,6 +10,8 @@
 //! lock. `docs/internals/backup.md` describes the format.
 
 mod catalog;
+#[doc(hidden)]
+pub mod internal;
 mod lineage;
 mod metadata;
 mod names;

@@ -11,9 +11,9 @@
 )]
 
 pub mod address;
-pub mod limits;
 #[doc(hidden)]
-pub mod lookup;
+pub mod internal;
+pub mod limits;
 pub mod path;
 pub mod pem;
 pub mod quantity;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 /// machine does not fail a test.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval between checks of a condition.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Polls until `condition` holds. Fails the test with `what` after [`WAIT_TIMEOUT`].
 #[track_caller]

@@ -17,7 +17,7 @@
 //! | `summary`, `report` | the result as text, JSON and an HTML page with charts |
 
 pub mod ageing;
-pub mod copies;
+pub(crate) mod copies;
 pub mod disks;
 pub mod latencies;
 pub mod load;

@@ -6,7 +6,7 @@
 //! protocol rule to show that the search detects it, and [`script`] converts a trace for the
 //! production replicas.
 //!
-//! [`split`] is a separate model of a shard split, and [`recovery`] of the recoveries after one.
+//! [`split`] is a separate model of a shard split, and `recovery` of the recoveries after one.
 //!
 //! Rule numbers such as C3 and R2 refer to `docs/internals/protocol.md`.
 //!
@@ -49,7 +49,7 @@ mod lease;
 mod master;
 mod mutation;
 mod properties;
-pub mod recovery;
+pub(crate) mod recovery;
 mod replay;
 mod replication;
 mod rules;

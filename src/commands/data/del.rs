@@ -3,7 +3,7 @@
 use std::io::IsTerminal;
 
 use catena_client::{Client, KeyRange, ScanRange};
-use catena_proto::audit::describe_range;
+use catena_proto::internal::audit::describe_range;
 use indicatif::ProgressBar;
 use serde::Serialize;
 

@@ -9,7 +9,8 @@ use std::fmt::Display;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use catena_jepsen::model::{self, Limits, Report, recovery, split};
+use catena_jepsen::internal::recovery;
+use catena_jepsen::model::{self, Limits, Report, split};
 
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;

@@ -32,8 +32,6 @@ use crate::names::{CHECKPOINTS, ConfigName, CopyName, checkpoint_path};
 use crate::objects::Checkpoint;
 use crate::store::{BackupError, BackupStore, ClusterStore};
 
-/// The shards whose data is read at once. Each holds a few objects in memory.
-pub const SHARDS_AT_ONCE: usize = 4;
 /// The checkpoints or config objects that are read at once.
 const METADATA_AT_ONCE: usize = 16;
 

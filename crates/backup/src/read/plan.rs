@@ -12,8 +12,9 @@ use futures::TryStreamExt;
 
 use super::histories::NO_LATER_THAW;
 use super::shard_plan::{Request, ShardPlan};
-use super::{Backup, SHARDS_AT_ONCE, dedup, rights};
+use super::{Backup, dedup, rights};
 use crate::Metadata;
+use crate::internal::SHARDS_AT_ONCE;
 use crate::lineage::History;
 use crate::store::BackupError;
 

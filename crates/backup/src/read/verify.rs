@@ -7,8 +7,9 @@ use catena_proto::config::KeyRange;
 use catena_proto::ids::ShardId;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use super::{Backup, METADATA_AT_ONCE, SHARDS_AT_ONCE, dedup, unless_unavailable};
+use super::{Backup, METADATA_AT_ONCE, dedup, unless_unavailable};
 use crate::catalog::Catalog;
+use crate::internal::SHARDS_AT_ONCE;
 use crate::lineage::{History, Owners};
 use crate::names::{CopyName, SegmentName, ShardObject};
 use crate::store::BackupError;

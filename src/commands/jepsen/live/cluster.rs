@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use catena_jepsen::live::copies::Copies;
+use catena_jepsen::internal::Copies;
 use catena_jepsen::live::load::Workload;
 use catena_jepsen::live::secure::Secured;
 use catena_jepsen::live::testbed::{self, Launch, Member, Testbed};

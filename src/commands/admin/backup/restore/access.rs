@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use catena_proto::access::{AccessChange, AccessTable, Name, User};
-use catena_proto::{audit, wire};
+use catena_proto::internal::audit;
+use catena_proto::wire;
 
 /// Removes from `wanted` the users and roles that an operator has changed or removed in the target
 /// cluster since an earlier restore into it. That may have been a revocation, which the backup of

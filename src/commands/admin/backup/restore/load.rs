@@ -2,8 +2,8 @@
 
 use catena_client::admin::restore::{self, OperationRecord, RestoredRow};
 use catena_client::{Client, ScanRange, Seq};
-use catena_proto::audit;
 use catena_proto::config::key_after;
+use catena_proto::internal::audit;
 use catena_proto::wire::OperationKind;
 use futures::TryStreamExt;
 

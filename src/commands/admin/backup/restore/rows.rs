@@ -2,7 +2,8 @@
 
 use std::future::ready;
 
-use catena_backup::read::{Backup, Plan, Rows, SHARDS_AT_ONCE};
+use catena_backup::internal::SHARDS_AT_ONCE;
+use catena_backup::read::{Backup, Plan, Rows};
 use catena_client::admin::restore::RestoredRow;
 use catena_proto::ids::ClusterId;
 use futures::stream::BoxStream;

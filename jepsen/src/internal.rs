@@ -1,0 +1,8 @@
+//! Items that other crates of the workspace need. They may change in any release.
+
+pub use crate::live::copies::Copies;
+
+/// The model of the recoveries after a split.
+pub mod recovery {
+    pub use crate::model::recovery::*;
+}
