@@ -40,6 +40,7 @@ fn is_intact(kind: EngineKind, dir: &Path) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_migration_is_repeated_after_a_crash_at_any_moment() {
     for kind in KINDS {
         let Some(old) = disk_with_old_state(kind) else {

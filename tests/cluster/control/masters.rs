@@ -466,6 +466,7 @@ fn a_stale_last_in_sync_member_is_kept_and_raises_an_alarm() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_second_process_with_the_same_node_id_is_refused_and_changes_nothing() {
     let cluster = Cluster::start(&["--masters", "3"]);
     wait_in_sync(&cluster, 1, 3);

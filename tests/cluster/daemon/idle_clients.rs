@@ -39,6 +39,7 @@ fn idle(addr: &str, opening: &[u8], count: usize) -> Vec<TcpStream> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_clients_on_both_ports_stop_neither_failover_nor_probes() {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;

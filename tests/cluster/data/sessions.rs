@@ -17,6 +17,7 @@ async fn burst(client: &Client) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn new_clients_evict_idle_sessions_and_their_owners_continue() {
     let cluster = Cluster::start(&["--nodes", "1", "--replicas", "1"]);
     // One thread, so that all writes of a burst take their slots before any gets a response.

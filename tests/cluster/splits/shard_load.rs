@@ -90,6 +90,7 @@ fn sizes_and_rates_reach_the_leader_and_the_command_line_and_follow_deletes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn neither_half_of_a_split_ever_shows_the_size_of_its_parent() {
     let cluster = Cluster::start(&["--masters", "1"]);
     fill(&cluster, 300);

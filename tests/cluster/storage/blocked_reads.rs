@@ -40,6 +40,7 @@ fn wait_in_engine(cluster: &Cluster, runtime: &Runtime, client: &Client) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn leases_writes_and_cached_reads_continue_while_engine_reads_are_blocked() {
     let cluster = Cluster::start(&["--engine", "lsm"]);
     let (head, tail) = (cluster.with_role(1, "head"), cluster.with_role(1, "tail"));

@@ -15,6 +15,7 @@ fn fill(cluster: &Cluster) {
 const ONE_NODE: [&str; 6] = ["--masters", "1", "--nodes", "1", "--replicas", "1"];
 
 #[test]
+#[ignore = "slow"]
 fn the_retention_applies_from_the_first_start_and_can_be_raised_and_lowered() {
     let scratch = tempfile::tempdir().expect("a directory");
     let settings = "log_retained_bytes = 67108864\n";

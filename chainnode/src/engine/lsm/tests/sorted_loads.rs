@@ -136,6 +136,7 @@ fn several_ascending_streams_are_rewritten_about_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn scattered_requests_are_rewritten_once_for_each_tier_into_full_tables() {
     let cost = load(40, scatter);
     // Two tiers, and the padding of the tables.

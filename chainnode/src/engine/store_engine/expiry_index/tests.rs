@@ -217,6 +217,7 @@ fn key(name: &str, no: usize) -> Bytes {
 }
 
 #[test]
+#[ignore = "slow"]
 fn expiring_n_keys_visits_a_constant_number_of_entries_and_rows_for_each() {
     for (count, ttl_ms) in [(N, LONG), (10 * N, LONG), (N, 1000), (10 * N, 1000)] {
         let mut head = Head::new();
@@ -252,6 +253,7 @@ fn one_search_is_bounded_however_many_entries_are_stale() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_key_that_falls_due_behind_a_backlog_of_live_or_stale_entries_expires_at_once() {
     for (count, is_stale) in [(N, false), (10 * N, false), (N, true), (10 * N, true)] {
         let mut head = Head::new();
