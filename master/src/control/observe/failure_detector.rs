@@ -63,7 +63,8 @@ pub(crate) fn confirming_peer(
 
 /// Returns the nodes that still count as reporting, but have sent this leader nothing since all their
 /// peers stopped hearing from them, long enough ago for those links to be lost. A node that is only
-/// overloaded or cut off from its peers reports within that time, from release 0.4 on.
+/// cut off from its peers reports within that time, from release 0.4 on. One that has reported
+/// overload may lack the CPU even for that, so it gets the full timeout.
 pub(super) fn lost_nodes(
     config: &ClusterConfig,
     observed: &Observed,
@@ -82,7 +83,8 @@ pub(super) fn lost_nodes(
         let is_simultaneous =
             reported_at.since(seen.last_sign) + link_silence * 3 / 4 >= link.silent?;
         let is_silent = now.since(seen.last_sign) >= LinkReport::lost_after(link_silence);
-        (seen.health().is_some() && is_simultaneous && is_silent).then_some(link.fellow)
+        let reports_promptly = seen.health().is_some_and(|health| !health.is_overloaded);
+        (reports_promptly && is_simultaneous && is_silent).then_some(link.fellow)
     });
     let mut lost: BTreeSet<NodeId> = suspects.collect();
     lost.retain(|node| {
