@@ -246,6 +246,10 @@ impl Replica {
                 _ => self.state.invalidate(),
             }
         }
+        // S2: a member is marked synced only after its transfer is flushed, so the disk lost data.
+        if self.state.is_partial() && self.is_synced() {
+            damage.get_or_insert_with(|| "the state is older than the end of its transfer".into());
+        }
         // S1: a crash must not leave the shorter log without the metadata that marks it unsynced.
         let repair = out.persist.split_off(first_write);
         if let Some(what) = damage.filter(|_| !self.has_mutant(Mutant::DamageCutOff)) {
@@ -337,5 +341,32 @@ mod tests {
             let replica = Replica::recover(before.id, before.settings, found, now, out);
             assert_eq!(replica.lease_waits.next_end(), Some(from.plus(LEASE_MAX)));
         }
+    }
+
+    #[test]
+    fn a_synced_head_whose_state_went_back_into_a_transfer_does_not_get_in_sync() {
+        let mut world = crate::sim::World::default();
+        let play = |world: &mut crate::sim::World, script: &str| {
+            for line in script.split("; ") {
+                crate::sim::execute(world, line).expect("a valid command");
+            }
+        };
+        play(
+            &mut world,
+            "nodes 1,2; chain 1,2; at 1 put k v; stabilize; crash 1",
+        );
+        let disk = &mut world.nodes.get_mut(&1).expect("a node").disk;
+        disk.state.progress.scan = Some(crate::replica::TransferCursor {
+            after: None,
+            page_no: 1,
+        });
+        play(&mut world, "restart 1; run 5000");
+        let transcript = world.take_transcript();
+        let replicas = world.replicas(1);
+        let replica = replicas.values().next().expect("a replica");
+        assert!(
+            !replica.sync.is_in_sync() && !replica.is_synced(),
+            "{transcript}"
+        );
     }
 }
