@@ -11,7 +11,7 @@
 use std::io::Write as _;
 use std::path::Path;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use catena_platform::internal::ThreadStats;
@@ -48,6 +48,8 @@ pub(crate) struct DiskWatch {
     since: AtomicU64,
     /// The thread that makes the calls, where the kernel has its statistics.
     thread: OnceLock<Option<ThreadStats>>,
+    /// True if the last write was slow, with or without its wait for the CPU.
+    was_slow: AtomicBool,
     measured: Mutex<Measured>,
     has_left: watch::Sender<bool>,
 }
@@ -76,6 +78,11 @@ impl Measured {
         sorted[SAMPLES / 2]
     }
 
+    fn restart_cpu_wait(&mut self, total: Duration) {
+        self.cpu_wait = self.cpu_wait.max(total);
+        self.cpu_wait_before = self.cpu_wait;
+    }
+
     /// Returns the part of the time since `began` in which the process is known to have run, and the
     /// thread did not wait for the CPU.
     fn waited(&self, began: Mono, now: Mono) -> Duration {
@@ -93,8 +100,9 @@ impl DiskWatch {
         self.thread.get_or_init(ThreadStats::current);
     }
 
-    fn cpu_wait(&self) -> Option<Duration> {
-        self.thread.get()?.as_ref()?.cpu_wait()
+    fn cpu_wait(&self) -> Duration {
+        let thread = self.thread.get().and_then(Option::as_ref);
+        thread.and_then(ThreadStats::cpu_wait).unwrap_or_default()
     }
 
     /// Runs a disk call under the watchdog.
@@ -106,13 +114,24 @@ impl DiskWatch {
         done
     }
 
+    /// Returns the start of a write. After a slow write, it also reads the thread's wait for the CPU,
+    /// or the wait that has just woken the thread would excuse this write.
+    pub(crate) fn begin_write(&self) -> Mono {
+        if self.was_slow.load(Ordering::Relaxed) {
+            self.measured.lock().restart_cpu_wait(self.cpu_wait());
+        }
+        clock::now()
+    }
+
     /// Records a write and its fsync.
     pub(crate) fn record_sync(&self, began: Mono, now: Mono) {
         // A fast write is not worth a system call; `check` keeps the value recent.
         let is_slow = now.since(began) >= PROBED_FROM;
-        let cpu_wait = is_slow.then(|| self.cpu_wait()).flatten();
+        self.was_slow.store(is_slow, Ordering::Relaxed);
         let measured = &mut *self.measured.lock();
-        measured.cpu_wait = measured.cpu_wait.max(cpu_wait.unwrap_or_default());
+        if is_slow {
+            measured.cpu_wait = measured.cpu_wait.max(self.cpu_wait());
+        }
         let took = measured.waited(began, now);
         measured.cpu_wait_before = measured.cpu_wait;
         measured.syncs.rotate_left(1);
@@ -124,15 +143,14 @@ impl DiskWatch {
 
     /// Measures the disk of `dir` with a small write, if it was slow and has been idle since. Blocks.
     pub(crate) fn probe_if_due(&self, dir: &Path) {
-        let began = clock::now();
         {
             let measured = self.measured.lock();
             let was_slow = measured.latency().max(measured.syncs[SAMPLES - 1]) >= PROBED_FROM;
-            if !was_slow || began.since(measured.synced_at) < PROBE_EVERY {
+            if !was_slow || clock::now().since(measured.synced_at) < PROBE_EVERY {
                 return;
             }
         }
-        let path = dir.join(PROBE_FILE);
+        let (path, began) = (dir.join(PROBE_FILE), self.begin_write());
         // A disk that is full or fails is noticed by the log's own calls.
         let _ = self.track(|| {
             let mut file = std::fs::File::create(&path)?;
@@ -166,7 +184,7 @@ impl DiskWatch {
     /// Decides whether the node leaves its peers. Must be called often, from a thread that does no
     /// disk I/O. `is_shared` returns true if the node has peers, and none with a working disk.
     pub(crate) fn check(&self, now: Mono, is_shared: impl FnOnce() -> bool) {
-        let cpu_wait = self.cpu_wait().unwrap_or_default();
+        let cpu_wait = self.cpu_wait();
         let mut measured = self.measured.lock();
         measured.cpu_wait = measured.cpu_wait.max(cpu_wait);
         if self.since.load(Ordering::Relaxed) == 0 {
@@ -283,12 +301,15 @@ mod tests {
         wait_for_cpu(STEP);
         run(&disk, &mut now, STEP, false);
         for _ in 0..SAMPLES {
+            disk.begin_write();
             let began = now;
             now = now.plus(4 * STEP);
             disk.track(|| disk.check(now, || false));
             wait_for_cpu(STEP);
             disk.record_sync(began, now);
             assert_eq!(disk.health(now).last_stall, 3 * STEP);
+            // The wait that wakes the thread for the next write, with no check in between.
+            wait_for_cpu(STEP);
         }
         assert_eq!(disk.health(now).disk_latency, 3 * STEP);
     }

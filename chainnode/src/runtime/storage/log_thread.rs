@@ -198,7 +198,7 @@ impl LogThread {
     fn append(&mut self, persists: &[(ShardId, Persist)]) -> Result<(Batch, Mono), LogError> {
         let mut is_stalled = false;
         loop {
-            let begun = clock::now();
+            let begun = self.disk.begin_write();
             match self.disk.track(|| self.log.append_prefix(persists)) {
                 Err(LogError::Full { .. }) if !self.lifecycle.is_stopping() => {
                     if std::mem::replace(&mut is_stalled, true) {
