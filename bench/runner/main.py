@@ -29,7 +29,7 @@ def main() -> None:
         text = str(group.__doc__)
         own = parsers.add_parser(name.replace("_", "-"), help=text.split("\n")[0], description=text)
         own.add_argument("binary", type=executable, metavar="BINARY", help="the catena to measure")
-        own.add_argument("--output", choices=["text", "json"], help="JSON has one line per row")
+        own.add_argument("--output", choices=["table", "json"], help="JSON has one line per row")
         own.set_defaults(run=group.run)
         group.add_flags(own)
     args = parser.parse_args()

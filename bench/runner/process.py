@@ -14,6 +14,7 @@ import socket
 import subprocess
 import tempfile
 import time
+from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -23,6 +24,8 @@ from typing import Any
 TIMEOUT_S = 120
 # Below the ephemeral range, where no client can take them.
 PORTS = itertools.cycle(range(10_000 + os.getpid() % 100 * 100, 32_000))
+# The newest claims, enough for the clusters that run at once. An older one is closed when dropped.
+CLAIMS: deque[socket.socket] = deque(maxlen=256)
 # The caller's variables could point a command at another cluster.
 ENV = {name: it for name, it in os.environ.items() if not name.startswith(("CATENA_", "ETCD"))}
 # Readable from the first signal on.
@@ -70,9 +73,15 @@ def require(program: str, package: str) -> None:
 
 
 def free_address() -> str:
+    """Claims a port as `catena dev` does: by its UDP port."""
     for port in itertools.islice(PORTS, 1000):
-        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+        claim = socket.socket(type=socket.SOCK_DGRAM)
+        with suppress(OSError):
+            claim.bind(("127.0.0.1", port))
+            socket.create_server(("127.0.0.1", port)).close()
+            CLAIMS.append(claim)
             return f"127.0.0.1:{port}"
+        claim.close()
     raise BenchError("no free port on 127.0.0.1: stop the programs that hold 10000 to 32000")
 
 

@@ -1,11 +1,12 @@
 //! Child processes that do not outlive this program, and ports for them.
 
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::BoxError;
@@ -16,11 +17,20 @@ static NEXT_PORT: AtomicU16 = AtomicU16::new(24_700);
 /// The number of ports that one search tries.
 const PORT_TRIES: usize = 1_000;
 
-/// Returns a free loopback port that no earlier call returned.
+/// The UDP sockets that claim the returned ports, as those of `catena dev` do.
+static CLAIMS: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
+
+/// Claims and returns a free loopback port.
 pub(crate) fn free_port() -> Result<u16, BoxError> {
+    let take = |port: u16| -> std::io::Result<()> {
+        let claim = UdpSocket::bind((Ipv4Addr::LOCALHOST, port))?;
+        TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
+        CLAIMS.lock().push(claim);
+        Ok(())
+    };
     (0..PORT_TRIES)
         .map(|_| NEXT_PORT.fetch_add(1, Ordering::Relaxed))
-        .find(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok())
+        .find(|port| take(*port).is_ok())
         .ok_or_else(|| "cannot find a free port on 127.0.0.1".into())
 }
 
