@@ -1,7 +1,6 @@
 //! Search pruning: detects early that a partial linearization cannot be completed.
 //!
-//! Each rule is a necessary condition for success, so pruning must never change a verdict. It only
-//! skips orders that a later response contradicts.
+//! Each rule is a necessary condition for success, so pruning must never change a verdict.
 //!
 //! An operation is *placed* once it is in the partial linearization. Its *need* is the content that
 //! the key must have had before it, according to its response; a *producer* is a write that could
