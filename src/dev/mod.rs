@@ -75,7 +75,7 @@ pub(crate) struct Args {
     /// TOML file with the initial cluster settings
     #[arg(long, value_name = "FILE", value_parser = crate::cli::arguments::path())]
     settings: Option<PathBuf>,
-    /// Storage engine of the nodes [default: lsm]
+    /// Storage engine of the nodes [default: lsm, formerly named fjall]
     #[arg(long, value_parser = engine_parser(), value_name = "NAME")]
     engine: Option<EngineKind>,
     /// Total memory budget of all nodes, such as 4GiB [default: a quarter of the machine's or
