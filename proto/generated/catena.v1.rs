@@ -5998,6 +5998,12 @@ pub struct NodeUsage {
     /// The size of the log's files.
     #[prost(uint64, tag = "6")]
     pub log_bytes: u64,
+    /// The CPU time that the process has used; 0 before catena 0.4.
+    #[prost(uint64, tag = "7")]
+    pub cpu_time_ms: u64,
+    /// The resident memory of the process; 0 before catena 0.4.
+    #[prost(uint64, tag = "8")]
+    pub resident_memory_bytes: u64,
 }
 impl ::prost::Name for NodeUsage {
     const NAME: &'static str = "NodeUsage";
@@ -9751,6 +9757,9 @@ pub struct NodeHealth {
     /// True if its links carry enough data for their round-trip time to include queuing.
     #[prost(bool, tag = "5")]
     pub has_bulk_traffic: bool,
+    /// True if a CPU quota below one core has recently stopped the process.
+    #[prost(bool, tag = "6")]
+    pub is_throttled: bool,
 }
 impl ::prost::Name for NodeHealth {
     const NAME: &'static str = "NodeHealth";

@@ -200,6 +200,8 @@ pub struct NodeHealth {
     pub is_overloaded: bool,
     /// True if its links carry enough data for their round-trip time to include queuing.
     pub has_bulk_traffic: bool,
+    /// True if a CPU quota below one core has recently stopped the process.
+    pub is_throttled: bool,
 }
 
 impl NodeHealth {
@@ -220,6 +222,7 @@ impl NodeHealth {
                 .find(|step| self.disk_stall >= *step)
                 .unwrap_or_default(),
             is_overloaded: self.is_overloaded,
+            is_throttled: self.is_throttled,
             ..Self::default()
         }
     }

@@ -4,6 +4,8 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
+pub use crate::cpu_quota::throttled_periods;
+
 /// The scheduler's statistics of one thread, which any thread can read.
 #[derive(Debug)]
 pub struct ThreadStats(File);

@@ -17,6 +17,7 @@
 )]
 
 pub mod clock;
+mod cpu_quota;
 pub mod family;
 pub mod file;
 #[doc(hidden)]

@@ -28,6 +28,9 @@ pub const LINK_BROKEN_AFTER: Duration = Duration::from_secs(2);
 /// The additional time for a node that reports overload, before it is excluded for a broken link or
 /// as stale. Its removal would move the load to fewer nodes.
 pub(crate) const OVERLOAD_PATIENCE: Duration = Duration::from_secs(10);
+/// The additional time for a silent node that has exhausted a CPU quota below one core. Such a quota
+/// can stop all its threads for seconds.
+pub(crate) const THROTTLE_PATIENCE: Duration = Duration::from_millis(3_500);
 /// The interval at which a push to a stale node is repeated. Accepting a config takes one fsync of
 /// a small file, which fits many times even on a slow disk.
 pub const PUSH_RETRY_AFTER: Duration = Duration::from_secs(2);

@@ -41,6 +41,7 @@ pub(super) struct Node {
     /// The time since which its disk hangs.
     pub(super) hung_since: Option<u64>,
     pub(super) is_overloaded: bool,
+    pub(super) is_throttled: bool,
     pub(super) has_bulk_traffic: bool,
     /// True while its initial catch-up from the source is in progress.
     pub(super) copying: bool,
@@ -123,6 +124,7 @@ impl Node {
             disk_latency: Duration::from_millis(logs.get(&self.id).copied().unwrap_or(1)),
             disk_stall: Duration::from_millis(self.hung_since.map_or(0, |since| now - since)),
             is_overloaded: self.is_overloaded,
+            is_throttled: self.is_throttled,
             has_bulk_traffic: self.has_bulk_traffic,
             ..NodeHealth::default()
         }

@@ -12,7 +12,7 @@
 //! | `ignore N`, `refuse N`, `ack-only N`, `behave N` | set a node's response to pushes |
 //! | `lag N RECORDS`, `copying N on`, `writes PER_SECOND` | set replication progress and load |
 //! | `slow log N MS`, `slow link N MS` | add latency |
-//! | `hang N on`, `overload N on` | hang the disk; report overload |
+//! | `hang N on`, `overload N on`, `throttle N on` | hang the disk; report overload, or an exhausted CPU quota |
 //! | `disk N STATE` | set free space: `ok`, `low` or `full` |
 //! | `leader`, `touch` | change the leader; change a setting |
 //! | `pause [CONTROLLER]`, `resume [CONTROLLER]` | operator commands, as are the next two rows |
@@ -136,6 +136,7 @@ fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
         ["copying", n, on @ ("on" | "off")] => world.copying(node(n)?, *on == "on"),
         ["hang", n, on @ ("on" | "off")] => world.hang_disk(node(n)?, *on == "on"),
         ["overload", n, on @ ("on" | "off")] => world.overload(node(n)?, *on == "on"),
+        ["throttle", n, on @ ("on" | "off")] => world.throttle(node(n)?, *on == "on"),
         ["bulk", n, on @ ("on" | "off")] => world.bulk_traffic(node(n)?, *on == "on"),
         ["lag", n, records] => world.lag(node(n)?, number(records)?),
         ["slow", "log", n, ms] => world.slow_log(node(n)?, number(ms)?),

@@ -153,6 +153,7 @@ impl World {
             lag: 0,
             hung_since: None,
             is_overloaded: false,
+            is_throttled: false,
             has_bulk_traffic: false,
             copying: false,
             acked: ConfigPosition::default(),
@@ -293,6 +294,11 @@ impl World {
 
     pub(crate) fn overload(&mut self, id: NodeId, is_overloaded: bool) {
         self.node(id).is_overloaded = is_overloaded;
+    }
+
+    pub(crate) fn throttle(&mut self, id: NodeId, is_throttled: bool) {
+        self.overload(id, is_throttled);
+        self.node(id).is_throttled = is_throttled;
     }
 
     pub(crate) fn bulk_traffic(&mut self, id: NodeId, has_it: bool) {

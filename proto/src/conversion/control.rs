@@ -306,6 +306,7 @@ impl From<NodeHealth> for wire::NodeHealth {
             last_stall_ms: millis(health.last_stall),
             is_overloaded: health.is_overloaded,
             has_bulk_traffic: health.has_bulk_traffic,
+            is_throttled: health.is_throttled,
         }
     }
 }
@@ -318,6 +319,7 @@ impl From<wire::NodeHealth> for NodeHealth {
             last_stall: Duration::from_millis(from.last_stall_ms),
             is_overloaded: from.is_overloaded,
             has_bulk_traffic: from.has_bulk_traffic,
+            is_throttled: from.is_throttled,
         }
     }
 }

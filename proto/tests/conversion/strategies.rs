@@ -253,6 +253,7 @@ pub(crate) fn report() -> impl Strategy<Value = Report> {
                     last_stall: Duration::from_millis(version % 7_001),
                     is_overloaded: version.is_multiple_of(5),
                     has_bulk_traffic: version.is_multiple_of(7),
+                    is_throttled: version.is_multiple_of(11),
                 }),
             load,
         }

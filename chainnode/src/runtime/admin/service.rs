@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_backup::ship::Shipper;
+use catena_platform::process::Process;
 use catena_proto::wire;
 use catena_security::Security;
 use tonic::{Request, Response, Status};
@@ -235,6 +236,8 @@ impl AdminService {
 fn usage(ctx: &AdminContext) -> wire::NodeUsage {
     let space = ctx.space.measured();
     let log_bytes = ctx.space.log.lock().bytes;
+    let process = Process::current();
+    let cpu_time = process.cpu_time().unwrap_or_default();
     wire::NodeUsage {
         requests: Some(ctx.metrics.stats.snapshot().into()),
         client_reads: ctx.metrics.reads.get(),
@@ -242,6 +245,8 @@ fn usage(ctx: &AdminContext) -> wire::NodeUsage {
         disk_free_bytes: space.free_bytes,
         state_bytes: ctx.storage.engine.disk_usage().disk_bytes,
         log_bytes,
+        cpu_time_ms: u64::try_from(cpu_time.as_millis()).unwrap_or(u64::MAX),
+        resident_memory_bytes: process.resident_memory_bytes().unwrap_or(0),
     }
 }
 

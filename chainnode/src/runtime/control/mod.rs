@@ -10,3 +10,4 @@ pub(crate) mod masters;
 pub(crate) mod report;
 pub(crate) mod subscription;
 pub(crate) mod thread;
+mod throttle;

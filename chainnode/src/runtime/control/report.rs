@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use catena_backup::ship::Shipper;
+use catena_platform::internal::throttled_periods;
 use catena_proto::ids::Seq;
 use catena_proto::limits;
 use catena_proto::load::NodeLoad;
@@ -17,6 +18,7 @@ use catena_security::Security;
 
 use super::alarms::{self, FENCED};
 use super::load_report::node_load;
+use super::throttle::ThrottleWatch;
 use crate::control::acceptor::truncate;
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::base::metrics::Metrics;
@@ -59,15 +61,17 @@ pub(crate) struct Reporter {
     /// The stable part of the last report, and its time.
     last_sent: Option<Report>,
     sent_at: Mono,
+    throttle: ThrottleWatch,
 }
 
 impl Reporter {
-    pub(crate) const fn new(ctx: ReportContext) -> Self {
+    pub(crate) fn new(ctx: ReportContext) -> Self {
         Self {
             ctx,
             no: 0,
             last_sent: None,
             sent_at: Mono::ZERO,
+            throttle: ThrottleWatch::default(),
         }
     }
 
@@ -83,6 +87,7 @@ impl Reporter {
         if self.ctx.peers.since_tick(now) >= STUCK_AFTER {
             return None;
         }
+        self.throttle.sample(now, throttled_periods);
         let (health, silence) = (self.health(now), self.link_silence());
         // Its peers may hear nothing from an overloaded node, so the leader must.
         let interval = if health.is_overloaded {
@@ -121,8 +126,10 @@ impl Reporter {
     }
 
     fn health(&self, now: Mono) -> NodeHealth {
+        let is_throttled = self.throttle.is_throttled(now);
         NodeHealth {
-            is_overloaded: self.ctx.peers.is_overloaded(now),
+            is_overloaded: is_throttled || self.ctx.peers.is_overloaded(now),
+            is_throttled,
             has_bulk_traffic: self.ctx.peers.has_bulk_traffic(),
             ..self.ctx.disk.health(now)
         }

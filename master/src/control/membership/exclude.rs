@@ -13,7 +13,7 @@ use super::{full_disk, slow};
 use crate::control::discrepancy::{AbsenceReason, Discrepancy};
 use crate::control::limits::{
     ALARM_AFTER, EXCLUSION_INTERVAL, LINK_BROKEN_AFTER, NEW_LEADER_GRACE, OVERLOAD_PATIENCE,
-    STALE_EXCLUDED_AFTER, UNFORKED_EXCLUDED_AFTER, out_of_service_max,
+    STALE_EXCLUDED_AFTER, THROTTLE_PATIENCE, UNFORKED_EXCLUDED_AFTER, out_of_service_max,
 };
 use crate::control::observe::failure_detector::{
     Unconfirmed, choose_link_end, confirming_peer, is_lost_to_all_peers,
@@ -120,7 +120,10 @@ fn dead(round: &mut Round<'_>) -> Vec<Suspect> {
             is_lost_to_all_peers(round.config, round.observed, node, round.now)
                 && !round.desired.has_mutant(Mutant::LostNodeAwaited)
         };
-        if is_early && !is_lost() {
+        let may_be_throttled = sign == AbsenceReason::Silent
+            && round.health(node).is_throttled
+            && age < THROTTLE_PATIENCE;
+        if may_be_throttled || (is_early && !is_lost()) {
             continue;
         }
         let missed = format!("node {node} {}", sign.as_str());
