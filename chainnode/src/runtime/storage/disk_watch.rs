@@ -35,6 +35,9 @@ const STALL_REPORTED_FOR: Duration = Duration::from_secs(2);
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 /// The number of fsyncs whose median is reported.
 const SAMPLES: usize = 5;
+/// The size to which the time of a larger write is scaled down. A member that falls behind on a
+/// saturated disk writes more at once than its peers, and is not slower for that.
+const SAMPLE_BYTES_MAX: u64 = 4 << 20;
 /// The latency from which an idle disk is probed, so that its recovery is noticed, and the interval.
 const PROBED_FROM: Duration = Duration::from_millis(25);
 const PROBE_EVERY: Duration = Duration::from_millis(900);
@@ -123,8 +126,8 @@ impl DiskWatch {
         clock::now()
     }
 
-    /// Records a write and its fsync.
-    pub(crate) fn record_sync(&self, began: Mono, now: Mono) {
+    /// Records a write of `bytes` and its fsync.
+    pub(crate) fn record_sync(&self, began: Mono, now: Mono, bytes: u64) {
         // A fast write is not worth a system call; `check` keeps the value recent.
         let is_slow = now.since(began) >= PROBED_FROM;
         self.was_slow.store(is_slow, Ordering::Relaxed);
@@ -135,7 +138,8 @@ impl DiskWatch {
         let took = measured.waited(began, now);
         measured.cpu_wait_before = measured.cpu_wait;
         measured.syncs.rotate_left(1);
-        (measured.syncs[SAMPLES - 1], measured.synced_at) = (took, now);
+        let share = SAMPLE_BYTES_MAX as f64 / bytes.max(SAMPLE_BYTES_MAX) as f64;
+        (measured.syncs[SAMPLES - 1], measured.synced_at) = (took.mul_f64(share), now);
         if took >= STALL_MIN {
             measured.last_stall = (took, now);
         }
@@ -157,7 +161,7 @@ impl DiskWatch {
             let synced = file.write_all(&[0; 512]).and_then(|()| file.sync_data());
             synced.and(std::fs::remove_file(&path))
         });
-        self.record_sync(began, clock::now());
+        self.record_sync(began, clock::now(), 0);
     }
 
     /// Returns the disk's part of the node's health.
@@ -284,7 +288,7 @@ mod tests {
             assert_eq!(disk.health(now), NodeHealth::default());
             assert!(!run(&disk, &mut now, STEP, false));
         });
-        disk.record_sync(began, now);
+        disk.record_sync(began, now, 0);
         assert_eq!(disk.health(now), NodeHealth::default());
     }
 
@@ -306,12 +310,24 @@ mod tests {
             now = now.plus(4 * STEP);
             disk.track(|| disk.check(now, || false));
             wait_for_cpu(STEP);
-            disk.record_sync(began, now);
+            disk.record_sync(began, now, 0);
             assert_eq!(disk.health(now).last_stall, 3 * STEP);
             // The wait that wakes the thread for the next write, with no check in between.
             wait_for_cpu(STEP);
         }
         assert_eq!(disk.health(now).disk_latency, 3 * STEP);
+    }
+
+    #[test]
+    fn a_large_write_counts_in_proportion() {
+        let (disk, mut now) = (DiskWatch::default(), clock::now());
+        run(&disk, &mut now, STEP, false);
+        for _ in 0..SAMPLES {
+            let began = now;
+            run(&disk, &mut now, 4 * STEP, false);
+            disk.record_sync(began, now, 4 * SAMPLE_BYTES_MAX);
+        }
+        assert_eq!(disk.health(now).disk_latency, STEP);
     }
 
     #[test]
@@ -321,7 +337,7 @@ mod tests {
         let latencies = [(); 3].map(|()| {
             let began = now;
             run(&disk, &mut now, 3 * STEP, false);
-            disk.record_sync(began, now);
+            disk.record_sync(began, now, 0);
             assert_eq!(disk.health(now).last_stall, 3 * STEP);
             disk.health(now.plus(STALL_REPORTED_FOR)).disk_wait()
         });

@@ -149,14 +149,14 @@ impl LogThread {
         while !persists.is_empty() {
             let (batch, write_begun) = self.append(persists)?;
             persists = &persists[batch.len()..];
-            let bytes = batch.records().map(|(_, amount)| amount.bytes);
-            self.metrics.record_logged(bytes.sum());
+            let bytes = batch.records().map(|(_, amount)| amount.bytes).sum();
+            self.metrics.record_logged(bytes);
             self.throttle.record_writes(&batch);
             let (groups, metas) = (batch.len(), batch.metas().clone());
             let begun = clock::now();
             let inputs = self.disk.track(|| self.log.sync(batch))?;
             let (metrics, ended) = (&self.metrics, clock::now());
-            self.disk.record_sync(write_begun, ended);
+            self.disk.record_sync(write_begun, ended, bytes);
             metrics
                 .sync_seconds
                 .observe(ended.since(begun).as_secs_f64());
