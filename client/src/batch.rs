@@ -16,7 +16,7 @@ use crate::{Cause, Client, Error};
 /// An atomic transaction within one shard: if all conditions hold, all changes are applied.
 ///
 /// Conditions and [reads](Batch::read) see the state before the changes. All keys must be in one
-/// shard, and each key may be changed once per branch. A batch has at most 1024 conditions, changes
+/// shard, and each key may be changed once per branch. A batch has at most 30,000 conditions, changes
 /// and reads, and 8 MiB of keys and values. Run it with [`Client::batch`].
 ///
 /// ```no_run

@@ -2050,7 +2050,7 @@ impl ::prost::Name for BatchRequest {
     }
 }
 /// An atomic transaction within one shard. Conditions and reads see the same state, before any
-/// change. All written keys get the same version. Limits: 1024 conditions, changes and reads in
+/// change. All written keys get the same version. Limits: 30000 conditions, changes and reads in
 /// total, and 8 MiB of keys and values. Keys of several shards fail with CROSS_SHARD.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Batch {

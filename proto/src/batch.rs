@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::internal::batch_overhead_bytes;
 use crate::limits;
 use crate::op::Expect;
 
@@ -82,7 +83,7 @@ pub enum BatchError {
     /// The batch has more conditions, changes and reads than the limit allows.
     #[error(
         "the batch has {count} conditions, changes and reads; at most {} are allowed",
-        limits::BATCH_OPS_MAX
+        limits::LARGE_BATCH_OPS_MAX
     )]
     TooMany {
         /// The number of conditions, changes and reads in the batch.
@@ -90,8 +91,11 @@ pub enum BatchError {
     },
     /// The batch has more bytes of keys and values than the limit allows.
     #[error(
-        "the batch has {bytes} bytes of keys and values; at most {} are allowed",
-        limits::BATCH_BYTES_MAX
+        "the batch has {bytes} bytes of keys and values; at most {} are allowed, and each \
+         operation beyond {} counts as {} more",
+        limits::BATCH_BYTES_MAX,
+        limits::BATCH_OPS_MAX,
+        limits::LARGE_BATCH_OP_BYTES
     )]
     TooLarge {
         /// The total size of the batch's keys and values, in bytes.
@@ -168,11 +172,11 @@ impl Batch {
         if count == 0 {
             return Err(BatchError::Empty);
         }
-        if count > limits::BATCH_OPS_MAX {
+        if count > limits::LARGE_BATCH_OPS_MAX {
             return Err(BatchError::TooMany { count });
         }
         let bytes = self.bytes();
-        if bytes > limits::BATCH_BYTES_MAX {
+        if bytes + batch_overhead_bytes(count) > limits::BATCH_BYTES_MAX {
             return Err(BatchError::TooLarge { bytes });
         }
         for changes in [&self.changes, &self.otherwise] {
@@ -241,9 +245,17 @@ mod tests {
 
     #[test]
     fn limits_apply_to_the_whole_batch() {
-        let many = batch(vec![put("a", None); limits::BATCH_OPS_MAX + 1]);
-        let count = limits::BATCH_OPS_MAX + 1;
+        let many = batch(vec![put("a", None); limits::LARGE_BATCH_OPS_MAX + 1]);
+        let count = limits::LARGE_BATCH_OPS_MAX + 1;
         assert_eq!(many.check(), Err(BatchError::TooMany { count }));
+        for (key_bytes, fits) in [(186, true), (187, false)] {
+            let reads = vec![Bytes::from(vec![0; key_bytes]); limits::LARGE_BATCH_OPS_MAX];
+            let large = Batch {
+                reads,
+                ..Batch::default()
+            };
+            assert_eq!(large.check().is_ok(), fits, "{key_bytes}");
+        }
         let value = Bytes::from(vec![0; limits::VALUE_BYTES_MAX]);
         let large = |key: &'static str| Change {
             key: key.into(),

@@ -16,10 +16,16 @@ pub const KEY_BYTES_MAX: usize = 4 << 10;
 pub const VALUE_BYTES_MAX: usize = 4 << 20;
 /// Maximum size of an atomic batch, in bytes of keys and values.
 pub const BATCH_BYTES_MAX: usize = 8 << 20;
-/// Maximum number of conditions, changes and reads in a batch. It is eight times etcd's default and
-/// takes well under a millisecond to evaluate.
+/// The number of conditions, changes and reads in a batch that every protocol level accepts. It is
+/// eight times etcd's default and takes well under a millisecond to evaluate.
 pub const BATCH_OPS_MAX: usize = 1024;
-/// Maximum number of keys in a `GetMany` call, the same as in a batch.
+/// Maximum number of conditions, changes and reads in a batch from protocol level 4 on. It takes
+/// some tens of milliseconds to evaluate, which is far less than a lease.
+pub const LARGE_BATCH_OPS_MAX: usize = 30_000;
+/// The bytes that each operation beyond [`BATCH_OPS_MAX`] counts toward [`BATCH_BYTES_MAX`]. A large
+/// batch thus fits the same records and messages as any other.
+pub const LARGE_BATCH_OP_BYTES: usize = 96;
+/// Maximum number of keys in a `GetMany` call.
 pub const GET_MANY_KEYS_MAX: usize = 1024;
 /// Maximum number of keys that one `DeleteRange` call deletes, in records of [`BATCH_OPS_MAX`]
 /// keys. It takes a fraction of a second.
@@ -221,12 +227,18 @@ const _: () = assert!(RECORD_BYTES_MAX > KEY_BYTES_MAX + VALUE_BYTES_MAX);
 /// a restored version or the base of an append.
 const EFFECT_OVERHEAD_BYTES_MAX: usize = 1 + 2 + 4 + 10 + 14;
 const _: () = assert!(BATCH_OPS_MAX * EFFECT_OVERHEAD_BYTES_MAX + 128 < RECORD_OVERHEAD_BYTES_MAX);
-const _: () = assert!(EXPIRY_BATCH_KEYS_MAX <= BATCH_OPS_MAX && BATCH_OPS_MAX <= u16::MAX as usize);
+const _: () = assert!(EXPIRY_BATCH_KEYS_MAX <= BATCH_OPS_MAX);
+const _: () = assert!(LARGE_BATCH_OPS_MAX <= u16::MAX as usize);
 const _: () = assert!(EXPIRY_BATCH_KEYS_MAX * KEY_BYTES_MAX <= BATCH_BYTES_MAX);
 /// Maximum wire overhead per condition, change or row: tags, lengths and numbers.
 const WIRE_OP_OVERHEAD_BYTES_MAX: usize = 48;
 const _: () =
     assert!(BATCH_BYTES_MAX + BATCH_OPS_MAX * WIRE_OP_OVERHEAD_BYTES_MAX + 1024 < UNARY_BYTES_MAX);
+// A watch sends each changed key with its previous row.
+const _: () = assert!(LARGE_BATCH_OP_BYTES >= 2 * WIRE_OP_OVERHEAD_BYTES_MAX);
+const _: () = assert!(LARGE_BATCH_OP_BYTES >= EFFECT_OVERHEAD_BYTES_MAX);
+// An operation has at most four nested messages and byte strings.
+const _: () = assert!(4 * LARGE_BATCH_OPS_MAX + 16 < REQUEST_PARTS_MAX);
 const _: () = assert!(WATCH_BATCH_BYTES_TARGET < UNARY_BYTES_MAX);
 const _: () = assert!(
     SCAN_PAGE_BYTES_MAX + SCAN_PAGE_ROWS_MAX * WIRE_OP_OVERHEAD_BYTES_MAX < STOCK_ROW_BYTES_MAX,

@@ -296,16 +296,19 @@ fn largest_batch_fits_one_record_and_a_plain_put_stays_compact() {
         });
         builder.take().expect("one record")
     };
-    let each = limits::BATCH_BYTES_MAX / limits::BATCH_OPS_MAX;
-    let effect = Effect {
-        key: vec![b'k'; each / 2].into(),
-        value: NewValue::Whole(vec![b'v'; each / 2].into()),
-        expires: Some(LogTime::new(u64::MAX)),
-    };
-    let group = encoded(vec![effect; limits::BATCH_OPS_MAX]);
-    assert!(group.records.len() <= limits::RECORD_BYTES_MAX);
-    let read = group.decode().expect("within the limits");
-    assert_eq!(read[0].1.effects.len(), limits::BATCH_OPS_MAX);
+    for ops in [limits::BATCH_OPS_MAX, limits::LARGE_BATCH_OPS_MAX] {
+        let overhead = catena_proto::internal::batch_overhead_bytes(ops);
+        let each = (limits::BATCH_BYTES_MAX - overhead) / ops;
+        let effect = Effect {
+            key: vec![b'k'; each / 2].into(),
+            value: NewValue::Whole(vec![b'v'; each / 2].into()),
+            expires: Some(LogTime::new(u64::MAX)),
+        };
+        let group = encoded(vec![effect; ops]);
+        assert!(group.records.len() <= limits::RECORD_BYTES_MAX);
+        let read = group.decode().expect("within the limits");
+        assert_eq!(read[0].1.effects.len(), ops);
+    }
 
     let put = Effect {
         key: "key".into(),

@@ -52,7 +52,7 @@ impl TryFrom<wire::Batch> for Batch {
     type Error = ParseError;
 
     fn try_from(from: wire::Batch) -> Result<Self, ParseError> {
-        let max = limits::BATCH_OPS_MAX;
+        let max = limits::LARGE_BATCH_OPS_MAX;
         let batch = Self {
             conditions: elements("conditions", from.conditions, max, Condition::try_from)?,
             changes: elements("changes", from.changes, max, Change::try_from)?,

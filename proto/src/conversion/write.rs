@@ -418,7 +418,7 @@ impl TryFrom<wire::WriteResponse> for WriteResponse {
                 .outcome
                 .ok_or(ParseError::Missing("outcome"))?
                 .try_into()?,
-            found: match counted("found", from.found, limits::BATCH_OPS_MAX)? {
+            found: match counted("found", from.found, limits::LARGE_BATCH_OPS_MAX)? {
                 rows if rows.is_empty() => None,
                 rows => Some(
                     rows.into_iter()

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use catena_client::{Batch, BatchOutcome, Cause, Expect, Previous, Seq};
 use catena_input::{limits, text};
-use catena_proto::limits::BATCH_OPS_MAX;
+use catena_proto::limits::LARGE_BATCH_OPS_MAX;
 use serde::Serialize;
 
 use super::object::{Object, Operation, describe};
@@ -31,7 +31,7 @@ Each line of stdin is one operation:
 
 A line may also be an array, such as [\"put\",\"a\",\"1\"]. Write a binary key or value as
 {\"base64\":\"…\"}. All keys must be in one shard, and each key may be changed only once. The input is
-limited to 48 MiB and 1024 operations.
+limited to 48 MiB and 30000 operations.
 
 Examples:
   printf '%s\\n' '{\"op\":\"expect\",\"key\":\"a\",\"present\":true}' '{\"op\":\"incr\",\"key\":\"b\"}' | catena batch")]
@@ -158,8 +158,9 @@ fn read(input: impl Read) -> Result<(Batch, Vec<String>), Failure> {
             let line = text[..start].matches('\n').count() + 1;
             Failure::usage(format!("line {line} of the batch"), why, HELP)
         };
-        if count - usize::from(is_else) > BATCH_OPS_MAX {
-            let why = format!("it has more than {BATCH_OPS_MAX} conditions, changes and reads");
+        if count - usize::from(is_else) > LARGE_BATCH_OPS_MAX {
+            let why =
+                format!("it has more than {LARGE_BATCH_OPS_MAX} conditions, changes and reads");
             let code = catena_client::Error::Failed(Cause::Invalid(String::new())).code();
             return Err(Failure::new(
                 Exit::Failed,
@@ -373,7 +374,10 @@ mod tests {
                 r#"{"op":"get","key":{"base64":"!"}}"#,
                 "`key` is not valid base64",
             ),
-            (&r#"{"op":"get","key":"a"}"#.repeat(2000), "more than 1024"),
+            (
+                &r#"{"op":"get","key":"a"}"#.repeat(40_000),
+                "more than 30000",
+            ),
         ] {
             let why = parsed(bad).expect_err(advice).why;
             assert!(why.contains(advice), "{why}");

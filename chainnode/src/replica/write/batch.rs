@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use catena_proto::batch::{Batch, Change, ChangeOp};
 use catena_proto::ids::{LogTime, Seq};
+use catena_proto::internal::batch_overhead_bytes;
 use catena_proto::limits;
 use catena_proto::op::{Found, Outcome, Row};
 use catena_proto::record::{Effect, Effects, NewValue};
@@ -44,7 +45,7 @@ pub(in crate::replica) fn decide_batch<'a>(
     for (number, condition) in batch.conditions.iter().enumerate() {
         let row = current(&condition.key)?;
         if !condition_holds(&condition.expect, row.as_ref())? {
-            // Request validation admits at most `BATCH_OPS_MAX` operations.
+            // Request validation admits at most `LARGE_BATCH_OPS_MAX` operations.
             let number = u16::try_from(number).unwrap_or(u16::MAX);
             failed = Some((number, row.map(|row| row.version)));
             break;
@@ -86,7 +87,7 @@ fn read<'a>(
     if keys.is_empty() {
         return Ok(None);
     }
-    let mut bytes = 0;
+    let mut bytes = batch_overhead_bytes(keys.len());
     let mut rows = Vec::with_capacity(keys.len());
     for key in keys {
         let found = current(key)?;
@@ -113,7 +114,7 @@ fn change_all<'a>(
     current: impl Fn(&Bytes) -> Result<Option<CurrentRow<'a>>, Refusal>,
 ) -> Result<Changed<Effects>, Refusal> {
     let mut effects = Effects::with_capacity(changes.len());
-    let mut bytes = 0;
+    let mut bytes = batch_overhead_bytes(changes.len());
     for change in changes {
         let found = match change.op.needs_prior() {
             true => current(&change.key)?,
@@ -301,6 +302,28 @@ mod tests {
             ..Batch::default()
         };
         assert_eq!(decided(&batch, &state), Err(Refusal::ReadsTooLarge));
+    }
+
+    #[test]
+    fn the_operations_of_a_large_batch_count_toward_its_reads_and_its_record() {
+        let key = |no: usize| Bytes::from(no.to_string());
+        let keys: Vec<Bytes> = (0..limits::LARGE_BATCH_OPS_MAX).map(key).collect();
+        let row = (Bytes::from(vec![b'x'; 250]), Seq::new(1), None);
+        let state = keys.iter().map(|key| (key.clone(), row.clone())).collect();
+        let persist = |key: &Bytes| Change {
+            key: key.clone(),
+            op: ChangeOp::SetTtl { ttl: None },
+        };
+        let changing = batch(Vec::new(), keys.iter().map(persist).collect());
+        assert_eq!(run(&changing, &state).0, Outcome::ValueTooLarge);
+        let reading = Batch {
+            reads: keys,
+            ..Batch::default()
+        };
+        assert_eq!(
+            decided(&reading, &state).err(),
+            Some(Refusal::ReadsTooLarge)
+        );
     }
 
     #[test]

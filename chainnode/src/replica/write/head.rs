@@ -156,6 +156,9 @@ impl Replica {
                     let shard = self.id.shard;
                     return Err(Refusal::NotReady { shard, why });
                 }
+                if changes.count() > limits::BATCH_OPS_MAX && self.level() < Level::RELEASE_0_4 {
+                    return Err(Refusal::TooManyForLevel);
+                }
                 let prior = request.prior.as_ref();
                 let current = |key: &Bytes| self.current(key, prior);
                 let from = match self.has_mutant(Mutant::TtlByUptime) {
@@ -495,5 +498,23 @@ mod tests {
             responses.filter(|(_, responses)| matches!(responses, Ok(Outcome::Written { .. })));
         let done: Vec<u64> = done.map(|(number, _)| number).collect();
         assert_eq!(done, [waits, write, again]);
+    }
+
+    #[test]
+    fn a_large_batch_needs_level_4() {
+        for (level, refusal) in [(3, Some(Refusal::TooManyForLevel)), (4, None)] {
+            let mut world = World::default();
+            for line in ["nodes 1", "chain 1", &format!("level {level}"), "run 3000"] {
+                crate::sim::execute(&mut world, line).expect("a valid command");
+            }
+            let batch = catena_proto::batch::Batch {
+                reads: vec!["k".into(); catena_proto::limits::BATCH_OPS_MAX + 1],
+                ..Default::default()
+            };
+            world.submit(1, None, Command::Batch(batch));
+            crate::sim::execute(&mut world, "run 100").expect("a valid command");
+            let (_, reply) = world.replies.pop().expect("a reply");
+            assert_eq!(reply.err(), refusal, "{level}");
+        }
     }
 }

@@ -133,6 +133,13 @@ pub enum Refusal {
         /// The end of the log.
         last: Seq,
     },
+    /// The batch has more operations than an older member accepts. The request was not executed.
+    #[error(
+        "a batch of more than {} operations needs catena 0.4 on every node and master: finish the \
+         upgrade, or split the batch",
+        catena_proto::limits::BATCH_OPS_MAX
+    )]
+    TooManyForLevel,
 }
 
 impl From<Refusal> for errors::Refusal {
@@ -157,9 +164,10 @@ impl Refusal {
             }
             Self::DeadlinePassed => Reason::Deadline,
             Self::CrossShard { .. } => Reason::CrossShard,
-            Self::ReadsTooLarge | Self::FloorTooHigh { .. } | Self::VersionOutOfRange { .. } => {
-                Reason::Invalid
-            }
+            Self::ReadsTooLarge
+            | Self::TooManyForLevel
+            | Self::FloorTooHigh { .. }
+            | Self::VersionOutOfRange { .. } => Reason::Invalid,
             Self::ReadOnly { .. } => Reason::ReadOnly,
             Self::Interrupted => Reason::Interrupted,
         };

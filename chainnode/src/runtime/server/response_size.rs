@@ -4,6 +4,7 @@
 //! A watch is split last, by the node that the client called. The parts of one message are then
 //! consecutive even if the watch spans shards, and other members need not know the client's choice.
 
+use catena_proto::internal::batch_overhead_bytes;
 use catena_proto::limits::{self, STOCK_RESPONSE_BYTES_MAX};
 use catena_proto::op::Row;
 use catena_proto::watch::{WatchBatch, WatchChange, WatchPosition};
@@ -35,7 +36,8 @@ pub(super) fn add_previous(
     for record in changes.chunk_by(|a, b| a.seq == b.seq) {
         let mut record = record.to_vec();
         let weight = |change: &WatchChange| change.key.len() + change.now.value_bytes();
-        let mut bytes: usize = record.iter().map(weight).sum();
+        let mut bytes = batch_overhead_bytes(record.len());
+        bytes += record.iter().map(weight).sum::<usize>();
         for change in &mut record {
             let row = known(change);
             let more = row
@@ -185,18 +187,27 @@ mod tests {
 
     #[test]
     fn previous_values_leave_room_for_long_keys() {
+        previous_values_fit(limits::BATCH_OPS_MAX, KEY_BYTES_MAX);
+    }
+
+    #[test]
+    fn previous_values_leave_room_for_many_keys() {
+        previous_values_fit(limits::LARGE_BATCH_OPS_MAX, 8);
+    }
+
+    fn previous_values_fit(keys: usize, key_bytes: usize) {
         let change = WatchChange {
             seq: Seq::new(1),
-            key: vec![0; KEY_BYTES_MAX].into(),
+            key: vec![0; key_bytes].into(),
             now: KeyChange::Deleted,
             previous: None,
         };
         let batch = WatchBatch {
             position: wire::WatchPosition::default().into(),
-            changes: vec![change; limits::BATCH_OPS_MAX],
+            changes: vec![change; keys],
         };
         let row = Row {
-            value: vec![0; limits::BATCH_BYTES_MAX / limits::BATCH_OPS_MAX].into(),
+            value: vec![0; limits::BATCH_BYTES_MAX / keys].into(),
             version: Seq::new(1),
             ttl: None,
         };
