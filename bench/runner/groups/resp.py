@@ -48,6 +48,16 @@ def start_redis(scope: Scope, ready: str, *words: object) -> int:
     return port
 
 
+def start_replicated_redis(scope: Scope) -> int:
+    """Returns the port of a primary with two replicas."""
+    for program in ("redis-server", "redis-cli", "redis-benchmark"):
+        require(program, "redis-server and redis-tools")
+    primary = start_redis(scope, "Ready to accept connections")
+    for _ in range(2):
+        start_redis(scope, "sync: Finished with success", "--replicaof", "127.0.0.1", primary)
+    return primary
+
+
 def preload(scope: Scope, port: int, keys: int) -> None:
     """Writes the keys that redis-benchmark draws from."""
     with (scope.dir / "preload").open("w+", newline="") as file:
@@ -87,14 +97,9 @@ def measure(args: Namespace, scope: Scope, ports: dict[str, int], load: Row) -> 
 
 
 def run(args: Namespace) -> Rows:
-    for program in ("redis-server", "redis-cli", "redis-benchmark"):
-        require(program, "redis-server and redis-tools")
     with dev(args.binary) as cluster:
         _, listener = host_and_port(cluster.ready()["nodes"][args.node - 1]["resp"])
-        primary = start_redis(cluster, "Ready to accept connections")
-        for _ in range(2):
-            start_redis(cluster, "sync: Finished with success", "--replicaof", "127.0.0.1", primary)
-        ports = {"catena": listener, "redis": primary}
+        ports = {"catena": listener, "redis": start_replicated_redis(cluster)}
         for port in ports.values():
             preload(cluster, port, args.keys)
         for command, (connections, pipeline) in itertools.product(args.commands, SHAPES):
