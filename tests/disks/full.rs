@@ -10,6 +10,7 @@ use catena_testkit::wait_until;
 use crate::can_mount;
 use crate::harness::contents::Contents;
 use crate::harness::{Cluster, Finished, finish};
+use crate::wire::{Connection, Value};
 
 /// Two log segments, the margin, the reserve and some 80 MiB of data.
 const DISK_BYTES: u64 = 200 << 20;
@@ -129,6 +130,17 @@ fn deletes_free_disks_that_the_data_has_filled_with_sled() {
     }
 }
 
+fn redis_reads_and_deletes(redis: &mut Connection) {
+    let cursor = redis.run("SCAN 0 COUNT 1").items()[0].text();
+    let rest = redis.run(&format!("SCAN {cursor}"));
+    assert_eq!(rest.items(), [Value::bulk("0"), Value::bulks(&["b"])]);
+    redis.send_raw(b"GET a\nSET c 3\nDEL b\nEXISTS b c\n");
+    let [got, set, deleted, left] = [(); 4].map(|()| redis.read());
+    assert!(set.expect_error("UNAVAILABLE").contains("is full"));
+    let expected = [Value::bulk("1"), Value::Integer(1), Value::Integer(0)];
+    assert_eq!([got, deleted, left], expected);
+}
+
 fn another_program_fills_the_tail(engine: &str) {
     let mut cluster = Cluster::start(&["--engine", engine]);
     let tail = cluster.with_role(1, "tail");
@@ -138,9 +150,12 @@ fn another_program_fills_the_tail(engine: &str) {
     for key in ["single", "range/1", "range/2"] {
         cluster.run(&["put", key, "1"]).ended(0);
     }
+    let mut redis = Connection::open(cluster.resp_addr(tail));
+    assert_eq!(redis.run("MSET a 1 b 2"), Value::ok());
     fill_to_zero(&dir);
     wait_refused(&cluster, tail);
     contents.check(&cluster);
+    redis_reads_and_deletes(&mut redis);
 
     for (stop, key) in [
         (Cluster::stop_node as fn(&mut _, _), "single"),

@@ -19,6 +19,8 @@
 
 #[path = "../harness/mod.rs"]
 mod harness;
+#[path = "../resp/wire.rs"]
+mod wire;
 
 mod engines;
 mod full;

@@ -169,19 +169,13 @@ fn only_commands_without_atomicity_span_shards() {
     );
     assert_eq!(connection.run("MGET z nothing a"), values);
 
-    let keys = Vec::from_iter((0..3000).map(|no| format!("k{no}")));
-    connection.send_raw(
-        keys.iter()
-            .map(|key| format!("SET {key} v\n"))
-            .collect::<String>()
-            .as_bytes(),
-    );
-    keys.iter()
-        .for_each(|_| assert_eq!(connection.read(), Value::ok()));
-    let keys = keys.join(" ");
+    let keys = Vec::from_iter((0..31_000).map(|no| format!("k{no}")));
+    let mset = |keys: &[String]| format!("MSET {} v", keys.join(" v "));
+    assert_eq!(connection.run(&mset(&keys[..3000])), Value::ok());
     connection
-        .run(&format!("MSET {keys}"))
+        .run(&mset(&keys))
         .expect_error("ERR the command or transaction is too large");
+    let keys = keys.join(" ");
     assert_eq!(
         connection.run(&format!("EXISTS z {keys} z")),
         Value::Integer(3002)

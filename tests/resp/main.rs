@@ -11,6 +11,7 @@
 mod harness;
 
 mod bounds;
+mod bulk;
 mod concurrency;
 mod failures;
 mod interop;

@@ -204,6 +204,25 @@ fn every_command_has_the_rights_of_its_own_user() {
     let unchanged = Value::bulks(&["1", "secret", "3", "4"]);
     assert_eq!(owner.run("MGET a:1 b:1 c:1 d:1"), unchanged);
 
+    // A user flushes and fills only its own scripts.
+    let own = owner.call(&["SCRIPT", "LOAD", "return 'own'"]).text();
+    let padding = "-".repeat(250_000);
+    let load = |no| owner.call(&["SCRIPT", "LOAD", &format!("return {no} {padding}")]);
+    let refusal = (0..70).map(load).find(|reply| reply.is_error("ERR"));
+    refusal
+        .expect("a quota")
+        .expect_error("ERR this user's stored scripts");
+    let large = format!("return 1 {padding}");
+    assert_eq!(
+        owner.call(&["EVAL", &format!("{large}-"), "0"]),
+        Value::Integer(1)
+    );
+    let shared = other.call(&["SCRIPT", "LOAD", &large]).text();
+    assert_eq!(owner.run("SCRIPT FLUSH"), Value::ok());
+    let found = elsewhere.call(&["SCRIPT", "EXISTS", &own, &sha, &shared]);
+    assert_eq!(found, Value::Array([0, 1, 1].map(Value::Integer).into()));
+    assert_eq!(owner.call(&["SCRIPT", "LOAD", &large]).text(), shared);
+
     // Commands on a hot key share commits, but never with those of another user.
     const COUNT: usize = 200;
     for connection in [&mut owner, &mut reader, &mut tenant] {

@@ -31,6 +31,11 @@ pub trait Access: Debug + Send {
     /// Records that a command was refused with the error of [`Access::store`].
     fn record_refusal(&self) {}
 
+    /// Returns the name under which the user's scripts are stored, or `None` if it is anonymous.
+    fn script_owner(&self) -> Option<String> {
+        None
+    }
+
     /// Returns the parts of `range` that the user may read, in ascending order.
     fn readable(&self, range: &KeyRange) -> Vec<KeyRange>;
 

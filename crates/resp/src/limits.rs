@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use catena_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, LOG_TIME_TICK_MS};
+use catena_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, LARGE_BATCH_OPS_MAX, LOG_TIME_TICK_MS};
 
 /// The number of databases, as in Redis's default configuration.
 pub(crate) const DATABASES: u8 = 16;
@@ -30,14 +30,19 @@ pub(crate) const INPUT_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which a client at [`OUTPUT_BYTES_MAX`] may read nothing.
 pub(crate) const OUTPUT_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of commands that share a commit, and their conditions and changes: one batch.
+/// Maximum number of keys, and of conditions and changes, of a unit that commits alone.
+pub(crate) const UNIT_OPS_MAX: usize = LARGE_BATCH_OPS_MAX;
+/// Maximum number of one user's transactions above [`GROUP_OPS_MAX`] that run or commit at once.
+/// Each takes the head tens of milliseconds, for which the writes of other clients wait.
+pub(crate) const LARGE_TRANSACTIONS_MAX: usize = 2;
+/// Maximum number of commands that share a commit, and their conditions and changes.
 pub(crate) const GROUP_OPS_MAX: usize = BATCH_OPS_MAX;
 /// Size of the commands at which no more join a commit.
 pub(crate) const GROUP_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of concurrent reads for one connection or transaction.
 pub(crate) const CONCURRENT_READS_MAX: usize = 256;
 /// Maximum number of keys that a connection watches. Each is a condition of the batch.
-pub(crate) const WATCHED_KEYS_MAX: usize = BATCH_OPS_MAX;
+pub(crate) const WATCHED_KEYS_MAX: usize = UNIT_OPS_MAX;
 
 /// The most by which a replica overstates a TTL, in milliseconds. Its log time is that of the last
 /// record, and an idle head writes one at the first lease round after each tick.

@@ -64,6 +64,10 @@ impl Access for UserAccess {
         self.login.record_refusal();
     }
 
+    fn script_owner(&self) -> Option<String> {
+        Some(self.login.caller().data_identity()?.to_string())
+    }
+
     fn check_delete(&self, range: &KeyRange) -> Result<(), Denied> {
         let checked = self.login.caller().authorize(Action::DeleteRange(range));
         checked.map_err(|refusal| denied("NOAUTH", &refusal))

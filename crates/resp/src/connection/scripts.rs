@@ -39,7 +39,7 @@ impl Connection {
             (false, _) => {
                 let script = Arc::new(Script::new(args[1].clone()));
                 // The script runs even if it cannot be stored. `EVALSHA` then gets `NOSCRIPT`.
-                let _ = self.executor()?.store_script(&script, false).await?;
+                let _ = self.store_script(&script, false).await?;
                 Arc::clone(self.recent_script.insert(script))
             }
         };
@@ -58,6 +58,17 @@ impl Connection {
         })))
     }
 
+    async fn store_script(
+        &mut self,
+        script: &Arc<Script>,
+        is_permanent: bool,
+    ) -> Result<Result<(), Reply>, Reply> {
+        let (executor, owner) = (self.executor()?, self.access.script_owner());
+        executor
+            .store_script(script, owner.as_deref(), is_permanent)
+            .await
+    }
+
     async fn find_script(&mut self, hash: &[u8]) -> Result<Option<Arc<Script>>, Reply> {
         if hash.len() != 40 || !hash.iter().all(u8::is_ascii_hexdigit) {
             return Ok(None);
@@ -68,7 +79,8 @@ impl Connection {
             .as_ref()
             .is_none_or(|recent| recent.sha != sha)
         {
-            self.recent_script = self.executor()?.find_script(&sha).await?;
+            let owner = self.access.script_owner();
+            self.recent_script = self.executor()?.find_script(&sha, owner.as_deref()).await?;
         }
         Ok(self.recent_script.clone())
     }
@@ -77,7 +89,7 @@ impl Connection {
         match (word(&args[1]).as_str(), &args[2..]) {
             ("load", [source]) => {
                 let script = Arc::new(Script::new(source.clone()));
-                self.executor()?.store_script(&script, true).await??;
+                self.store_script(&script, true).await??;
                 Ok(Reply::text(script.sha.clone()))
             }
             ("exists", hashes @ [_, ..]) if hashes.len() <= HASHES_MAX => {
@@ -90,11 +102,13 @@ impl Connection {
                 Ok(Reply::Array(found))
             }
             ("flush", options) if super::local::is_flush_mode(options) => {
-                // Scripts are shared, so this takes the same right as `FLUSHDB`.
+                // Other users may call these scripts, so this takes the same right as `FLUSHDB`.
                 self.access
                     .check_delete(&self.session.database.range(b""))?;
                 self.recent_script = None;
-                self.executor()?.flush_scripts().await.map(|()| Reply::OK)
+                let owner = self.access.script_owner();
+                self.executor()?.flush_scripts(owner.as_deref()).await?;
+                Ok(Reply::OK)
             }
             ("flush", _) => Err(Reply::error(
                 "ERR SCRIPT FLUSH only support SYNC|ASYNC option",

@@ -1,9 +1,10 @@
 //! The reasons why units were not executed, and their error replies.
 
 use catena_client::{Cause, Error, SecurityFailure};
-use catena_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX};
+use catena_proto::limits::BATCH_BYTES_MAX;
 
-use crate::limits::{REPLY_BYTES_MAX, RETRY_TIMEOUT};
+use super::scripts::QUOTA_BYTES;
+use crate::limits::{REPLY_BYTES_MAX, RETRY_TIMEOUT, UNIT_OPS_MAX};
 use crate::lua::Aborted;
 use crate::reply::Reply;
 use crate::stats::Counters;
@@ -17,8 +18,13 @@ pub(super) enum Failure {
     NoMemory(usize),
     /// The unit lost every race for its keys, or waited too long behind others.
     Contended,
+    /// A script did not get all the rows that it discovers in time.
+    SlowReads,
     /// No thread was free for a script.
     ScriptsBusy,
+    /// A script of the group did not stop at its time limit.
+    ScriptStuck,
+    ScriptQuota,
     Script(Aborted),
     /// The error of a script's `KEYS`.
     Listing(Reply),
@@ -40,7 +46,25 @@ impl Failure {
             Self::Sdk(error) => !error.is_unknown() && !error.is_unavailable(),
             Self::TooLarge | Self::CrossShard | Self::Script(_) => true,
             Self::Listing(error) => !error.has_code("UNAVAILABLE"),
-            Self::NoMemory(_) | Self::Contended | Self::ScriptsBusy => false,
+            Self::NoMemory(_)
+            | Self::Contended
+            | Self::SlowReads
+            | Self::ScriptsBusy
+            | Self::ScriptStuck
+            | Self::ScriptQuota => false,
+        }
+    }
+
+    pub(super) const fn is_disk_full(&self) -> bool {
+        matches!(self, Self::Sdk(Error::Failed(Cause::ReadOnly(_))))
+    }
+
+    /// Returns true if the keys may succeed in several smaller transactions. The SDK's errors are
+    /// about the limits of a batch, which are lower during an upgrade.
+    pub(super) const fn asks_for_parts(&self, is_large: bool) -> bool {
+        match self {
+            Self::Sdk(Error::Failed(Cause::Invalid(_))) => is_large,
+            _ => matches!(self, Self::TooLarge | Self::CrossShard),
         }
     }
 
@@ -81,7 +105,7 @@ impl Failure {
             },
             Self::TooLarge => format!(
                 "ERR the command or transaction is too large, and changed nothing: split it. The \
-                 limits are {BATCH_OPS_MAX} keys, where one that is read and written counts twice, \
+                 limits are {UNIT_OPS_MAX} keys, where one that is read and written counts twice, \
                  {} MiB written and {} MiB read",
                 BATCH_BYTES_MAX >> 20,
                 REPLY_BYTES_MAX >> 20
@@ -94,7 +118,15 @@ impl Failure {
                 "other commands kept its keys busy for {RETRY_TIMEOUT:?}"
             )),
             Self::Listing(error) => return error.clone(),
-            Self::ScriptsBusy => unavailable("scripts keep this node busy"),
+            Self::SlowReads => unavailable(&format!(
+                "reading the script's keys one by one took over {RETRY_TIMEOUT:?}; pass them in KEYS"
+            )),
+            Self::ScriptsBusy | Self::ScriptStuck => unavailable("scripts keep this node busy"),
+            Self::ScriptQuota => format!(
+                "ERR this user's stored scripts would exceed {} MiB: delete them with SCRIPT FLUSH, \
+                 and pass what varies in ARGV",
+                QUOTA_BYTES >> 20
+            ),
             Self::Script(why) => {
                 counters.scripts_aborted.increment();
                 let limit = match why {

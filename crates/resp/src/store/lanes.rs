@@ -16,12 +16,12 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Executor;
-use super::attempt::Transacted;
+use super::attempt::{Start, Transacted};
 use super::failure::Failure;
 use crate::commands::Effect;
 use crate::limits::{GROUP_BYTES_MAX, GROUP_OPS_MAX, RETRY_TIMEOUT};
 use crate::reply::Reply;
-use crate::transaction::Unit;
+use crate::transaction::{Rows, Unit};
 
 /// Commits in a row after which a lane pauses, in case another node is waiting for its keys. A
 /// writer that keeps losing changes nothing, so the winner cannot see it.
@@ -106,6 +106,7 @@ struct Turn<'a> {
     lane: u64,
     claims: Vec<u64>,
     pace: Pace,
+    next: Start,
 }
 
 impl Drop for Turn<'_> {
@@ -122,7 +123,8 @@ impl Drop for Turn<'_> {
         drop(state);
         // There is no runtime while the process exits.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(drive(self.executor.clone(), self.lane, claims, self.pace));
+            let (executor, next) = (self.executor.clone(), std::mem::take(&mut self.next));
+            runtime.spawn(drive(executor, self.lane, claims, self.pace, next));
         }
     }
 }
@@ -138,6 +140,8 @@ struct Pace {
 impl Pace {
     fn note(&mut self, group: &Transacted, random: u64) {
         self.contended_groups = match group.has_conflicted {
+            // An increment cannot lose, so only the streak makes its lane pause.
+            _ if group.next.is_counting => 0,
             true => CONTENDED_GROUPS,
             false => self.contended_groups.saturating_sub(1),
         };
@@ -228,6 +232,7 @@ impl Executor {
             lane,
             claims,
             pace: Pace::default(),
+            next: Start::default(),
         };
         let replies = turn.transact(&mut units, Instant::now()).await;
         units.drain(..replies.len());
@@ -240,9 +245,16 @@ impl Executor {
 
 impl Turn<'_> {
     async fn transact(&mut self, units: &mut [Unit], since: Instant) -> Vec<Reply> {
-        let is_contended = self.pace.contended_groups > 0;
-        let group = self.executor.transact(units, since, is_contended).await;
+        let start = Start {
+            is_contended: self.pace.contended_groups > 0,
+            ..std::mem::take(&mut self.next)
+        };
+        let group = self.executor.transact(units, since, start).await;
         self.pace.note(&group, super::now_us().cast_unsigned());
+        self.next = group.next;
+        if !self.pace.pause.is_zero() {
+            self.next.assumed = Rows::default();
+        }
         group.replies
     }
 
@@ -275,13 +287,14 @@ impl Turn<'_> {
 }
 
 /// Runs the next group of a lane. Dropping the turn starts the one after it.
-async fn drive(executor: Executor, lane: u64, claims: Vec<u64>, mut pace: Pace) {
+async fn drive(executor: Executor, lane: u64, claims: Vec<u64>, mut pace: Pace, next: Start) {
     let pause = std::mem::take(&mut pace.pause);
     let mut turn = Turn {
         executor: &executor,
         lane,
         claims,
         pace,
+        next,
     };
     if !pause.is_zero() {
         tokio::time::sleep(pause).await;

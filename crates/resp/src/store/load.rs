@@ -2,12 +2,13 @@
 
 use bytes::Bytes;
 use catena_client::{Batch, Client, Location, Seq, Value};
-use catena_proto::limits::{BATCH_OPS_MAX, VALUE_BYTES_MAX};
+use catena_proto::internal::batch_overhead_bytes;
+use catena_proto::limits::VALUE_BYTES_MAX;
 use futures::StreamExt;
 
 use super::failure::Failure;
 use super::{Executor, Store, now_us};
-use crate::limits::{CONCURRENT_READS_MAX, REPLY_BYTES_MAX};
+use crate::limits::{CONCURRENT_READS_MAX, GROUP_BYTES_MAX, REPLY_BYTES_MAX, UNIT_OPS_MAX};
 use crate::memory::Charge;
 use crate::transaction::{Expiry, Moment, Row, Rows};
 
@@ -44,7 +45,7 @@ impl<'a> Loader<'a> {
 
     /// Charges the rows and `extra_bytes` to the budget.
     pub(super) fn charge(&mut self, extra_bytes: usize) -> Result<(), Failure> {
-        let bytes = self.rows.bytes() + extra_bytes;
+        let bytes = self.rows.bytes() + batch_overhead_bytes(self.rows.len()) + extra_bytes;
         match self.rows.bytes() > REPLY_BYTES_MAX {
             true => Err(Failure::TooLarge),
             false if self.charge.try_set(bytes) => Ok(()),
@@ -53,7 +54,23 @@ impl<'a> Loader<'a> {
     }
 
     /// Reads rows concurrently from any member.
-    pub(super) async fn load(&mut self, mut keys: Vec<Bytes>) -> Result<(), Failure> {
+    pub(super) async fn load(&mut self, keys: Vec<Bytes>) -> Result<(), Failure> {
+        self.load_until(keys, usize::MAX).await
+    }
+
+    /// Reads some of the rows that may be needed later. It fails no transaction, and leaves most of
+    /// the limit to the rows that are needed.
+    pub(super) async fn load_ahead(&mut self, keys: &[Bytes]) {
+        let bytes = self.rows.bytes();
+        if !keys.is_empty() && bytes < REPLY_BYTES_MAX / 4 {
+            let _ = self
+                .load_until(keys.to_vec(), bytes + GROUP_BYTES_MAX)
+                .await;
+        }
+    }
+
+    /// Reads rows until the size of all rows exceeds `bytes_max`.
+    async fn load_until(&mut self, mut keys: Vec<Bytes>, bytes_max: usize) -> Result<(), Failure> {
         let client = self.client;
         if let [key] = &keys[..]
             && self.rows.is_empty()
@@ -70,7 +87,9 @@ impl<'a> Loader<'a> {
         let get = |key: Bytes| async move { (client.get(key.clone()).await, key) };
         let reads = futures::stream::iter(keys).map(get);
         let (mut reads, mut newest) = (reads.buffer_unordered(CONCURRENT_READS_MAX), Seq::ZERO);
-        while let Some((value, key)) = reads.next().await {
+        while self.rows.bytes() <= bytes_max
+            && let Some((value, key)) = reads.next().await
+        {
             let value = value?;
             let version_in = |at: Location| {
                 let value = value.as_ref().filter(|value| value.shard == at.shard);
@@ -99,7 +118,7 @@ impl<'a> Loader<'a> {
             bytes <= HEAD_READ_BYTES_MAX
         };
         keys.iter()
-            .take(BATCH_OPS_MAX)
+            .take(UNIT_OPS_MAX)
             .take_while(fits)
             .count()
             .max(1)

@@ -6,6 +6,7 @@
 //! ```
 
 mod attempt;
+mod cursors;
 mod deadlines;
 mod failure;
 mod lanes;
@@ -27,15 +28,20 @@ use catena_proto::ids::Epoch;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::Instant;
 
+use self::attempt::Start;
+use self::cursors::LocalCursors;
 use self::deadlines::Deadlines;
 use self::lanes::Lanes;
 pub(crate) use self::ordered::Window;
-use self::workers::Workers;
+use self::scripts::Scripts;
+use self::workers::{Allowance, Workers};
 use crate::commands::{Call, VERSION};
-use crate::limits::{CONCURRENT_READS_MAX, GROUP_BYTES_MAX, GROUP_OPS_MAX, RETRY_TIMEOUT};
+use crate::limits::{
+    CONCURRENT_READS_MAX, GROUP_BYTES_MAX, GROUP_OPS_MAX, LARGE_TRANSACTIONS_MAX, RETRY_TIMEOUT,
+};
 use crate::memory::Budget;
 use crate::reply::Reply;
 use crate::stats::Counters;
@@ -53,6 +59,11 @@ struct Inner {
     client: OnceCell<Client>,
     lanes: Lanes,
     deadlines: Deadlines,
+    cursors: LocalCursors,
+    scripts: Scripts,
+    stuck_threads: Allowance,
+    /// Permits to run or commit a transaction that is larger than a group.
+    large_transactions: Semaphore,
     /// The newest committed version seen in each shard since its last recovery.
     committed: Mutex<BTreeMap<ShardId, (Epoch, Seq)>>,
 }
@@ -72,6 +83,10 @@ impl Store {
             client: OnceCell::new(),
             lanes: Lanes::default(),
             deadlines: Deadlines::default(),
+            cursors: LocalCursors::default(),
+            scripts: Scripts::default(),
+            stuck_threads: Allowance::default(),
+            large_transactions: Semaphore::new(LARGE_TRANSACTIONS_MAX),
             committed: Mutex::default(),
         }))
     }
@@ -161,7 +176,7 @@ impl Executor {
             }
             // Reads cause no conflicts, so they need not wait in a lane.
             if replies.is_empty() {
-                let transacted = self.transact(&mut run[..count], Instant::now(), false);
+                let transacted = self.transact(&mut run[..count], Instant::now(), Start::default());
                 replies = Box::pin(transacted).await.replies;
             }
             units.drain(..replies.len());

@@ -1,19 +1,13 @@
 //! The commands that scan a database: `SCAN`, `KEYS`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
-//!
-//! A cursor must be a small number that any node accepts, so it names a row that holds the last key.
-
-use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::{Cause, Error, ScanRange, ScanRow};
+use catena_client::{Error, ScanRange, ScanRow};
 use catena_proto::range::{KeyRange, key_after};
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
-use ring::rand::SystemRandom;
 
 use super::Executor;
 use super::failure::Failure;
-use crate::INTERNAL_PREFIX;
 use crate::commands::numbers::integer;
 use crate::commands::{Outcome, glob, syntax_error, word};
 use crate::keyspace::Database;
@@ -22,10 +16,6 @@ use crate::memory::Charge;
 use crate::reply::Reply;
 use crate::transaction::Pattern;
 
-/// Time for which a cursor stays valid.
-const CURSOR_TTL: Duration = Duration::from_secs(3600);
-/// JavaScript clients keep a cursor in a double.
-const CURSOR_BITS: u32 = 53;
 /// The default `COUNT`. It is above Redis's 10, because each cursor costs a commit.
 const COUNT_DEFAULT: usize = 100;
 /// The largest `COUNT` that is honored: one page of a scan.
@@ -56,10 +46,6 @@ fn scan_range(range: KeyRange) -> ScanRange {
 fn keys_of(rows: Vec<Bytes>, database: Database) -> Reply {
     let key = |row: Bytes| Reply::Bulk(row.slice(database.prefix().len()..));
     Reply::Array(rows.into_iter().map(key).collect())
-}
-
-fn cursor_row(cursor: u64) -> String {
-    format!("{INTERNAL_PREFIX}cursors/{cursor}")
 }
 
 impl Executor {
@@ -261,47 +247,6 @@ impl Executor {
             found.into_iter().map(|(row, _)| row).collect(),
             last.filter(|_| has_more),
         ))
-    }
-
-    async fn read_cursor(&self, cursor: u64, database: Database) -> Result<Option<Bytes>, Reply> {
-        if cursor == 0 {
-            return Ok(None);
-        }
-        let read = async {
-            self.resources
-                .internal
-                .client()
-                .await?
-                .get(cursor_row(cursor))
-                .await
-        };
-        match read.await.map_err(|error| self.fail_with(error))? {
-            Some(last) if last.value.starts_with(database.prefix()) => Ok(Some(last.value)),
-            _ => Err(Reply::error(
-                "ERR invalid cursor: SCAN did not return it for this database in the last hour; \
-                 start again from 0",
-            )),
-        }
-    }
-
-    async fn write_cursor(&self, last: Bytes) -> Result<u64, Reply> {
-        let written = async {
-            let random = ring::rand::generate(&SystemRandom::new());
-            let random =
-                random.map_err(|_| Error::Failed(Cause::Internal("no random numbers".into())))?;
-            let cursor = (u64::from_le_bytes(random.expose()) >> (64 - CURSOR_BITS)).max(1);
-            let client = self.resources.internal.client().await?;
-            client
-                .put_with_ttl(cursor_row(cursor), last, CURSOR_TTL)
-                .await?;
-            Ok(cursor)
-        };
-        let fail = |error: Error| {
-            Failure::from(error)
-                .of_read()
-                .reply(&self.resources.counters)
-        };
-        written.await.map_err(fail)
     }
 }
 

@@ -1,33 +1,135 @@
 //! Stored scripts. They are rows, because a client may load a script through one node and call it
-//! through another. A row's key is the hash of its value, so no user can replace another's script.
+//! through another.
+//!
+//! Each user stores a copy of its own, at `scripts/HASH/USER`; an anonymous one is at
+//! `scripts/HASH`. A user may call any copy, and flushes and pays for only its own.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::{Batch, Client, Expect, ScanRange, Value};
+use catena_client::{Batch, Client, Expect, ScanRange, Seq};
+use catena_proto::limits::BATCH_OPS_MAX;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::Executor;
 use super::failure::Failure;
 use crate::INTERNAL_PREFIX;
+use crate::limits::RETRY_TIMEOUT;
 use crate::lua::Script;
 use crate::reply::Reply;
 
 /// Time for which an unused script that came with `EVAL` is kept, since some applications generate
 /// a new one for each call. `SCRIPT LOAD` keeps a script for good.
 const EVAL_TTL: Duration = Duration::from_secs(7 * 86_400);
+/// Maximum size of one user's scripts and their keys. `EVAL` fills at most half, so that generated
+/// scripts leave room for `SCRIPT LOAD`.
+pub(super) const QUOTA_BYTES: usize = 16 << 20;
+/// Age at which a user's usage is counted again, since other nodes and expiry change it too.
+const USAGE_AGE_MAX: Duration = Duration::from_secs(60);
+/// The same before `SCRIPT LOAD` is refused, since the user may just have flushed.
+const REFUSING_USAGE_AGE_MAX: Duration = Duration::from_secs(1);
+/// Time for which a read of a script serves further calls. `SCRIPT FLUSH` waits longer than this
+/// before it replies, so no node finds a script afterwards.
+const CACHE_TTL: Duration = Duration::from_millis(50);
+const CACHED_SCRIPTS_MAX: usize = 32;
+const CACHED_SOURCE_BYTES_MAX: usize = 16 << 10;
+const SHA_BYTES: usize = 40;
 
-fn row(sha: &str) -> String {
-    format!("{INTERNAL_PREFIX}scripts/{sha}")
+/// What a node knows about one user's scripts.
+#[derive(Debug, Default)]
+pub(super) struct Scripts {
+    /// Recent reads, each with the time at which it began.
+    cache: Mutex<Vec<(Instant, Found)>>,
+    /// The time of the last count, and its result plus what this node has stored since.
+    usage: tokio::sync::Mutex<Option<(Instant, usize)>>,
+}
+
+#[derive(Clone, Debug)]
+struct Found {
+    script: Arc<Script>,
+    is_own: bool,
+    is_permanent: bool,
+}
+
+impl Scripts {
+    fn cached(&self, sha: &str) -> Option<Found> {
+        let cache = self.cache.lock();
+        let mut fresh = cache.iter().filter(|(at, _)| at.elapsed() < CACHE_TTL);
+        Some(fresh.find(|(_, it)| it.script.sha == sha)?.1.clone())
+    }
+
+    fn remember(&self, began: Instant, found: &Found) {
+        let mut cache = self.cache.lock();
+        cache.retain(|(at, it)| at.elapsed() < CACHE_TTL && it.script.sha != found.script.sha);
+        if cache.len() < CACHED_SCRIPTS_MAX && found.script.source.len() <= CACHED_SOURCE_BYTES_MAX
+        {
+            cache.push((began, found.clone()));
+        }
+    }
+}
+
+fn row(sha: &str, owner: Option<&str>) -> Bytes {
+    match owner {
+        None => format!("{INTERNAL_PREFIX}scripts/{sha}").into(),
+        Some(owner) => format!("{INTERNAL_PREFIX}scripts/{sha}/{owner}").into(),
+    }
+}
+
+fn all_rows() -> ScanRange {
+    ScanRange::prefix(row("", None))
+}
+
+fn is_owned_by(key: &[u8], owner: &str) -> bool {
+    let hash_end = INTERNAL_PREFIX.len() + "scripts/".len() + SHA_BYTES;
+    key.get(hash_end + 1..) == Some(owner.as_bytes())
 }
 
 impl Executor {
-    /// Returns the script with this hash, which is 40 hexadecimal digits in lower case.
-    pub(crate) async fn find_script(&self, sha: &str) -> Result<Option<Arc<Script>>, Reply> {
-        let found = async { read(self.resources.internal.client().await?, sha).await };
-        let found = found.await.map_err(|failure| self.fail_script(&failure))?;
-        let script = found.map(|found| Script::new(found.value));
-        Ok(script.filter(|script| script.sha == sha).map(Arc::new))
+    /// Returns the script with this hash, which is 40 hexadecimal digits in lower case. `owner` is
+    /// the name of this executor's user, unless that is anonymous.
+    pub(crate) async fn find_script(
+        &self,
+        sha: &str,
+        owner: Option<&str>,
+    ) -> Result<Option<Arc<Script>>, Reply> {
+        let found = self.find(sha, owner).await;
+        let found = found.map_err(|failure| self.fail_script(&failure))?;
+        Ok(found.map(|found| found.script))
+    }
+
+    async fn find(&self, sha: &str, owner: Option<&str>) -> Result<Option<Found>, Failure> {
+        let (scripts, began) = (&self.store.0.scripts, Instant::now());
+        if let Some(found) = scripts.cached(sha) {
+            return Ok(Some(found));
+        }
+        let (client, own) = (self.resources.internal.client().await?, row(sha, owner));
+        let (key, source, version, ttl) = match client.get(own.clone()).await? {
+            Some(it) => (own.clone(), it.value, it.version, it.ttl),
+            None => {
+                let mut copies = ScanRange::prefix(row(sha, None));
+                copies.limit = Some(1);
+                let Some(it) = client.scan(copies).next().await? else {
+                    return Ok(None);
+                };
+                (it.key, it.value, it.version, it.ttl)
+            }
+        };
+        if ttl.is_some_and(|ttl| ttl < EVAL_TTL / 2) {
+            renew(client, key.clone(), version).await;
+        }
+        let found = Found {
+            // A copy, because the value may keep a whole response alive.
+            script: Arc::new(Script::new(Bytes::copy_from_slice(&source))),
+            is_own: key == own,
+            is_permanent: ttl.is_none(),
+        };
+        if found.script.sha != sha {
+            return Ok(None);
+        }
+        scripts.remember(began, &found);
+        Ok(Some(found))
     }
 
     /// Stores a script if it compiles. `Err` is the compiler's error; the inner `Err` is the
@@ -35,26 +137,36 @@ impl Executor {
     pub(crate) async fn store_script(
         &self,
         script: &Arc<Script>,
+        owner: Option<&str>,
         is_permanent: bool,
     ) -> Result<Result<(), Reply>, Reply> {
         let stored = async {
-            let client = self.resources.internal.client().await?;
-            let found = read(client, &script.sha).await?;
-            let is_kept = |found: Value| {
-                found.value == script.source && (found.ttl.is_none() || !is_permanent)
+            let is_kept = |found: Found| {
+                found.is_own
+                    && found.script.source == script.source
+                    && (found.is_permanent || !is_permanent)
             };
-            if found.is_some_and(is_kept) {
+            if is_permanent {
+                // A flush that is under way may have deleted the row.
+                self.store.0.scripts.cache.lock().clear();
+            }
+            if self.find(&script.sha, owner).await?.is_some_and(is_kept) {
                 return Ok(Ok(()));
             }
-            let compiled = Arc::clone(script);
-            let compiled = self
-                .resources
-                .workers
-                .run(move |it| it.interpreter.compile(&compiled));
+            let (compiled, allowance) = (Arc::clone(script), &self.store.0.stuck_threads);
+            let compiled = (self.resources.workers).run(allowance, move |interpreter, _| {
+                interpreter.compile(&compiled)
+            });
             if let Err(error) = compiled.await? {
                 return Ok(Err(error));
             }
-            let (row, source) = (Bytes::from(row(&script.sha)), script.source.clone());
+            let client = self.resources.internal.client().await?;
+            let (row, source) = (row(&script.sha, owner), script.source.clone());
+            if let Some(owner) = owner {
+                let bytes = row.len() + source.len();
+                self.charge_quota(client, owner, bytes, is_permanent)
+                    .await?;
+            }
             let batch = match is_permanent {
                 true => Batch::new().put(row, source),
                 false => Batch::new()
@@ -62,6 +174,7 @@ impl Executor {
                     .put_with_ttl(row, source, EVAL_TTL),
             };
             client.batch(batch).await?;
+            self.store.0.scripts.cache.lock().clear();
             Ok(Ok(()))
         };
         match stored.await {
@@ -70,12 +183,60 @@ impl Executor {
         }
     }
 
-    pub(crate) async fn flush_scripts(&self) -> Result<(), Reply> {
+    async fn charge_quota(
+        &self,
+        client: &Client,
+        owner: &str,
+        bytes: usize,
+        is_permanent: bool,
+    ) -> Result<(), Failure> {
+        let quota = QUOTA_BYTES / if is_permanent { 1 } else { 2 };
+        let is_current = |(at, used): &(Instant, usize)| match is_permanent && used + bytes > quota
+        {
+            true => at.elapsed() < REFUSING_USAGE_AGE_MAX,
+            false => at.elapsed() < USAGE_AGE_MAX,
+        };
+        let counting = async {
+            let mut usage = self.store.0.scripts.usage.lock().await;
+            let (_, used) = match usage.take().filter(is_current) {
+                Some(known) => usage.insert(known),
+                None => {
+                    let used = count_usage(client, owner).await?;
+                    usage.insert((Instant::now(), used))
+                }
+            };
+            if *used + bytes > quota {
+                return Err(Failure::ScriptQuota);
+            }
+            *used += bytes;
+            Ok(())
+        };
+        // Callers take turns, so each needs its own time limit.
+        let counted = tokio::time::timeout(RETRY_TIMEOUT, counting).await;
+        counted.unwrap_or(Err(Failure::ScriptsBusy))
+    }
+
+    /// Deletes the scripts of `owner`, or all scripts for an anonymous user.
+    pub(crate) async fn flush_scripts(&self, owner: Option<&str>) -> Result<(), Reply> {
         let flushed = async {
             let client = self.resources.internal.client().await?;
-            client.delete_range(ScanRange::prefix(row(""))).await
+            let Some(owner) = owner else {
+                return client.delete_range(all_rows()).await.map(drop);
+            };
+            let mut scan = client.scan(all_rows().keys_only());
+            while let Some(rows) = scan.next_page().await? {
+                let keys = rows.into_iter().map(|row| row.key);
+                let own = Vec::from_iter(keys.filter(|key| is_owned_by(key, owner)));
+                for part in own.chunks(BATCH_OPS_MAX) {
+                    let batch = part.iter().cloned().fold(Batch::new(), Batch::delete);
+                    client.batch(batch).await?;
+                }
+            }
+            Ok(())
         };
-        let flushed = flushed.await.map(drop);
+        let flushed = flushed.await;
+        *self.store.0.scripts.usage.lock().await = None;
+        tokio::time::sleep(CACHE_TTL + CACHE_TTL / 10).await;
         flushed.map_err(|error| Failure::from(error).reply(&self.resources.counters))
     }
 
@@ -85,16 +246,18 @@ impl Executor {
     }
 }
 
-/// Reads a script's row, and extends its TTL if half of it has passed.
-async fn read(client: &Client, sha: &str) -> Result<Option<Value>, Failure> {
-    let row = Bytes::from(row(sha));
-    let found = client.get(row.clone()).await?;
-    if let Some(found) = &found
-        && found.ttl.is_some_and(|ttl| ttl < EVAL_TTL / 2)
-    {
-        let batch = Batch::new().expect(row.clone(), Expect::Version(found.version));
-        // After a failure, the next use tries again.
-        let _ = client.batch(batch.set_ttl(row, Some(EVAL_TTL))).await;
+async fn count_usage(client: &Client, owner: &str) -> Result<usize, Failure> {
+    let (mut scan, mut bytes) = (client.scan(all_rows()), 0);
+    while let Some(row) = scan.next().await? {
+        if is_owned_by(&row.key, owner) {
+            bytes += row.key.len() + row.value.len();
+        }
     }
-    Ok(found)
+    Ok(bytes)
+}
+
+/// Restarts the TTL of a script's row. After a failure, the next use tries again.
+async fn renew(client: &Client, row: Bytes, version: Seq) {
+    let batch = Batch::new().expect(row.clone(), Expect::Version(version));
+    let _ = client.batch(batch.set_ttl(row, Some(EVAL_TTL))).await;
 }

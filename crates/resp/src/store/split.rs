@@ -11,14 +11,14 @@ use futures::future::BoxFuture;
 use super::Executor;
 use super::failure::Failure;
 use crate::commands::{Call, Effect};
-use crate::limits::{GROUP_OPS_MAX, REPLY_BYTES_MAX};
+use crate::limits::{REPLY_BYTES_MAX, UNIT_OPS_MAX};
 use crate::memory::Charge;
 use crate::reply::Reply;
 use crate::transaction::Unit;
 
 /// Returns the number of keys of this command that fit one batch.
 fn keys_max(call: &Call) -> usize {
-    GROUP_OPS_MAX / if call.effect() == Effect::Read { 1 } else { 2 }
+    UNIT_OPS_MAX / if call.effect() == Effect::Read { 1 } else { 2 }
 }
 
 impl Executor {

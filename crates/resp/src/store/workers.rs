@@ -1,41 +1,78 @@
 //! The threads that run scripts, so that a slow script stalls no async worker.
+//!
+//! One Lua instruction cannot be interrupted, and colliding table keys can make it take minutes. A
+//! thread that outlasts the time limit is therefore replaced, and ends when its instruction does.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::failure::Failure;
 use crate::limits::{RETRY_TIMEOUT, SCRIPT_TIMEOUT};
 use crate::lua::Interpreter;
-use crate::transaction::{ScriptClock, Scripting};
+use crate::transaction::ScriptClock;
 
 /// The number of threads. With several, one endless script does not hold up the others; each may
 /// use the interpreter's whole memory limit.
 const THREADS: usize = 4;
+/// Maximum number of replaced threads that still run. Each holds its interpreter's memory.
+const STUCK_THREADS_MAX: usize = 2 * THREADS;
 /// Lua limits its own recursion, but its C frames are large in an unoptimized build.
 const STACK_BYTES: usize = 8 << 20;
 /// Time after which no further script joins a commit.
 const TURN_TIME: Duration = Duration::from_millis(100);
+/// Time that a script gets to unwind after its time limit.
+const UNWIND_TIME: Duration = Duration::from_millis(500);
 
-type Task = Box<dyn FnOnce(&mut Interpreter) + Send>;
+struct Task {
+    work: Box<dyn FnOnce(&mut Interpreter) + Send>,
+    tenure: Arc<Mutex<Tenure>>,
+}
+
+/// The permits that a task holds until it ends.
+#[derive(Default)]
+struct Tenure {
+    permits: Vec<OwnedSemaphorePermit>,
+    is_replaced: bool,
+}
+
+/// The number of threads that one user may still get stuck. Without any left, that user's scripts
+/// are refused, so that those of the other users still run.
+#[derive(Debug)]
+pub(super) struct Allowance(Arc<Semaphore>);
+
+impl Default for Allowance {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(THREADS)))
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct Workers {
     /// One permit per thread, which bounds the channel.
     idle: Arc<Semaphore>,
+    replacements: Arc<Semaphore>,
     /// The threads start with the first script, and end when this is dropped.
-    tasks: OnceLock<Sender<Task>>,
+    sender: Sender<Task>,
+    receiver: Arc<Mutex<Receiver<Task>>>,
+    start: Once,
+    stuck_after: Duration,
 }
 
 impl Default for Workers {
     fn default() -> Self {
+        let (sender, receiver) = channel();
         Self {
             idle: Arc::new(Semaphore::new(THREADS)),
-            tasks: OnceLock::new(),
+            replacements: Arc::new(Semaphore::new(STUCK_THREADS_MAX)),
+            sender,
+            receiver: Arc::new(Mutex::new(receiver)),
+            start: Once::new(),
+            stuck_after: SCRIPT_TIMEOUT + UNWIND_TIME,
         }
     }
 }
@@ -53,38 +90,56 @@ impl ScriptClock for Clock {
 }
 
 impl Workers {
+    /// Runs `work` on a thread. The caller must await the result, because that watches the thread.
     pub(super) async fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce(Scripting<'_>) -> T + Send + 'static,
+        allowance: &Allowance,
+        work: impl FnOnce(&mut Interpreter, &mut dyn ScriptClock) -> T + Send + 'static,
     ) -> Result<T, Failure> {
         let permit = tokio::time::timeout(RETRY_TIMEOUT, Arc::clone(&self.idle).acquire_owned());
-        let Ok(Ok(permit)) = permit.await else {
+        let (Ok(Ok(permit)), 1..) = (permit.await, allowance.0.available_permits()) else {
             return Err(Failure::ScriptsBusy);
         };
+        self.start
+            .call_once(|| (0..THREADS).for_each(|_| self.start_thread()));
         let (sender, result) = oneshot::channel();
-        let task = move |interpreter: &mut Interpreter| {
-            let clock = &mut Clock(Instant::now());
-            let result = work(Scripting { interpreter, clock });
-            drop(permit);
-            // The connection may have closed.
-            let _ = sender.send(result);
-        };
-        // Without a thread, the task is dropped, and so is the sender of its result.
-        let _ = self.tasks.get_or_init(start_threads).send(Box::new(task));
-        // One instruction cannot be interrupted, and colliding table keys can make it take minutes.
-        // The thread is then lost for that long, but the lane continues.
-        match tokio::time::timeout(2 * SCRIPT_TIMEOUT, result).await {
-            Ok(Ok(result)) => Ok(result),
-            _ => Err(Failure::ScriptsBusy),
+        let tenure = Arc::new(Mutex::new(Tenure {
+            permits: vec![permit],
+            is_replaced: false,
+        }));
+        // Sending cannot fail, since `self` has the receiver.
+        let _ = self.sender.send(Task {
+            work: Box::new(move |interpreter| {
+                // The connection may have closed.
+                let _ = sender.send(work(interpreter, &mut Clock(Instant::now())));
+            }),
+            tenure: Arc::clone(&tenure),
+        });
+        match tokio::time::timeout(self.stuck_after, result).await {
+            Ok(result) => result.map_err(|_| Failure::ScriptsBusy),
+            Err(_) => {
+                self.replace(&mut tenure.lock(), allowance);
+                Err(Failure::ScriptStuck)
+            }
         }
     }
-}
 
-fn start_threads() -> Sender<Task> {
-    let (sender, receiver) = channel();
-    let receiver = Arc::new(Mutex::new(receiver));
-    for _ in 0..THREADS {
-        let receiver = Arc::clone(&receiver);
+    fn replace(&self, tenure: &mut Tenure, allowance: &Allowance) {
+        if tenure.permits.is_empty() {
+            return;
+        }
+        let take = |permits: &Arc<Semaphore>| Arc::clone(permits).try_acquire_owned().ok();
+        if let Some(replacement) = take(&self.replacements) {
+            self.start_thread();
+            (tenure.permits, tenure.is_replaced) = (vec![replacement], true);
+        }
+        tenure.permits.extend(take(&allowance.0));
+        let is_replaced = tenure.is_replaced;
+        tracing::warn!(is_replaced, "a script holds its thread past the time limit");
+    }
+
+    fn start_thread(&self) {
+        let receiver = Arc::clone(&self.receiver);
         let thread = std::thread::Builder::new()
             .name("lua".into())
             .stack_size(STACK_BYTES);
@@ -92,16 +147,45 @@ fn start_threads() -> Sender<Task> {
             tracing::error!(%why, "cannot start a thread for scripts");
         }
     }
-    sender
 }
 
 fn run_tasks(tasks: &Mutex<Receiver<Task>>) {
     let mut interpreter = Interpreter::new();
     let next = || tasks.lock().recv().ok();
-    while let Some(task) = next() {
+    while let Some(Task { work, tenure }) = next() {
         // A panic fails one request, which has committed nothing.
-        if catch_unwind(AssertUnwindSafe(|| task(&mut interpreter))).is_err() {
+        if catch_unwind(AssertUnwindSafe(|| work(&mut interpreter))).is_err() {
             interpreter = Interpreter::new();
         }
+        if std::mem::take(&mut *tenure.lock()).is_replaced {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn stuck_threads_are_replaced_and_count_against_their_user() {
+        let mut workers = Workers::default();
+        let timeout = std::mem::replace(&mut workers.stuck_after, Duration::from_millis(1));
+        let (user, other) = (Allowance::default(), Allowance::default());
+        let mut releases = Vec::new();
+        for _ in 0..THREADS {
+            let (release, released) = channel::<()>();
+            releases.push(release);
+            let stuck = workers.run(&user, move |_, _| released.recv()).await;
+            assert!(matches!(stuck, Err(Failure::ScriptStuck)));
+        }
+        workers.stuck_after = timeout;
+        assert!(workers.run(&other, |_, _| ()).await.is_ok());
+        let refused = workers.run(&user, |_, _| ()).await;
+        assert!(matches!(refused, Err(Failure::ScriptsBusy)));
+
+        drop(releases);
+        drop(user.0.acquire_many(THREADS as u32).await);
+        assert!(workers.run(&user, |_, _| ()).await.is_ok());
     }
 }

@@ -3,15 +3,16 @@
 //! The buffer never fails and never waits. If it lacks a row or a TTL, it guesses and records the
 //! need; the caller then discards the run, reads what is needed, and runs the commands again.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
 use catena_proto::ids::Seq;
-use catena_proto::limits::{BATCH_OPS_MAX, TTL_MAX};
+use catena_proto::limits::TTL_MAX;
 
 use super::rows::{Expiry, Pattern, Row, Rows};
 use crate::commands::glob;
-use crate::limits::REPLY_BYTES_MAX;
+use crate::limits::{REPLY_BYTES_MAX, UNIT_OPS_MAX};
 
 /// The part of a row that the replies depend on. The commit has the weakest condition for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,6 +56,8 @@ pub(crate) struct Needs {
     /// Rows whose exact TTL is needed.
     pub(crate) ttls: BTreeSet<Bytes>,
     pub(crate) listing: Option<Pattern>,
+    /// Rows that will probably be needed next, and are optional.
+    pub(crate) ahead: Vec<Bytes>,
 }
 
 impl Needs {
@@ -66,7 +69,7 @@ impl Needs {
 /// One run of a transaction. All keys are row keys, with the prefix of their database.
 #[derive(Debug)]
 pub(crate) struct Buffer<'a> {
-    pub(super) rows: &'a Rows,
+    pub(super) rows: Cow<'a, Rows>,
     pub(super) entries: BTreeMap<Bytes, Entry>,
     pub(super) needs: Needs,
     /// The Unix time in microseconds. It stands still during a run, as in Redis.
@@ -76,17 +79,20 @@ pub(crate) struct Buffer<'a> {
     pub(super) work_bytes: usize,
     /// The number of writes so far.
     pub(super) writes: usize,
+    /// The number of those that are no deletes.
+    pub(super) sets: usize,
 }
 
 impl<'a> Buffer<'a> {
     pub(crate) fn new(rows: &'a Rows, now_us: i64) -> Self {
         Self {
-            rows,
+            rows: Cow::Borrowed(rows),
             entries: BTreeMap::new(),
             needs: Needs::default(),
             now_us,
             work_bytes: 0,
             writes: 0,
+            sets: 0,
         }
     }
 
@@ -100,7 +106,7 @@ impl<'a> Buffer<'a> {
 
     /// Returns true if the run can no longer be committed.
     pub(super) fn is_too_large(&self) -> bool {
-        self.entries.len() > BATCH_OPS_MAX || self.work_bytes > REPLY_BYTES_MAX
+        self.entries.len() > UNIT_OPS_MAX || self.work_bytes > REPLY_BYTES_MAX
     }
 
     /// Counts work that takes as long as copying `bytes`.
@@ -249,6 +255,7 @@ impl<'a> Buffer<'a> {
             Ttl::Kept if self.has_ttl(key) => self.written_ttl(key),
             Ttl::Kept | Ttl::Never => Ttl::Never,
         };
+        self.sets += 1;
         self.write(key, Write::Set { value, ttl });
     }
 
@@ -270,7 +277,7 @@ impl<'a> Buffer<'a> {
     }
 
     /// Returns the stored row unless it has expired, and records that replies depend on it.
-    fn stored(&mut self, key: &Bytes, observed: Observed) -> Option<&'a Row> {
+    fn stored(&mut self, key: &Bytes, observed: Observed) -> Option<&Row> {
         let entry = self.entries.entry(key.clone()).or_default();
         entry.observed = entry.observed.max(observed);
         let Some(row) = self.rows.get(key) else {

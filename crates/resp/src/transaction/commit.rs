@@ -5,13 +5,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::batch::{Change, ChangeOp, Condition};
-use catena_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX};
+use catena_proto::ids::Seq;
+use catena_proto::internal::batch_overhead_bytes;
+use catena_proto::limits::BATCH_BYTES_MAX;
 use catena_proto::op::Expect;
 
 use super::Void;
 use super::buffer::{Buffer, Entry, Observed, Ttl, Write};
-use super::rows::{Expiry, Row};
+use super::rows::{Expiry, Moment, Row, Rows};
 use crate::commands::numbers::parse_integer;
+use crate::limits::{TTL_ERROR_MS_MAX, UNIT_OPS_MAX};
+
+/// Bounds on the rows that a commit passes on to the next. They keep that memory small.
+const ASSUMED_ROWS_MAX: usize = 8;
+const ASSUMED_VALUE_BYTES_MAX: usize = 2 << 10;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Commit {
@@ -23,6 +30,8 @@ pub(crate) struct Commit {
     pub(crate) expired: usize,
     /// True if all conditions are known to have held at one moment.
     pub(crate) is_snapshot: bool,
+    /// The new values of a few keys that were read and written, and that will not expire soon.
+    updated: Vec<(Bytes, Bytes, Expiry)>,
 }
 
 impl Commit {
@@ -40,7 +49,21 @@ impl Commit {
             ChangeOp::Put { value, .. } | ChangeOp::Append { suffix: value } => value.len(),
             ChangeOp::Delete | ChangeOp::Incr { .. } | ChangeOp::SetTtl { .. } => 0,
         });
-        self.keys().map(Bytes::len).chain(values).sum()
+        batch_overhead_bytes(self.ops()) + self.keys().map(Bytes::len).chain(values).sum::<usize>()
+    }
+
+    /// Returns rows that the next transaction may assume after this one has committed at `version`.
+    pub(crate) fn assumed_rows(&self, version: Seq) -> Rows {
+        let mut rows = Rows::default();
+        for (key, value, expiry) in self.updated.iter().cloned() {
+            let row = Row {
+                value,
+                version,
+                expiry,
+            };
+            rows.insert(key, Some(row), Moment::Assumed);
+        }
+        rows
     }
 }
 
@@ -56,7 +79,7 @@ impl Buffer<'_> {
         if !self.needs.is_empty() {
             return Err(Void::Needs(self.needs));
         }
-        if commit.ops() > BATCH_OPS_MAX || commit.bytes() > BATCH_BYTES_MAX {
+        if commit.ops() > UNIT_OPS_MAX || commit.bytes() > BATCH_BYTES_MAX {
             return Err(Void::TooLarge);
         }
         let read = commit.conditions.iter().map(|condition| &condition.key);
@@ -65,7 +88,8 @@ impl Buffer<'_> {
     }
 
     fn add(&mut self, commit: &mut Commit, key: Bytes, Entry { observed, write }: Entry) {
-        let row = self.rows.get(&key).flatten();
+        let row = self.rows.get(&key).flatten().cloned();
+        let row = row.as_ref();
         let expect = match (observed, row) {
             (Observed::Nothing, _) => None,
             (_, None) => Some(Expect::Absent),
@@ -75,7 +99,17 @@ impl Buffer<'_> {
         let op = match write {
             Some(Write::Delete) => Some(ChangeOp::Delete),
             Some(Write::Set { value, ttl }) => {
-                let (op, deadline) = self.change(&key, row, value, ttl);
+                let (op, deadline) = self.change(&key, row, value.clone(), ttl);
+                let expiry = match deadline {
+                    None => (ttl == Ttl::Never).then_some(Expiry::Never),
+                    Some(at) => (at - self.now_ms() > TTL_ERROR_MS_MAX).then_some(Expiry::At(at)),
+                };
+                if let (Some(value), Some(expiry), Some(_)) = (value, expiry, &expect)
+                    && value.len() <= ASSUMED_VALUE_BYTES_MAX
+                    && commit.updated.len() < ASSUMED_ROWS_MAX
+                {
+                    commit.updated.push((key.clone(), value, expiry));
+                }
                 commit
                     .deadlines
                     .extend(deadline.map(|at| (key.clone(), at)));

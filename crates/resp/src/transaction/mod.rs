@@ -17,7 +17,7 @@ use catena_proto::ids::Seq;
 pub(crate) use self::buffer::{Buffer, Needs, Ttl};
 pub(crate) use self::commit::Commit;
 pub(crate) use self::rows::{Expiry, Moment, Pattern, Row, Rows};
-pub(crate) use self::script::{ScriptClock, Scripting};
+pub(crate) use self::script::{RowSource, ScriptClock, Scripting};
 pub(crate) use self::unit::{Eval, Exec, Unit};
 use crate::limits::{GROUP_BYTES_MAX, REPLY_BYTES_MAX};
 use crate::lua::Aborted;
@@ -28,11 +28,19 @@ use crate::reply::Reply;
 pub(crate) struct Run {
     /// The replies of the first units, at least one. The other units have not run.
     pub(crate) replies: Vec<Reply>,
-    /// For each reply, true if its unit wrote anything.
-    pub(crate) wrote: Vec<bool>,
+    /// For each reply, what its unit wrote.
+    pub(crate) wrote: Vec<Wrote>,
     pub(crate) commit: Commit,
     /// The memory that the replies and the computed values hold.
     pub(crate) bytes: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Wrote {
+    Nothing,
+    /// Only deletes, which a full disk accepts.
+    Deletes,
+    Data,
 }
 
 /// The reason why a run must be discarded.
@@ -61,7 +69,7 @@ pub(crate) fn run(
     let mut buffer = Buffer::new(rows, now_us);
     let (mut replies, mut wrote, mut bytes) = (Vec::new(), Vec::new(), 0);
     for (index, unit) in units.iter().enumerate() {
-        let writes = buffer.writes;
+        let (writes, sets) = (buffer.writes, buffer.sets);
         let reply = match run_unit(unit, &mut buffer, &mut scripting) {
             Ok(reply) => reply,
             // A script that was given a guess may run for ever, and is not at fault.
@@ -78,7 +86,11 @@ pub(crate) fn run(
         }
         bytes += weight;
         replies.push(reply);
-        wrote.push(buffer.writes > writes);
+        wrote.push(match (buffer.writes > writes, buffer.sets > sets) {
+            (_, true) => Wrote::Data,
+            (true, false) => Wrote::Deletes,
+            (false, false) => Wrote::Nothing,
+        });
         let is_slow = scripting.as_mut().is_some_and(|it| it.clock.is_turn_over());
         if is_slow || bytes + buffer.work_bytes > GROUP_BYTES_MAX {
             break;

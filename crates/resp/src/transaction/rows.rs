@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::ids::Seq;
 
+use super::Needs;
 use crate::keyspace::Database;
 
 /// A row that exists in the cluster, though its key may have expired.
@@ -37,6 +38,8 @@ pub(crate) enum Moment {
     Start,
     /// The time of one read request, by a serial number.
     Read(u32),
+    /// None: the row is the result of an earlier commit, and only a condition can confirm it.
+    Assumed,
 }
 
 /// A glob pattern for the keys of a database.
@@ -62,6 +65,14 @@ impl Rows {
         self.read.is_empty()
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.read.len()
+    }
+
+    pub(crate) fn has_assumed(&self) -> bool {
+        self.read.values().any(|(_, it)| *it == Moment::Assumed)
+    }
+
     pub(crate) fn has_expired(&self, key: &[u8]) -> bool {
         self.get(key)
             .flatten()
@@ -75,9 +86,9 @@ impl Rows {
     /// Returns true if the results for these rows were all current at one moment.
     pub(crate) fn is_snapshot<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> bool {
         let mut moments = keys.into_iter().map(|key| self.moment(key));
-        moments
-            .next()
-            .is_none_or(|first| moments.all(|moment| moment == first))
+        moments.next().is_none_or(|first| {
+            first != Some(Moment::Assumed) && moments.all(|moment| moment == first)
+        })
     }
 
     pub(crate) const fn next_moment(&mut self) -> Moment {
@@ -91,6 +102,39 @@ impl Rows {
         if let Some((old, _)) = self.read.insert(key, (row, moment)) {
             self.bytes -= key_bytes + old.map_or(0, |row| row.value.len());
         }
+    }
+
+    /// Returns the rows and the listing of `needs` that have been read.
+    pub(crate) fn select(&self, needs: &Needs) -> Self {
+        let mut selected = Self::default();
+        for key in needs.rows.iter().chain(&needs.ahead) {
+            if let Some((row, moment)) = self.read.get(key) {
+                selected.insert(key.clone(), row.clone(), *moment);
+            }
+        }
+        if let Some(pattern) = &needs.listing
+            && let Some(rows) = self.listings.get(pattern)
+        {
+            selected.insert_listing(pattern.clone(), rows.clone());
+        }
+        selected
+    }
+
+    /// Adds rows and listings that were missing.
+    pub(super) fn merge(&mut self, more: Self) {
+        self.bytes += more.bytes;
+        self.read.extend(more.read);
+        self.listings.extend(more.listings);
+    }
+
+    /// Returns the unread rows among the `count` that follow `key` in a listing.
+    pub(super) fn listed_after(&self, key: &Bytes, count: usize) -> Vec<Bytes> {
+        let mut listings = self.listings.values();
+        let rest = listings.find_map(|rows| Some(&rows[rows.binary_search(key).ok()? + 1..]));
+        let next = rest.unwrap_or_default().iter().take(count);
+        next.filter(|row| self.get(row).is_none())
+            .cloned()
+            .collect()
     }
 
     pub(super) fn listing(&self, pattern: &Pattern) -> Option<&[Bytes]> {

@@ -2,17 +2,27 @@
 
 use bytes::Bytes;
 
-use super::buffer::Buffer;
+use super::buffer::{Buffer, Needs};
+use super::rows::Rows;
 use super::unit::Eval;
 use crate::commands::numbers::integer;
-use crate::commands::{self, Call, Handler, Local, Range};
+use crate::commands::{self, Call, Effect, Handler, Local, Range};
 use crate::keyspace::Database;
+use crate::limits::{CONCURRENT_READS_MAX, UNIT_OPS_MAX};
 use crate::lua::{Aborted, Host, Interpreter};
 use crate::reply::Reply;
 
-/// Polls for which a script continues after a guess. It thus reveals more of the rows that it
-/// needs, and takes fewer runs.
+/// Polls for which a script continues after its last guess. It thus reveals more of the rows that
+/// it needs, and takes fewer runs.
 const POLLS_AFTER_GUESS_MAX: u32 = 256;
+/// Rows after which further guesses no longer extend a run. Wrong guesses may lead to endless more.
+const GUESSED_ROWS_MAX: usize = 4096;
+
+/// Reads rows while a script is suspended.
+pub(crate) trait RowSource {
+    /// Returns the rows, or `None` if the script must continue with guesses.
+    fn fetch(&mut self, needs: Needs) -> Option<Rows>;
+}
 
 /// The time that the scripts of a run have taken.
 pub(crate) trait ScriptClock {
@@ -25,6 +35,7 @@ pub(crate) trait ScriptClock {
 pub(crate) struct Scripting<'a> {
     pub(crate) interpreter: &'a mut Interpreter,
     pub(crate) clock: &'a mut dyn ScriptClock,
+    pub(crate) source: &'a mut dyn RowSource,
 }
 
 impl Scripting<'_> {
@@ -32,8 +43,10 @@ impl Scripting<'_> {
         let mut host = ScriptHost {
             buffer,
             clock: self.clock,
+            source: self.source,
             database: eval.database,
             is_read_only: eval.is_read_only,
+            guesses: 0,
             polls_after_guess: 0,
         };
         (self.interpreter).run(&eval.script, &eval.keys, &eval.args, &mut host)
@@ -43,8 +56,10 @@ impl Scripting<'_> {
 struct ScriptHost<'a, 'rows> {
     buffer: &'a mut Buffer<'rows>,
     clock: &'a mut dyn ScriptClock,
+    source: &'a mut dyn RowSource,
     database: Database,
     is_read_only: bool,
+    guesses: usize,
     polls_after_guess: u32,
 }
 
@@ -62,19 +77,53 @@ impl ScriptHost<'_, '_> {
             Handler::Data(..) if self.is_read_only && spec.is_write() => Err(Reply::error(
                 "ERR Write commands are not allowed from read-only scripts.",
             )),
-            Handler::Data(..) => Ok(Call::new(spec, args, self.database)?.run(self.buffer)),
+            Handler::Data(..) => {
+                let call = Call::new(spec, args, self.database)?;
+                self.fetch_rows(&call);
+                Ok(call.run(self.buffer))
+            }
             Handler::Local(Local::Select) => {
                 self.database = Database::new(integer(&args[1])?)?;
                 Ok(Reply::OK)
             }
             Handler::Range(Range::Keys) => {
-                let keys = self.buffer.keys((self.database, args[1].clone()));
+                let pattern = (self.database, args[1].clone());
+                if self.buffer.rows.listing(&pattern).is_none() {
+                    self.fetch(Needs {
+                        listing: Some(pattern.clone()),
+                        ..Needs::default()
+                    });
+                }
+                let keys = self.buffer.keys(pattern);
                 Ok(Reply::Array(keys.into_iter().map(Reply::Bulk).collect()))
             }
             Handler::Range(_) => Err(commands::not_atomic(spec)),
             _ => Err(Reply::error(
                 "ERR This Redis command is not allowed from script",
             )),
+        }
+    }
+
+    /// Suspends the script for the rows of a command that have not been read.
+    fn fetch_rows(&mut self, call: &Call) {
+        let buffer = &*self.buffer;
+        let is_missing = |row: &&Bytes| buffer.rows.get(row).is_none() && !buffer.is_written(row);
+        let mut needs = Needs::default();
+        if call.effect() != Effect::Overwrite {
+            let missing = call.rows().filter(is_missing).take(UNIT_OPS_MAX);
+            needs.rows.extend(missing.cloned());
+        }
+        if let Some(last) = needs.rows.last() {
+            // A script that has read many of the keys that it listed will read the next ones.
+            let count = buffer.entries.len().min(CONCURRENT_READS_MAX);
+            needs.ahead = buffer.rows.listed_after(last, count);
+            self.fetch(needs);
+        }
+    }
+
+    fn fetch(&mut self, needs: Needs) {
+        if let Some(rows) = self.source.fetch(needs) {
+            self.buffer.rows.to_mut().merge(rows);
         }
     }
 }
@@ -85,7 +134,12 @@ impl Host for ScriptHost<'_, '_> {
     }
 
     fn should_stop(&mut self) -> bool {
-        self.polls_after_guess += u32::from(!self.buffer.needs.is_empty());
+        let needs = &self.buffer.needs;
+        let guesses = needs.rows.len().min(GUESSED_ROWS_MAX) + needs.ttls.len();
+        if std::mem::replace(&mut self.guesses, guesses) < guesses {
+            self.polls_after_guess = 0;
+        }
+        self.polls_after_guess += u32::from(!needs.is_empty());
         self.polls_after_guess > POLLS_AFTER_GUESS_MAX
             || self.buffer.is_too_large()
             || self.clock.is_timed_out()

@@ -1,12 +1,13 @@
 //! The write that ends an attempt: a conditional batch, or a native increment.
 
+use std::mem::take;
+
 use bytes::Bytes;
 use catena_client::{Batch, BatchOutcome, Cause, Error};
 use catena_proto::batch::{Change, ChangeOp, Condition};
-use catena_proto::limits::BATCH_OPS_MAX;
 
 use super::Transaction;
-use crate::limits::GROUP_BYTES_MAX;
+use crate::limits::{GROUP_BYTES_MAX, GROUP_OPS_MAX};
 use crate::reply::Reply;
 use crate::store::failure::Failure;
 use crate::store::now_us;
@@ -23,13 +24,15 @@ impl Transaction<'_> {
 
     async fn send_batch(&mut self, run: Run) -> Result<Option<Vec<Reply>>, Failure> {
         let Run {
-            replies, commit, ..
+            replies,
+            mut commit,
+            ..
         } = run;
         // A batch that fails returns the current rows. Its retry thus has a head start on the
         // writer that won, which must read them.
         let mut reads: Vec<Bytes> = Vec::new();
         if self.is_contended
-            && commit.ops() + commit.conditions.len() <= BATCH_OPS_MAX
+            && commit.ops() + commit.conditions.len() <= GROUP_OPS_MAX
             && commit.bytes() + self.loader.rows.bytes() <= GROUP_BYTES_MAX
         {
             reads.extend(
@@ -42,16 +45,19 @@ impl Transaction<'_> {
         let batch = reads.iter().cloned().fold(Batch::new(), Batch::read);
         let at = commit.keys().next().and_then(|row| self.client.locate(row));
         let sent_ms = now_us() / 1000;
-        let response = self
-            .client
-            .batch(fill(batch, commit.conditions, commit.changes))
-            .await?;
+        let batch = fill(
+            batch,
+            take(&mut commit.conditions),
+            take(&mut commit.changes),
+        );
+        let response = self.client.batch(batch).await?;
         let BatchOutcome::Written(written) = response.done else {
             self.loader.clear();
             self.loader
                 .insert_from_head(&reads, response.rows.unwrap_or_default(), sent_ms)?;
             return Ok(None);
         };
+        self.next.assumed = commit.assumed_rows(written.version);
         let store = &self.executor.store;
         for (row, deadline) in commit.deadlines {
             store.0.deadlines.insert(&row, written.version, deadline);
@@ -64,7 +70,8 @@ impl Transaction<'_> {
 
     /// Returns the row and the amounts if a contended group only counts one live key up, or down.
     fn counter(&self, run: &Run) -> Option<(Bytes, Vec<i64>)> {
-        let ([condition], true) = (&run.commit.conditions[..], self.is_contended) else {
+        let is_contended = self.is_contended || self.is_counting;
+        let ([condition], true) = (&run.commit.conditions[..], is_contended) else {
             return None;
         };
         let amount = |(unit, reply): (&Unit, &Reply)| match (unit, reply) {
@@ -101,6 +108,7 @@ impl Transaction<'_> {
             }
             Err(error) => return Err(error.into()),
         };
+        self.next.is_counting = true;
         let reply = |by: &i64| {
             value += by;
             Reply::Integer(value)

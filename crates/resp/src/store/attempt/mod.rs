@@ -1,23 +1,26 @@
 //! The loop of an optimistic transaction: read, run, commit, and start again after a conflict.
 
 mod commit;
+mod suspend;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use catena_client::{Cause, Client, Error};
-use catena_proto::limits::BATCH_OPS_MAX;
+use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
+use self::suspend::SUSPENSIONS_BEFORE_GUESSING;
 use super::failure::Failure;
 use super::load::Loader;
 use super::{Executor, now_us};
 use crate::commands::Effect;
-use crate::limits::RETRY_TIMEOUT;
+use crate::limits::{GROUP_OPS_MAX, RETRY_TIMEOUT, UNIT_OPS_MAX};
+use crate::lua::Aborted;
 use crate::memory::Charge;
 use crate::reply::Reply;
-use crate::transaction::{self, Commit, Needs, Rows, Run, Unit, Void};
+use crate::transaction::{self, Commit, Needs, Rows, Run, Unit, Void, Wrote};
 
 /// Conflicts after which a group with several keys is halved, so that a busy key stops holding up
 /// the commands of other keys.
@@ -29,8 +32,19 @@ const GRACE: Duration = Duration::from_secs(1);
 /// Interval at which a user who may not delete an expired row checks whether the head has.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// What a transaction learns from the one before it in its lane.
+#[derive(Debug, Default)]
+pub(super) struct Start {
+    /// True if other nodes are known to write the same keys.
+    pub(super) is_contended: bool,
+    /// True if the last commit was a native increment, so the next needs no conflict to be one.
+    pub(super) is_counting: bool,
+    /// Rows that need no read.
+    pub(super) assumed: Rows,
+}
+
 /// The result of a transaction.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Transacted {
     /// The replies of the first units, at least one.
     pub(super) replies: Vec<Reply>,
@@ -38,6 +52,8 @@ pub(super) struct Transacted {
     pub(super) has_conflicted: bool,
     /// The duration of the commit, if it wrote anything.
     pub(super) commit_time: Option<Duration>,
+    /// The start of the next transaction on these keys, if it begins at once.
+    pub(super) next: Start,
 }
 
 struct Transaction<'a> {
@@ -51,21 +67,23 @@ struct Transaction<'a> {
     runs: u32,
     conflicts: u32,
     is_contended: bool,
+    is_counting: bool,
+    suspensions_max: usize,
     /// True once a stopped script has been given a snapshot.
     has_retried_script: bool,
-    /// The result of the last run: which units wrote anything.
-    wrote: Vec<bool>,
+    /// The result of the last run: what each unit wrote.
+    wrote: Vec<Wrote>,
     commit_time: Option<Duration>,
+    next: Start,
 }
 
 impl Executor {
     /// Executes the first of `units`, in order. The oldest has waited `since` this time.
-    /// `is_contended` is true if other nodes are known to write the same keys.
     pub(super) async fn transact(
         &self,
         units: &mut [Unit],
         since: Instant,
-        is_contended: bool,
+        start: Start,
     ) -> Transacted {
         let deadline = since + RETRY_TIMEOUT;
         let client = match self.store.client().await {
@@ -74,8 +92,7 @@ impl Executor {
                 let failure = Failure::from(error);
                 return Transacted {
                     replies: units.iter().map(|unit| self.fail(unit, &failure)).collect(),
-                    has_conflicted: false,
-                    commit_time: None,
+                    ..Transacted::default()
                 };
             }
         };
@@ -88,21 +105,28 @@ impl Executor {
             deadline,
             runs: 0,
             conflicts: 0,
-            is_contended,
+            is_contended: start.is_contended,
+            is_counting: start.is_counting,
+            suspensions_max: SUSPENSIONS_BEFORE_GUESSING,
             has_retried_script: false,
             wrote: Vec::new(),
             commit_time: None,
+            next: Start::default(),
         };
+        transaction.loader.rows = start.assumed;
         Transacted {
             replies: transaction.finish().await,
             has_conflicted: transaction.conflicts > 0,
             commit_time: transaction.commit_time,
+            next: transaction.next,
         }
     }
 
     /// Executes one unit, without waiting in a lane.
     pub(super) async fn transact_one(&self, unit: Unit) -> Reply {
-        let mut transacted = self.transact(&mut [unit], Instant::now(), false).await;
+        let mut transacted = self
+            .transact(&mut [unit], Instant::now(), Start::default())
+            .await;
         transacted.replies.swap_remove(0)
     }
 
@@ -116,7 +140,7 @@ impl Executor {
     }
 }
 
-impl Transaction<'_> {
+impl<'a> Transaction<'a> {
     async fn finish(&mut self) -> Vec<Reply> {
         let failure = loop {
             if matches!(&self.units[0], Unit::Call(call) if self.executor.must_split(call)) {
@@ -127,7 +151,21 @@ impl Transaction<'_> {
             match self.attempt().await {
                 Ok(Some(replies)) => return replies,
                 Ok(None) if self.runs < RUNS_MIN || Instant::now() < self.deadline => {}
+                Ok(None) if self.conflicts == 0 && self.suspensions_max == usize::MAX => {
+                    break Failure::SlowReads;
+                }
                 Ok(None) => break Failure::Contended,
+                // Halving would run the script again, and get another thread stuck.
+                Err(Failure::ScriptStuck) if self.count == 1 => {
+                    break Failure::Script(Aborted::ByHost);
+                }
+                Err(failure) if failure.is_disk_full() && self.wrote.contains(&Wrote::Data) => {
+                    for (unit, wrote) in self.units.iter_mut().zip(&self.wrote) {
+                        if *wrote == Wrote::Data {
+                            *unit = Unit::Ready(self.executor.fail(unit, &failure));
+                        }
+                    }
+                }
                 Err(Failure::NoMemory(bytes)) => {
                     self.loader.clear();
                     self.count = self.count.div_ceil(2);
@@ -144,15 +182,15 @@ impl Transaction<'_> {
                 Err(failure) => break failure,
             }
         };
-        if let (Failure::TooLarge | Failure::CrossShard, Unit::Call(call)) =
-            (&failure, &self.units[0])
+        if let Unit::Call(call) = &self.units[0]
             && call.can_be_split()
+            && failure.asks_for_parts(self.units[0].ops() > GROUP_OPS_MAX)
         {
             self.loader.clear();
             return vec![self.executor.run_split(call).await];
         }
         let fail = |(index, unit)| match self.wrote.get(index) {
-            Some(true) => self.executor.fail(unit, &failure),
+            Some(Wrote::Deletes | Wrote::Data) => self.executor.fail(unit, &failure),
             _ => self.executor.fail(unit, &failure.of_read()),
         };
         self.units[..self.count]
@@ -170,7 +208,10 @@ impl Transaction<'_> {
             Ok(run) => run,
             Err(Void::TooLarge) => return Err(Failure::TooLarge),
             Err(Void::Needs(needs)) => {
-                let loaded = limited(self.deadline, Error::Failed, self.load_needs(needs));
+                if (1..SUSPENSIONS_BEFORE_GUESSING).contains(&needs.rows.len()) {
+                    self.suspensions_max = usize::MAX;
+                }
+                let loaded = limited(self.deadline, Error::Failed, self.load_needs(&needs));
                 return loaded.await.map(|()| None);
             }
             Err(Void::Aborted { index, why, torn }) => {
@@ -194,6 +235,10 @@ impl Transaction<'_> {
             if run.commit.is_snapshot {
                 return Ok(Some(run.replies));
             }
+            if self.loader.rows.has_assumed() {
+                self.loader.clear();
+                return Ok(None);
+            }
             let keys: Vec<Bytes> = run.commit.keys().cloned().collect();
             if self.loader.count_for_head(&keys) == keys.len() {
                 let loaded = limited(
@@ -204,6 +249,10 @@ impl Transaction<'_> {
                 return loaded.await.map(|()| None);
             }
         }
+        let _permit = match run.commit.ops() > GROUP_OPS_MAX {
+            true => Some(self.admit_large().await?),
+            false => None,
+        };
         self.wrote = std::mem::take(&mut run.wrote);
         let (deletes_expired, began) = (run.commit.expired > 0, Instant::now());
         let result = limited(self.deadline, Error::Unknown, self.commit(run)).await;
@@ -235,7 +284,7 @@ impl Transaction<'_> {
         }
         match missing.len() {
             0 => Ok(()),
-            1..=BATCH_OPS_MAX => {
+            1..=UNIT_OPS_MAX => {
                 self.loader
                     .load(missing.into_iter().cloned().collect())
                     .await
@@ -244,9 +293,9 @@ impl Transaction<'_> {
         }
     }
 
-    async fn load_needs(&mut self, needs: Needs) -> Result<(), Failure> {
+    async fn load_needs(&mut self, needs: &Needs) -> Result<(), Failure> {
         let script = self.units.iter().find_map(Unit::first_script);
-        if let Some((pattern, script)) = needs.listing.zip(script) {
+        if let Some((pattern, script)) = needs.listing.clone().zip(script) {
             let rows = self
                 .executor
                 .matching_rows(&pattern, &script.readable)
@@ -256,26 +305,39 @@ impl Transaction<'_> {
                 .insert_listing(pattern, rows.map_err(Failure::Listing)?);
             return self.loader.charge(0);
         }
-        match needs.rows.is_empty() {
-            true => {
-                self.loader
-                    .load_from_head(&Vec::from_iter(needs.ttls))
-                    .await
-            }
-            false => self.loader.load(Vec::from_iter(needs.rows)).await,
+        if needs.rows.is_empty() {
+            let rows = Vec::from_iter(needs.ttls.iter().cloned());
+            return self.loader.load_from_head(&rows).await;
         }
+        let rows = Vec::from_iter(needs.rows.iter().cloned());
+        self.loader.load(rows).await?;
+        self.loader.load_ahead(&needs.ahead).await;
+        Ok(())
     }
 
     async fn run(&mut self) -> Result<Result<Run, Void>, Failure> {
         let units = &self.units[..self.count];
-        if units.iter().all(|unit| unit.first_script().is_none()) {
+        if units.iter().any(|unit| unit.first_script().is_some()) {
+            return Box::pin(self.run_scripts()).await;
+        }
+        if units.iter().map(Unit::ops).sum::<usize>() <= GROUP_OPS_MAX {
             return Ok(transaction::run(units, &self.loader.rows, now_us(), None));
         }
+        let _permit = self.admit_large().await?;
         let (units, rows) = (units.to_vec(), self.loader.rows.clone());
-        let workers = &self.executor.resources.workers;
-        let run = workers
-            .run(move |scripting| transaction::run(&units, &rows, now_us(), Some(scripting)));
-        run.await
+        let run = move || transaction::run(&units, &rows, now_us(), None);
+        let lost = |_| Error::Failed(Cause::Internal("the command's task ended".into()));
+        Ok(tokio::task::spawn_blocking(run).await.map_err(lost)?)
+    }
+
+    async fn admit_large(&self) -> Result<SemaphorePermit<'a>, Failure> {
+        let permit = self.executor.store.0.large_transactions.acquire();
+        let end = self.deadline.max(Instant::now() + GRACE);
+        let permit = tokio::time::timeout_at(end, permit).await;
+        permit.ok().and_then(Result::ok).ok_or_else(|| {
+            let why = "other large transactions keep this node busy";
+            Error::Failed(Cause::Overloaded(why.into())).into()
+        })
     }
 
     /// Refuses keys of several shards here, because a transaction that only reads may need no batch.

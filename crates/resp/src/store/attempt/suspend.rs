@@ -1,0 +1,85 @@
+//! Reads for a script that discovers its keys while it runs.
+//!
+//! A suspended script gets one row per round trip. A script that continues with guesses reveals
+//! thousands of rows that can be read together, unless it fails on the first guess. So a run is
+//! suspended a few times and then guesses; if that reveals little, the next run is only suspended.
+
+use std::pin::pin;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::time::{Duration, Instant};
+
+use catena_client::Error;
+use futures::future::{Either, select};
+use tokio::sync::mpsc;
+
+use super::{Transaction, limited};
+use crate::store::failure::Failure;
+use crate::store::now_us;
+use crate::transaction::{self, Needs, RowSource, Rows, Run, Scripting, Void};
+
+/// Suspensions of a run before it guesses, and the rows that make guessing worth a new run.
+pub(super) const SUSPENSIONS_BEFORE_GUESSING: usize = 16;
+/// Time for which a thread waits for one read, so that a failover does not occupy all threads.
+const READ_WAIT_MAX: Duration = Duration::from_millis(100);
+/// Time for which a thread waits in one run. The next run starts with the rows of this one.
+const RUN_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// The script thread's end of the exchange.
+struct Suspender {
+    requests: mpsc::Sender<(Needs, SyncSender<Rows>)>,
+    suspensions_left: usize,
+    waited: Duration,
+}
+
+impl RowSource for Suspender {
+    fn fetch(&mut self, needs: Needs) -> Option<Rows> {
+        // After one miss the run is void, and waiting again would gain nothing.
+        let left = std::mem::take(&mut self.suspensions_left).checked_sub(1)?;
+        let ((sender, rows), began) = (sync_channel(1), Instant::now());
+        self.requests.try_send((needs, sender)).ok()?;
+        let rows = rows.recv_timeout(READ_WAIT_MAX).ok()?;
+        self.waited += began.elapsed();
+        if self.waited < RUN_WAIT_MAX {
+            self.suspensions_left = left;
+        }
+        Some(rows)
+    }
+}
+
+impl Transaction<'_> {
+    /// Runs units with scripts on a thread, and reads what they ask for meanwhile.
+    pub(super) async fn run_scripts(&mut self) -> Result<Result<Run, Void>, Failure> {
+        let (units, rows) = (self.units[..self.count].to_vec(), self.loader.rows.clone());
+        let (requests, mut requested) = mpsc::channel(1);
+        let mut source = Suspender {
+            requests,
+            suspensions_left: self.suspensions_max,
+            waited: Duration::ZERO,
+        };
+        let executor = self.executor;
+        let allowance = &executor.store.0.stuck_threads;
+        let run = (executor.resources.workers).run(allowance, move |interpreter, clock| {
+            let scripting = Scripting {
+                interpreter,
+                clock,
+                source: &mut source,
+            };
+            transaction::run(&units, &rows, now_us(), Some(scripting))
+        });
+        let mut run = pin!(run);
+        loop {
+            let (needs, sender) = match select(&mut run, pin!(requested.recv())).await {
+                Either::Left((result, _)) => return result,
+                Either::Right((None, _)) => return run.await,
+                Either::Right((Some(request), _)) => request,
+            };
+            let read = limited(self.deadline, Error::Failed, self.load_needs(&needs));
+            if let Err(failure) = Box::pin(read).await {
+                drop(sender);
+                return run.await.and(Err(failure));
+            }
+            // The thread may have stopped waiting.
+            let _ = sender.try_send(self.loader.rows.select(&needs));
+        }
+    }
+}

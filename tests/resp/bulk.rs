@@ -1,0 +1,56 @@
+//! Commands, transactions and scripts of 10,000 keys.
+
+use crate::harness::Cluster;
+use crate::wire::{Connection, Value};
+
+const KEYS: i64 = 10_000;
+
+#[test]
+fn ten_thousand_keys_change_in_one_commit() {
+    let cluster = Cluster::start_with_resp(3);
+    let mut connection = Connection::open(cluster.resp_addr(1));
+    let each = |word: fn(i64) -> String| String::from_iter((1..=KEYS).map(word));
+    let mset = format!("MSET{}", each(|no| format!(" k{no} {no}")));
+    assert_eq!(connection.run(&mset), Value::ok());
+
+    connection.send_raw(format!("MULTI\n{}EXEC\n", each(|no| format!("INCR k{no}\n"))).as_bytes());
+    (0..=KEYS).for_each(|_| drop(connection.read()));
+    let counts = Vec::from_iter((2..=KEYS + 1).map(Value::Integer));
+    assert!(connection.read() == Value::Array(counts));
+
+    let clear = "local keys = redis.call('keys', 'k*') for i = 1, #keys, 5000 do \
+        redis.call('del', unpack(keys, i, i + 4999)) end return #keys";
+    assert_eq!(connection.call(&["EVAL", clear, "0"]), Value::Integer(KEYS));
+    assert_eq!(connection.run("DBSIZE"), Value::Integer(0));
+    assert_eq!(cluster.gauge(1, "catena_resp_commits_total"), 3.0);
+}
+
+#[test]
+fn a_script_reads_the_keys_that_it_discovers() {
+    let cluster = Cluster::start_with_resp(1);
+    let mut connection = Connection::open(cluster.resp_addr(1));
+    let pairs = String::from_iter((1..=KEYS).map(|no| format!(" k{no} [{}]", no + 1)));
+    assert_eq!(connection.run(&format!("MSET{pairs}")), Value::ok());
+    for (body, expected) in [
+        // A guess makes this one fail, and a listing says what it reads next.
+        (
+            "for _, key in ipairs(redis.call('keys', 'k*')) do \
+             n = n + #cjson.decode(redis.call('get', key)) end",
+            KEYS + 1,
+        ),
+        // Guesses reveal the keys of this one.
+        (
+            "for i = 1, 10000 do n = n + redis.call('exists', 'k' .. i) end",
+            KEYS + 1,
+        ),
+        // Here each key is known only after the read before it.
+        (
+            "while n < 500 do n = cjson.decode(redis.call('get', 'k' .. n))[1] end",
+            500,
+        ),
+    ] {
+        let script = format!("local n = 1 {body} return n");
+        let reply = connection.call(&["EVAL", &script, "0"]);
+        assert_eq!(reply, Value::Integer(expected), "{body}");
+    }
+}
