@@ -35,6 +35,8 @@ const NAMES: [&str; 17] = [
     "rows",
     "crc32",
 ];
+/// The fields by which a row or a response of etcd is recognized.
+const ETCD_NAMES: [&str; 3] = ["create_revision", "mod_revision", "kvs"];
 const ARRAY_ADVICE: &str = "write one object per line, not an array; `jq -c '.[]'` converts it";
 const BYTES_FORM: &str = "a string in quotes, or {\"base64\":\"…\"}";
 /// Floats up to this magnitude represent whole numbers exactly.
@@ -57,6 +59,7 @@ pub(super) struct Object {
     fields: BTreeMap<&'static str, Field>,
     /// The first field name that is not in [`NAMES`].
     unknown: Option<String>,
+    has_etcd_fields: bool,
 }
 
 impl Object {
@@ -68,6 +71,19 @@ impl Object {
     /// Returns true if the field is written as `null`.
     pub(super) fn is_null(&self, name: &str) -> bool {
         matches!(self.fields.get(name), Some(Field::Null))
+    }
+
+    /// Returns a field that is a string, without removing it.
+    pub(super) fn string(&self, name: &str) -> Option<&str> {
+        match self.fields.get(name)? {
+            Field::Text(text) => Some(text),
+            _ => None,
+        }
+    }
+
+    /// Returns true if the object has one of [`ETCD_NAMES`].
+    pub(super) const fn has_etcd_fields(&self) -> bool {
+        self.has_etcd_fields
     }
 
     /// Returns the first field name that is not in [`NAMES`].
@@ -209,6 +225,7 @@ impl<'de> Visitor<'de> for ObjectVisitor {
             let mut names = NAMES.into_iter();
             let Some(name) = names.find(|name| name.eq_ignore_ascii_case(&written)) else {
                 map.next_value::<IgnoredAny>()?;
+                object.has_etcd_fields |= ETCD_NAMES.contains(&written.as_str());
                 object
                     .unknown
                     .get_or_insert_with(|| written.chars().take(64).collect());

@@ -1,297 +1,174 @@
-//! Reads the rows of an import from CSV (RFC 4180) with `key` and `value` columns, and optionally
-//! `ttl` or `ttl_ms`.
+//! Reads the rows of an import from CSV with `key` and `value` columns, and optionally `ttl` or
+//! `ttl_ms`. The input may be several such files that were joined, each with its header.
 
-use std::io::{self, Read};
-use std::time::Duration;
+use std::io::{self, BufReader, Read};
 
-use bytes::Bytes;
-use catena_input::limits::CSV_ROW_BYTES_MAX;
-use catena_input::text::{invalid, too_long};
-use csv::{ByteRecord, ReaderBuilder};
+use catena_input::text::invalid;
 
-use super::rows::{Row, Summary};
-use crate::commands::data::object;
+use super::csv_header::{self, HEADER_LINE_MAX, Header, Start};
+use super::csv_records::{Record, Records};
+use super::rows::{Row, Summary, Warning};
 
-const DELIMITERS: [u8; 4] = *b",;\t|";
-const COLUMNS: [&str; 4] = ["key", "value", "ttl", "ttl_ms"];
-/// The number of lines that are searched for the header, since a spreadsheet may have a title above
-/// it.
-const HEADER_LINE_MAX: u64 = 20;
-
-/// The CSV header: its position in the input, its delimiter and its column names.
-#[derive(Debug)]
-pub(super) struct Header {
-    /// The byte offset of the header in the input.
-    pub(super) offset: usize,
-    line: u64,
-    has_title: bool,
-    delimiter: u8,
-    names: ByteRecord,
-}
-
-fn reader<R: Read>(input: R, delimiter: u8) -> csv::Reader<R> {
-    let mut builder = ReaderBuilder::new();
-    builder
-        .delimiter(delimiter)
-        .has_headers(false)
-        .flexible(true);
-    builder.from_reader(input)
-}
-
-/// Returns true if a header field names the column `name`. Case, spaces and punctuation are
-/// ignored, so that `TTL (ms)` matches `ttl_ms`.
-fn is_named(field: &[u8], name: &str) -> bool {
-    let is_letter = |byte: &u8| !b" \t_-()".contains(byte);
-    let letters = field.iter().map(u8::to_ascii_lowercase).filter(is_letter);
-    letters.eq(name.bytes().filter(is_letter))
-}
-
-/// Finds the first line that has the fields `key` and `value`.
-pub(super) fn find_header(start: &[u8]) -> Option<Header> {
-    let (mut offset, mut line) = (0, 1);
-    for text in start.split_inclusive(|byte| matches!(byte, b'\n' | b'\r')) {
-        for delimiter in DELIMITERS {
-            let mut names = ByteRecord::new();
-            reader(text, delimiter).read_byte_record(&mut names).ok()?;
-            let has = |name| names.iter().any(|field| is_named(field, name));
-            if has("key") && has("value") {
-                let has_title = !start[..offset].trim_ascii().is_empty();
-                return Some(Header {
-                    offset,
-                    line,
-                    has_title,
-                    delimiter,
-                    names,
-                });
-            }
-        }
-        line += u64::from(!(text == b"\n" && start[..offset].ends_with(b"\r")));
-        offset += text.len();
-        if line > HEADER_LINE_MAX {
-            break;
-        }
-    }
-    None
-}
+const SEPARATELY: &str = "import each file separately";
 
 /// A reader of CSV rows.
 #[derive(Debug)]
 pub(super) struct CsvRows<R> {
-    reader: csv::Reader<Strict<R>>,
-    record: ByteRecord,
-    header: ByteRecord,
-    /// The field index of each of [`COLUMNS`] in a record; `None` if the header lacks that column.
-    columns: [Option<usize>; COLUMNS.len()],
-    /// True if the header is written as `key, value`, so that spaces around fields are not data.
-    is_padded: bool,
-    header_repeats: bool,
+    records: Records<BufReader<R>>,
+    record: Record,
+    header: Header,
+    start: Start,
+    /// True if no row has been read since the last header.
+    is_below_header: bool,
+    /// The line of the last row that started a file, and may therefore be a title.
+    bom_line: Option<u64>,
     number: u64,
 }
 
 impl<R: Read> CsvRows<R> {
     /// Creates a reader of `input`, which must start at the header line. Adds warnings about
     /// ignored text and columns to `summary`.
-    pub(super) fn new(input: R, header: Header, summary: &mut Summary) -> io::Result<Self> {
-        let mut warn = |warning: String| summary.warnings.push(warning);
-        if header.has_title {
-            warn(format!(
-                "the text above the header in line {} is ignored",
-                header.line
-            ));
+    pub(super) fn new(input: R, start: Start, summary: &mut Summary) -> io::Result<Self> {
+        let mut records = Records::new(BufReader::new(input), start.delimiter, start.line);
+        let mut names = Record::default();
+        records.read(&mut names)?;
+        if start.has_title {
+            summary.warn(Warning::Title, || {
+                let line = start.line;
+                format!("the text above the header in line {line} is ignored")
+            });
         }
-        let mut columns = [None; COLUMNS.len()];
-        let (mut is_padded, mut ignored) = (false, Vec::new());
-        for (at, field) in header.names.iter().enumerate() {
-            match COLUMNS.iter().position(|name| is_named(field, name)) {
-                Some(known) if columns[known].replace(at).is_some() => {
-                    return Err(invalid(format!(
-                        "the header has `{}` twice",
-                        COLUMNS[known]
-                    )));
-                }
-                Some(_) => is_padded |= field.trim_ascii() != field,
-                None if field.is_empty() || is_named(field, "version") => {}
-                None => ignored.push(String::from_utf8_lossy(field)),
-            }
-        }
-        if !ignored.is_empty() {
-            warn(format!("these columns are ignored: {}", ignored.join(", ")));
-        }
-        if is_padded {
-            warn(
-                "the header has spaces around its names, so spaces around all fields are removed"
-                    .into(),
-            );
-        }
-        let strict = Strict {
-            input,
-            delimiter: header.delimiter,
-            state: Position::FieldStart,
-            previous: 0,
-            line: header.line,
-            row_line: header.line,
-            row_bytes: 0,
-        };
         let mut rows = Self {
-            reader: reader(strict, header.delimiter),
-            record: ByteRecord::new(),
-            header: header.names,
-            columns,
-            is_padded,
-            header_repeats: false,
+            records,
+            record: Record::default(),
+            header: Header::new(names).map_err(invalid)?,
+            start,
+            is_below_header: true,
+            bom_line: None,
             number: 0,
         };
-        rows.read_record()?;
+        rows.apply_header(summary);
         Ok(rows)
     }
 
-    fn read_record(&mut self) -> io::Result<bool> {
-        let read = self.reader.read_byte_record(&mut self.record);
-        read.map_err(|why| match why.into_kind() {
-            csv::ErrorKind::Io(why) => why,
-            other => invalid(format!("{other:?}")),
-        })
+    fn apply_header(&mut self, summary: &mut Summary) {
+        self.is_below_header = true;
+        self.records.is_padded = self.header.is_padded();
+        let ignored = self.header.ignored();
+        if !ignored.is_empty() {
+            summary.warn(Warning::Ignored, || {
+                format!("these columns are ignored: {}", ignored.join(", "))
+            });
+        }
+        if self.header.is_padded() {
+            summary.warn(Warning::Padding, || {
+                "the header has spaces around its names, so spaces around all fields are removed"
+                    .into()
+            });
+        }
     }
 
     /// Returns the next row that is not blank.
     pub(super) fn next_row(&mut self, summary: &mut Summary) -> io::Result<Option<Row>> {
-        while self.read_record()? {
+        loop {
+            let read = self.records.read(&mut self.record);
+            if !read.map_err(|why| self.explain(why))? {
+                return Ok(None);
+            }
             self.number += 1;
-            if self.record.as_slice().trim_ascii().is_empty() {
+            if self.record.is_blank() {
                 continue;
             }
-            let location = || format!("row {} after the header", self.number);
-            if self.record == self.header && !self.header_repeats {
-                summary.warnings.push(format!(
-                    "{} repeats the header, and is imported as data",
-                    location()
+            if std::mem::take(&mut self.is_below_header)
+                && self.header.is_underlined_by(&self.record)
+            {
+                return Err(self.at_line(
+                    "the header is underlined, so this is a Markdown or text table: save it as \
+                     CSV, or delete this line to import the cells as written",
                 ));
-                self.header_repeats = true;
             }
-            let row = self
-                .row()
-                .map_err(|why| invalid(format!("{}: {why}", location())));
-            return row.map(Some);
-        }
-        Ok(None)
-    }
-
-    fn row(&self) -> Result<Row, String> {
-        let is_unnamed = |at| self.header.get(at).is_none_or(<[u8]>::is_empty);
-        let last_named = (0..self.header.len()).rfind(|at| !is_unnamed(*at));
-        let named = last_named.map_or(0, |at| at + 1);
-        if self
-            .record
-            .iter()
-            .skip(named)
-            .any(|field| !field.is_empty())
-        {
-            return Err(format!(
-                "it has {} fields and the header has {named}: put quotes around a value that contains the separator",
-                self.record.len()
-            ));
-        }
-        let [key, value, ttl, ttl_ms] = self.columns.map(|column| self.field(column));
-        let required = |field: Option<&str>, name| {
-            let field = field.ok_or_else(|| format!("it has no `{name}` field"));
-            field.map(|text| Bytes::copy_from_slice(text.as_bytes()))
-        };
-        let is_set = |text: &&str| !text.trim().is_empty();
-        let ttl = object::ttl(ttl?.filter(is_set), ttl_ms?.filter(is_set))?.and_then(|ttl| ttl.0);
-        if ttl == Some(Duration::ZERO) {
-            return Err(
-                "`ttl_ms` is 0: leave the field empty for a key that does not expire".into(),
+            let (row, has_names) = (
+                self.header.row(&self.record),
+                csv_header::has_names(&self.record),
             );
+            if has_names
+                && (self.record.has_bom || row.is_err() || self.header.is_like(&self.record))
+            {
+                self.on_header(summary)?;
+                continue;
+            }
+            if self.record.has_bom {
+                self.bom_line = Some(self.record.line);
+            }
+            self.warn_of_guesses(has_names, summary);
+            let located = |why| invalid(format!("row {} after the header: {why}", self.number));
+            return row.map(Some).map_err(|why| self.explain(located(why)));
         }
-        Row::new(required(key?, "key")?, required(value?, "value")?, ttl)
     }
 
-    fn field(&self, column: Option<usize>) -> Result<Option<&str>, &'static str> {
-        let Some(field) = column.and_then(|at| self.record.get(at)) else {
-            return Ok(None);
-        };
-        let text =
-            str::from_utf8(field).or(Err("it is not valid UTF-8: save the file as UTF-8"))?;
-        match text.trim_ascii() {
-            _ if !self.is_padded => Ok(Some(text)),
-            trimmed if trimmed.starts_with('"') && !text.starts_with('"') => {
-                Err("a space precedes an opening quote: remove the spaces around the separators")
-            }
-            trimmed => Ok(Some(trimmed)),
+    /// Continues with the current record as the header.
+    fn on_header(&mut self, summary: &mut Summary) -> io::Result<()> {
+        let line = self.record.line;
+        let is_near = |bom_line| line - bom_line < HEADER_LINE_MAX;
+        if !self.record.has_bom && (self.start.has_title || self.bom_line.is_some_and(is_near)) {
+            return Err(self.at_line(&format!(
+                "this is the header of another file, whose title would become a row: {SEPARATELY}"
+            )));
         }
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Position {
-    FieldStart,
-    Unquoted,
-    Quoted,
-    AfterQuote,
-}
-
-/// A reader adapter that rejects input which the `csv` crate would accept: overlong rows, and
-/// unbalanced quotes, which would silently turn the following rows into one value.
-#[derive(Debug)]
-struct Strict<R> {
-    input: R,
-    delimiter: u8,
-    state: Position,
-    previous: u8,
-    line: u64,
-    /// The line on which the current row starts.
-    row_line: u64,
-    /// The bytes read for the current row, including the blank lines before it.
-    row_bytes: u64,
-}
-
-impl<R> Strict<R> {
-    fn on_byte(&mut self, byte: u8) -> io::Result<()> {
-        let is_line_end = matches!(byte, b'\n' | b'\r');
-        self.line += u64::from(is_line_end && (self.previous, byte) != (b'\r', b'\n'));
-        self.row_bytes += 1;
-        if self.row_bytes > CSV_ROW_BYTES_MAX {
-            return Err(too_long(
-                &format!("the row in line {}", self.row_line),
-                CSV_ROW_BYTES_MAX,
-            ));
-        }
-        self.state = match (self.state, byte) {
-            (Position::Quoted, b'"') => Position::AfterQuote,
-            (Position::Quoted, _) | (Position::FieldStart | Position::AfterQuote, b'"') => {
-                Position::Quoted
-            }
-            _ if is_line_end || byte == self.delimiter => Position::FieldStart,
-            (Position::AfterQuote, _) => return Err(self.bad_quote("text follows a closing quote")),
-            _ => Position::Unquoted,
-        };
-        if is_line_end && self.state == Position::FieldStart {
-            self.row_line = self.line;
-            if !matches!(self.previous, b'\n' | b'\r') {
-                self.row_bytes = 0;
-            }
-        }
-        self.previous = byte;
+        self.header = Header::new(self.record.clone()).map_err(|why| self.at_line(&why))?;
+        self.bom_line = None;
+        summary.warn(Warning::Header, || {
+            format!(
+                "line {line} is read as the header of another file; if it is a row, use JSON lines"
+            )
+        });
+        self.apply_header(summary);
         Ok(())
     }
 
-    fn bad_quote(&self, why: &str) -> io::Error {
-        let line = self.row_line;
-        invalid(format!(
-            "line {line}: {why}; inside quotes, write a quote as \"\""
-        ))
-    }
-}
-
-impl<R: Read> Read for Strict<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.input.read(buffer)?;
-        if count == 0 && self.state == Position::Quoted {
-            return Err(self.bad_quote("a quote is never closed"));
+    /// Warns if the current row could have been meant differently.
+    fn warn_of_guesses(&self, has_names: bool, summary: &mut Summary) {
+        let line = self.record.line;
+        if has_names {
+            summary.warn(Warning::RowLikeHeader, || {
+                format!("line {line} is read as a row; if it is a header, {SEPARATELY}")
+            });
         }
-        buffer[..count]
-            .iter()
-            .try_for_each(|byte| self.on_byte(*byte))?;
-        Ok(count)
+        if self.record.has_padded_quotes {
+            summary.warn(Warning::Padding, || {
+                format!("spaces around quoted fields are removed, first in line {line}")
+            });
+        }
+        if self.record.has_open_quote {
+            summary.warn(Warning::OpenQuote, || {
+                format!(
+                    "line {line}: a quote after a space is read as text; if it opens a field of \
+                     several lines, remove the space"
+                )
+            });
+        }
+    }
+
+    /// Replaces the error of the current record if that record is not meant as a row.
+    fn explain(&self, error: io::Error) -> io::Error {
+        let (text, header) = (self.record.text(), self.header.text());
+        if text == b"```" {
+            return self.at_line("this is a Markdown code fence: remove it");
+        }
+        if text.len() > header.len() && text.ends_with(header) {
+            return self.at_line(&format!(
+                "a header follows a row without a line end between them: add one, or {SEPARATELY}"
+            ));
+        }
+        if csv_header::delimiter_of(text).is_some_and(|other| other != self.start.delimiter) {
+            return self.at_line(&format!(
+                "this is a header with another separator than the first: {SEPARATELY}"
+            ));
+        }
+        error
+    }
+
+    fn at_line(&self, why: &str) -> io::Error {
+        invalid(format!("line {}: {why}", self.record.line))
     }
 }

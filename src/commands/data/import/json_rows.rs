@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use catena_input::text::{Lines, invalid};
 
-use super::rows::{Row, Summary};
+use super::etcd::Evidence;
+use super::rows::{Row, Summary, Warning};
 use crate::cli::output::JsonBytes;
 use crate::commands::data::dump::{FORMAT, RowChecksum, RowLine, Trailer};
 use crate::commands::data::object::{Object, describe};
@@ -30,20 +31,24 @@ enum State {
 pub(super) struct JsonRows<R> {
     lines: Lines<R>,
     state: State,
+    etcd: Evidence,
 }
 
 impl<R: Read> JsonRows<R> {
-    pub(super) const fn new(lines: Lines<R>) -> Self {
+    pub(super) fn new(lines: Lines<R>) -> Self {
         Self {
             lines,
             state: State::Start,
+            etcd: Evidence::default(),
         }
     }
 
     /// Returns the next row, or `None` at the end of a complete input.
     pub(super) fn next_row(&mut self, summary: &mut Summary) -> io::Result<Option<Row>> {
         while let Some((number, line)) = self.lines.next_non_blank()? {
-            let row = self.state.on_line(line.trim(), summary);
+            let row = self
+                .state
+                .on_line(number, line.trim(), &mut self.etcd, summary);
             if let Some(row) = row.map_err(|why| invalid(format!("line {number}: {why}")))? {
                 return Ok(Some(row));
             }
@@ -53,13 +58,20 @@ impl<R: Read> JsonRows<R> {
             State::Export { .. } => Err(invalid(
                 "the export ends early: its checksum line is missing",
             )),
-            State::Plain | State::ExportEnded => Ok(None),
+            State::Plain => self.etcd.verdict().map(|()| None).map_err(invalid),
+            State::ExportEnded => Ok(None),
         }
     }
 }
 
 impl State {
-    fn on_line(&mut self, line: &str, summary: &mut Summary) -> Result<Option<Row>, String> {
+    fn on_line(
+        &mut self,
+        number: u64,
+        line: &str,
+        etcd: &mut Evidence,
+        summary: &mut Summary,
+    ) -> Result<Option<Row>, String> {
         let mut object: Object = serde_json::from_str(line).map_err(|why| match self {
             Self::Export { .. } if why.is_eof() => {
                 "the export ends early, or this line is truncated".into()
@@ -67,6 +79,11 @@ impl State {
             _ => describe(&why),
         })?;
         match self {
+            Self::Plain | Self::Export { .. } | Self::ExportEnded
+                if object.has("catena_export") && !object.has("key") =>
+            {
+                return Err("another export starts here: import each file separately".into());
+            }
             Self::ExportEnded => {
                 return Err("unexpected data after the export's checksum line".into());
             }
@@ -84,7 +101,7 @@ impl State {
                 );
                 if object.has("partial") {
                     let why = "the export comes from a restore with --partial, and may lack keys";
-                    summary.warnings.push(why.into());
+                    summary.warn(Warning::PartialExport, || why.into());
                 }
                 *self = Self::Export {
                     as_written: RowChecksum::default(),
@@ -96,7 +113,10 @@ impl State {
                 as_written,
                 canonical,
             } if object.has("crc32") && !object.has("key") => {
-                let last: Trailer = serde_json::from_str(line).map_err(|why| describe(&why))?;
+                let last = Trailer {
+                    rows: object.integer("rows")?.ok_or("`rows` is missing")?,
+                    crc32: object.integer("crc32")?.unwrap_or_default(),
+                };
                 if last != as_written.trailer() && last != canonical.trailer() {
                     return Err(
                         "the checksum does not match: the export was changed or is corrupt; \
@@ -135,10 +155,11 @@ impl State {
             }
             Self::Start | Self::Plain => *self = Self::Plain,
         }
-        if let Some(name) = object.unknown().filter(|_| summary.warnings.is_empty()) {
-            summary
-                .warnings
-                .push(format!("unknown fields such as `{name}` are ignored"));
+        etcd.add(number, &object)?;
+        if let Some(name) = object.unknown() {
+            summary.warn(Warning::Ignored, || {
+                format!("unknown fields such as `{name}` are ignored")
+            });
         }
         row(object).map(Some)
     }

@@ -2,7 +2,10 @@
 //!
 //! The input is read twice: first it is checked as a whole, then it is written.
 
+mod csv_header;
+mod csv_records;
 mod csv_rows;
+mod etcd;
 mod json_rows;
 mod rows;
 
@@ -134,7 +137,7 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     let checked = check(&args.file, args.dry_run);
     spinner.finish_and_clear();
     let (file, summary) = checked.map_err(|why| unreadable(&what, &why))?;
-    for warning in &summary.warnings {
+    for warning in summary.warnings.values() {
         note(&format!("warning: {what}: {warning}\n"));
     }
     let rows = summary.rows;

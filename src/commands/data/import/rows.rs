@@ -1,5 +1,6 @@
 //! Detects the format of an import's input, and reads and validates its rows.
 
+use std::collections::BTreeMap;
 use std::io::{self, Chain, Cursor, Read};
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use catena_input::limits::Limits;
 use catena_input::text::{Decoder, Lines, invalid};
 use catena_proto::limits::{KEY_BYTES_MAX, TTL_MAX, VALUE_BYTES_MAX};
 
+use super::csv_records::is_line_end;
 use super::csv_rows::CsvRows;
 use super::json_rows::JsonRows;
 
@@ -52,8 +54,26 @@ pub(super) struct Summary {
     pub(super) rows: u64,
     /// The cluster that an export was taken from.
     pub(super) cluster_id: Option<String>,
-    /// Warnings about input that is ignored or altered, at most one of each kind.
-    pub(super) warnings: Vec<String>,
+    /// The first warning of each kind.
+    pub(super) warnings: BTreeMap<Warning, String>,
+}
+
+impl Summary {
+    pub(super) fn warn(&mut self, kind: Warning, text: impl FnOnce() -> String) {
+        self.warnings.entry(kind).or_insert_with(text);
+    }
+}
+
+/// A kind of warning about input that is ignored, altered or ambiguous.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Warning {
+    PartialExport,
+    Title,
+    Ignored,
+    Padding,
+    Header,
+    RowLikeHeader,
+    OpenQuote,
 }
 
 type Decoded<R> = Chain<Cursor<Vec<u8>>, Decoder<R>>;
@@ -86,11 +106,7 @@ impl<R: Read> Rows<R> {
                 Format::Json(Box::new(JsonRows::new(lines)))
             }
             Some(_) => {
-                let header = super::csv_rows::find_header(&start).ok_or_else(|| {
-                    invalid(
-                        "line 1 is not a JSON object, and there is no CSV header with `key` and `value`",
-                    )
-                })?;
+                let header = super::csv_header::find(&start).ok_or_else(|| unrecognized(&start))?;
                 start.drain(..header.offset);
                 let input = Cursor::new(start).chain(decoder);
                 Format::Csv(Box::new(CsvRows::new(input, header, &mut summary)?))
@@ -120,6 +136,17 @@ impl<R: Read> Rows<R> {
         while self.next_row()?.is_some() {}
         Ok(self.summary)
     }
+}
+
+/// Returns the error for an input that starts with neither a JSON object nor a CSV header.
+fn unrecognized(start: &[u8]) -> io::Error {
+    let mut lines = start.split(|byte| is_line_end(*byte));
+    if lines.any(|line| line.trim_ascii_start().starts_with(b"{\"")) {
+        return invalid(
+            "text such as a comment or a code fence precedes the first JSON object: remove it",
+        );
+    }
+    invalid("line 1 is not a JSON object, and there is no CSV header with `key` and `value`")
 }
 
 #[cfg(test)]
@@ -164,6 +191,8 @@ mod tests {
             format!("\u{feff}\n{}\n", export().replace('\n', " \n\n")),
             export().replace(r#""key":"a","value":"1""#, r#""value": "1", "key": "a""#),
             export().replace('ä', "\\u00e4"),
+            export().replace("\"rows\":2", "\"rows\":2.0"),
+            export().replace("\"rows\":2", "\"rows\":\"2\""),
             JSON.to_owned(),
             JSON.replace("\"1\"", "1")
                 .replace("\"ttl_ms\":5000", "\"ttl\":\"5s\""),
@@ -176,6 +205,157 @@ mod tests {
             assert_eq!(read(text.as_bytes()).as_ref(), Ok(&expected), "{text}");
             let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
             assert_eq!(read(&utf16[..]).as_ref(), Ok(&expected), "{text}");
+        }
+    }
+
+    /// Returns the rows as `KEY=VALUE` with `|` between them, and the kinds of warnings.
+    fn pairs(text: &str) -> (String, Vec<Warning>) {
+        let show = |row: &Row| [&row.key[..], &row.value[..]].join(&b'=');
+        let rows: Vec<_> = read(text.as_bytes())
+            .expect(text)
+            .iter()
+            .map(show)
+            .collect();
+        let summary = Rows::new(text.as_bytes(), IMPORT).and_then(Rows::check);
+        let warnings = summary.expect(text).warnings.into_keys().collect();
+        (String::from_utf8(rows.join(&b'|')).expect(text), warnings)
+    }
+
+    #[test]
+    fn each_of_several_joined_files_has_its_own_header() {
+        for (first, second) in [
+            ("key,value\na,1\n", "key,value\nb,2\n"),
+            ("key,value\r\na,1\r\n", "\"Key\",\"Value\"\r\nb,2\r\n"),
+            ("key,value\na,1\n", "value,key,ttl\n2,b,5s\n"),
+            ("key,value\na,1\n", "id,key,value\n7,b,2\n"),
+            ("id,key,value\n6,a,1\n", "id,key,value\n7,b,2\n"),
+            ("key, value\na, 1\n", "key,value\nkey,value\nb,2\n"),
+        ] {
+            for (delimiter, bom) in [(",", ""), (",", "\u{feff}"), ("\t", "\u{feff}"), (";", "")] {
+                let text = format!("{bom}{first}{bom}{second}").replace(',', delimiter);
+                let (rows, warnings) = pairs(&text);
+                assert_eq!(rows, "a=1|b=2", "{text}");
+                assert!(warnings.contains(&Warning::Header), "{text}");
+            }
+        }
+        assert_eq!(pairs("key,value\na,1\n\u{feff}b,2").0, "a=1|b=2");
+    }
+
+    #[test]
+    fn spaces_around_quotes_are_not_data() {
+        for (text, expected) in [
+            ("key,value\n\"a\", \"1\"\n", "a=1"),
+            ("key,value\n \"a\" ,\t\" 1,\"\"2\" \n", "a= 1,\"2"),
+            ("key\tvalue\na\t \"1\"", "a=1"),
+            ("\"key\", \"value\"\n\"a\", 1\nb, \"x\ny \"", "a=1|b=x\ny "),
+            ("key, value\na, \" 1\"", "a= 1"),
+            ("\"key\",\" value\"\n\"a\",\" 1\"", "a=1"),
+        ] {
+            assert_eq!(pairs(text), (expected.into(), vec![Warning::Padding]));
+        }
+    }
+
+    #[test]
+    fn rows_that_resemble_a_mistake_are_read_as_written() {
+        let etcd = |key, value| format!(r#"{{"key":{key},"mod_revision":2,"value":{value}}}"#);
+        let (word, path) = (etcd("\"dGVz\"", "\"true\""), etcd("\"/a\"", "\"1\""));
+        for (text, expected, warnings) in [
+            ("key,value\na, 1 ", "a= 1 ", &[][..]),
+            ("key,value\na, \"so\" it is", "a= \"so\" it is", &[]),
+            (
+                "key,value\na, \"5\nb,2",
+                "a= \"5|b=2",
+                &[Warning::OpenQuote],
+            ),
+            ("key,value\n\"\u{feff}a\",1", "\u{feff}a=1", &[]),
+            ("key|value\n-|-\n--|--", "-=-|--=--", &[]),
+            ("key,value\n---,", "---=", &[]),
+            (
+                "key,value,ttl\nkey,value,",
+                "key=value",
+                &[Warning::RowLikeHeader],
+            ),
+            ("| key | value |\n| a | 1 |", "a=1", &[Warning::Padding]),
+            ("key,value,\"a\nb\"\na,1,x", "a=1", &[Warning::Ignored]),
+            (
+                "id,key,value\n7,key,value",
+                "key=value",
+                &[Warning::Ignored, Warning::RowLikeHeader],
+            ),
+            (r#"{"key":"Zm9v","value":"YmFy"}"#, "Zm9v=YmFy", &[]),
+            (
+                &etcd("\"user\"", "\"true\""),
+                "user=true",
+                &[Warning::Ignored],
+            ),
+            (
+                &format!("{word}\n{path}"),
+                "dGVz=true|/a=1",
+                &[Warning::Ignored],
+            ),
+            (
+                &etcd(r#"{"base64":"Zm9v"}"#, r#"{"base64":"YmFy"}"#),
+                "foo=bar",
+                &[Warning::Ignored],
+            ),
+        ] {
+            assert_eq!(pairs(text), (expected.into(), warnings.to_vec()), "{text}");
+        }
+    }
+
+    #[test]
+    fn tables_and_files_of_other_tools_are_refused_by_name() {
+        for (text, cause) in [
+            (
+                "| key | value |\n|-----|---|\n| a | 1 |",
+                "line 2: the header is underlined",
+            ),
+            (
+                "key|value\r\n:-|-:\r\na|1",
+                "line 2: the header is underlined",
+            ),
+            ("|key|value|\n|-|-|\n|a|1|", "Markdown"),
+            (" key | value\n-----+------\n a | 1", "text table"),
+            ("key,value\n---,-----\na,1", "text table"),
+            (
+                "key,value\na,1key,value\nb,2",
+                "line 2: a header follows a row",
+            ),
+            (
+                "key,value\na,\"1\"\u{feff}key,value\n",
+                "without a line end",
+            ),
+            (
+                "key,value\na,1\nkey\tvalue\n",
+                "line 3: this is a header with another",
+            ),
+            ("key,value\n\"key\";\"value\"\n", "another separator"),
+            (
+                "A,\nkey,value\na,1\nB,\nkey,value\n",
+                "line 5: this is the header",
+            ),
+            ("key,value\na,1\n\u{feff}B,\nkey,value\n", "title"),
+            (
+                r#"{"key":"Zm9v","create_revision":2,"value":"YmFy"}"#,
+                "from etcd",
+            ),
+            (
+                r#"{"key":"AAE=","mod_revision":2,"value":"YmFy"}"#,
+                "from etcd",
+            ),
+            (r#"{"key":"Zm9v","mod_revision":2}"#, "from etcd"),
+            (
+                r#"{"header":{"revision":2},"kvs":[{"key":"Zm9v"}]}"#,
+                "from etcd",
+            ),
+            (&export().repeat(2), "line 5: another export starts"),
+            (
+                &format!("{JSON}{}", export()),
+                "line 3: another export starts",
+            ),
+        ] {
+            let why = read(text.as_bytes()).expect_err(text);
+            assert!(why.contains(cause), "{text}: {why}");
         }
     }
 
@@ -201,6 +381,11 @@ mod tests {
         for (text, cause) in [
             ("", "empty"),
             ("a,1\n", "header"),
+            ("# users\n{\"key\":\"a\",\"value\":\"1\"}", "a comment"),
+            (
+                "```csv\nkey,value\na,1\n```\n",
+                "line 4: this is a Markdown code fence",
+            ),
             ("key,value,key\n", "twice"),
             (
                 "key,value\na,1,5\n",

@@ -1,0 +1,263 @@
+//! Splits CSV (RFC 4180) into records and fields. It knows nothing about headers or columns.
+//!
+//! It also accepts what people and `cat` add: spaces around a quoted field, and a byte order mark
+//! before a record. It refuses overlong records and unbalanced quotes, which would silently turn
+//! the following rows into one value.
+
+use std::io::{self, BufRead};
+
+use catena_input::limits::CSV_ROW_BYTES_MAX;
+use catena_input::text::{invalid, too_long};
+
+const BOM: &[u8] = "\u{feff}".as_bytes();
+
+pub(super) const fn is_line_end(byte: u8) -> bool {
+    matches!(byte, b'\n' | b'\r')
+}
+
+/// A field of a record, without its quotes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Field<'a> {
+    pub(super) bytes: &'a [u8],
+    pub(super) is_quoted: bool,
+}
+
+/// A record, which spans several lines if a quoted field does.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Record {
+    /// The line on which the record starts.
+    pub(super) line: u64,
+    /// True if a byte order mark precedes the record, so that another file starts there.
+    pub(super) has_bom: bool,
+    /// True if spaces were removed around a quoted field.
+    pub(super) has_padded_quotes: bool,
+    /// True if a quote after a space was taken as text, because its line does not close it.
+    pub(super) has_open_quote: bool,
+    /// The record as written.
+    text: Vec<u8>,
+    /// The bytes of all fields.
+    bytes: Vec<u8>,
+    /// The end of each field in `bytes`, and whether it was quoted.
+    ends: Vec<(u32, bool)>,
+}
+
+impl Record {
+    /// Returns the record as written, without the spaces around it and its line end.
+    pub(super) fn text(&self) -> &[u8] {
+        self.text.trim_ascii()
+    }
+
+    pub(super) fn get(&self, at: usize) -> Option<Field<'_>> {
+        let (end, is_quoted) = *self.ends.get(at)?;
+        let start = at.checked_sub(1).map_or(0, |before| self.ends[before].0);
+        let bytes = &self.bytes[start as usize..end as usize];
+        Some(Field { bytes, is_quoted })
+    }
+
+    pub(super) fn fields(&self) -> impl Iterator<Item = &[u8]> {
+        (0..).map_while(|at| Some(self.get(at)?.bytes))
+    }
+
+    /// Returns true if the fields hold only white space.
+    pub(super) fn is_blank(&self) -> bool {
+        self.bytes.trim_ascii().is_empty()
+    }
+
+    fn bad_quote(&self, why: &str) -> io::Error {
+        let line = self.line;
+        invalid(format!(
+            "line {line}: {why}; inside quotes, write a quote as \"\""
+        ))
+    }
+}
+
+/// A reader of records.
+#[derive(Debug)]
+pub(super) struct Records<R> {
+    input: R,
+    delimiter: u8,
+    /// True if spaces before a quote are never data. Otherwise they are skipped only if the rest of
+    /// the field is quoted and on the same line, so that ` "so" she said` stays as written.
+    pub(super) is_padded: bool,
+    line: u64,
+    is_after_cr: bool,
+    /// The bytes read for the current record, including the empty lines before it.
+    record_bytes: u64,
+}
+
+impl<R: BufRead> Records<R> {
+    /// Creates a reader of `input`, whose first line has the number `line`.
+    pub(super) const fn new(input: R, delimiter: u8, line: u64) -> Self {
+        Self {
+            input,
+            delimiter,
+            is_padded: false,
+            line,
+            is_after_cr: false,
+            record_bytes: 0,
+        }
+    }
+
+    /// Reads the next record that is not an empty line. Returns false at the end of the input.
+    pub(super) fn read(&mut self, record: &mut Record) -> io::Result<bool> {
+        (record.has_padded_quotes, record.has_open_quote) = (false, false);
+        (record.has_bom, self.record_bytes) = (false, 0);
+        record.text.clear();
+        record.bytes.clear();
+        record.ends.clear();
+        while record.text.first().is_none_or(|byte| is_line_end(*byte)) {
+            record.text.clear();
+            record.line = self.line;
+            if !self.append_line(record)? {
+                return Ok(false);
+            }
+            let marks = record.text.chunks(BOM.len()).take_while(|it| *it == BOM);
+            let bom_bytes = marks.count() * BOM.len();
+            record.text.drain(..bom_bytes);
+            record.has_bom |= bom_bytes > 0;
+        }
+        let mut at = 0;
+        loop {
+            at = self.field(record, at)?;
+            if record.text.get(at) != Some(&self.delimiter) {
+                return Ok(true);
+            }
+            at += 1;
+        }
+    }
+
+    /// Adds the field that starts at `start` of the record's text, and returns its end.
+    fn field(&mut self, record: &mut Record, start: usize) -> io::Result<usize> {
+        let opening = self.after_spaces(&record.text, start);
+        let mut is_quoted = record.text.get(opening) == Some(&b'"');
+        if is_quoted && opening > start && !self.is_padded {
+            let closing = closing_quote(&record.text, opening + 1);
+            let end = closing.map(|at| self.after_spaces(&record.text, at + 1));
+            is_quoted = end.is_some_and(|end| self.is_field_end(&record.text, end));
+            record.has_open_quote |= closing.is_none();
+        }
+        let mut end = start;
+        if is_quoted {
+            let closing = self.unquote(record, opening + 1)?;
+            end = self.after_spaces(&record.text, closing + 1);
+            if !self.is_field_end(&record.text, end) {
+                return Err(record.bad_quote("text follows a closing quote"));
+            }
+            record.has_padded_quotes |= opening > start || end > closing + 1;
+        } else {
+            while !self.is_field_end(&record.text, end) {
+                end += 1;
+            }
+            record.bytes.extend_from_slice(&record.text[start..end]);
+        }
+        // `CSV_ROW_BYTES_MAX` is far below 4 GiB.
+        record.ends.push((record.bytes.len() as u32, is_quoted));
+        Ok(end)
+    }
+
+    /// Adds the content of a quoted field, which starts at `start` and may need further lines.
+    /// Returns the position of its closing quote.
+    fn unquote(&mut self, record: &mut Record, start: usize) -> io::Result<usize> {
+        let mut searched = start;
+        let closing = loop {
+            if let Some(closing) = closing_quote(&record.text, searched) {
+                break closing;
+            }
+            searched = record.text.len();
+            if !self.append_line(record)? {
+                return Err(record.bad_quote("a quote is never closed"));
+            }
+        };
+        let mut content = record.text[start..closing].iter();
+        while let Some(&byte) = content.next() {
+            record.bytes.push(byte);
+            if byte == b'"' {
+                content.next();
+            }
+        }
+        Ok(closing)
+    }
+
+    /// Appends the input up to and including the next CR or LF to the record's text. Returns false
+    /// at the end of the input.
+    fn append_line(&mut self, record: &mut Record) -> io::Result<bool> {
+        let before = record.text.len();
+        loop {
+            let chunk = self.input.fill_buf()?;
+            if chunk.is_empty() {
+                return Ok(record.text.len() > before);
+            }
+            let end = chunk.iter().position(|byte| is_line_end(*byte));
+            let length = end.map_or(chunk.len(), |end| end + 1);
+            self.record_bytes += length as u64;
+            if self.record_bytes > CSV_ROW_BYTES_MAX {
+                let subject = format!("the row in line {}", record.line);
+                return Err(too_long(&subject, CSV_ROW_BYTES_MAX));
+            }
+            record.text.extend_from_slice(&chunk[..length]);
+            self.input.consume(length);
+            if end.is_some() {
+                self.line += u64::from(!(self.is_after_cr && record.text[before..] == *b"\n"));
+                self.is_after_cr = record.text.ends_with(b"\r");
+                return Ok(true);
+            }
+        }
+    }
+
+    fn after_spaces(&self, text: &[u8], at: usize) -> usize {
+        let is_space = |byte: &&u8| matches!(byte, b' ' | b'\t') && **byte != self.delimiter;
+        at + text[at..].iter().take_while(is_space).count()
+    }
+
+    fn is_field_end(&self, text: &[u8], at: usize) -> bool {
+        text.get(at)
+            .is_none_or(|byte| *byte == self.delimiter || is_line_end(*byte))
+    }
+}
+
+/// Returns the position of the first quote from `at` on that is not doubled.
+fn closing_quote(text: &[u8], mut at: usize) -> Option<usize> {
+    loop {
+        at += text[at..].iter().position(|byte| *byte == b'"')?;
+        if text.get(at + 1) != Some(&b'"') {
+            return Some(at);
+        }
+        at += 2;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::rng::Rng;
+
+    use super::*;
+
+    #[test]
+    fn any_fields_survive_quoting_and_any_buffer_size() {
+        const PIECES: [&str; 8] = ["a", " ", "\t", ",", "\"", "\r", "\n", "\u{feff}"];
+        for seed in 0..500 {
+            let mut rng = Rng::new(seed);
+            let mut below = |count: usize| rng.index(count);
+            let (mut text, mut expected) = (String::new(), Vec::new());
+            for _ in 0..4 {
+                let mut field = || -> String { (0..below(4)).map(|_| PIECES[below(8)]).collect() };
+                let fields = [field(), field(), field()];
+                let written = fields.each_ref().map(|field| {
+                    if !field.contains([',', '"', '\r', '\n', '\u{feff}']) {
+                        return field.clone();
+                    }
+                    format!("\"{}\"", field.replace('"', "\"\""))
+                });
+                text += &(written.join(",") + ["\n", "\r\n", "\r"][below(3)]);
+                expected.push(fields.map(String::into_bytes).to_vec());
+            }
+            let input = io::BufReader::with_capacity(1 + below(9), text.as_bytes());
+            let (mut records, mut record) = (Records::new(input, b',', 1), Record::default());
+            let mut found: Vec<Vec<_>> = Vec::new();
+            while records.read(&mut record).expect("valid") {
+                found.push(record.fields().map(<[u8]>::to_vec).collect());
+            }
+            assert_eq!(found, expected, "seed {seed}: {text:?}");
+        }
+    }
+}
