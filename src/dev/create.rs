@@ -18,6 +18,7 @@ use super::{Args, randomness, store};
 use crate::cli::exit::Failure;
 use crate::cli::output::note;
 use crate::config::settings_file;
+use crate::serve;
 
 /// Default number of masters.
 const MASTERS_DEFAULT: u32 = 3;
@@ -188,6 +189,8 @@ fn node_info(entry: &NodeEntry) -> NodeInfo {
 
 fn split_keys(args: &Args) -> Result<Vec<String>, Failure> {
     if let Some(keys) = &args.split_keys {
+        serve::split_keys(None, Some(keys))
+            .map_err(|failure| Failure::usage("--split-keys", failure.why, failure.help))?;
         return Ok(keys.clone());
     }
     let shards = usize::try_from(args.shards.unwrap_or(1)).unwrap_or(usize::MAX);

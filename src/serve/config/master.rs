@@ -273,13 +273,26 @@ pub(crate) fn split_keys(
                 .map_err(|why| bad_config("shards", why.to_string(), "use fewer shards"))?
         }
     };
-    let ascending = split_keys.windows(2).all(|pair| pair[0] < pair[1]);
-    if !ascending || split_keys.iter().any(Bytes::is_empty) {
-        return Err(bad_config(
-            "split_keys",
-            "a key is empty, repeated or out of order",
-            "list distinct keys in ascending order",
-        ));
+    if split_keys.iter().any(Bytes::is_empty) {
+        let help = "remove it, or the extra comma";
+        return Err(bad_config("split_keys", "a key is empty", help));
+    }
+    if let Some(pair) = split_keys.windows(2).find(|pair| pair[0] >= pair[1]) {
+        let [first, second] = [&pair[0], &pair[1]].map(|key| String::from_utf8_lossy(key));
+        let (why, help) = if first == second {
+            (format!("{first:?} is repeated"), "list each key once")
+        } else if second.starts_with(char::is_whitespace) {
+            (
+                format!("the space in {second:?} is part of the key, so it sorts before {first:?}"),
+                "remove the spaces after the commas",
+            )
+        } else {
+            (
+                format!("{second:?} sorts before {first:?}"),
+                "list the keys in ascending order of their bytes",
+            )
+        };
+        return Err(bad_config("split_keys", why, help));
     }
     if split_keys.iter().any(|key| key.len() > KEY_BYTES_MAX) {
         let why = format!("a key is longer than {KEY_BYTES_MAX} bytes");
@@ -350,6 +363,24 @@ mod tests {
             refused(|f| f.common.masters = Some(vec!["a:1".into(), "a:1".into()])),
             "masters"
         );
+    }
+
+    #[test]
+    fn refused_split_keys_name_the_key_and_the_cause() {
+        let check = |list: &str| {
+            let keys: Vec<_> = list.split(',').map(String::from).collect();
+            split_keys(None, Some(&keys))
+        };
+        for (list, cause) in [
+            ("g, p", "the space in \" p\""),
+            ("g,p,", "empty"),
+            ("g,g", "\"g\" is repeated"),
+            ("9,10", "\"10\" sorts before \"9\""),
+        ] {
+            let why = check(list).expect_err(list).why;
+            assert!(why.contains(cause), "{list}: {why}");
+        }
+        assert_eq!(check(" g,p q").expect("ascending"), [" g", "p q"]);
     }
 
     #[test]
