@@ -6,7 +6,7 @@ use catena_proto::internal::audit;
 use catena_proto::wire::RecordedOperation;
 use serde::Serialize;
 
-use super::store::{StoreArgs, describe_windows, failure, time};
+use super::store::{StoreArgs, describe_windows, time};
 use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, format_bytes};
@@ -151,7 +151,7 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let what = args.what("list");
-    let failed = |why| failure(&what, &why);
+    let failed = |why| args.failure(&what, &why);
     let (store, clusters) = args.open(&what, global).await?;
     for cluster in clusters {
         let backup = Backup::open(&store, cluster).await.map_err(failed)?;

@@ -20,6 +20,10 @@ use crate::commands::admin::timestamp::rfc3339;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// The problems that an error message lists.
 const PROBLEMS_SHOWN_MAX: usize = 20;
+const DIRECTORY_HELP: &str = "check that the directory is mounted, and run the command as a user \
+                              who may read everything in it, such as the nodes' user";
+const BUCKET_HELP: &str = "check the address, the permissions, and the AWS_*, AZURE_* or GOOGLE_* \
+                           variables; a longer --timeout waits out a longer outage";
 
 /// The arguments that select a backup.
 #[derive(Debug, clap::Args)]
@@ -57,14 +61,21 @@ impl StoreArgs {
         if let Some(dir) = catena_snapshots::directory_of(&self.store)
             && let Err(why) = std::fs::read_dir(&dir)
         {
+            let help = match why.kind() {
+                std::io::ErrorKind::PermissionDenied => DIRECTORY_HELP,
+                _ => help,
+            };
             return Err(not_found(
                 format!("cannot open {}: {why}", dir.display()),
                 help,
             ));
         }
-        let store = BackupStore::open(&self.store).map_err(|why| failure(what, &why))?;
+        let store = BackupStore::open(&self.store).map_err(|why| self.failure(what, &why))?;
         let store = store.for_reading(global.timeout);
-        let clusters = store.clusters().await.map_err(|why| failure(what, &why))?;
+        let clusters = store
+            .clusters()
+            .await
+            .map_err(|why| self.failure(what, &why))?;
         match self.from_cluster {
             _ if clusters.is_empty() => Err(not_found("the store holds no backup".into(), help)),
             None => Ok((store, clusters)),
@@ -78,31 +89,33 @@ impl StoreArgs {
             }
         }
     }
-}
 
-/// Converts the failure of a command that has changed nothing.
-pub(super) fn failure(what: &str, error: &BackupError) -> Failure {
-    let why = error.to_string();
-    match error {
-        BackupError::Address { .. } => Failure::usage(
-            what,
-            why,
-            "use a directory, or a URL such as s3://bucket/prefix",
-        ),
-        BackupError::Unavailable(_) => {
-            let help = "check the address, the permissions, and the AWS_*, AZURE_* or GOOGLE_* variables; \
-                 a longer --timeout waits out a longer outage";
-            Failure {
-                retryable: true,
-                ..Failure::new(Exit::Unavailable, "unavailable", what, why, help)
+    /// Converts the failure of a command that has changed nothing.
+    pub(super) fn failure(&self, what: &str, error: &BackupError) -> Failure {
+        let why = error.to_string();
+        match error {
+            BackupError::Address { .. } => Failure::usage(
+                what,
+                why,
+                "use a directory, or a URL such as s3://bucket/prefix",
+            ),
+            BackupError::Unavailable(_) => {
+                let help = match catena_snapshots::directory_of(&self.store) {
+                    Some(_) => DIRECTORY_HELP,
+                    None => BUCKET_HELP,
+                };
+                Failure {
+                    retryable: true,
+                    ..Failure::new(Exit::Unavailable, "unavailable", what, why, help)
+                }
             }
+            BackupError::Local(_) => Failure::local(what, why, ""),
+            _ => incomplete(
+                what,
+                std::slice::from_ref(error),
+                "see `catena backup verify`",
+            ),
         }
-        BackupError::Local(_) => Failure::local(what, why, ""),
-        _ => incomplete(
-            what,
-            std::slice::from_ref(error),
-            "see `catena backup verify`",
-        ),
     }
 }
 
@@ -147,5 +160,23 @@ pub(super) fn describe_windows(windows: &[(u64, u64)]) -> String {
     match spans.collect::<Vec<_>>() {
         spans if spans.is_empty() => "no time is restorable for all shards; a new backup needs its first copies and one more upload".into(),
         spans => format!("restorable {}", spans.join(", and ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_bucket_gets_advice_about_cloud_credentials() {
+        for (address, is_bucket) in [("/srv/backup", false), ("s3://bucket/catena", true)] {
+            let args = StoreArgs {
+                store: arguments::store(address).expect("valid"),
+                from_cluster: None,
+            };
+            let failure = args.failure("backup list", &BackupError::Unavailable("denied".into()));
+            assert_eq!((failure.status, failure.code), (5, "unavailable"));
+            assert_eq!(failure.help.contains("AWS_"), is_bucket, "{address}");
+        }
     }
 }

@@ -3,7 +3,7 @@
 use catena_backup::read::Backup;
 use serde::Serialize;
 
-use super::store::{StoreArgs, describe_windows, failure, incomplete, with_progress};
+use super::store::{StoreArgs, describe_windows, incomplete, with_progress};
 use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, format_bytes};
@@ -31,7 +31,7 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let what = args.what("verify");
-    let failed = |why| failure(&what, &why);
+    let failed = |why| args.failure(&what, &why);
     let (store, clusters) = args.open(&what, global).await?;
     let mut all_problems = Vec::new();
     for cluster in clusters {

@@ -20,7 +20,7 @@ use catena_proto::ids::ClusterId;
 use self::metadata::MetadataChanges;
 use self::report::Report;
 use self::rows::RowSource;
-use super::store::{StoreArgs, describe_windows, failure, incomplete, time, with_progress};
+use super::store::{StoreArgs, describe_windows, incomplete, time, with_progress};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
 use crate::cli::{Global, arguments};
@@ -130,11 +130,12 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         }
         None => Target::Cluster(connect(what, &args, global).await?),
     };
-    let (from, backup) = choose(what, &store, &clusters).await?;
+    let (from, backup) = choose(what, &args.source, &store, &clusters).await?;
     let plan = &check(what, &backup, &range, &args).await?;
     let mut report = Report::new(from, plan, &args);
     let source = RowSource {
         what,
+        store: &args.source,
         backup: &backup,
         plan,
     };
@@ -275,10 +276,11 @@ async fn connect(what: &str, args: &Args, global: &Global) -> Result<Client, Fai
 /// the new cluster may already back up to the same store.
 async fn choose(
     what: &str,
+    source: &StoreArgs,
     store: &BackupStore,
     clusters: &[ClusterId],
 ) -> Result<(ClusterId, Backup), Failure> {
-    let failed = |why| failure(what, &why);
+    let failed = |why| source.failure(what, &why);
     let mut candidates = Vec::new();
     for cluster in clusters {
         let backup = Backup::open(store, *cluster).await.map_err(failed)?;
@@ -309,7 +311,7 @@ async fn check(
     range: &KeyRange,
     args: &Args,
 ) -> Result<Plan, Failure> {
-    let failed = |why: BackupError| failure(what, &why);
+    let failed = |why: BackupError| args.source.failure(what, &why);
     let plan = with_progress(backup, backup.plan_range(args.to, range)).await;
     let plan = plan.map_err(failed)?;
     if plan.problems.is_empty() || (args.partial && !plan.shards.is_empty()) {

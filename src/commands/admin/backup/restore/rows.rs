@@ -11,7 +11,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, format_bytes, format_keys, note};
-use crate::commands::admin::backup::store::failure;
+use crate::commands::admin::backup::store::StoreArgs;
 use crate::commands::admin::progress::Spinner;
 use crate::commands::data::dump::Destination;
 
@@ -45,6 +45,7 @@ type Batches<'a> = BoxStream<'a, Result<Vec<RestoredRow>, Failure>>;
 #[derive(Clone, Copy)]
 pub(super) struct RowSource<'a> {
     pub(super) what: &'a str,
+    pub(super) store: &'a StoreArgs,
     pub(super) backup: &'a Backup,
     pub(super) plan: &'a Plan,
 }
@@ -72,7 +73,10 @@ impl<'a> RowSource<'a> {
 
     fn batches(self, rows: Rows) -> Batches<'a> {
         let next = move |mut rows: Rows| async move {
-            let batch = rows.next().await.map_err(|why| failure(self.what, &why))?;
+            let batch = rows
+                .next()
+                .await
+                .map_err(|why| self.store.failure(self.what, &why))?;
             Ok(batch.map(|batch| (batch, rows)))
         };
         stream::try_unfold(rows, next).boxed()
