@@ -86,6 +86,13 @@ impl Output {
         Self::check_write(flushed)
     }
 
+    /// Writes a line to stderr, below the results so far.
+    pub(crate) fn note_below(&mut self, line: &str) -> Result<(), Failure> {
+        self.flush()?;
+        note(&format!("{line}\n"));
+        Ok(())
+    }
+
     fn check_write(written: io::Result<()>) -> Result<(), Failure> {
         written.map_err(|why| match why.kind() {
             io::ErrorKind::BrokenPipe => Failure::stdout_closed(),
@@ -219,6 +226,15 @@ pub(crate) fn report(format: Format, failure: &Failure) {
 /// Writes to stderr, and ignores errors: the exit status still reports the outcome.
 pub(crate) fn note(text: &str) {
     catena_daemon::stderr::write(text.as_bytes());
+}
+
+/// Writes a warning to stderr, as text or as a JSON line.
+pub(crate) fn warn(message: &str, is_json: bool) {
+    note(&if is_json {
+        serde_json::json!({"type": "warning", "message": message}).to_string() + "\n"
+    } else {
+        format!("warning: {message}\n")
+    });
 }
 
 /// Prints `risk` and asks for confirmation. Only the exact answer `yes` confirms.

@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::cluster;
 use crate::cli::Global;
 use crate::cli::exit::Failure;
-use crate::cli::output::{Output, note};
+use crate::cli::output::Output;
 
 /// The names of all controllers.
 const CONTROLLERS: &[&str] = catena_master::state::CONTROLLERS;
@@ -93,7 +93,9 @@ pub(crate) async fn run(
                 && let Ok(status) = masters.scaling(global.timeout).await
                 && !status.policy.is_some_and(|policy| policy.enabled)
             {
-                note("automatic splitting is off: turn it on with `catena scaling enable`");
+                output.note_below(
+                    "automatic splitting is off: turn it on with `catena scaling enable`",
+                )?;
             }
         }
     }

@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::cluster;
 use crate::cli::Global;
 use crate::cli::exit::Failure;
-use crate::cli::output::{JsonBytes, Output, format_bytes, note};
+use crate::cli::output::{JsonBytes, Output, format_bytes};
 
 /// Subcommands of `catena scaling`.
 #[derive(Debug, Subcommand)]
@@ -201,7 +201,9 @@ pub(crate) async fn run(
     }
     policy.print(if dry_run { "would be" } else { "is" }, output)?;
     if enables {
-        note("a batch cannot span shards: protect its prefix with `catena chain keep-together`");
+        output.note_below(
+            "a batch cannot span shards: protect its prefix with `catena chain keep-together`",
+        )?;
     }
     Ok(())
 }

@@ -139,9 +139,9 @@ fn without_blanks(text: String) -> String {
     lines.collect()
 }
 
-/// Parses the batch from `input`, where a JSON object may span lines. Also returns a description of
-/// each condition, for error messages.
-fn read(input: impl Read) -> Result<(Batch, Vec<String>), Failure> {
+/// Parses the batch from `input`, where a JSON object may span lines. Also returns each condition
+/// with its description, for error messages.
+fn read(input: impl Read) -> Result<(Batch, Vec<(Expect, String)>), Failure> {
     const HELP: &str = "nothing was written; `catena batch --help` shows the format and the limits";
     let text = text::read(input, limits::BATCH);
     let text = text.map_err(|why| Failure::usage("reading the batch", why.to_string(), HELP))?;
@@ -174,7 +174,7 @@ fn read(input: impl Read) -> Result<(Batch, Vec<String>), Failure> {
         batch = add(batch, object, &mut is_else).map_err(invalid_line)?;
         if let Some((key, expect)) = batch.conditions().nth(conditions.len()) {
             let expected = describe_condition(expect, Encoding { hex: false });
-            conditions.push(format!("{expected} for {}", printable(key)));
+            conditions.push((expect.clone(), format!("{expected} for {}", printable(key))));
         }
     }
     Ok((batch, conditions))
@@ -222,8 +222,9 @@ pub(super) async fn run(_: &Args, global: &Global, output: &mut Output) -> Resul
         BatchOutcome::Mismatch {
             condition, actual, ..
         } => {
-            let expected = conditions.get(condition).map_or("", String::as_str);
-            Err(condition_failed("batch".into(), expected, actual))
+            let unknown = (Expect::Present, String::new());
+            let (expect, expected) = conditions.get(condition).unwrap_or(&unknown);
+            Err(condition_failed("batch".into(), expect, expected, actual))
         }
         BatchOutcome::Written(_) | BatchOutcome::Otherwise { .. } => Ok(()),
     }

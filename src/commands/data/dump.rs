@@ -16,13 +16,19 @@ use tempfile::SpooledTempFile;
 use super::millis;
 use crate::cli::atomic_file::AtomicFile;
 use crate::cli::exit::Failure;
-use crate::cli::output::{JsonBytes, Output};
+use crate::cli::output::{JsonBytes, Output, warn};
 
 /// The size of the reads that copy buffered rows to stdout.
 const COPY_BYTES: usize = 64 << 10;
 
 /// The rows for stdout that need no temporary file. A restore keeps its rows before they exceed this.
 const SPOOL_BYTES_MAX: usize = 32 << 20;
+
+/// File name extensions that suggest another format than uncompressed JSON lines.
+const OTHER_EXTENSIONS: [&str; 15] = [
+    "csv", "tsv", "xls", "xlsx", "parquet", "sql", "xml", "yaml", "yml", "rdb", "gz", "bz2", "xz",
+    "zst", "zip",
+];
 
 /// The version of the format.
 pub(super) const FORMAT: u32 = 1;
@@ -113,6 +119,8 @@ pub(crate) struct Destination {
     file: BufWriter<Box<dyn Draft>>,
     /// With a second handle of the new file; `None` for stdout.
     replacement: Option<(AtomicFile, File)>,
+    /// The file's extension, if it is one of [`OTHER_EXTENSIONS`].
+    other_extension: Option<&'static str>,
 }
 
 impl Destination {
@@ -127,7 +135,10 @@ impl Destination {
             let handle = file.try_clone().map_err(failed)?;
             (Some((replacement, handle)), Box::new(file))
         };
+        let extension = path.extension().unwrap_or_default();
+        let mut others = OTHER_EXTENSIONS.into_iter();
         Ok(Self {
+            other_extension: others.find(|other| extension.eq_ignore_ascii_case(other)),
             what: what.to_owned(),
             file: BufWriter::new(file),
             replacement,
@@ -277,6 +288,13 @@ impl ExportWriter {
             let flushed = self.to.file.flush();
             let committed = flushed.and_then(|()| replacement.commit(&file));
             committed.map_err(|why| file_failed(&self.to.what, false, &why))?;
+        }
+        if let Some(extension) = self.to.other_extension {
+            let message = format!(
+                "{}: the file holds uncompressed JSON lines, although its name ends in .{extension}",
+                self.to.what
+            );
+            warn(&message, output.is_json());
         }
         Ok(Exported {
             rows: self.rows(),

@@ -433,9 +433,13 @@ fn describe_condition(expect: &Expect, encoding: Encoding) -> String {
     }
 }
 
-/// Returns the failure for a condition that was not met (status 4).
-fn condition_failed(what: String, expected: &str, actual: Option<Seq>) -> Failure {
-    let found = actual.map_or_else(|| "no such key".into(), |v| format!("version {v}"));
+/// Returns the failure for a condition that was not met (status 4). `expected` describes `expect`.
+fn condition_failed(what: String, expect: &Expect, expected: &str, actual: Option<Seq>) -> Failure {
+    let found = match (actual, expect) {
+        (None, _) => "no such key".into(),
+        (Some(_), Expect::Value(_)) => "another value".into(),
+        (Some(version), _) => format!("version {version}"),
+    };
     Failure::new(
         Exit::ConditionFailed,
         "condition_failed",
@@ -460,17 +464,23 @@ async fn cas(
     let expected = describe_condition(&expect, encoding);
     let done = match expiry.ttl {
         Some(ttl) => {
-            let swap = client.compare_and_swap_with_ttl(key.clone(), expect, value, ttl);
+            let swap = client.compare_and_swap_with_ttl(key.clone(), expect.clone(), value, ttl);
             swap.await
         }
-        None => client.compare_and_swap(key.clone(), expect, value).await,
+        None => {
+            client
+                .compare_and_swap(key.clone(), expect.clone(), value)
+                .await
+        }
     };
     match done {
         Err(error) => Err(Failure::write(what, &error)),
         Ok(Swap::Swapped(done)) => {
             print_version(&key, done.version, done.shard.get(), "written", output)
         }
-        Ok(Swap::Mismatch { actual, .. }) => Err(condition_failed(what, &expected, actual)),
+        Ok(Swap::Mismatch { actual, .. }) => {
+            Err(condition_failed(what, &expect, &expected, actual))
+        }
     }
 }
 

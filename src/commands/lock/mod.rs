@@ -20,7 +20,7 @@ use serde::Serialize;
 pub(crate) use self::elect::{Args as ElectArgs, run as elect};
 use self::signals::Signals;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::output::{Output, note};
+use crate::cli::output::{Output, note, warn};
 use crate::cli::{Global, arguments};
 
 /// Time left after a signal to leave the queue or release the lock. The keys expire otherwise.
@@ -249,10 +249,7 @@ impl Holding<'_> {
 
     fn warn_unreleased(&self, error: &Error, is_json: bool) {
         let message = format!("{}: not released, so it will expire: {error}", self.what);
-        note(&match is_json {
-            true => serde_json::json!({"type": "warning", "message": message}).to_string() + "\n",
-            false => format!("warning: {message}\n"),
-        });
+        warn(&message, is_json);
     }
 
     fn not_acquired(&self) -> Failure {

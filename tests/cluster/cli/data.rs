@@ -71,7 +71,10 @@ fn conditions(cluster: &Cluster) {
         "json",
     ]);
     assert_eq!(again.ended(4).error()["code"], "condition_failed");
-    cluster.json(&["cas", "leader", "--expect-value", "alice", "bob"]);
+    let swap = ["cas", "leader", "--expect-value", "alice", "bob"];
+    cluster.json(&swap);
+    let error = cluster.run(&swap).ended(4).stderr;
+    assert!(error.contains("\"alice\", found another value;"), "{error}");
     let version = first["version"].to_string();
     cluster
         .run(&["cas", "leader", "--expect-version", &version, "carol"])
@@ -103,7 +106,7 @@ fn batches(cluster: &Cluster) {
     assert_eq!(error["code"], "condition_failed");
     let message = error["message"].as_str().expect("a message");
     assert!(
-        message.contains("the value \"100\" for account/a"),
+        message.contains("the value \"100\" for account/a, found another value;"),
         "{message}"
     );
 
@@ -373,4 +376,17 @@ fn a_count_of_one_key_is_singular() {
     assert_eq!(printed(&["del", "--prefix", "a"]), "deleted: 1 key\n");
     assert_eq!(printed(&["del", "--prefix", "a"]), "deleted: 0 keys\n");
     assert!(printed(&["import", &file]).starts_with("imported 1 key from "));
+}
+
+#[test]
+fn an_export_warns_if_its_name_suggests_another_format() {
+    let cluster = Cluster::start(&["--nodes", "1"]);
+    let scratch = tempfile::tempdir().expect("a directory");
+    cluster.run(&["put", "a", "1"]).ended(0);
+    for (name, warns) in [("x.CSV", true), ("x.jsonl.gz", true), ("x.jsonl", false)] {
+        let file = scratch.path().join(name).display().to_string();
+        let notes = cluster.run(&["export", &file]).ended(0).stderr;
+        assert_eq!(notes.contains("JSON lines"), warns, "{name}: {notes}");
+        assert_eq!(cluster.json(&["import", &file])["rows"], 1);
+    }
 }
