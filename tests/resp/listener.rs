@@ -90,6 +90,27 @@ fn a_full_port_refuses_new_clients_and_keeps_everything_else_working() {
 }
 
 #[test]
+fn a_client_on_the_port_of_the_other_protocol_learns_which_to_use() {
+    let cluster = Cluster::start_with_resp(1);
+    let mut redis = Connection::open(cluster.endpoints().parse().expect("an address"));
+    for command in ["CLIENT SETINFO LIB-NAME test", "GET key"] {
+        let error = redis.run(command).expect_error("ERR this is a gRPC port");
+        assert!(error.contains("`resp_listen`"), "{error}");
+    }
+    let endpoint = cluster.resp_addr(1).to_string();
+    for command in ["status", "whoami"] {
+        let refused = finish(catena().args([command, "--endpoints", &endpoint]), b"");
+        let error = refused.ended(5).stderr;
+        assert!(error.contains("the port for Redis clients"), "{error}");
+    }
+
+    // An inline command may start like HTTP/2.
+    let mut inline = Connection::open(cluster.resp_addr(1));
+    inline.send_raw(b"PING\r\n");
+    assert_eq!(inline.read(), Value::simple("PONG"));
+}
+
+#[test]
 fn a_graceful_stop_closes_idle_connections_and_finishes_the_commands_in_flight() {
     let cluster = Cluster::start_with_resp(2);
     let (head, tail) = (cluster.pid(1), cluster.pid(2));

@@ -86,6 +86,13 @@ fn only_valid_credentials_over_tls_log_in() {
     }
     assert_eq!(cluster.denials(node), before + 7);
 
+    // The hints about a wrong port also arrive over TLS.
+    let stream = cluster.anonymous().stream(&cluster.addr(node), b"h2");
+    let mut misled = Connection::over(stream.expect("the port accepts"));
+    misled.run("PING").expect_error("ERR this is a gRPC port");
+    let misled = cluster.as_admin(&["status", "--endpoints", &cluster.resp(node)]);
+    assert!(misled.ended(5).stderr.contains("port for Redis clients"));
+
     for words in [
         &["AUTH", &token][..],
         &["AUTH", "alice", &token],

@@ -89,6 +89,8 @@ pub struct Connection {
     protocol: Protocol,
     /// True if the connection counts toward the metric of plaintext connections.
     is_counted: bool,
+    /// The bytes that [`Self::poll_starts_with`] has read, which the next reads return.
+    opening: Vec<u8>,
 }
 
 impl Connection {
@@ -114,6 +116,7 @@ impl Connection {
             state: Arc::default(),
             protocol,
             is_counted,
+            opening: Vec::new(),
         };
         if let Presented::Certificate(_) = connection.presented {
             // A valid certificate authenticates the connection as a call would. The rule admits
@@ -149,6 +152,40 @@ impl Connection {
     #[must_use]
     pub const fn is_pipe(&self) -> bool {
         matches!(self.protocol, Protocol::Pipe)
+    }
+
+    /// Returns true if the input starts with `prefix`, and consumes nothing. It waits only while
+    /// the bytes so far match. Call it before the first read.
+    pub(crate) fn poll_starts_with(
+        &mut self,
+        context: &mut Context<'_>,
+        prefix: &[u8],
+    ) -> Poll<io::Result<bool>> {
+        while self.opening.len() < prefix.len() && prefix.starts_with(&self.opening) {
+            let mut byte = [0];
+            let mut into = ReadBuf::new(&mut byte);
+            ready!(self.poll_receive(context, &mut into))?;
+            if into.filled().is_empty() {
+                break;
+            }
+            self.opening.push(byte[0]);
+        }
+        Poll::Ready(Ok(self.opening == prefix))
+    }
+
+    fn poll_receive(
+        &mut self,
+        context: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.presented != Presented::Plaintext {
+            self.check_revocation();
+        }
+        let before = into.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(context, into))?;
+        let bytes = into.filled().len() - before;
+        self.stream.socket_mut().count_opening_bytes(bytes);
+        Poll::Ready(Ok(()))
     }
 
     pub(crate) const fn security(&self) -> &Security {
@@ -199,13 +236,11 @@ impl AsyncRead for Connection {
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.presented != Presented::Plaintext {
-            self.check_revocation();
+        if self.opening.is_empty() {
+            return self.poll_receive(context, into);
         }
-        let before = into.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, into))?;
-        let bytes = into.filled().len() - before;
-        self.stream.socket_mut().count_opening_bytes(bytes);
+        let bytes = self.opening.len().min(into.remaining());
+        into.put_slice(self.opening.drain(..bytes).as_slice());
         Poll::Ready(Ok(()))
     }
 }

@@ -2,6 +2,7 @@
 //! and every response stream ends when its caller is revoked.
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -26,6 +27,7 @@ use crate::connection::{Connection, ConnectionInfo};
 use crate::http2::{Http2Settings, Responding, serve_connection};
 use crate::revocation::Revocation;
 use crate::routes::{Routes, fail};
+use crate::wrong_port::{REDIS_OPENING, refuse_redis};
 
 /// The difference between the timers of one deadline, which are rounded at each hop.
 const DEADLINE_SLACK: Duration = Duration::from_millis(5);
@@ -50,10 +52,22 @@ pub fn serve(
     let gate = Arc::new(Gate { routes, security });
     Box::pin(async move {
         let (stopping, mut incoming) = (watch::Sender::new(()), incoming.take_until(stop));
-        while let Some(connection) = incoming.next().await {
+        while let Some(mut connection) = incoming.next().await {
             let (gate, info) = (Arc::clone(&gate), connection.connect_info());
             let mut stopping = stopping.subscribe();
             tokio::spawn(async move {
+                let opening =
+                    poll_fn(|context| connection.poll_starts_with(context, REDIS_OPENING));
+                let is_redis = tokio::select! {
+                    biased;
+                    is_redis = opening => is_redis,
+                    _ = stopping.changed() => return,
+                };
+                if is_redis.unwrap_or(false) {
+                    // A shutdown does not wait for this connection.
+                    drop(stopping);
+                    return Box::pin(refuse_redis(connection)).await;
+                }
                 let call = move |request| gate.call(&info, request);
                 serve_connection(connection, settings, call, stopping.changed().map(drop)).await;
             });

@@ -32,6 +32,7 @@ mod revocation;
 mod routes;
 mod socket;
 mod stream;
+mod wrong_port;
 
 pub use self::admission::{Admission, Callers, Guarded};
 pub use self::connection::Connection;

@@ -1,6 +1,7 @@
 //! The connection of a Redis client, which notices a revocation even while it is idle.
 
 use std::fmt;
+use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -27,6 +28,16 @@ impl RespConnection {
             connection,
             changes: (security.auth() == AuthMode::Enforce).then(|| changes(security)),
         }
+    }
+
+    /// Returns true if the input starts with `prefix`; see [`Connection::poll_starts_with`].
+    pub(super) async fn starts_with(&mut self, prefix: &[u8]) -> io::Result<bool> {
+        poll_fn(|context| {
+            self.poll(context, |mut it, context| {
+                it.poll_starts_with(context, prefix)
+            })
+        })
+        .await
     }
 
     /// Polls the connection. While it waits, each change of the table checks its credentials.

@@ -23,6 +23,7 @@ use crate::handshake::{Handshakes, TLS_FIRST_BYTE};
 use crate::listener::Listener;
 use crate::pool::Pool;
 use crate::socket::Socket;
+use crate::wrong_port::{GRPC_OPENING, refuse_grpc};
 
 /// TCP keepalive is the only way to find a dead client, because a server may not ping. It frees the
 /// permit after about a minute and a half, and keeps the entries of NAT gateways alive.
@@ -124,6 +125,10 @@ impl RespPort {
         if is_rejected {
             return refuse(connection, FULL).await;
         }
+        let mut connection = RespConnection::new(connection, security);
+        if connection.starts_with(GRPC_OPENING).await.ok()? {
+            return Some(Box::pin(refuse_grpc(connection)));
+        }
         if info.presented == Presented::Plaintext
             && (security.admit(&info.presented, Rule::Data, &HeaderMap::new())).is_err()
         {
@@ -132,7 +137,6 @@ impl RespPort {
         if self.service.is_cut_off() {
             return refuse(connection, CUT_OFF).await;
         }
-        let connection = RespConnection::new(connection, security);
         let login = Login::new(security, info);
         Some(self.service.serve(connection, from, login))
     }
