@@ -2,7 +2,9 @@
 
 import { h, show } from "./dom.js";
 import { UNKNOWN, bytes, count, duration, rate } from "./format.js";
-import { SYMBOLS, badge, paged, problemsFirst, symbol, table, toneOf } from "./widgets.js";
+import {
+  SYMBOLS, badge, choice, choices, paged, problemsFirst, symbol, table, toneOf,
+} from "./widgets.js";
 
 /** @import { Chain, Learner, Member, State, Transfer } from "./types.js" */
 
@@ -11,13 +13,34 @@ const PAGE_SIZE = 10;
 const CELLS_MAX = 1024;
 
 /**
+ * @typedef {object} Order
+ * @property {string} label
+ * @property {string} text
+ * @property {(usage: NonNullable<Chain["usage"]>) => number} [measure] The highest comes first.
+ */
+
+/** @type {[Order, ...Order[]]} The first is the default. */
+const ORDERS = [
+  { label: "Problems", text: "problems first" },
+  { label: "Size", text: "largest first", measure: (it) => it.bytes },
+  { label: "Load", text: "most requests first", measure: (it) => it.reads + it.writes },
+  { label: "Writes", text: "most writes first", measure: (it) => it.writes },
+];
+
+/**
  * @param {State} state
  * @param {string} query
  */
 export function showChains({ chains }, query) {
   const terms = query.toLowerCase().split(/\s+/).filter(Boolean);
   const matching = chains.filter((chain) => terms.every((term) => matches(chain, term)));
-  const { items, pager } = paged("chains", problemsFirst(matching, urgency), PAGE_SIZE);
+  const order = ORDERS.find((it) => it.label === choices.get("chains")) ?? ORDERS[0];
+  const { items, pager } = paged("chains", sorted(matching, order), PAGE_SIZE, order.text);
+  const buttons = ORDERS.map(({ label }) => {
+    const id = `order-${label.toLowerCase()}`;
+    return choice("chains", label, label, { id, "aria-pressed": String(label === order.label) });
+  });
+  show("order", h("span", "note", "Sort by"), buttons);
   const empty = chains.length > 0 ? "No chain matches the filter." : "There are no chains yet.";
   show("overview", chains.length > PAGE_SIZE && overview(chains, new Set(matching)));
   show(
@@ -26,6 +49,17 @@ export function showChains({ chains }, query) {
     pager,
     items.length === 0 && h("p", "note", empty),
   );
+}
+
+/**
+ * Returns a sorted copy. Shards that have not been measured come last.
+ * @param {Chain[]} chains
+ * @param {Order} order
+ */
+function sorted(chains, { measure }) {
+  if (!measure) return problemsFirst(chains, urgency);
+  const value = (/** @type {Chain} */ chain) => (chain.usage ? measure(chain.usage) : -1);
+  return chains.toSorted((a, b) => value(b) - value(a));
 }
 
 /**
@@ -68,7 +102,7 @@ function overview(chains, matching) {
     };
     return h("span", attributes, tone !== "ok" && SYMBOLS[tone]);
   });
-  const label = `${count(chains.length)} shards in key order, ${size} per cell`;
+  const label = `${count(chains.length)} shards in order of ID, ${size} per cell`;
   return h("div", { class: "cells", role: "img", "aria-label": label, title: label }, cells);
 }
 

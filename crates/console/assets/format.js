@@ -18,6 +18,11 @@ export function rate(perSecond) {
   return perSecond === null ? UNKNOWN : COMPACT.format(Number(perSecond.toFixed(1)));
 }
 
+/** @param {number | null} fraction */
+export function percent(fraction) {
+  return fraction === null ? UNKNOWN : `${(fraction * 100).toFixed(fraction < 0.0995 ? 1 : 0)}%`;
+}
+
 /** @param {number} size */
 export function bytes(size) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];

@@ -9,7 +9,7 @@ import { Feed } from "./feed.js";
 import { showNodes } from "./nodes.js";
 import { showPlots } from "./plots.js";
 import { showHeader, showSummary } from "./summary.js";
-import { pages } from "./widgets.js";
+import { choices, pages } from "./widgets.js";
 
 const feed = new Feed();
 const filter = /** @type {HTMLInputElement} */ (byId("filter"));
@@ -38,9 +38,10 @@ filter.addEventListener("input", applyFilter);
 
 document.addEventListener("click", ({ target }) => {
   if (!(target instanceof HTMLElement)) return;
-  const { list, page, query } = target.dataset;
+  const { list, choice, page, query } = target.dataset;
   if (list) {
-    pages.set(list, Number(page));
+    if (choice !== undefined) choices.set(list, choice);
+    pages.set(list, Number(page ?? 0));
     draw();
   } else if (query) {
     filter.value = filter.value === query ? "" : query;

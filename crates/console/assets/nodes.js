@@ -1,14 +1,15 @@
-// The table of nodes: state, config versions, requests and disk use.
+// The table of nodes: state, config versions, requests, and use of CPU, memory and disk.
 
 import { h, show } from "./dom.js";
-import { UNKNOWN, bytes, count, rate } from "./format.js";
+import { UNKNOWN, bytes, count, percent, rate } from "./format.js";
 import { badge, paged, problemsFirst, symbol, table, toneOf } from "./widgets.js";
 
 /** @import { Disk, State, StorageNode } from "./types.js" */
 
 const PAGE_SIZE = 10;
 const HEADERS = [
-  "Node", "State", "#Sent", "#Acked", "#Effective", "#Settings", "#Reads/s", "#Writes/s", "Disk",
+  "Node", "State", "#Sent", "#Acked", "#Effective", "#Settings", "#Reads/s", "#Writes/s",
+  "#CPU", "#Memory", "Disk",
 ];
 
 /** @param {State} state */
@@ -44,6 +45,8 @@ function row(node, newest) {
     h("td", "number", count(node.settings)),
     h("td", "number", rate(node.rates?.reads ?? null)),
     h("td", "number", rate(node.rates?.writes ?? null)),
+    h("td", { class: "number cpu", title: "100% is one core" }, percent(node.cpu_cores)),
+    h("td", "number memory", node.memory_bytes === null ? UNKNOWN : bytes(node.memory_bytes)),
     h("td", "disk", node.disk ? disk(node.disk) : UNKNOWN),
   );
 }

@@ -14,8 +14,6 @@ import { duration, rate, time } from "./format.js";
 
 const [WIDTH, HEIGHT, LEFT, TOP, BOTTOM] = [400, 116, 46, 7, 18];
 const SPAN_MS_MIN = 30_000;
-/** A line is interrupted where samples are this much further apart than their interval. */
-const GAP_MS = 15_000;
 
 /** @type {Series} */
 const RATES = [["reads", "reads"], ["writes", "writes"], ["failed", "failed"]];
@@ -70,10 +68,10 @@ function logAxis(values) {
  * @param {(values: number[]) => Axis} axisFor
  * @param {(value: number | null) => string} format
  */
-function plot({ samples, collected_at_ms: end, interval_ms: interval }, series, axisFor, format) {
+function plot({ samples, collected_at_ms: end }, series, axisFor, format) {
   const valuesOf = (/** @type {keyof Sample} */ field) => samples.flatMap((it) => it[field] ?? []);
   const axis = axisFor(series.flatMap(([field]) => valuesOf(field)));
-  const span = Math.max(end - (samples[0]?.at_ms ?? end), SPAN_MS_MIN);
+  const span = Math.max(end - (samples[0]?.since_ms ?? end), SPAN_MS_MIN);
   const x = (/** @type {number} */ ms) => WIDTH - ((end - ms) / span) * (WIDTH - LEFT);
   const y = (/** @type {number} */ it) => TOP + (1 - axis.height(it)) * (HEIGHT - TOP - BOTTOM);
 
@@ -83,13 +81,12 @@ function plot({ samples, collected_at_ms: end, interval_ms: interval }, series, 
   ]);
   const lines = series.map(([field]) => {
     let previous = -Infinity;
-    const steps = samples.map(({ at_ms: at, [field]: value }) => {
-      const isJoined = at - previous <= interval + GAP_MS;
+    const steps = samples.map(({ since_ms: since, at_ms: at, [field]: value }) => {
+      const isJoined = since <= previous;
       previous = value === null ? -Infinity : at;
       if (value === null) return "";
-      // A step of length zero draws a lone sample as a dot.
-      const point = `${x(at).toFixed(1)} ${y(value).toFixed(1)}`;
-      return isJoined ? `L${point}` : `M${point}h0`;
+      const [from, to] = [since, at].map((ms) => `${x(ms).toFixed(1)} ${y(value).toFixed(1)}`);
+      return isJoined ? `L${to}` : `M${from}L${to}`;
     });
     return svg("path", { class: `series ${field}`, d: steps.join("") });
   });

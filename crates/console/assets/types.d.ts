@@ -64,6 +64,10 @@ export interface StorageNode {
   settings: number | null;
   disk: Disk | null;
   rates: Rates | null;
+  /** The average number of busy cores since the collection before. Null if it is unknown. */
+  cpu_cores: number | null;
+  /** The resident memory. Null if it is unknown. */
+  memory_bytes: number | null;
   why: string;
 }
 
@@ -161,6 +165,8 @@ export interface Rates {
 /** Rates, and latencies in milliseconds. */
 export interface Sample extends Rates {
   at_ms: number;
+  /** The start of the time that the sample covers. */
+  since_ms: number;
   read_p50: number | null;
   read_p99: number | null;
   write_p50: number | null;

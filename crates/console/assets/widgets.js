@@ -1,4 +1,4 @@
-// The parts that several panels share: states with their symbols, tables and paging.
+// The parts that several panels share: states with their symbols, tables, choices and paging.
 
 import { h } from "./dom.js";
 import { count, time } from "./format.js";
@@ -59,6 +59,21 @@ export function table(headers, rows) {
   return h("div", "scroll", h("table", "", head, h("tbody", "", rows)));
 }
 
+/** @type {Map<string, string>} The order or the content that the user has chosen for each list. */
+export const choices = new Map();
+
+/**
+ * Returns a button that sets the choice of a list.
+ * @param {string} list
+ * @param {string} value
+ * @param {string} label
+ * @param {import("./dom.js").Attributes} attributes
+ */
+export function choice(list, value, label, attributes) {
+  const data = { "data-list": list, "data-choice": value };
+  return h("button", { type: "button", ...data, ...attributes }, label);
+}
+
 /** @type {Map<string, number>} The page that each list shows, from 0. */
 export const pages = new Map();
 
@@ -68,8 +83,9 @@ export const pages = new Map();
  * @param {string} list
  * @param {T[]} all
  * @param {number} size
+ * @param {string} order
  */
-export function paged(list, all, size) {
+export function paged(list, all, size, order = "problems first") {
   const last = Math.max(Math.ceil(all.length / size) - 1, 0);
   const page = Math.min(pages.get(list) ?? 0, last);
   const items = all.slice(page * size, (page + 1) * size);
@@ -90,7 +106,7 @@ export function paged(list, all, size) {
   const pager = h(
     "nav",
     { class: "pager", "aria-label": `Pages of ${list}`, hidden: last === 0 ? "" : null },
-    h("span", "", `${range} of ${count(all.length)}, problems first`),
+    h("span", "", `${range} of ${count(all.length)}, ${order}`),
     button("Previous", page - 1),
     button("Next", page + 1),
   );

@@ -1,8 +1,6 @@
 //! The only link between browsers and the collector: the latest result, and the demand for a newer
 //! one.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use catena_daemon::clock;
 use catena_proto::time::Mono;
@@ -35,11 +33,6 @@ impl Cache {
     /// Resolves once there has been a read since the last call.
     pub(crate) async fn demanded(&self) {
         self.demand.notified().await;
-    }
-
-    /// Like [`Self::demanded`], but returns false if there is no read within `timeout`.
-    pub(crate) async fn is_demanded_within(&self, timeout: Duration) -> bool {
-        tokio::time::timeout(timeout, self.demanded()).await.is_ok()
     }
 
     pub(crate) fn publish(&self, json: Bytes) {

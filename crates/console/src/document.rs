@@ -77,6 +77,7 @@ fn node(node: &NodeSummary, view: &ClusterView, traffic: &Traffic) -> Value {
     let status = view.nodes.get(&node.id);
     let status = status.and_then(|it| it.status.as_ref().ok());
     let usage = status.and_then(|it| it.usage.as_ref());
+    let activity = traffic.nodes.get(&node.id).filter(|_| status.is_some());
     let disk = usage.filter(|it| it.disk_total_bytes > 0).map(|usage| {
         json!({
             "total_bytes": usage.disk_total_bytes,
@@ -98,7 +99,9 @@ fn node(node: &NodeSummary, view: &ClusterView, traffic: &Traffic) -> Value {
         "effective": node.effective_version,
         "settings": node.settings_version,
         "disk": disk,
-        "rates": traffic.nodes.get(&node.id).map(rates),
+        "rates": activity.map(|it| rates(&it.rates)),
+        "cpu_cores": activity.and_then(|it| it.cpu_cores),
+        "memory_bytes": usage.map(|it| it.resident_memory_bytes).filter(|bytes| *bytes > 0),
         "why": node.reason,
     })
 }
@@ -200,6 +203,7 @@ fn rates(rates: &Rates) -> Value {
 fn sample(sample: &Sample) -> Value {
     let mut point = rates(&sample.rates);
     point["at_ms"] = sample.at_ms.into();
+    point["since_ms"] = sample.since_ms.into();
     [point["read_p50"], point["read_p99"]] = sample.read_ms.map(Value::from);
     [point["write_p50"], point["write_p99"]] = sample.write_ms.map(Value::from);
     point

@@ -47,11 +47,12 @@ pub struct ConsoleConfig {
     pub security: Security,
 }
 
-/// Starts the console's task on the current runtime, and returns the routes for the HTTP port. The
-/// task is idle until a browser requests the state.
+/// Starts the console's task on the current runtime, and returns the routes for the HTTP port. While
+/// no browser requests the state, the task only samples the nodes for the plots.
 #[inline(never)]
 pub fn start(config: ConsoleConfig) -> Router {
     let cache = Arc::new(cache::Cache::default());
-    catena_daemon::essential::spawn("console", collector::run(config, Arc::clone(&cache)));
+    let collector = collector::run(config, Arc::clone(&cache), schedule::SAMPLE_INTERVAL_MIN);
+    catena_daemon::essential::spawn("console", collector);
     http::routes(cache)
 }

@@ -20,7 +20,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::ConsoleConfig;
-use crate::schedule::Backoff;
+use crate::schedule::{Backoff, Sampling};
 
 /// The time limit of one call, including its connection. A hung process delays a round this long.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,14 +60,23 @@ impl Poller {
 
     /// Requests the status of every process that can be discovered.
     pub(crate) async fn poll(&mut self) -> Responses {
-        let mut round = Round::default();
+        self.complete(Round::default()).await
+    }
+
+    /// Requests the status of this process and, if `sampling` allows it for the cluster's size, of
+    /// every node. Calls no other master, and leaves no connection open.
+    pub(crate) async fn sample(mut self, sampling: Sampling) -> Responses {
+        self.complete(Round::of_sample(sampling)).await
+    }
+
+    async fn complete(&mut self, mut round: Round) -> Responses {
         let me = match self.config.me {
             Identity::Master(_) => Peer::AnyMaster,
             _ => Peer::AnyNode,
         };
         round.add(&self.config.addr, me);
         for addr in &self.config.masters {
-            round.add(addr, Peer::AnyMaster);
+            round.add_master(addr);
         }
         // After a timeout, the remaining addresses keep the reason that `Round::add` gave them.
         let _ = tokio::time::timeout(ROUND_TIMEOUT, self.run(&mut round)).await;
@@ -148,9 +157,25 @@ pub(crate) struct Round {
     pub(crate) queued: VecDeque<(String, Peer)>,
     /// The generation and version of the newest config so far, and the address that sent it.
     newest: Option<((u64, u64), String)>,
+    /// Set if the round is only a sample for the plots.
+    sampling: Option<Sampling>,
 }
 
 impl Round {
+    pub(crate) fn of_sample(sampling: Sampling) -> Self {
+        Self {
+            sampling: Some(sampling),
+            ..Self::default()
+        }
+    }
+
+    /// Queues a master, except in a sample: a console that nobody watches must not load masters.
+    fn add_master(&mut self, addr: &str) {
+        if self.sampling.is_none() {
+            self.add(addr, Peer::AnyMaster);
+        }
+    }
+
     /// Queues an address, unless it is known. Masters go first, so that hung nodes cannot hide them.
     fn add(&mut self, addr: &str, peer: Peer) {
         if addr.is_empty() || self.responses.contains_key(addr) {
@@ -172,7 +197,7 @@ impl Round {
             };
             // One more than the maximum is listed while a master is being replaced.
             for master in members.iter().take(MASTERS_MAX + 1) {
-                self.add(&master.addr, Peer::AnyMaster);
+                self.add_master(&master.addr);
             }
             if !config.is_some_and(|config| self.adopt(&addr, config)) {
                 trim(status);
@@ -194,10 +219,12 @@ impl Round {
             trim(status);
         }
         for master in config.masters.iter().take(MASTERS_MAX + 1) {
-            self.add(&master.addr, Peer::AnyMaster);
+            self.add_master(&master.addr);
         }
-        for node in &config.nodes {
-            self.add(&node.addr, Peer::AnyNode);
+        if self.sampling.is_none_or(|it| it.interval(config).is_some()) {
+            for node in &config.nodes {
+                self.add(&node.addr, Peer::AnyNode);
+            }
         }
         true
     }

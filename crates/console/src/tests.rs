@@ -1,7 +1,9 @@
 //! Tests of the limits on calls, and of the path from status responses to the document.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,13 +14,17 @@ use catena_proto::ids::{ClusterId, NodeId};
 use catena_proto::wire;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
+use tonic::codegen::{BoxFuture, Service, http};
 
 use crate::cache::Cache;
 use crate::leader::LeaderDetails;
 use crate::poll::{CALL_TIMEOUT, IN_FLIGHT_MAX, Poller, Round};
-use crate::schedule::INTERVAL_MIN;
+use crate::schedule::{INTERVAL_MIN, SAMPLE_INTERVAL_MIN, Sampling};
 use crate::traffic::Traffic;
 use crate::{ConsoleConfig, collector, document};
+
+/// A pause between samples that lets a test see several.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(550);
 
 fn config(masters: Vec<String>) -> ConsoleConfig {
     ConsoleConfig {
@@ -50,10 +56,10 @@ async fn with_failing_master() -> (ConsoleConfig, Arc<AtomicUsize>) {
 }
 
 #[tokio::test]
-async fn only_a_watched_console_collects_and_requests_do_not_shorten_its_pause() {
+async fn only_a_watched_console_calls_masters_and_requests_do_not_shorten_its_pause() {
     let start = async || {
         let ((config, calls), cache) = (with_failing_master().await, Arc::<Cache>::default());
-        tokio::task::spawn(collector::run(config, Arc::clone(&cache)));
+        tokio::task::spawn(collector::run(config, Arc::clone(&cache), SAMPLE_INTERVAL));
         (cache, calls)
     };
     let ((watched, calls), (_, unwatched_calls)) = (start().await, start().await);
@@ -132,6 +138,9 @@ fn node(id: u64, version: u64, uptime_ms: u64, requests: u64) -> wire::NodeStatu
                 ..Default::default()
             }),
             client_reads: 3 * requests,
+            // Node 2 is of a release that reports neither.
+            cpu_time_ms: if id == 1 { uptime_ms * 3 / 2 } else { 0 },
+            resident_memory_bytes: if id == 1 { 4096 } else { 0 },
             ..Default::default()
         }),
         ..Default::default()
@@ -199,4 +208,137 @@ fn the_document_has_rates_lag_and_alarms_without_any_master() {
     assert_eq!(document["chains"][0]["start"], start);
     assert_eq!(document["alarms"][1]["subject"], "node/2");
     assert_eq!(document["control_plane"], "unreachable");
+}
+
+#[test]
+fn cpu_and_memory_are_unknown_unless_the_node_reports_them() {
+    let mut traffic = Traffic::default();
+    let mut usage_at = |ms| {
+        let view = view(round([node(1, 1, ms, 0), node(2, 1, ms, 0)]));
+        traffic.record(ms, &view);
+        let document = document::build(&view, &view.status(), &LeaderDetails::default(), &traffic);
+        let usage = |node: &Value| json!([node["cpu_cores"], node["memory_bytes"]]);
+        json!([usage(&document["nodes"][0]), usage(&document["nodes"][1])])
+    };
+    assert_eq!(usage_at(1000), json!([[null, 4096], [null, null]]));
+    assert_eq!(usage_at(3000), json!([[1.5, 4096], [null, null]]));
+}
+
+#[test]
+fn the_history_is_bounded_at_any_interval_and_when_the_clock_is_set_back() {
+    let (mut traffic, mut uptime_ms) = (Traffic::default(), 0);
+    let mut record = |step_ms, times: std::ops::Range<u64>| {
+        for at_ms in times.step_by(step_ms) {
+            uptime_ms += 1000;
+            let nodes = [1, 2].map(|id| node(id, 1, uptime_ms, 0));
+            traffic.record(at_ms, &view(round(nodes)));
+        }
+        traffic.samples.len()
+    };
+    assert_eq!(record(1000, 0..400_000), 300);
+    assert_eq!(record(250, 400_000..800_000), 600);
+    assert_eq!(record(10_000, 800_000..1_200_000), 30);
+    assert_eq!(record(200_000, 1_200_000..9_000_000), 20);
+    assert_eq!(record(1000, 0..3000), 3);
+}
+
+#[test]
+fn a_sample_calls_no_master_and_in_a_large_cluster_no_node_until_the_console_is_opened() {
+    let queued = |nodes: u64, was_opened| {
+        let mut status = node(1, 1, 0, 0);
+        let config = status.config.as_mut().expect("a config");
+        config.masters.push(wire::MasterInfo {
+            addr: "master".into(),
+            ..Default::default()
+        });
+        config.nodes.extend((3..=nodes).map(|id| wire::NodeInfo {
+            addr: format!("node-{id}"),
+            ..Default::default()
+        }));
+        let mut round = Round::of_sample(Sampling {
+            interval_min: SAMPLE_INTERVAL_MIN,
+            was_opened,
+        });
+        round.record("me".into(), Ok(ProcessStatus::Node(Box::new(status))));
+        round.queued.len()
+    };
+    assert_eq!(queued(5, false), 5);
+    assert_eq!(queued(100, false), 0);
+    assert_eq!(queued(100, true), 100);
+}
+
+/// A node that is alone in its cluster, and counts its status requests. Between any two of them,
+/// it has been up for another second and has served 100 writes.
+#[derive(Clone)]
+struct FakeNode {
+    addr: String,
+    calls: Arc<AtomicUsize>,
+}
+
+impl tonic::server::UnaryService<wire::NodeStatusRequest> for FakeNode {
+    type Response = wire::NodeStatusResponse;
+    type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+
+    fn call(&mut self, _: tonic::Request<wire::NodeStatusRequest>) -> Self::Future {
+        let calls = self.calls.fetch_add(1, Ordering::SeqCst) as u64;
+        let mut status = node(1, 1, 1000 * calls, 100 * calls);
+        let nodes = &mut status.config.as_mut().expect("a config").nodes;
+        nodes.truncate(1);
+        nodes[0].addr.clone_from(&self.addr);
+        Box::pin(async { Ok(tonic::Response::new(status)) })
+    }
+}
+
+impl Service<http::Request<tonic::body::Body>> for FakeNode {
+    type Response = http::Response<tonic::body::Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Self::Response, Infallible>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<tonic::body::Body>) -> Self::Future {
+        let mut grpc = tonic::server::Grpc::new(tonic_prost::ProstCodec::default());
+        let node = self.clone();
+        Box::pin(async move { Ok(grpc.unary(node, request).await) })
+    }
+}
+
+#[tokio::test]
+async fn the_first_document_has_the_samples_from_before_the_page_opened() {
+    let (listener, addr) = listener().await;
+    let (mut config, master_calls) = with_failing_master().await;
+    config.addr.clone_from(&addr);
+    let calls = Arc::new(AtomicUsize::new(0));
+    let node = FakeNode {
+        addr,
+        calls: Arc::clone(&calls),
+    };
+    let incoming = tonic::transport::server::TcpIncoming::from(listener);
+    tokio::task::spawn(tonic::transport::Server::builder().serve_with_incoming(node, incoming));
+    let cache = Arc::<Cache>::default();
+    tokio::task::spawn(collector::run(config, Arc::clone(&cache), SAMPLE_INTERVAL));
+
+    let opened = async {
+        // The third request follows the sample of the first two.
+        while calls.load(Ordering::SeqCst) < 3 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        assert_eq!(master_calls.load(Ordering::SeqCst), 0);
+        let opened_at_ms = clock::wall_ms();
+        loop {
+            if let Some(latest) = cache.read() {
+                return (opened_at_ms, latest.json);
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let opened = tokio::time::timeout(Duration::from_secs(60), opened).await;
+    let (opened_at_ms, json) = opened.expect("a console that nobody watches calls the node");
+    let document: Value = serde_json::from_slice(&json).expect("JSON");
+    let sample = &document["samples"][0];
+    assert_eq!(sample["writes"], 100.0, "{document}");
+    assert!(sample["since_ms"].as_u64() < sample["at_ms"].as_u64());
+    assert!(sample["at_ms"].as_u64() < Some(opened_at_ms));
 }

@@ -1,4 +1,5 @@
-//! Throughput and latency over time, from the differences of the nodes' cumulative counters. No I/O.
+//! Throughput and latency over time, and each node's CPU use, from the differences of the nodes'
+//! cumulative counters. No I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -6,8 +7,13 @@ use catena_client::admin::ClusterView;
 use catena_proto::stats::{Latencies, RequestStats};
 use catena_proto::wire;
 
-/// The samples in a plot: two minutes at the shortest interval.
-const SAMPLES_MAX: usize = 120;
+/// The time that a plot covers.
+const HISTORY_MS: u64 = 5 * 60 * 1000;
+/// The samples that are kept even if they are older, because a large cluster has few.
+const SAMPLES_MIN: usize = 20;
+/// The shortest time that a sample covers. CPU time has too coarse a resolution for less. This also
+/// limits the history to 600 samples.
+const SPAN_MS_MIN: u64 = 500;
 
 /// Requests per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -17,11 +23,21 @@ pub(crate) struct Rates {
     pub(crate) failed: f64,
 }
 
+/// One node's work between two collections.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Activity {
+    pub(crate) rates: Rates,
+    /// The average number of busy cores; `None` if the node does not report its CPU time.
+    pub(crate) cpu_cores: Option<f64>,
+}
+
 /// The whole cluster's requests between two collections.
 #[derive(Clone, Debug)]
 pub(crate) struct Sample {
     /// The Unix time in milliseconds.
     pub(crate) at_ms: u64,
+    /// The time of the collection before.
+    pub(crate) since_ms: u64,
     pub(crate) rates: Rates,
     /// The median and the 99th percentile in milliseconds; `None` without requests.
     pub(crate) read_ms: [Option<f64>; 2],
@@ -34,6 +50,8 @@ struct Counters {
     incarnation: u64,
     uptime_ms: u64,
     client_reads: u64,
+    /// 0 if the node does not report it.
+    cpu_time_ms: u64,
     stats: RequestStats,
 }
 
@@ -44,12 +62,13 @@ impl Counters {
             incarnation: status.incarnation,
             uptime_ms: status.uptime_ms,
             client_reads: usage.client_reads,
+            cpu_time_ms: usage.cpu_time_ms,
             stats: usage.requests.clone()?.try_into().ok()?,
         })
     }
 
-    /// Returns the requests since `earlier`, by the node's own clock. `None` across a restart.
-    fn since(&self, earlier: &Self) -> Option<(Rates, RequestStats)> {
+    /// Returns the activity since `earlier`, by the node's own clock. `None` across a restart.
+    fn since(&self, earlier: &Self) -> Option<(Activity, RequestStats)> {
         if self.incarnation != earlier.incarnation || self.uptime_ms <= earlier.uptime_ms {
             return None;
         }
@@ -60,7 +79,9 @@ impl Counters {
             writes: rate(stats.writes.total()),
             failed: rate(stats.failed),
         };
-        Some((rates, stats))
+        let cpu_ms_per_s = rate(self.cpu_time_ms.saturating_sub(earlier.cpu_time_ms));
+        let cpu_cores = (self.cpu_time_ms > 0).then_some(cpu_ms_per_s / 1000.0);
+        Some((Activity { rates, cpu_cores }, stats))
     }
 }
 
@@ -68,36 +89,46 @@ impl Counters {
 pub(crate) struct Traffic {
     /// Oldest first.
     pub(crate) samples: VecDeque<Sample>,
-    /// The latest rates by node.
-    pub(crate) nodes: BTreeMap<u64, Rates>,
+    /// The latest activity by node.
+    pub(crate) nodes: BTreeMap<u64, Activity>,
     previous: BTreeMap<u64, Counters>,
+    /// The Unix time in milliseconds at which `previous` was collected.
+    previous_at_ms: u64,
 }
 
 impl Traffic {
     /// Adds a sample for the nodes that responded in this collection and in the last.
     pub(crate) fn record(&mut self, at_ms: u64, view: &ClusterView) {
+        if !self.previous.is_empty() && at_ms.abs_diff(self.previous_at_ms) < SPAN_MS_MIN {
+            return;
+        }
+        // The wall clock may have been set back.
+        self.samples.retain(|sample| sample.at_ms < at_ms);
+        let since_ms = std::mem::replace(&mut self.previous_at_ms, at_ms).min(at_ms);
         let statuses = view.nodes.values().flat_map(|node| &node.status);
         let counters = statuses.filter_map(|it| Some((it.node_id, Counters::of(it)?)));
         let previous = std::mem::replace(&mut self.previous, counters.collect());
         let (mut sum, mut all) = (Rates::default(), RequestStats::default());
         self.nodes.clear();
         for (node, counters) in &self.previous {
-            if let Some((rates, stats)) = previous.get(node).and_then(|it| counters.since(it)) {
-                self.nodes.insert(*node, rates);
-                sum.reads += rates.reads;
-                sum.writes += rates.writes;
-                sum.failed += rates.failed;
+            if let Some((activity, stats)) = previous.get(node).and_then(|it| counters.since(it)) {
+                self.nodes.insert(*node, activity);
+                sum.reads += activity.rates.reads;
+                sum.writes += activity.rates.writes;
+                sum.failed += activity.rates.failed;
                 all = all.plus(&stats);
             }
         }
         if self.nodes.is_empty() {
             return;
         }
-        if self.samples.len() == SAMPLES_MAX {
+        let is_old = |sample: &Sample| at_ms - sample.at_ms >= HISTORY_MS;
+        while self.samples.len() >= SAMPLES_MIN && self.samples.front().is_some_and(is_old) {
             self.samples.pop_front();
         }
         self.samples.push_back(Sample {
             at_ms,
+            since_ms,
             rates: sum,
             read_ms: [0.5, 0.99].map(|rank| quantile_ms(&all.reads, rank)),
             write_ms: [0.5, 0.99].map(|rank| quantile_ms(&all.writes, rank)),

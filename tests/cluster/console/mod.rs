@@ -11,6 +11,9 @@ use crate::harness::{Cluster, signal};
 /// User text that changes the page if it is taken for markup.
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 const FIRST_CHAIN: &str = "#chains tbody tr:first-child";
+/// The titles of the groups of problems, and of the problems that they cause.
+const CAUSES: &str = ".problems > li > .heading strong";
+const EFFECTS: &str = ".problems > li > .effects + ul > li > .heading strong";
 
 /// Returns the URL that `dev` has printed.
 fn printed_url(cluster: &Cluster) -> String {
@@ -58,6 +61,11 @@ fn the_console_shows_a_failover_and_goes_on_without_masters() {
     browser.wait_for_text("#nodes", "<b>z</b>");
     cluster.run(&["put", "key", &"v".repeat(2048)]).ended(0);
     browser.wait_for_text("[data-shard='2'] .size", "2.0 KiB");
+    for (column, unit) in [("#nodes .cpu", "%"), ("#nodes .memory", "iB")] {
+        browser.wait_for(column, |cells| {
+            cells.len() == 3 && cells.iter().all(|it| it.ends_with(unit))
+        });
+    }
     browser.screenshot("healthy");
 
     cluster.kill(tail);
@@ -66,7 +74,13 @@ fn the_console_shows_a_failover_and_goes_on_without_masters() {
     let (after, next_epoch) = drawn_chain(&mut browser, 2);
     assert_eq!(after, before[..2]);
     assert!(next_epoch > epoch);
+    browser.wait_for(CAUSES, |it| it == [format!("node {tail} is down")]);
+    browser.wait_for(EFFECTS, |it| it == ["2 chains are degraded"]);
     browser.wait_for_text("#alarms", "catena why chain/1");
+    for column in [".cpu", ".memory"] {
+        let of_dead_node = format!("#nodes tbody tr:first-child {column}");
+        assert_eq!(browser.texts(&of_dead_node), ["–"]);
+    }
     browser.wait_for("#alarms .why dd", |lines| !lines.is_empty());
     let set = [
         "settings",
@@ -110,7 +124,8 @@ fn the_console_shows_a_failover_and_goes_on_without_masters() {
     assert_eq!(browser.eval(parses_markup), false, "the policy is in force");
 }
 
-/// Makes the page see 1,000 copies of the real chain, of which shard 777 is blocked.
+/// Makes the page see 1,000 copies of the real chain, of which shard 777 is blocked. Shard 300 is
+/// the largest, 400 has the most requests, 500 has the most writes, and 1 is not measured.
 const THOUSAND_SHARDS: &str = "
     const realFetch = fetch;
     globalThis.fetch = async (url) => {
@@ -122,8 +137,30 @@ const THOUSAND_SHARDS: &str = "
             shard: at + 1,
             epoch: state.collected_at_ms % 100000,
             state: at + 1 === 777 ? 'blocked' : 'healthy',
+            usage: at === 0 ? null : {
+                bytes: at + 1 === 300 ? 10000 : 999,
+                reads: at + 1 === 400 ? 100 : 0,
+                writes: at + 1 === 500 ? 20 : 0,
+            },
         }));
+        globalThis.addProblems?.(state);
         return Response.json(state);
+    };";
+
+/// Adds two dead nodes and a full disk on two others, with the chains that suffer from each.
+const PROBLEMS: &str = "
+    globalThis.addProblems = (state) => {
+        const [node] = state.nodes;
+        const dead = { ...node, state: 'down', responds: false, zone: 'b', why: 'refused' };
+        state.nodes.push({ ...dead, id: '8' }, { ...dead, id: '9' });
+        const degrade = (chains, why) => chains.forEach((it) => {
+            Object.assign(it, { state: 'degraded', why: why(it.shard) });
+        });
+        degrade(state.chains.slice(0, 48), (id) => `shard ${id} has 2 of 3 desired members`);
+        degrade(state.chains.slice(48, 53), () => 'writes are refused: the disk is full on node 1');
+        state.alarms = [1, 2].map((id) => (
+            { name: 'DISK_FULL', detail: `node ${id}: full`, subject: `node/${id}`, since_ms: 1 }
+        ));
     };";
 
 #[test]
@@ -153,6 +190,33 @@ fn after_logging_in_a_thousand_shards_are_usable_by_keyboard_in_both_themes() {
     browser.wait_for("#chains .epoch", |now| now != epochs);
     browser.press("Enter");
     browser.wait_for_text("#chains .pager", "21–30 of 1,000");
+
+    for (order, first) in [
+        ("size", ["300", "2", "3"]),
+        ("load", ["400", "500", "2"]),
+        ("writes", ["500", "2", "3"]),
+        ("problems", ["777", "1", "2"]),
+    ] {
+        browser.tab_to(&format!("order-{order}"));
+        browser.press("Enter");
+        assert_eq!(browser.texts("#chains tbody .shard")[..3], first, "{order}");
+    }
+
+    browser.eval(PROBLEMS);
+    let causes = [
+        "2 nodes are unreachable in zone b",
+        "2 × DISK_FULL",
+        "chain 777 is blocked",
+    ];
+    browser.wait_for(CAUSES, |it| it == causes);
+    let effects = ["48 chains are degraded", "5 chains are degraded"];
+    assert_eq!(browser.texts(EFFECTS), effects);
+    browser.screenshot("problems");
+    browser.eval("document.querySelector('.effects + ul button').click()");
+    browser.wait_for_text("#alarms .pager", "1–3 of 48");
+    browser.tab_to("similar-next");
+    browser.press("Enter");
+    browser.wait_for_text("#alarms", "chain 6 is degraded");
 
     browser.tab_to("filter");
     browser.call("Input.insertText", json!({ "text": "shard:42" }));
