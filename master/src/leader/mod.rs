@@ -4,6 +4,7 @@
 //! pushes configs. The runtime and the simulation supply time, the replicated state and a
 //! [`Transport`]. A new leader starts with no observations and trusts none of its predecessor's.
 
+mod addresses;
 mod frames;
 mod mutant;
 pub mod node_tables;
@@ -19,6 +20,8 @@ use catena_proto::level::Level;
 use catena_proto::report::{MasterFrame, NodeFrame, NodeOpen};
 use catena_proto::time::Mono;
 
+pub(crate) use self::addresses::AddressTaken;
+use self::addresses::Addresses;
 pub use self::mutant::Mutant;
 use self::push_tracker::{PushTracker, is_large_config};
 use self::rollback::{Rollback, Verdict};
@@ -91,6 +94,7 @@ pub struct Leader {
     observed: Observed,
     ages: DiscrepancyAges,
     subscribers: Subscribers,
+    addresses: Addresses,
     pushes: PushTracker,
     /// The node that got the last push. After throttling, pushes resume with the next node.
     pushed_last: NodeId,
@@ -109,6 +113,7 @@ impl Leader {
             observed: Observed::new(now),
             ages: DiscrepancyAges::default(),
             subscribers: Subscribers::default(),
+            addresses: Addresses::default(),
             pushes: PushTracker::default(),
             pushed_last: NodeId::ZERO,
             rollout: RolloutController::default(),
@@ -144,6 +149,18 @@ impl Leader {
 
     fn has_mutant(&self, mutant: Mutant) -> bool {
         cfg!(feature = "mutants") && self.mutant == Some(mutant)
+    }
+
+    /// Checks that a node does not advertise the address of another one. If it does, its
+    /// subscription must not reach [`Self::on_open`], which would lead to its registration.
+    pub(crate) fn check_address(
+        &mut self,
+        state: &MasterState,
+        now: Mono,
+        open: &NodeOpen,
+    ) -> Result<(), AddressTaken> {
+        let seen = (&self.subscribers, &self.observed);
+        self.addresses.check(state, seen, now, open)
     }
 
     /// Admits a subscription, and closes the node's previous one.
@@ -289,6 +306,9 @@ impl Leader {
             state, now, wall, ..
         } = *input;
         let mut commands = self.system_commands(input);
+        if state.config().is_some() {
+            commands.extend(self.addresses.take_events(wall));
+        }
         let newest = state.position();
         let is_large_config = state.config().is_some_and(|config| is_large_config(config));
         for action in control::act(state, &self.observed, found, &self.ages, now, wall) {

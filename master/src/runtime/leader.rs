@@ -181,6 +181,11 @@ impl TermState {
             LeaderEvent::Opened(id, open, out) => {
                 let (node, incarnation, version) =
                     (open.node, open.incarnation, open.position.version);
+                if let Err(taken) = self.leader.check_address(&self.context.state(), now, &open) {
+                    // The node keeps retrying, so only the event reports this, and only once.
+                    let _ = out.try_send(Err(streams::status_of_taken(&taken)));
+                    return;
+                }
                 match self.leader.on_open(now, id, open, &mut self.streams) {
                     Ok(()) => {
                         tracing::info!(%node, %incarnation, %version, "node subscribed");

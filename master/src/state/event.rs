@@ -47,7 +47,7 @@ pub struct Event {
     /// - data, as nodes report it: `delete-range`, `restore-keys`;
     /// - only with an actor: `backup`, `add-master`, `remove-master`, `transfer-leadership`;
     /// - the action of a [`super::Change::Note`], such as `hold`, `hold-over`, `alarm`,
-    ///   `alarm-over`.
+    ///   `alarm-over`, `refuse-address`.
     pub action: String,
     /// The object of the action, such as `shard 1 node 3`, `node 2` or `cluster`.
     pub subject: String,

@@ -11,11 +11,14 @@ use prost::Message;
 use tonic::Status;
 
 use super::push_limiter::PushLimiter;
-use crate::leader::{Rejection, Sent, SubscriptionId, Transport};
+use crate::leader::{AddressTaken, Rejection, Sent, SubscriptionId, Transport};
 use crate::runtime::inbox::Outgoing;
 
 /// The retry delay for a restarted node whose previous stream has not closed yet.
 const CONTESTED_RETRY: Duration = Duration::from_millis(100);
+/// The retry delay for a node whose address is taken. It registers soon after the holder is
+/// forgotten or has moved, without a restart.
+const ADDRESS_RETRY: Duration = Duration::from_secs(1);
 
 /// The streams of one term. Dropping a sender ends its stream.
 pub(crate) struct Streams {
@@ -64,4 +67,10 @@ pub(crate) fn status_of(rejection: &Rejection) -> Status {
             .to_status(),
         Rejection::Duplicate { .. } => Status::already_exists(reason),
     }
+}
+
+/// Returns the status that ends the subscription of a node with another node's address.
+pub(crate) fn status_of_taken(taken: &AddressTaken) -> Status {
+    let refusal = Refusal::new(Reason::NotReady, taken.to_string());
+    refusal.retry_after(ADDRESS_RETRY).to_status()
 }
