@@ -26,6 +26,8 @@ use crate::cli::exit::Failure;
 
 /// The hosts of a node's or master's certificate, unless others are given.
 pub(crate) const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+/// The directory on a host that holds its config files and certificates.
+pub(crate) const CONFIG_DIR: &str = "/etc/catena";
 /// The mode of a new certificate file, which holds no secret.
 const PUBLIC_MODE: u32 = 0o644;
 /// The text between the name of a replaced certificate and its number.
@@ -185,6 +187,18 @@ pub(crate) fn ca_files(dir: &Path) -> KeyPairFiles {
 /// Returns the files of an identity in `dir`.
 pub(crate) fn identity_files(dir: &Path, identity: &Identity) -> KeyPairFiles {
     pair(dir, &stem_of(identity))
+}
+
+/// Returns the config keys that name the certificate files of a process, as they are on its host.
+pub(crate) fn tls_file_keys(identity: &Identity) -> [(&'static str, String); 3] {
+    let dir = Path::new(CONFIG_DIR);
+    let own = identity_files(dir, identity);
+    let keys = [
+        ("tls_ca", ca_files(dir).cert),
+        ("tls_cert", own.cert),
+        ("tls_key", own.key),
+    ];
+    keys.map(|(key, path)| (key, path.display().to_string()))
 }
 
 fn stem_of(identity: &Identity) -> String {

@@ -13,11 +13,12 @@ use serde::Serialize;
 use super::show::{CertificateLine, date};
 use super::{DirFlag, authority};
 use crate::cert_dir::{
-    CertDir, LOCAL_HOSTS, existing, first_certificate, normalize_host, write_pair,
+    CONFIG_DIR, CertDir, LOCAL_HOSTS, existing, first_certificate, normalize_host, tls_file_keys,
+    write_pair,
 };
 use crate::cli::arguments;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::output::{Output, export_line, note};
+use crate::cli::output::{Output, export_line, note, shell_word};
 use crate::config::schema;
 
 /// Flags of the commands that issue a certificate.
@@ -185,28 +186,34 @@ impl Draft {
 
     fn next_steps(&self, cluster: ClusterId, ca_file: &Path) -> String {
         let KeyPairFiles { cert, key } = &self.files;
+        let word = |path: &Path| shell_word(&path.to_string_lossy());
         let config = |role: &str, id: u64| {
-            let quoted = |path: &Path| toml::Value::from(&*path.to_string_lossy());
+            let files = tls_file_keys(&self.identity);
+            let files = files.map(|(key, path)| format!("\n  {key} = \"{path}\""));
             format!(
-                "Copy the three files to {role} {id}, and put this in its config file. To secure a \
-                 running cluster,\nbegin with tls = \"accept\" and auth = \"off\" instead.\n  \
+                "Copy these files to {CONFIG_DIR} on the host of {role} {id}:\n{} {} {}\n\n\
+                 Put this in its config file. To secure a running cluster, begin with\n\
+                 tls = \"accept\" and auth = \"off\" instead.\n  \
                  cluster_id = \"{cluster}\"\n  {role}_id = {id}\n  tls = \"require\"\n  \
-                 auth = \"enforce\"\n  tls_cert = {}\n  tls_key = {}\n  tls_ca = {}",
-                quoted(cert),
-                quoted(key),
-                quoted(ca_file)
+                 auth = \"enforce\"{}",
+                word(ca_file),
+                word(cert),
+                word(key),
+                files.concat()
             )
         };
         let exports = format!(
-            "Use it with --ca-file, --cert-file and --key-file, or:\n  {}\n  {}\n  {}",
+            "Use it on this machine with --ca-file, --cert-file and --key-file, or:\n  {}\n  {}\n  {}",
             export_line("CATENA_CA_FILE", ca_file),
             export_line("CATENA_CERT_FILE", cert),
             export_line("CATENA_KEY_FILE", key)
         );
         match &self.identity {
             identity if identity.is_process() && self.replaced.is_some() => format!(
-                "Install {} together with the certificate. The process reloads them by itself.",
-                key.display()
+                "Copy these files over the old ones on the host, usually in {CONFIG_DIR}. The \
+                 process reloads them.\n{} {}",
+                word(cert),
+                word(key)
             ),
             Identity::Node(id) => config("node", id.get()),
             Identity::Master(id) => config("master", id.get()),

@@ -13,13 +13,11 @@ use catena_security::issue::{Authority, Issued, Validity};
 use toml::Value;
 
 use super::plan::{Machine, Plan};
-use crate::cert_dir::{ca_files, identity_files};
+use crate::cert_dir::{ca_files, identity_files, tls_file_keys};
 use crate::cli::exit::Failure;
 use crate::cli::output::export_line;
 use crate::serve::{MASTER_PORT, NODE_PORT};
 
-/// The directory on a host that its files are copied to.
-pub(super) const CONFIG_DIR: &str = "/etc/catena";
 /// The directory of the CA, in the form that `catena cert --dir` takes.
 pub(super) const CERTS: &str = "certs";
 /// The shell script that connects the CLI to the cluster as an admin.
@@ -165,18 +163,8 @@ fn common_config(plan: &Plan, machine: &Machine, identity: &Identity, port: u16)
     text += &line("masters", Some(plan.masters(MASTER_PORT)));
     text += &line("snapshot_store", plan.snapshot_store.as_deref());
     if plan.is_secure() {
-        let dir = Path::new(CONFIG_DIR);
-        let own = identity_files(dir, identity);
-        text += &format!(
-            "\ntls = \"require\"\n\
-             auth = \"enforce\"\n\
-             tls_ca = \"{}\"\n\
-             tls_cert = \"{}\"\n\
-             tls_key = \"{}\"\n",
-            ca_files(dir).cert.display(),
-            own.cert.display(),
-            own.key.display()
-        );
+        text += "\ntls = \"require\"\nauth = \"enforce\"\n";
+        text.extend(tls_file_keys(identity).map(|(key, path)| line(key, Some(path))));
     }
     text
 }

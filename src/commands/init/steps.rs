@@ -4,8 +4,9 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use super::files::{ADMIN_ENV, CERTS, CONFIG_DIR, PROMETHEUS, PROMETHEUS_CONFIG, PROMETHEUS_TOKEN};
+use super::files::{ADMIN_ENV, CERTS, PROMETHEUS, PROMETHEUS_CONFIG, PROMETHEUS_TOKEN};
 use super::plan::{Machine, Plan};
+use crate::cert_dir::CONFIG_DIR;
 use crate::cli::output::{shell_word, table};
 use crate::serve::NODE_PORT;
 

@@ -63,6 +63,7 @@ fn certificates_are_private_and_replaced_only_on_request() {
 
     let master = run_in(dir, "cert master 1").ended(0);
     assert!(master.text().contains("127.0.0.1, ::1 (the default"));
+    assert!(master.text().contains("\"/etc/catena/master-1.key\""));
     assert!(master.stderr.contains("outlives its CA"), "{master:?}");
 }
 
@@ -101,7 +102,10 @@ fn a_daemon_checks_its_certificates_before_it_touches_its_directory() {
     // The config file consists of the lines that `catena cert` prints.
     let printed = run_in(dir, "cert node 1 --host db.example").ended(0).text();
     let keys = printed.lines().filter(|line| line.starts_with("  "));
-    std::fs::write(dir.join("node.toml"), keys.collect::<Vec<_>>().join("\n")).expect("written");
+    let keys = keys.collect::<Vec<_>>().join("\n");
+    assert_eq!(keys.matches("= \"/etc/catena/").count(), 3, "{keys}");
+    let keys = keys.replace("/etc/catena", "certs");
+    std::fs::write(dir.join("node.toml"), keys).expect("written");
     let serve = "serve node --config node.toml --dir data";
     for (flags, cause) in [
         ("--node-id 2", "names node/1, but this process is node/2"),
