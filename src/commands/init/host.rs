@@ -46,6 +46,9 @@ impl Host {
         };
         let name = host.as_str();
         let last_label = name.rsplit('.').next().unwrap_or_default();
+        let is_range = (name.split_once('-')).is_some_and(|(first, last)| {
+            first.parse::<Ipv4Addr>().is_ok() && last.split('.').all(|it| it.parse::<u8>().is_ok())
+        });
         Err(match host.ip() {
             Some(IpAddr::V6(ip)) if ip.is_unicast_link_local() => {
                 "a link-local address differs from machine to machine: use a routable one"
@@ -57,12 +60,14 @@ impl Host {
             None if name.contains("://") => "it is a URL: give only the host",
             None if name.contains('@') => "it has a user name: give only the host",
             None if name.contains('/') => {
-                "it is a path or a network: give one machine, or use --dir for the output directory"
+                "it is a path or a network: give one machine, $(cat FILE) for the hosts in a file, \
+                 or --dir for the output directory"
             }
             None if address::parse(name).is_ok() => {
                 "it has a port: give only the host; nodes use 7401 and masters 7501, unless you \
                  edit the files"
             }
+            None if is_range => "it is a range: list each address, as with 10.0.0.{1..3} in bash",
             None if !name.is_ascii() => "it is not ASCII: give the name in its xn-- form",
             None if name.len() > NAME_BYTES_MAX
                 || !name.split('.').all(is_label)
@@ -128,6 +133,8 @@ mod tests {
             ("https://db1", "URL"),
             ("10.0.0.0/24", "network"),
             ("../db1", "--dir"),
+            ("./hosts.txt", "$(cat FILE)"),
+            ("10.0.0.1-3", "range"),
             ("0.0.0.0", "cannot connect"),
             ("fe80::1", "link-local"),
             ("224.0.0.1", "one machine"),

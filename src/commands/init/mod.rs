@@ -8,6 +8,7 @@ mod files;
 mod host;
 mod plan;
 mod steps;
+mod words;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -107,31 +108,11 @@ struct HostLine<'a> {
     listen: IpAddr,
 }
 
-/// Refuses `--split-keys g p`, in which `p` would silently become a host. Boundaries and hosts are
-/// hard to remove later. The parsed arguments no longer show the order of the words.
-fn refuse_spaced_keys() -> Result<(), Failure> {
-    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
-    let mut words = words.skip_while(|word| word != "--split-keys").skip(1);
-    match (words.next(), words.next()) {
-        (Some(key), Some(next)) if !key.contains(',') && !next.starts_with('-') => {
-            Err(Failure::usage(
-                format!("--split-keys {key} {next}"),
-                format!("{next:?} could be a key or a host"),
-                format!(
-                    "separate keys with commas: --split-keys {key},{next}; before a host, write \
-                     --split-keys={key}"
-                ),
-            ))
-        }
-        _ => Ok(()),
-    }
-}
-
 /// Runs `catena init`.
 pub(crate) fn run(args: &Args, output: &mut Output) -> Result<(), Failure> {
-    refuse_spaced_keys()?;
+    let doubts = words::check(&args.hosts, args.masters.as_deref())?;
     let plan = Plan::new(args)?;
-    let (steps, warnings) = (steps::of(&plan), plan.warnings());
+    let (steps, warnings) = (steps::of(&plan), [doubts, plan.warnings()].concat());
     let text = steps::describe(&plan, &steps);
     directory::write(&plan.dir, &files::of(&plan, &text)?)?;
     if !output.is_json() {

@@ -113,6 +113,8 @@ fn bad_input_is_refused_before_anything_is_written() {
         ("a b --zones x,", "printable"),
         ("a --split-keys p,g", "ascending"),
         ("a b --split-keys g p", "--split-keys g,p"),
+        ("a b c --masters m1 m2 m3", "--masters m1,m2,m3"),
+        ("hosts.txt", "$(cat hosts.txt)"),
         ("--split-keys g p a b", "--split-keys=g"),
         (&format!("a --split-keys {}", "k".repeat(5000)), "longer"),
         ("a --settings missing.toml", "missing.toml"),
