@@ -34,6 +34,8 @@ pub(crate) enum Command {
     Ca(authority::Args),
     /// Issue the certificate of a node
     #[command(after_help = "\
+For a cluster from `catena init`, `catena add-host` also writes a new host's config files.
+
 Examples:
   catena cert node 1 --host n1.example.com,10.0.1.1
   catena cert node 1 2 3    # three nodes on this machine

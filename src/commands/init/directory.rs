@@ -22,7 +22,7 @@ pub(super) fn write(dir: &Path, files: &[File]) -> Result<(), Failure> {
             "exists",
             format!("writing {}", dir.display()),
             "the directory is not empty, and may hold the CA of a running cluster",
-            "choose another --dir; to add a host to a cluster, see docs/operations/deploy.md",
+            "choose another --dir; to add a host to that cluster, use `catena add-host`",
         ));
     }
     let progress = ProgressBar::new(files.len() as u64).with_finish(ProgressFinish::AndClear);
@@ -37,7 +37,8 @@ pub(super) fn write(dir: &Path, files: &[File]) -> Result<(), Failure> {
     written
 }
 
-fn write_file(dir: &Path, file: &File) -> Result<(), Failure> {
+/// Writes one file below `dir`, and creates its directories.
+pub(super) fn write_file(dir: &Path, file: &File) -> Result<(), Failure> {
     let path = dir.join(&file.path);
     let parent = path.parent().unwrap_or(dir);
     let created = DirBuilder::new().recursive(true).mode(0o700).create(parent);

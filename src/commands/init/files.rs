@@ -90,17 +90,6 @@ fn certificates(
     valid_for: Duration,
     add: &mut dyn FnMut(PathBuf, &str),
 ) -> Result<KeyPairFiles, Failure> {
-    let failed = |why: &dyn std::fmt::Display| {
-        Failure::local(
-            "creating the certificates",
-            why,
-            "check the hosts and --valid-for",
-        )
-    };
-    let add_pair = |add: &mut dyn FnMut(PathBuf, &str), files: KeyPairFiles, issued: &Issued| {
-        add(files.cert, &issued.cert_pem);
-        add(files.key, &issued.key_pem);
-    };
     let validity = Validity::from_now(valid_for);
     let ca = Authority::create(
         plan.cluster,
@@ -110,24 +99,7 @@ fn certificates(
     let certs = Path::new(CERTS);
     add_pair(add, ca_files(certs), &ca);
     add(Path::new(PROMETHEUS).join(PROMETHEUS_CA), &ca.cert_pem);
-    for machine in &plan.machines {
-        let (dir, hosts) = (
-            PathBuf::from(machine.dir()),
-            [machine.host.as_str().to_owned()],
-        );
-        add(ca_files(&dir).cert, &ca.cert_pem);
-        let master = machine.master.map(MasterId::new).map(Identity::Master);
-        for identity in master
-            .into_iter()
-            .chain(machine.node.map(NodeId::new).map(Identity::Node))
-        {
-            let issued = authority.issue(&identity, &hosts, validity);
-            let issued = issued.map_err(|why| failed(&why))?;
-            // `catena cert` renews and revokes the copy next to the CA.
-            add_pair(add, identity_files(certs, &identity), &issued);
-            add_pair(add, identity_files(&dir, &identity), &issued);
-        }
-    }
+    host_certificates(&plan.machines, (&authority, &ca.cert_pem), validity, add)?;
     let admin = Identity::Admin(ADMIN_NAME.parse().map_err(|why| failed(&why))?);
     let issued = authority.issue(&admin, &[], validity);
     add_pair(
@@ -136,6 +108,38 @@ fn certificates(
         &issued.map_err(|why| failed(&why))?,
     );
     Ok(identity_files(certs, &admin))
+}
+
+/// Adds the certificates of the processes on `machines`, and the trusted CAs `bundle` for each.
+pub(super) fn host_certificates(
+    machines: &[Machine],
+    (authority, bundle): (&Authority, &str),
+    validity: Validity,
+    add: &mut dyn FnMut(PathBuf, &str),
+) -> Result<(), Failure> {
+    for machine in machines {
+        let dir = PathBuf::from(machine.dir());
+        let hosts = [machine.host.as_str().to_owned()];
+        add(ca_files(&dir).cert, bundle);
+        for identity in machine.identities() {
+            let issued = authority.issue(&identity, &hosts, validity);
+            let issued = issued.map_err(|why| failed(&why))?;
+            // `catena cert` renews and revokes the copy next to the CA.
+            add_pair(add, identity_files(Path::new(CERTS), &identity), &issued);
+            add_pair(add, identity_files(&dir, &identity), &issued);
+        }
+    }
+    Ok(())
+}
+
+fn add_pair(add: &mut dyn FnMut(PathBuf, &str), files: KeyPairFiles, issued: &Issued) {
+    add(files.cert, &issued.cert_pem);
+    add(files.key, &issued.key_pem);
+}
+
+fn failed(why: &dyn std::fmt::Display) -> Failure {
+    let help = "check the hosts and --valid-for";
+    Failure::local("creating the certificates", why, help)
 }
 
 /// Returns a line of TOML, or nothing if there is no value.

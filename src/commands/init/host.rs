@@ -36,7 +36,7 @@ impl Host {
         }
     }
 
-    fn parse(word: &str) -> Result<Self, String> {
+    pub(super) fn parse(word: &str) -> Result<Self, String> {
         let host = Self(cert_dir::normalize_host(word)?);
         let is_label = |label: &str| {
             let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');

@@ -1,8 +1,10 @@
-//! `catena init`: writes the config files and certificates of a new cluster.
+//! `catena init`: writes the config files and certificates of a new cluster. `catena add-host`
+//! extends them.
 //!
-//! It contacts no host and resolves no name, so it also runs on a machine outside the cluster's
+//! Neither contacts a host or resolves a name, so they also run on a machine outside the cluster's
 //! network.
 
+pub(crate) mod add;
 mod directory;
 mod files;
 mod host;
@@ -11,12 +13,12 @@ mod steps;
 mod words;
 
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Serialize;
 
-use self::plan::Plan;
+use self::plan::{Machine, Plan};
 use crate::cli::arguments;
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, note};
@@ -27,7 +29,7 @@ use crate::serve::count;
 #[command(after_help = "\
 Writes a directory for each host, to be copied to its /etc/catena, and prints the next steps. The
 cluster requires TLS and credentials unless --plaintext is given. No host is contacted, and no file
-is ever overwritten.
+is ever overwritten. `catena add-host` adds and replaces hosts later.
 
 Examples:
   catena init db1 db2 db3 --backup-store s3://acme/catena
@@ -108,6 +110,30 @@ struct HostLine<'a> {
     listen: IpAddr,
 }
 
+impl<'a> HostLine<'a> {
+    fn list(dir: &Path, machines: &'a [Machine]) -> Vec<Self> {
+        let line = |machine: &'a Machine| Self {
+            host: machine.host.as_str(),
+            dir: dir.join(machine.dir()).display().to_string(),
+            master_id: machine.master,
+            node_id: machine.node,
+            zone: machine.zone.as_deref(),
+            listen: machine.listen,
+        };
+        machines.iter().map(line).collect()
+    }
+}
+
+/// Prints the steps, and then the warnings.
+fn print(text: &str, warnings: &[String], output: &mut Output) -> Result<(), Failure> {
+    output.bytes(text.as_bytes())?;
+    output.flush()?;
+    for warning in warnings {
+        note(&format!("\nwarning: {warning}\n"));
+    }
+    Ok(())
+}
+
 /// Runs `catena init`.
 pub(crate) fn run(args: &Args, output: &mut Output) -> Result<(), Failure> {
     let doubts = words::check(&args.hosts, args.masters.as_deref())?;
@@ -116,21 +142,8 @@ pub(crate) fn run(args: &Args, output: &mut Output) -> Result<(), Failure> {
     let text = steps::describe(&plan, &steps);
     directory::write(&plan.dir, &files::of(&plan, &text)?)?;
     if !output.is_json() {
-        output.bytes(text.as_bytes())?;
-        output.flush()?;
-        for warning in &warnings {
-            note(&format!("\nwarning: {warning}\n"));
-        }
-        return Ok(());
+        return print(&text, &warnings, output);
     }
-    let hosts = plan.machines.iter().map(|machine| HostLine {
-        host: machine.host.as_str(),
-        dir: plan.dir.join(machine.dir()).display().to_string(),
-        master_id: machine.master,
-        node_id: machine.node,
-        zone: machine.zone.as_deref(),
-        listen: machine.listen,
-    });
     output.json(&InitLine {
         cluster_id: plan.cluster.to_string(),
         dir: plan.dir.display().to_string(),
@@ -139,7 +152,7 @@ pub(crate) fn run(args: &Args, output: &mut Output) -> Result<(), Failure> {
         shards: plan.shards,
         endpoints: plan.endpoints(),
         resp_endpoints: plan.resp_port.map(|it| plan.nodes(it)).unwrap_or_default(),
-        hosts: hosts.collect(),
+        hosts: HostLine::list(&plan.dir, &plan.machines),
         warnings: &warnings,
         steps: &steps,
     })

@@ -5,7 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use catena_proto::ids::ClusterId;
+use catena_proto::access::Identity;
+use catena_proto::ids::{ClusterId, MasterId, NodeId};
 use catena_proto::limits::{MASTERS_MAX, NODES_MAX, ZONE_BYTES_MAX};
 use catena_proto::settings::Settings;
 
@@ -34,6 +35,13 @@ impl Machine {
     /// colons of an IPv6 address for separators.
     pub(super) fn dir(&self) -> String {
         format!("hosts/{}", self.host.as_str().replace(':', "_"))
+    }
+
+    /// Returns the identities of the host's processes.
+    pub(super) fn identities(&self) -> impl Iterator<Item = Identity> {
+        let master = self.master.map(MasterId::new).map(Identity::Master);
+        let node = self.node.map(NodeId::new).map(Identity::Node);
+        master.into_iter().chain(node)
     }
 }
 
@@ -154,7 +162,17 @@ fn machines(args: &Args) -> Result<Vec<Machine>, Failure> {
     }
     let zones = zones(&args.zones, hosts.len())?;
     let masters = masters(args.masters.as_deref(), &hosts, &zones)?;
-    let mut all = hosts.clone();
+    layout(&hosts, &masters, &zones, args.ipv6)
+}
+
+/// Returns a machine for each host of a node or master, with IDs from 1 in the order of the lists.
+pub(super) fn layout(
+    hosts: &[Host],
+    masters: &[Host],
+    zones: &[String],
+    ipv6: bool,
+) -> Result<Vec<Machine>, Failure> {
+    let mut all = hosts.to_vec();
     all.extend(masters.iter().filter(|it| !hosts.contains(it)).cloned());
     let local = all.iter().find(|host| host.loopback().is_some());
     if let Some(local) = local.filter(|_| all.iter().any(|host| host.loopback().is_none())) {
@@ -166,13 +184,13 @@ fn machines(args: &Args) -> Result<Vec<Machine>, Failure> {
     }
     let id_in = |list: &[Host], host: &Host| (1..).zip(list).find(|it| it.1 == host).map(|it| it.0);
     let machines = all.iter().enumerate().map(|(at, host)| Machine {
-        master: id_in(&masters, host),
-        node: id_in(&hosts, host),
+        master: id_in(masters, host),
+        node: id_in(hosts, host),
         zone: zones.get(at).cloned(),
         // Behind NAT, a host does not own the address at which others reach it.
         listen: match host.loopback() {
             Some(ip) => ip,
-            None if args.ipv6 || host.ip().is_some_and(|ip| ip.is_ipv6()) => {
+            None if ipv6 || host.ip().is_some_and(|ip| ip.is_ipv6()) => {
                 Ipv6Addr::UNSPECIFIED.into()
             }
             None => Ipv4Addr::UNSPECIFIED.into(),
@@ -193,7 +211,7 @@ fn machines(args: &Args) -> Result<Vec<Machine>, Failure> {
 }
 
 /// Returns the zone of each host, or an empty list.
-fn zones(given: &[String], hosts: usize) -> Result<Vec<String>, Failure> {
+pub(super) fn zones(given: &[String], hosts: usize) -> Result<Vec<String>, Failure> {
     let zones: Vec<String> = given.iter().map(|zone| zone.trim().to_owned()).collect();
     let is_invalid = |zone: &String| {
         !(1..=ZONE_BYTES_MAX).contains(&zone.len()) || zone.contains(char::is_control)
@@ -210,7 +228,11 @@ fn zones(given: &[String], hosts: usize) -> Result<Vec<String>, Failure> {
 }
 
 /// Returns the masters' hosts in order of ID. A number of masters is spread over the zones.
-fn masters(given: Option<&str>, hosts: &[Host], zones: &[String]) -> Result<Vec<Host>, Failure> {
+pub(super) fn masters(
+    given: Option<&str>,
+    hosts: &[Host],
+    zones: &[String],
+) -> Result<Vec<Host>, Failure> {
     let refuse = |why: String| {
         let help = "use 1, 3 or 5 masters: a number of the hosts, or a list of their own hosts";
         Err(Failure::usage("--masters", why, help))

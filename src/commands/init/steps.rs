@@ -18,7 +18,8 @@ const HOSTS_NAMED_MAX: usize = 7;
 /// One step for the operator.
 #[derive(Debug, Serialize)]
 pub(super) struct Step {
-    /// The stable name: `copy`, `stores`, `start`, `check`, `redis`, `monitor` or `backup`.
+    /// The stable name: `copy`, `stores`, `start`, `check`, `redis`, `monitor` or `backup`;
+    /// for new hosts also `remove`, `join` or `endpoints`.
     name: &'static str,
     text: String,
     /// The hosts on which to run the commands; empty for this machine.
@@ -26,50 +27,59 @@ pub(super) struct Step {
     commands: Vec<String>,
 }
 
+impl Step {
+    /// Returns a step for the machine that has the output directory.
+    pub(super) fn here(name: &'static str, text: &str, commands: Vec<String>) -> Self {
+        Self {
+            name,
+            text: text.to_owned(),
+            hosts: Vec::new(),
+            commands,
+        }
+    }
+}
+
 /// Returns a path in the output directory as a shell word, relative to the working directory if it
 /// is below that.
-fn path(plan: &Plan, name: &str) -> String {
-    let (path, here) = (
-        plan.dir.join(name),
-        std::env::current_dir().unwrap_or_default(),
-    );
+pub(super) fn path(dir: &Path, name: &str) -> String {
+    let (path, here) = (dir.join(name), std::env::current_dir().unwrap_or_default());
     let short = path.strip_prefix(&here).map(|it| Path::new(".").join(it));
     shell_word(&short.unwrap_or(path.clone()).to_string_lossy())
 }
 
-/// Returns the steps in order.
-pub(super) fn of(plan: &Plan) -> Vec<Step> {
-    let here = |name, text: &str, commands| Step {
-        name,
-        text: text.to_owned(),
-        hosts: Vec::new(),
-        commands,
-    };
+/// Returns the step that copies each host's directory to it.
+pub(super) fn copy_step(dir: &Path, machines: &[Machine]) -> Step {
     let copy = |machine: &Machine| {
         // An address with the port left out has the brackets that `scp` needs for IPv6.
         let address = machine.host.address(0);
         let target = format!("{}{UPLOAD_DIR}", address.trim_end_matches('0'));
         format!(
             "scp -r {} {}",
-            path(plan, &machine.dir()),
+            path(dir, &machine.dir()),
             shell_word(&target)
         )
     };
     let text = "Install the catena package on each host, and copy its directory to it:";
-    let mut steps = vec![here("copy", text, plan.machines.iter().map(copy).collect())];
-    steps.extend(store_step(plan));
-    steps.extend(start_steps(plan));
-    steps.push(here(
+    Step::here("copy", text, machines.iter().map(copy).collect())
+}
+
+/// Returns the steps in order.
+pub(super) fn of(plan: &Plan) -> Vec<Step> {
+    let mut steps = vec![copy_step(&plan.dir, &plan.machines)];
+    let (backup, snapshot) = (plan.backup_store.as_deref(), plan.snapshot_store.as_deref());
+    steps.extend(store_step(&plan.machines, backup, snapshot));
+    steps.extend(start_steps(&plan.machines));
+    steps.push(Step::here(
         "check",
         "Connect. The cluster serves once all its masters and nodes have started:",
         vec![
-            format!(". {}", path(plan, ADMIN_ENV)),
+            format!(". {}", path(&plan.dir, ADMIN_ENV)),
             "catena status".into(),
             "catena put greeting hello".into(),
         ],
     ));
     steps.extend(redis_step(plan));
-    let token = path(plan, &format!("{PROMETHEUS}/{PROMETHEUS_TOKEN}"));
+    let token = path(&plan.dir, &format!("{PROMETHEUS}/{PROMETHEUS_TOKEN}"));
     let add_user = format!("catena user add prometheus --role monitor --save-token {token}");
     let (scheme, first) = match plan.is_secure() {
         true => ("https", "Create a token with the command below. Then copy"),
@@ -78,15 +88,15 @@ pub(super) fn of(plan: &Plan) -> Vec<Step> {
     let text = format!(
         "{first} the files in\n{} to /etc/prometheus, and add the jobs in {PROMETHEUS_CONFIG}\n\
          to prometheus.yml. The web console is at {scheme}://{}/",
-        path(plan, PROMETHEUS),
+        path(&plan.dir, PROMETHEUS),
         plan.nodes(NODE_PORT + 1).swap_remove(0),
     );
     let commands = plan.is_secure().then_some(add_user).into_iter().collect();
-    steps.push(here("monitor", &text, commands));
+    steps.push(Step::here("monitor", &text, commands));
     if let Some(store) = &plan.backup_store {
         let text = "Check the backup, on a machine that has access to the store:";
         let list = format!("catena backup list {}", shell_word(store));
-        steps.push(here("backup", text, vec![list]));
+        steps.push(Step::here("backup", text, vec![list]));
     }
     steps
 }
@@ -96,8 +106,8 @@ fn redis_step(plan: &Plan) -> Option<Step> {
     let (port, host) = (plan.resp_port?, plan.machines.first()?.host.as_str());
     let connect = format!("redis-cli -h {host} -p {port}");
     let commands = if plan.is_secure() {
-        let token = path(plan, "redis.token");
-        let ca = path(plan, &format!("{CERTS}/ca.pem"));
+        let token = path(&plan.dir, "redis.token");
+        let ca = path(&plan.dir, &format!("{CERTS}/ca.pem"));
         vec![
             "catena role add redis --read-write resp/0/".into(),
             format!("catena user add redis --role redis --save-token {token}"),
@@ -115,11 +125,15 @@ fn redis_step(plan: &Plan) -> Option<Step> {
 }
 
 /// Returns the step that gives the daemons access to the stores, if there are any.
-fn store_step(plan: &Plan) -> Option<Step> {
+pub(super) fn store_step(
+    machines: &[Machine],
+    backup_store: Option<&str>,
+    snapshot_store: Option<&str>,
+) -> Option<Step> {
     let mut text = String::new();
     for (store, daemons) in [
-        (&plan.backup_store, &["node"][..]),
-        (&plan.snapshot_store, &["master", "node"]),
+        (backup_store, &["node"][..]),
+        (snapshot_store, &["master", "node"]),
     ] {
         let Some(store) = store else { continue };
         let each = |form: &str| {
@@ -139,7 +153,7 @@ fn store_step(plan: &Plan) -> Option<Step> {
             ),
         };
     }
-    let hosts = plan.machines.iter().map(|it| it.host.as_str().to_owned());
+    let hosts = machines.iter().map(|it| it.host.as_str().to_owned());
     (!text.is_empty()).then(|| Step {
         name: "stores",
         text: format!("On each host:{text}"),
@@ -149,14 +163,14 @@ fn store_step(plan: &Plan) -> Option<Step> {
 }
 
 /// Returns a step for each combination of processes that a host runs.
-fn start_steps(plan: &Plan) -> Vec<Step> {
+pub(super) fn start_steps(machines: &[Machine]) -> Vec<Step> {
     let mut steps = Vec::new();
     for (roles, units) in [
         ((true, true), "catena-master catena-node"),
         ((true, false), "catena-master"),
         ((false, true), "catena-node"),
     ] {
-        let machines = plan.machines.iter();
+        let machines = machines.iter();
         let machines = machines.filter(|it| (it.master.is_some(), it.node.is_some()) == roles);
         let hosts: Vec<String> = machines.map(|it| it.host.as_str().to_owned()).collect();
         let named = match hosts.len() {
@@ -183,8 +197,29 @@ pub(super) fn describe(plan: &Plan, steps: &[Step]) -> String {
         true => "TLS and credentials required",
         false => "none",
     };
+    let mut text = format!(
+        "cluster {}   shards: {}   replicas: {}   security: {security}\nfiles in {}\n\n{}",
+        plan.cluster,
+        plan.shards,
+        plan.replicas,
+        plan.dir.display(),
+        list(&plan.machines, steps),
+    );
+    if let Some(valid_for) = plan.valid_for {
+        text += &format!(
+            "\nKeep {} safe and off the hosts: its ca.key can issue any identity.\n\
+             The certificates expire in {} days. `catena cert` renews them from that directory.\n",
+            path(&plan.dir, CERTS),
+            valid_for.as_secs() / 86_400
+        );
+    }
+    text
+}
+
+/// Returns the table of the hosts, followed by the numbered steps.
+pub(super) fn list(machines: &[Machine], steps: &[Step]) -> String {
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
-    let rows = plan.machines.iter().map(|machine| {
+    let rows = machines.iter().map(|machine| {
         vec![
             machine.host.as_str().to_owned(),
             or_dash(machine.master.map(|id| id.to_string())),
@@ -192,25 +227,11 @@ pub(super) fn describe(plan: &Plan, steps: &[Step]) -> String {
             or_dash(machine.zone.clone()),
         ]
     });
-    let mut text = format!(
-        "cluster {}   shards: {}   replicas: {}   security: {security}\nfiles in {}\n\n{}\n",
-        plan.cluster,
-        plan.shards,
-        plan.replicas,
-        plan.dir.display(),
-        table(&["host", "master", "node", "zone"], rows.collect()).trim_end(),
-    );
+    let hosts = table(&["host", "master", "node", "zone"], rows.collect());
+    let mut text = format!("{}\n", hosts.trim_end());
     for (number, step) in (1..).zip(steps) {
         text += &format!("\n{number}. {}\n", step.text.replace('\n', "\n   "));
         text.extend(step.commands.iter().map(|it| format!("     {it}\n")));
-    }
-    if let Some(valid_for) = plan.valid_for {
-        text += &format!(
-            "\nKeep {} safe and off the hosts: its ca.key can issue any identity.\n\
-             The certificates expire in {} days. `catena cert` renews them from that directory.\n",
-            path(plan, CERTS),
-            valid_for.as_secs() / 86_400
-        );
     }
     text
 }

@@ -22,7 +22,7 @@ const EXTENSIONS: [&str; 12] = [
 /// The words that are taken for the value of a switch.
 const BOOLEANS: [&str; 6] = ["true", "false", "yes", "no", "on", "off"];
 /// The words at the start of the hosts that are a column's heading or a subcommand.
-const HEADINGS: [&str; 7] = ["host", "hosts", "hostname", "name", "ip", "help", "add"];
+const HEADINGS: [&str; 6] = ["host", "hosts", "hostname", "name", "ip", "add"];
 
 /// A flag, and the words up to the next flag.
 #[derive(Debug)]
@@ -70,7 +70,7 @@ fn check_hosts(arguments: &[String], is_file: &dyn Fn(&str) -> bool) -> Result<(
         return refuse(file, "it is the name of a file", &fix);
     }
     let heading = first.trim_start_matches('\u{feff}').to_ascii_lowercase();
-    if HEADINGS.contains(&heading.as_str()) {
+    if heading == "help" || words.len() > 1 && HEADINGS.contains(&heading.as_str()) {
         let why = "it looks like a heading or a subcommand";
         return refuse(first, why, "give only hosts, or see --help");
     }

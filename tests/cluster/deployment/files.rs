@@ -6,13 +6,13 @@ use std::path::Path;
 
 use crate::harness::{self, Finished};
 
-fn catena(dir: &Path, line: &str) -> Finished {
+pub(super) fn catena(dir: &Path, line: &str) -> Finished {
     let mut command = harness::catena();
     harness::finish(command.current_dir(dir).args(line.split(' ')), b"")
 }
 
 /// Returns the contents of every file below `dir`, by relative path.
-fn contents(dir: &Path) -> BTreeMap<String, String> {
+pub(super) fn contents(dir: &Path) -> BTreeMap<String, String> {
     let mut files = BTreeMap::new();
     for entry in dir.read_dir().expect("a directory").flatten() {
         let name = entry.file_name().display().to_string();

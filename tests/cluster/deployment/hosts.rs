@@ -15,15 +15,31 @@ const HOSTS: [&str; 3] = ["db1.test", "10.77.0.2", "fd77::3"];
 const NAMES: [&str; 4] = ["db1.test", "db2.test", "db3.test", "operator"];
 
 /// Returns the commands of the step `name`.
-fn commands<'a>(init: &'a Value, name: &str) -> Vec<&'a str> {
+pub(super) fn commands<'a>(init: &'a Value, name: &str) -> Vec<&'a str> {
     let steps = init["steps"].as_array().expect("a list").iter();
     let commands = steps.filter(|step| step["name"] == name);
     let commands = commands.flat_map(|step| step["commands"].as_array().expect("a list"));
     commands.filter_map(Value::as_str).collect()
 }
 
+/// Installs the package and the files on `hosts`, which are those of the output `printed`.
+pub(super) fn install(printed: &Value, operator: &Machine, hosts: &[Machine]) {
+    let install = commands(printed, "start")[0];
+    for (host, scp) in hosts.iter().zip(commands(printed, "copy")) {
+        // The directories that the package creates.
+        let package = "install -d -m 750 -g catena /etc/catena; install -d /var/lib; \
+                       install -d -m 700 -o catena /var/lib/catena";
+        host.shell(package).ended(0);
+        let source = scp.split(' ').nth(2).expect("scp -r SOURCE TARGET");
+        let mut copy = Command::new("cp");
+        copy.arg("-r").arg(operator.path("/srv").join(source));
+        harness::finish(copy.arg(host.path("/srv/catena-config")), b"").ended(0);
+        host.shell(&install.replace("sudo ", "")).ended(0);
+    }
+}
+
 /// Does what `systemctl enable --now UNIT...` does on each host.
-fn start(hosts: &[Machine], systemctl: &str) -> Vec<Daemon> {
+pub(super) fn start(hosts: &[Machine], systemctl: &str) -> Vec<Daemon> {
     let mut daemons = Vec::new();
     for host in hosts {
         for role in systemctl
@@ -53,20 +69,8 @@ fn the_printed_steps_lead_to_a_secured_cluster_that_survives_a_restart() {
     );
     let init = operator.shell(&line).ended(0).json();
 
-    let [install, systemctl] = commands(&init, "start")[..] else {
-        panic!("{init:#}");
-    };
-    for (host, scp) in hosts.iter().zip(commands(&init, "copy")) {
-        // The directories that the package creates.
-        let package = "install -d -m 750 -g catena /etc/catena; install -d /var/lib; \
-                       install -d -m 700 -o catena /var/lib/catena";
-        host.shell(package).ended(0);
-        let source = scp.split(' ').nth(2).expect("scp -r SOURCE TARGET");
-        let mut copy = Command::new("cp");
-        copy.arg("-r").arg(operator.path("/srv").join(source));
-        harness::finish(copy.arg(host.path("/srv/catena-config")), b"").ended(0);
-        host.shell(&install.replace("sudo ", "")).ended(0);
-    }
+    let systemctl = commands(&init, "start")[1];
+    install(&init, &operator, &hosts);
     let daemons = start(&hosts, systemctl);
 
     let check = commands(&init, "check");
