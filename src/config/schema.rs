@@ -86,6 +86,7 @@ server_files! {
     NodeFile {
         node_id: Scalar,
         resp_listen: Scalar,
+        resp_advertise: Scalar,
         zone: Scalar,
         engine: Scalar,
         memory_budget: Scalar,

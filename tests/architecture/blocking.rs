@@ -73,6 +73,7 @@ const MAY_SPAWN: &[&str] = &[
     "crates/daemon/src/essential.rs",
     "master/src/runtime/admin/mod.rs",
     "master/src/runtime/subscriptions/mod.rs",
+    "crates/resp/src/info/census.rs",
     "crates/resp/src/store/lanes.rs",
     "crates/transport/src/grpc.rs",
     "crates/transport/src/resp/mod.rs",

@@ -15,5 +15,6 @@ mod bulk;
 mod concurrency;
 mod failures;
 mod interop;
+mod introspection;
 mod listener;
 mod wire;

@@ -179,6 +179,20 @@ fn every_command_has_the_rights_of_its_own_user() {
     assert_eq!(tenant.run("KEYS *"), visible);
     assert_eq!(scan(&mut tenant), visible);
     assert_eq!(tenant.run("DBSIZE"), Value::Integer(2));
+    for (connection, keys) in [(&mut owner, "db0:keys=4,"), (&mut tenant, "db0:keys=2,")] {
+        wait_until(keys, || connection.run("INFO").text().contains(keys));
+    }
+    let info = other.run("INFO ALL").text();
+    for hidden in ["db0", "used_memory", "keyspace_hits", "cmdstat"] {
+        assert!(!info.contains(hidden), "{info}");
+    }
+    let listed = other.run("CLIENT LIST").text();
+    assert!(listed.lines().count() == 1 && listed.contains("user=other"));
+    let mut monitor = log_in(&cluster.admin("user add watcher --role monitor"));
+    assert!(monitor.run("CLIENT LIST").text().contains("user=tenant"));
+    let info = monitor.run("INFO ALL").text();
+    assert!(info.contains("cmdstat_mset") && !info.contains("db0"));
+    assert_eq!(other.run("SENTINEL MASTERS").items().len(), 1);
     for line in [
         "MGET a:1 b:1",
         "MSET a:1 x b:1 x",

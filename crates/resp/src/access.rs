@@ -47,6 +47,11 @@ pub trait Access: Debug + Send {
 
     /// Returns the user's name, for `CLIENT INFO`.
     fn user(&self) -> String;
+
+    /// Returns true if the user may see the node's statistics, and other users' connections.
+    fn is_monitor(&self) -> bool {
+        false
+    }
 }
 
 /// The text of an error reply, starting with a code that Redis clients know, such as `NOAUTH` or
@@ -96,5 +101,9 @@ impl Access for OpenAccess {
 
     fn user(&self) -> String {
         "default".into()
+    }
+
+    fn is_monitor(&self) -> bool {
+        true
     }
 }

@@ -15,6 +15,12 @@ const PREFIXES: [&str; DATABASES as usize] = [
     "resp/8/", "resp/9/", "resp/10/", "resp/11/", "resp/12/", "resp/13/", "resp/14/", "resp/15/",
 ];
 
+/// Returns the prefix of a database's rows, or `None` if there is no such database.
+#[must_use]
+pub fn database_prefix(index: u32) -> Option<&'static [u8]> {
+    Database::new(index.into()).ok().map(Database::prefix)
+}
+
 /// A Redis database, which is a prefix of rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Database(u8);

@@ -17,10 +17,12 @@
 mod access;
 mod commands;
 mod connection;
+mod info;
 mod keyspace;
 mod limits;
 mod lua;
 mod memory;
+mod node;
 mod reply;
 pub mod request;
 mod server;
@@ -34,3 +36,11 @@ pub use self::keyspace::INTERNAL_PREFIX;
 pub use self::server::Server;
 pub use self::stats::Stats;
 pub use self::store::Store;
+
+/// Items for the `catena` binary, which the compatibility promises do not cover.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::keyspace::database_prefix;
+    pub use crate::node::Node;
+    pub use crate::server::server_of;
+}

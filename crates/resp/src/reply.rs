@@ -51,6 +51,13 @@ impl Reply {
         Self::Bulk(text.into().into())
     }
 
+    pub(crate) fn plain_text(text: String) -> Self {
+        Self::Verbatim {
+            format: *b"txt",
+            text: text.into(),
+        }
+    }
+
     pub(crate) fn count(count: usize) -> Self {
         Self::Integer(count.try_into().unwrap_or(i64::MAX))
     }
@@ -129,6 +136,13 @@ impl From<Option<Bytes>> for Reply {
     fn from(value: Option<Bytes>) -> Self {
         value.map_or(Self::Null, Self::Bulk)
     }
+}
+
+/// Writes a push message, which is an array in RESP2.
+pub(crate) fn encode_push(items: &[Reply], protocol: Protocol, out: &mut BytesMut) {
+    let resp3 = protocol == Protocol::Resp3;
+    header(if resp3 { b'>' } else { b'*' }, items.len(), out);
+    items.iter().for_each(|item| item.encode(protocol, out));
 }
 
 fn header(kind: u8, number: impl Display, out: &mut BytesMut) {

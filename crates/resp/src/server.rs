@@ -2,14 +2,14 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
-use crate::connection::{self, Peer, Socket};
+use crate::connection::{self, Socket};
+use crate::info::Listener;
+use crate::node::Node;
 use crate::store::Resources;
 use crate::{Access, Stats, Store};
 
@@ -17,11 +17,19 @@ use crate::{Access, Stats, Store};
 #[derive(Clone, Debug)]
 pub struct Server {
     resources: Arc<Resources>,
-    local: SocketAddr,
-    started: Instant,
-    connections_accepted: Arc<AtomicU64>,
+    listener: Arc<Listener>,
     /// True while the node is stopping or cut off. Each connection holds one receiver.
     is_draining: watch::Sender<bool>,
+}
+
+/// Creates the listener of `node`, as [`Server::new`] does for an address.
+#[must_use]
+pub fn server_of(internal: Store, node: Node) -> Server {
+    Server {
+        resources: Arc::new(Resources::new(internal.clone())),
+        listener: Arc::new(Listener::new(internal, node)),
+        is_draining: watch::Sender::new(false),
+    }
 }
 
 impl Server {
@@ -29,13 +37,7 @@ impl Server {
     /// the rows under [`INTERNAL_PREFIX`](crate::INTERNAL_PREFIX).
     #[must_use]
     pub fn new(internal: Store, local: SocketAddr) -> Self {
-        Self {
-            resources: Arc::new(Resources::new(internal)),
-            local,
-            started: Instant::now(),
-            connections_accepted: Arc::default(),
-            is_draining: watch::Sender::new(false),
-        }
+        server_of(internal, Node::at(local))
     }
 
     /// Returns the task that serves a connection until it ends.
@@ -46,14 +48,9 @@ impl Server {
         from: SocketAddr,
         access: Box<dyn Access>,
     ) -> BoxFuture<'static, ()> {
-        let peer = Peer {
-            id: self.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1,
-            from,
-            local: self.local,
-            server_started: self.started,
-        };
+        let listener = Arc::clone(&self.listener);
         let (resources, is_draining) = (Arc::clone(&self.resources), self.is_draining.subscribe());
-        connection::serve(socket, peer, access, resources, is_draining).boxed()
+        connection::serve(socket, from, access, resources, listener, is_draining).boxed()
     }
 
     /// Makes each connection finish the commands that it has received, and waits until all are

@@ -48,6 +48,10 @@ pub(crate) struct NodeFlags {
     /// Address to listen on for Redis clients, such as 127.0.0.1:6379 [default: none]
     #[arg(long, env = "CATENA_RESP_LISTEN", value_name = "ADDR", value_parser = address::parse)]
     resp_listen: Option<String>,
+    /// Address that Sentinel clients are told to dial [default: the host of --advertise, with the
+    /// port of --resp-listen]
+    #[arg(long, env = "CATENA_RESP_ADVERTISE", value_name = "ADDR", value_parser = address::parse)]
+    resp_advertise: Option<String>,
     /// Run without Redis clients if their port is not free
     #[arg(long, hide = true)]
     resp_optional: bool,
@@ -79,6 +83,8 @@ pub(crate) struct NodeStartup {
     pub(crate) advertise: String,
     /// The address for Redis clients; `None` if their listener is off.
     pub(crate) resp_listen: Option<SocketAddr>,
+    /// The address that Sentinel clients dial; `None` for the default.
+    pub(crate) resp_advertise: Option<String>,
     /// True if the node also starts when it cannot listen there.
     pub(crate) resp_optional: bool,
     /// The failure domain; empty if unset.
@@ -139,6 +145,12 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStartup, Failure> {
         node,
         advertise,
         resp_listen,
+        resp_advertise: key(
+            "resp_advertise",
+            flags.resp_advertise,
+            file.resp_advertise,
+            address::parse,
+        )?,
         resp_optional: flags.resp_optional,
         zone,
         engine: engine.unwrap_or_default(),

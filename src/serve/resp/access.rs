@@ -2,10 +2,11 @@
 
 use std::sync::{Arc, Weak};
 
-use catena_proto::access::{Action, Identity};
+use catena_proto::access::{Action, Identity, Rights};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::range::KeyRange;
 use catena_resp::{Access, Denied, Store};
+use catena_security::{AuthMode, Security};
 use catena_transport::Login;
 
 use super::stores::{Stores, UserStore};
@@ -14,15 +15,17 @@ use super::stores::{Stores, UserStore};
 #[derive(Debug)]
 pub(super) struct UserAccess {
     login: Login,
+    security: Security,
     stores: Arc<Stores>,
     /// The store that the connection used last. An idle connection must not keep it from closing.
     last: Weak<UserStore>,
 }
 
 impl UserAccess {
-    pub(super) const fn new(login: Login, stores: Arc<Stores>) -> Self {
+    pub(super) const fn new(login: Login, security: Security, stores: Arc<Stores>) -> Self {
         Self {
             login,
+            security,
             stores,
             last: Weak::new(),
         }
@@ -82,6 +85,18 @@ impl Access for UserAccess {
             Some(Identity::User(name)) => name.to_string(),
             Some(other) => other.to_string(),
             None => "default".into(),
+        }
+    }
+
+    fn is_monitor(&self) -> bool {
+        match self.login.caller().data_identity() {
+            _ if self.security.auth() != AuthMode::Enforce => true,
+            Some(Identity::Admin(_)) => true,
+            Some(Identity::User(name)) => self.security.table().is_some_and(|table| {
+                let user = table.users.get(name);
+                user.is_some_and(|user| Rights::of(user, &table).is_monitor())
+            }),
+            _ => false,
         }
     }
 }

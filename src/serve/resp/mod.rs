@@ -2,6 +2,7 @@
 //! credentials, to `catena-resp`, which runs commands through the SDK.
 
 mod access;
+mod advertise;
 mod metrics;
 mod stores;
 
@@ -14,6 +15,8 @@ use std::time::Duration;
 
 use catena_chainnode::runtime::data_dir::DataDirError;
 use catena_daemon::{data_dir, essential};
+use catena_platform::process::Process;
+use catena_resp::internal::{Node, server_of};
 use catena_resp::{Access, OpenAccess, Server};
 use catena_security::{Security, TlsMode};
 use catena_transport::{Login, RespConnection, RespLimits, RespService, open_files_max};
@@ -64,7 +67,7 @@ struct Service {
     server: Server,
     security: Security,
     stores: Arc<Stores>,
-    rejected: AtomicU64,
+    rejected: Arc<AtomicU64>,
     is_cut_off: AtomicBool,
 }
 
@@ -94,11 +97,25 @@ impl BoundListener {
         let (clients, users) = (limits.clients_max, (files / 128).clamp(1, USERS_MAX));
         tracing::info!(%addr, clients, users, "port for Redis clients");
         let stores = Arc::new(Stores::new(start, security, users));
+        let (host, port) = advertise::address(
+            start.resp_advertise.as_deref(),
+            addr,
+            (start.common.listen, &start.advertise),
+        );
+        let rejected = Arc::default();
+        let node = Node {
+            local: addr,
+            host,
+            port,
+            clients_max: Some(clients),
+            rejected: Arc::clone(&rejected),
+            resident_bytes: || Process::current().resident_memory_bytes(),
+        };
         let service = Arc::new(Service {
-            server: Server::new(stores.internal(), addr),
+            server: server_of(stores.internal(), node),
             security: security.clone(),
             stores,
-            rejected: AtomicU64::new(0),
+            rejected,
             is_cut_off: AtomicBool::new(false),
         });
         Ok(Some(Self {
@@ -161,7 +178,11 @@ impl RespService for Service {
     ) -> BoxFuture<'static, ()> {
         let access: Box<dyn Access> = match self.security.tls() {
             TlsMode::Off => Box::new(OpenAccess(self.stores.anonymous())),
-            _ => Box::new(UserAccess::new(login, Arc::clone(&self.stores))),
+            _ => Box::new(UserAccess::new(
+                login,
+                self.security.clone(),
+                Arc::clone(&self.stores),
+            )),
         };
         self.server.serve(Box::new(connection), from, access)
     }

@@ -3,6 +3,7 @@
 mod clients;
 mod differential;
 mod expected;
+mod sentinel;
 mod suites;
 
 use std::io::{Read, Seek, Write};

@@ -91,8 +91,12 @@ pub(crate) enum Local {
     Function,
     Hello,
     Info,
+    Role,
     Script,
     Select,
+    Sentinel,
+    /// `SUBSCRIBE`, `UNSUBSCRIBE` and their forms for patterns.
+    Subscription,
     Unwatch,
     Wait,
 }

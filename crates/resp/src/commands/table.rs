@@ -5,7 +5,7 @@ use super::Handler::Data;
 use super::{Control, Handler, Keys, Local, Range, Spec, expiry, introspection, keys, strings};
 
 /// The length of the longest name.
-const NAME_BYTES_MAX: usize = 11;
+const NAME_BYTES_MAX: usize = 12;
 
 const fn spec(name: &'static str, arity: i8, keys: Keys, handler: Handler) -> Spec {
     Spec {
@@ -85,25 +85,31 @@ pub(crate) static COMMANDS: &[Spec] = &[
     spec("pexpiretime", 2, Keys::First, Data(Read, expiry::ttl::<1, true>)),
     spec("ping", -1, Keys::None, Data(Read, introspection::ping)),
     spec("psetex", 4, Keys::First, Data(Overwrite, strings::setex::<1>)),
+    local("psubscribe", -2, Local::Subscription),
     spec("pttl", 2, Keys::First, Data(Read, expiry::ttl::<1, false>)),
+    local("punsubscribe", -1, Local::Subscription),
     control("quit", -1, Control::Quit),
     spec("rename", 3, Keys::FirstTwo, Data(Update, keys::rename)),
     spec("renamenx", 3, Keys::FirstTwo, Data(Update, keys::renamenx)),
     control("reset", 1, Control::Reset),
+    local("role", 1, Local::Role),
     range("scan", -2, Range::Scan),
     local("script", -2, Local::Script),
     local("select", 2, Local::Select),
+    local("sentinel", -2, Local::Sentinel),
     spec("set", -3, Keys::First, Data(Update, strings::set)),
     spec("setex", 4, Keys::First, Data(Overwrite, strings::setex::<1000>)),
     spec("setnx", 3, Keys::First, Data(Update, strings::msetnx)),
     spec("setrange", 4, Keys::First, Data(Update, strings::setrange)),
     spec("strlen", 2, Keys::First, Data(Read, strings::strlen)),
+    local("subscribe", -2, Local::Subscription),
     spec("substr", 4, Keys::First, Data(Read, strings::getrange)),
     spec("time", 1, Keys::None, Data(Read, introspection::time)),
     spec("touch", -2, Keys::All, Data(Read, keys::count)),
     spec("ttl", 2, Keys::First, Data(Read, expiry::ttl::<1000, false>)),
     spec("type", 2, Keys::First, Data(Read, keys::type_of)),
     spec("unlink", -2, Keys::All, Data(Update, keys::delete)),
+    local("unsubscribe", -1, Local::Subscription),
     local("unwatch", 1, Local::Unwatch),
     local("wait", 3, Local::Wait),
     spec("watch", -2, Keys::All, Handler::Control(Control::Watch)),

@@ -44,8 +44,7 @@ const FEATURES: &[(&str, &str, &str)] = &[
     (
         "pub/sub",
         "follow keys with `catena watch`, or the watches of the gRPC API",
-        "monitor psubscribe publish pubsub punsubscribe spublish ssubscribe subscribe \
-         sunsubscribe unsubscribe",
+        "monitor publish pubsub spublish ssubscribe sunsubscribe",
     ),
     (
         "bitmaps, HyperLogLog or LCS",
@@ -54,9 +53,9 @@ const FEATURES: &[(&str, &str, &str)] = &[
     ),
     ("functions", "use EVAL", "fcall fcall_ro"),
     (
-        "Redis Cluster or Sentinel",
-        "configure the client for a standalone server, with the address of any node",
-        "asking cluster readonly readwrite sentinel",
+        "Redis Cluster",
+        "configure the client for a standalone server, or with every node as a sentinel",
+        "asking cluster readonly readwrite",
     ),
     (
         "this way to move or pick keys",
@@ -67,7 +66,7 @@ const FEATURES: &[(&str, &str, &str)] = &[
         "Redis's administration",
         "use the `catena` command",
         "acl bgrewriteaof bgsave debug failover lastsave latency module object psync replconf \
-         replicaof role save shutdown slaveof slowlog sync",
+         replicaof save shutdown slaveof slowlog sync",
     ),
 ];
 

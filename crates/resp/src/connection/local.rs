@@ -2,10 +2,11 @@
 
 use bytes::Bytes;
 
-use super::Connection;
+use super::{Connection, sentinel};
 use crate::commands::numbers::{integer, parse_integer};
 use crate::commands::{Handler, Local, Outcome, Range, Spec, introspection, not_atomic};
 use crate::commands::{quoted, syntax_error, word};
+use crate::info::{DATABASE_ROWS, Viewer};
 use crate::keyspace::Database;
 use crate::reply::{Protocol, Reply};
 
@@ -31,18 +32,32 @@ impl Connection {
                 [user, password] => self.authenticate(Some(user), password),
                 _ => Err(syntax_error()),
             },
-            Local::Client => self.session.client(args, &self.access.user()),
+            Local::Client => {
+                self.session.publish(self.multi.is_open());
+                let clients = &self.listener.clients;
+                self.session.client(args, clients, self.access.is_monitor())
+            }
             Local::Command => introspection::command(args),
             Local::Config => introspection::config(args),
             Local::Function => introspection::function(args),
             Local::Hello => self.hello(&args[1..]),
-            Local::Info => Ok(self
-                .session
-                .info(&args[1..], self.resources.counters.read(0))),
+            Local::Info => {
+                let viewer = Viewer {
+                    executor: self.executor()?.clone(),
+                    readable: self.access.readable(&DATABASE_ROWS),
+                    is_monitor: self.access.is_monitor(),
+                };
+                Ok(Box::pin(self.listener.info(&args[1..], viewer)).await)
+            }
+            Local::Role => Ok(sentinel::role()),
             Local::Script => self.script(args).await,
             Local::Select => {
                 self.session.database = Database::new(integer(&args[1])?)?;
                 Ok(Reply::OK)
+            }
+            Local::Sentinel => Box::pin(self.sentinel(args)).await,
+            Local::Subscription => {
+                Err(Reply::error("ERR Command not allowed inside a transaction"))
             }
             Local::Unwatch => {
                 self.multi.reset();
@@ -74,6 +89,7 @@ impl Connection {
     fn authenticate(&mut self, user: Option<&[u8]>, password: &[u8]) -> Outcome {
         self.access.authenticate(user, password)?;
         self.authorize();
+        self.publish_user();
         Ok(Reply::OK)
     }
 

@@ -6,11 +6,13 @@
 mod local;
 mod multi;
 mod scripts;
+mod sentinel;
 mod session;
 mod wire;
 
 use std::collections::VecDeque;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -19,11 +21,11 @@ use tokio::time::Instant;
 
 use self::multi::Multi;
 use self::scripts::RecentScript;
-pub(crate) use self::session::Peer;
 use self::session::Session;
 pub use self::wire::Socket;
 use self::wire::Wire;
 use crate::commands::{self, Call, Control, Handler, Local, Outcome, Spec};
+use crate::info::{Listener, Tally};
 use crate::keyspace::Database;
 use crate::limits::{
     GROUP_BYTES_MAX, GROUP_OPS_MAX, INPUT_WAIT_TIMEOUT, MEMORY_EXEMPT_BYTES, RETRY_TIMEOUT,
@@ -40,6 +42,8 @@ struct Connection {
     session: Session,
     access: Box<dyn Access>,
     resources: Arc<Resources>,
+    listener: Arc<Listener>,
+    tally: Tally,
     /// The user's executor, or the reason why there is no user.
     executor: Result<Executor, Denied>,
     multi: Multi,
@@ -53,18 +57,21 @@ struct Connection {
 
 pub(crate) async fn serve(
     socket: Box<dyn Socket>,
-    peer: Peer,
+    from: SocketAddr,
     access: Box<dyn Access>,
     resources: Arc<Resources>,
+    listener: Arc<Listener>,
     is_draining: watch::Receiver<bool>,
 ) {
     let _open = Open::new(&resources);
     let mut connection = Connection {
         wire: Wire::new(socket, &resources.budget, is_draining),
         parser: Parser::default(),
-        session: Session::new(peer),
+        session: Session::new(listener.clients.register(from, listener.node.local)),
         access,
         resources: Arc::clone(&resources),
+        tally: Tally::new(&listener.totals),
+        listener,
         executor: Err(Denied(String::new())),
         multi: Multi::default(),
         pending: VecDeque::new(),
@@ -79,9 +86,9 @@ pub(crate) async fn serve(
     };
     match ended {
         Err(why) if why.kind() == io::ErrorKind::TimedOut => {
-            tracing::info!(from = %peer.from, %why, "closed the connection of a Redis client");
+            tracing::info!(%from, %why, "closed the connection of a Redis client");
         }
-        Err(why) => tracing::debug!(from = %peer.from, %why, "a Redis client's connection broke"),
+        Err(why) => tracing::debug!(%from, %why, "a Redis client's connection broke"),
         Ok(()) => {}
     }
 }
@@ -106,6 +113,7 @@ impl Connection {
     async fn run(&mut self) -> io::Result<()> {
         while !self.is_closing && self.wire.receive().await? {
             self.authorize();
+            let arrived = Instant::now();
             while !self.is_closing {
                 let limits = match self.is_denied() {
                     false => &Limits::AUTHENTICATED,
@@ -113,7 +121,7 @@ impl Connection {
                 };
                 match self.parser.next(&mut self.wire.input, limits) {
                     Ok(None) => break,
-                    Ok(Some(args)) => self.accept(args).await?,
+                    Ok(Some(args)) => self.accept(args, arrived).await?,
                     Err(why) => {
                         self.is_closing = why.is_fatal();
                         if self.parser.skipped_name().eq_ignore_ascii_case(b"watch") {
@@ -128,6 +136,7 @@ impl Connection {
             }
             self.execute_pending().await?;
             self.recent_script = None;
+            self.session.publish(self.multi.is_open());
             let held_bytes = self.parser.held_bytes() + self.multi.bytes();
             if !self.wire.input_charge.try_set(held_bytes) {
                 Box::pin(self.wait_for_memory(held_bytes)).await;
@@ -163,6 +172,12 @@ impl Connection {
         self.executor = store.map(|store| Executor { store, resources });
     }
 
+    /// Shows the connection's user in `CLIENT LIST`.
+    fn publish_user(&mut self) {
+        let user = self.executor.is_ok().then(|| self.access.user());
+        self.session.set_user(user);
+    }
+
     /// Returns true if the credentials are at fault, and not just the node's capacity.
     fn is_denied(&self) -> bool {
         self.executor
@@ -174,20 +189,33 @@ impl Connection {
         self.executor.as_ref().map_err(|why| why.clone().into())
     }
 
-    async fn accept(&mut self, args: Vec<Bytes>) -> io::Result<()> {
+    async fn accept(&mut self, args: Vec<Bytes>, arrived: Instant) -> io::Result<()> {
         self.resources.counters.commands.increment();
         let spec = match self.admit(&args) {
             Ok(spec) => spec,
             Err(error) => {
+                commands::find(&args[0]).inspect(|spec| self.tally.on_rejected(spec));
                 self.refuse(&args[0], error);
                 return Ok(());
             }
         };
+        self.tally.on_admitted(spec, arrived);
+        if !self.session.record_command(spec.name, arrived) {
+            self.publish_user();
+        }
+        if let Some(reply) = self.reply_to_subscriber(spec, &args) {
+            self.push(Unit::Ready(reply));
+            return Ok(());
+        }
         let unit = match spec.handler {
             Handler::Control(control) => return Box::pin(self.control(control, args)).await,
             _ if self.multi.is_open() => self.multi.queue(spec, args).map(Unit::Ready),
             Handler::Data(..) => Call::new(spec, args, self.session.database).map(Unit::Call),
             Handler::Eval { .. } => Box::pin(self.unit(spec, args, self.session.database)).await,
+            Handler::Local(Local::Subscription) => {
+                Box::pin(self.execute_pending()).await?;
+                return Box::pin(self.change_subscriptions(spec.name, &args[1..])).await;
+            }
             Handler::Range(_) | Handler::Local(_) => {
                 Box::pin(self.execute_pending()).await?;
                 let outcome = Box::pin(self.run_local(spec, &args)).await;
@@ -256,6 +284,7 @@ impl Connection {
     }
 
     fn push(&mut self, unit: Unit) {
+        self.tally.on_queued(&unit);
         self.pending_bytes += unit.bytes();
         self.pending.push_back(unit);
     }
@@ -263,6 +292,7 @@ impl Connection {
     /// Sends a reply at once. No unit may be pending.
     fn send(&mut self, outcome: Outcome) {
         let reply = outcome.unwrap_or_else(|error| error);
+        self.tally.on_reply(&reply);
         self.wire.send(&reply, self.session.protocol);
     }
 
@@ -270,6 +300,7 @@ impl Connection {
         let mut has_waited = false;
         loop {
             while let Some(Unit::Ready(reply)) = self.pending.front() {
+                self.tally.on_reply(reply);
                 self.wire.send(reply, self.session.protocol);
                 self.pending.pop_front();
             }
@@ -285,6 +316,7 @@ impl Connection {
             match &self.executor {
                 Ok(executor) => {
                     for reply in executor.run(&mut self.pending, &mut self.window).await {
+                        self.tally.on_reply(&reply);
                         self.wire.send(&reply, self.session.protocol);
                     }
                 }

@@ -1,38 +1,27 @@
 //! The state that a client sets on its connection, and the replies that describe it.
 
-use std::fmt::Write;
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::Stats;
+use super::sentinel::Subscriptions;
 use crate::commands::introspection::REDIS_VERSION;
-use crate::commands::{Outcome, bad_subcommand, quoted, word};
+use crate::commands::numbers::parse_integer;
+use crate::commands::{Outcome, bad_subcommand, quoted, syntax_error, word};
+use crate::info::{Clients, Description, Registration};
 use crate::keyspace::Database;
 use crate::reply::{Protocol, Reply};
 
 /// Maximum length of a connection's name, and of its library's name and version.
 const LABEL_BYTES_MAX: usize = 1024;
 
-/// The facts about a connection that never change.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Peer {
-    pub(crate) id: u64,
-    pub(crate) from: SocketAddr,
-    pub(crate) local: SocketAddr,
-    pub(crate) server_started: Instant,
-}
-
 #[derive(Debug)]
 pub(super) struct Session {
-    peer: Peer,
-    opened: Instant,
+    registration: Registration,
     pub(super) protocol: Protocol,
     pub(super) database: Database,
-    name: String,
-    library_name: String,
-    library_version: String,
+    pub(super) subscriptions: Subscriptions,
 }
 
 fn label(text: &[u8], what: &str) -> Result<String, Reply> {
@@ -49,33 +38,87 @@ fn label(text: &[u8], what: &str) -> Result<String, Reply> {
     }
 }
 
-fn plain_text(text: String) -> Reply {
-    Reply::Verbatim {
-        format: *b"txt",
-        text: text.into(),
+/// The connections that `CLIENT LIST` is asked for.
+enum Filter {
+    All,
+    /// Those with, or those without, subscriptions.
+    Subscribed(bool),
+    Ids(BTreeSet<i64>),
+}
+
+impl Filter {
+    fn parse(options: &[Bytes]) -> Result<Self, Reply> {
+        let Some((option, values)) = options.split_first() else {
+            return Ok(Self::All);
+        };
+        match (word(option).as_str(), values) {
+            ("type", [kind]) => match word(kind).as_str() {
+                "normal" => Ok(Self::Subscribed(false)),
+                "pubsub" => Ok(Self::Subscribed(true)),
+                "master" | "replica" | "slave" => Ok(Self::Ids(BTreeSet::new())),
+                _ => {
+                    let why = format!("ERR Unknown client type '{}'", quoted(kind));
+                    Err(Reply::error(why))
+                }
+            },
+            ("id", [_, ..]) => {
+                let ids: Option<_> = values.iter().map(|id| parse_integer(id)).collect();
+                ids.map(Self::Ids)
+                    .ok_or_else(|| Reply::error("ERR Invalid client ID"))
+            }
+            _ => Err(syntax_error()),
+        }
+    }
+
+    fn accepts(&self, connection: &Description) -> bool {
+        match self {
+            Self::All => true,
+            Self::Subscribed(wanted) => connection.is_subscribed() == *wanted,
+            Self::Ids(ids) => ids.contains(&connection.id.cast_signed()),
+        }
     }
 }
 
 impl Session {
-    pub(super) fn new(peer: Peer) -> Self {
+    pub(super) fn new(registration: Registration) -> Self {
         Self {
-            peer,
-            opened: Instant::now(),
+            registration,
             protocol: Protocol::default(),
             database: Database::default(),
-            name: String::new(),
-            library_name: String::new(),
-            library_version: String::new(),
+            subscriptions: Subscriptions::default(),
         }
     }
 
     pub(super) fn reset(&mut self) {
-        (self.protocol, self.database, self.name) = Default::default();
+        (self.protocol, self.database, self.subscriptions) = Default::default();
+        let mut description = self.registration.description();
+        (description.name, description.user) = Default::default();
     }
 
     pub(super) fn set_name(&mut self, name: &[u8]) -> Outcome {
-        self.name = label(name, "Client names")?;
+        self.registration.description().name = label(name, "Client names")?;
         Ok(Reply::OK)
+    }
+
+    pub(super) fn set_user(&mut self, user: Option<String>) {
+        self.registration.description().user = user;
+    }
+
+    /// Records the last command. Returns true if the connection's user has been set.
+    pub(super) fn record_command(&mut self, name: &'static str, arrived: Instant) -> bool {
+        let mut description = self.registration.description();
+        description.command = (name, arrived);
+        description.user.is_some()
+    }
+
+    /// Shows the connection's current state in `CLIENT LIST`.
+    pub(super) fn publish(&mut self, is_in_multi: bool) {
+        let mut description = self.registration.description();
+        description.database = self.database.index();
+        description.protocol = self.protocol_version();
+        description.is_in_multi = is_in_multi;
+        description.channels = self.subscriptions.channels.len();
+        description.patterns = self.subscriptions.patterns.len();
     }
 
     const fn protocol_version(&self) -> i64 {
@@ -91,7 +134,7 @@ impl Session {
             ("server", Reply::text("redis")),
             ("version", Reply::text(REDIS_VERSION)),
             ("proto", Reply::Integer(self.protocol_version())),
-            ("id", Reply::Integer(self.peer.id.cast_signed())),
+            ("id", Reply::Integer(self.registration.id.cast_signed())),
             ("mode", Reply::text("standalone")),
             ("role", Reply::text("master")),
             ("modules", Reply::Array(Vec::new())),
@@ -103,16 +146,26 @@ impl Session {
         )
     }
 
-    pub(super) fn client(&mut self, args: &[Bytes], user: &str) -> Outcome {
+    /// Runs `CLIENT`. Only a monitor sees the connections of other users.
+    pub(super) fn client(
+        &mut self,
+        args: &[Bytes],
+        clients: &Clients,
+        is_monitor: bool,
+    ) -> Outcome {
+        let mut own = self.registration.description();
         match (word(&args[1]).as_str(), &args[2..]) {
-            ("id", []) => Ok(Reply::Integer(self.peer.id.cast_signed())),
-            ("getname", []) if self.name.is_empty() => Ok(Reply::Null),
-            ("getname", []) => Ok(Reply::text(self.name.clone())),
-            ("setname", [name]) => self.set_name(name),
+            ("id", []) => Ok(Reply::Integer(own.id.cast_signed())),
+            ("getname", []) if own.name.is_empty() => Ok(Reply::Null),
+            ("getname", []) => Ok(Reply::text(own.name.clone())),
+            ("setname", [name]) => {
+                drop(own);
+                self.set_name(name)
+            }
             ("setinfo", [attribute, value]) => {
                 match word(attribute).as_str() {
-                    "lib-name" => self.library_name = label(value, "lib-name")?,
-                    "lib-ver" => self.library_version = label(value, "lib-ver")?,
+                    "lib-name" => own.library_name = label(value, "lib-name")?,
+                    "lib-ver" => own.library_version = label(value, "lib-ver")?,
                     _ => {
                         let why = format!("ERR Unrecognized option '{}'", quoted(attribute));
                         return Err(Reply::error(why));
@@ -120,71 +173,25 @@ impl Session {
                 }
                 Ok(Reply::OK)
             }
-            ("info", []) => Ok(plain_text(format!(
-                "id={} addr={} laddr={} name={} age={} idle=0 flags=N db={} sub=0 psub=0 multi=-1 \
-                 cmd=client|info user={user} resp={} lib-name={} lib-ver={}\n",
-                self.peer.id,
-                self.peer.from,
-                self.peer.local,
-                self.name,
-                self.opened.elapsed().as_secs(),
-                self.database.index(),
-                self.protocol_version(),
-                self.library_name,
-                self.library_version,
-            ))),
+            ("info", []) => {
+                own.command.0 = "client|info";
+                Ok(Reply::plain_text(own.to_string()))
+            }
+            ("list", options) => {
+                own.command.0 = "client|list";
+                let user = own.user.clone();
+                // The list locks every description, this one too.
+                drop(own);
+                let filter = Filter::parse(options)?;
+                Ok(Reply::plain_text(clients.list(|other| {
+                    let is_own = user.is_some() && other.user == user;
+                    (is_monitor || is_own) && filter.accepts(other)
+                })))
+            }
             _ => Err(bad_subcommand(
                 args,
-                &["getname", "id", "info", "setinfo", "setname"],
+                &["getname", "id", "info", "list", "setinfo", "setname"],
             )),
         }
-    }
-
-    /// Returns the reply to `INFO`. It has no key counts, which would take a scan.
-    pub(super) fn info(&self, wanted: &[Bytes], stats: Stats) -> Reply {
-        let server = format!(
-            "redis_version:{REDIS_VERSION} catena_version:{} redis_mode:standalone arch_bits:{} \
-             tcp_port:{} uptime_in_seconds:{}",
-            env!("CARGO_PKG_VERSION"),
-            usize::BITS,
-            self.peer.local.port(),
-            self.peer.server_started.elapsed().as_secs(),
-        );
-        let sections = [
-            ("Server", server),
-            (
-                "Clients",
-                format!("connected_clients:{} blocked_clients:0", stats.connections),
-            ),
-            ("Memory", "maxmemory:0 maxmemory_policy:noeviction".into()),
-            (
-                "Persistence",
-                "loading:0 async_loading:0 aof_enabled:1".into(),
-            ),
-            (
-                "Stats",
-                format!("total_commands_processed:{}", stats.commands),
-            ),
-            ("Replication", "role:master connected_slaves:0".into()),
-            ("Cluster", "cluster_enabled:0".into()),
-            ("Keyspace", String::new()),
-        ];
-        let is_wanted = |section: &str| {
-            let names = [section, "all", "default", "everything"];
-            let is_named = |arg: &Bytes| {
-                names
-                    .iter()
-                    .any(|name| arg.eq_ignore_ascii_case(name.as_bytes()))
-            };
-            wanted.is_empty() || wanted.iter().any(is_named)
-        };
-        let mut text = String::new();
-        for (section, fields) in sections.iter().filter(|(section, _)| is_wanted(section)) {
-            let gap = if text.is_empty() { "" } else { "\r\n" };
-            // Writing to a string cannot fail.
-            let _ = write!(text, "{gap}# {section}\r\n");
-            text.extend(fields.split_whitespace().flat_map(|field| [field, "\r\n"]));
-        }
-        plain_text(text)
     }
 }

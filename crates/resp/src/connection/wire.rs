@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::limits::{OUTPUT_BYTES_MAX, OUTPUT_STALL_TIMEOUT, STALL_TIMEOUT};
 use crate::memory::{Budget, Charge};
-use crate::reply::{Protocol, Reply};
+use crate::reply::{Protocol, Reply, encode_push};
 
 /// The size of the input buffer at rest.
 const BUFFER_BYTES_MIN: usize = 2 << 10;
@@ -90,6 +90,15 @@ impl Wire {
 
     pub(super) fn send(&mut self, reply: &Reply, protocol: Protocol) {
         reply.encode(protocol, &mut self.output);
+        self.set_aside();
+    }
+
+    pub(super) fn send_push(&mut self, items: &[Reply], protocol: Protocol) {
+        encode_push(items, protocol, &mut self.output);
+        self.set_aside();
+    }
+
+    fn set_aside(&mut self) {
         if self.output.len() >= CHUNK_BYTES {
             self.chunk_bytes += self.output.len();
             self.chunks

@@ -103,7 +103,7 @@ impl Store {
         }
     }
 
-    async fn client(&self) -> Result<&Client, Error> {
+    pub(crate) async fn client(&self) -> Result<&Client, Error> {
         if let Some(client) = self.0.client.get() {
             return Ok(client);
         }

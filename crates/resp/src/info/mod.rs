@@ -1,0 +1,158 @@
+//! `INFO`, and the statistics that it reports.
+//!
+//! Clients send `INFO` when they connect and probes send it during an outage, so it never fails
+//! and waits only briefly for the cluster. It shows a user no more than the other interfaces do.
+
+mod census;
+mod clients;
+mod replicas;
+mod tally;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::range::KeyRange;
+use tokio::time::Instant;
+
+pub(crate) use self::census::DATABASE_ROWS;
+use self::census::{Census, Count};
+pub(crate) use self::clients::{Clients, Description, Registration};
+use self::replicas::Replicas;
+pub(crate) use self::tally::{Tally, Totals};
+use crate::Store;
+use crate::commands::introspection::REDIS_VERSION;
+use crate::node::Node;
+use crate::reply::Reply;
+use crate::store::Executor;
+
+/// Time for which `INFO` waits for the cluster before it reports what it knew before.
+const WAIT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The state of a listener that its connections report on.
+#[derive(Debug)]
+pub(crate) struct Listener {
+    pub(crate) node: Node,
+    /// The store that acts as the node itself.
+    pub(crate) internal: Store,
+    pub(crate) clients: Arc<Clients>,
+    pub(crate) totals: Arc<Totals>,
+    census: Census,
+    replicas: Replicas,
+    started: Instant,
+}
+
+/// The user who sent `INFO`.
+#[derive(Debug)]
+pub(crate) struct Viewer {
+    pub(crate) executor: Executor,
+    /// The parts of [`DATABASE_ROWS`] that the user may read.
+    pub(crate) readable: Vec<KeyRange>,
+    /// True if the user may read the node's metrics.
+    pub(crate) is_monitor: bool,
+}
+
+impl Listener {
+    pub(crate) fn new(internal: Store, node: Node) -> Self {
+        Self {
+            node,
+            internal,
+            clients: Arc::default(),
+            totals: Arc::default(),
+            census: Census::default(),
+            replicas: Replicas::default(),
+            started: Instant::now(),
+        }
+    }
+
+    /// Returns the reply to `INFO` with the arguments `wanted`.
+    pub(crate) async fn info(&self, wanted: &[Bytes], viewer: Viewer) -> Reply {
+        let is_named =
+            |name: &str| (wanted.iter()).any(|arg| arg.eq_ignore_ascii_case(name.as_bytes()));
+        let is_all = is_named("all") || is_named("everything");
+        let is_default = is_all || wanted.is_empty() || is_named("default");
+        let is_wanted =
+            |section: &str| is_named(section) || is_all || is_default && section != "Commandstats";
+        let count = async {
+            if !is_wanted("Keyspace") && !is_wanted("Catena") {
+                return Count::default();
+            }
+            let store = &viewer.executor.store;
+            self.census.count(store, &viewer.readable).await
+        };
+        let replicas = async {
+            if !is_wanted("Replication") {
+                return 0;
+            }
+            self.replicas.count(&self.internal).await
+        };
+        let (count, replicas) = futures::join!(count, replicas);
+
+        let mut text = String::new();
+        for (section, fields) in self.sections(&viewer, &count, replicas) {
+            if is_wanted(section) {
+                let gap = if text.is_empty() { "" } else { "\r\n" };
+                text.extend([gap, "# ", section, "\r\n"]);
+                text.extend(fields.split_whitespace().flat_map(|field| [field, "\r\n"]));
+            }
+        }
+        Reply::plain_text(text)
+    }
+
+    /// Returns each section's name, and its fields separated by spaces.
+    fn sections(
+        &self,
+        viewer: &Viewer,
+        count: &Count,
+        replicas: usize,
+    ) -> [(&'static str, String); 10] {
+        let stats = viewer.executor.resources.counters.read(0);
+        let server = format!(
+            "redis_version:{REDIS_VERSION} catena_version:{} redis_mode:standalone arch_bits:{} \
+             tcp_port:{} uptime_in_seconds:{}",
+            env!("CARGO_PKG_VERSION"),
+            usize::BITS,
+            self.node.local.port(),
+            self.started.elapsed().as_secs(),
+        );
+        let mut clients = format!("connected_clients:{} blocked_clients:0", stats.connections);
+        let mut memory = "maxmemory:0 maxmemory_policy:noeviction".to_owned();
+        let mut totals = format!("total_commands_processed:{} evicted_keys:0", stats.commands);
+        let mut commands = String::new();
+        if viewer.is_monitor {
+            clients.extend(
+                self.node
+                    .clients_max
+                    .map(|max| format!(" maxclients:{max}")),
+            );
+            if let Some(bytes) = (self.node.resident_bytes)() {
+                let mib = bytes as f64 / f64::from(1 << 20);
+                memory += &format!(
+                    " used_memory:{bytes} used_memory_human:{mib:.2}M used_memory_rss:{bytes}"
+                );
+            }
+            totals += &format!(
+                " total_connections_received:{} rejected_connections:{} {}",
+                self.clients.accepted(),
+                self.node.rejected.load(Ordering::Relaxed),
+                self.totals.lookup_fields(),
+            );
+            commands = self.totals.command_fields();
+        }
+        let persistence = "loading:0 async_loading:0 aof_enabled:1".to_owned();
+        let replication = format!("role:master connected_slaves:{replicas}");
+        [
+            ("Server", server),
+            ("Clients", clients),
+            ("Memory", memory),
+            ("Persistence", persistence),
+            ("Stats", totals),
+            ("Replication", replication),
+            ("Commandstats", commands),
+            ("Cluster", "cluster_enabled:0".to_owned()),
+            ("Catena", count.age_field()),
+            ("Keyspace", count.database_fields()),
+        ]
+    }
+}

@@ -1,0 +1,36 @@
+//! The facts that only the process around a listener knows.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+/// The node that runs a listener, as `SENTINEL` and `INFO` describe it.
+#[derive(Clone, Debug)]
+pub struct Node {
+    /// The address of the listening socket.
+    pub local: SocketAddr,
+    /// The host name or IP address that clients dial, without brackets.
+    pub host: String,
+    /// The port that clients dial.
+    pub port: u16,
+    /// The limit on connections, if there is one.
+    pub clients_max: Option<usize>,
+    /// The number of connections that exceeded that limit.
+    pub rejected: Arc<AtomicU64>,
+    /// Returns the resident memory of the process.
+    pub resident_bytes: fn() -> Option<u64>,
+}
+
+impl Node {
+    /// Returns a node of which only the address is known.
+    pub(crate) fn at(local: SocketAddr) -> Self {
+        Self {
+            local,
+            host: local.ip().to_string(),
+            port: local.port(),
+            clients_max: None,
+            rejected: Arc::default(),
+            resident_bytes: || None,
+        }
+    }
+}

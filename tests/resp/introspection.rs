@@ -1,0 +1,139 @@
+//! The commands that describe a node: `INFO`, `CLIENT LIST` and those of Sentinel.
+
+use catena_testkit::wait_until;
+use rustix::process::Signal;
+
+use crate::harness::{Cluster, signal};
+use crate::wire::{Connection, Value};
+
+/// Returns the value of a field of `INFO ALL`, or an empty text.
+fn info(connection: &mut Connection, name: &str) -> String {
+    let (text, start) = (connection.run("INFO ALL").text(), format!("{name}:"));
+    let value = text.lines().find_map(|line| line.strip_prefix(&start));
+    value.unwrap_or_default().to_owned()
+}
+
+#[test]
+#[ignore = "slow"]
+fn info_counts_keys_replicas_commands_and_hits_and_follows_the_cluster() {
+    let mut cluster = Cluster::start(&["--masters", "1", "--split-keys", "resp/0/k3"]);
+    let mut client = Connection::open(cluster.resp_addr(1));
+    // More keys than one step of the count reads.
+    for thousand in 0..5 {
+        let pairs: String = (0..1000).map(|i| format!(" k{thousand}{i} v")).collect();
+        assert_eq!(client.run(&format!("MSET{pairs}")), Value::ok());
+    }
+    for line in [
+        "SELECT 10",
+        "SET a 1 EX 1000",
+        "SET b 1",
+        "GET a",
+        "GET absent",
+        "MGET a b absent",
+        "MULTI",
+        "EXISTS a absent",
+        "TTL absent",
+        "EXEC",
+        "INCRBY a x",
+        "GET",
+    ] {
+        client.run(line);
+    }
+    wait_until("the keys are counted", || {
+        info(&mut client, "db0") == "keys=5000,expires=0,avg_ttl=0"
+            && info(&mut client, "db10").starts_with("keys=2,expires=1,avg_ttl=")
+            && info(&mut client, "connected_slaves") == "2"
+    });
+    assert_eq!(info(&mut client, "keyspace_hits"), "4");
+    assert_eq!(info(&mut client, "keyspace_misses"), "4");
+    let get = info(&mut client, "cmdstat_get");
+    assert!(get.starts_with("calls=2,") && get.ends_with("rejected_calls=1,failed_calls=0"));
+    assert!(info(&mut client, "cmdstat_incrby").ends_with("failed_calls=1"));
+    assert!(!client.run("INFO").text().contains("cmdstat"));
+    let memory: u64 = info(&mut client, "used_memory").parse().expect("a size");
+    assert!(memory > 1 << 20);
+
+    cluster.stop_node(3);
+    wait_until("a replica is gone", || {
+        info(&mut client, "connected_slaves") == "1"
+    });
+    cluster.kill_master(1);
+    wait_until("a deletion is counted", || {
+        client.run("DEL a b");
+        info(&mut client, "db10").is_empty()
+    });
+}
+
+#[test]
+fn client_list_shows_the_state_of_each_open_connection() {
+    let cluster = Cluster::start_with_resp(1);
+    let [mut first, mut second] = [(); 2].map(|()| Connection::open(cluster.resp_addr(1)));
+    let id = first.run("CLIENT ID").integer();
+    for line in ["CLIENT SETNAME worker", "SELECT 4", "MULTI"] {
+        assert_eq!(first.run(line), Value::ok());
+    }
+    let listed = second.run(&format!("CLIENT LIST ID {id}")).text();
+    let addr = first.stream().local_addr().expect("an address");
+    assert!(listed.starts_with(&format!("id={id} addr={addr} ")));
+    for field in [" name=worker ", " flags=x ", " db=4 ", " cmd=multi "] {
+        assert!(listed.contains(field), "{listed}");
+    }
+    assert_eq!(second.run("CLIENT LIST").text().lines().count(), 2);
+    assert_eq!(second.run("CLIENT LIST TYPE pubsub"), Value::bulk(""));
+    second.run("CLIENT LIST ID x").expect_error("ERR Invalid");
+    drop(first);
+    wait_until("the connection is gone", || {
+        !second.run("CLIENT LIST").text().contains("worker")
+    });
+}
+
+#[test]
+fn a_sentinel_names_its_own_node_and_accepts_only_its_own_events() {
+    let cluster = Cluster::start_with_resp(1);
+    let addr = cluster.resp_addr(1);
+    let mut client = Connection::open(addr);
+    let own = Value::bulks(&["127.0.0.1", &addr.port().to_string()]);
+    assert_eq!(client.run("SENTINEL get-master-addr-by-name catena"), own);
+    assert_eq!(client.run("ROLE").items()[0], Value::bulk("master"));
+    let unknown = client.run("SENTINEL MASTER mymaster").expect_error("ERR");
+    assert!(unknown.contains("use 'catena'"), "{unknown}");
+    client.run("SENTINEL FAILOVER catena").expect_error("ERR");
+    let refusal = client.run("SUBSCRIBE +sdown news");
+    refusal.expect_error("ERR unknown command 'subscribe'");
+
+    let confirmation = |command, name, count| {
+        vec![
+            Value::bulk(command),
+            Value::bulk(name),
+            Value::Integer(count),
+        ]
+    };
+    let subscribed = client.run("SUBSCRIBE +switch-master");
+    let expected = confirmation("subscribe", "+switch-master", 1);
+    assert_eq!(subscribed, Value::Array(expected));
+    assert_eq!(client.run("PING"), Value::bulks(&["pong", ""]));
+    client.run("GET k").expect_error("ERR Can't execute 'get'");
+    let expected = confirmation("unsubscribe", "+switch-master", 0);
+    assert_eq!(client.run("UNSUBSCRIBE"), Value::Array(expected));
+    client.run("HELLO 3");
+    let expected = confirmation("psubscribe", "[-+]sdown", 1);
+    assert_eq!(client.run("PSUBSCRIBE [-+]sdown"), Value::Push(expected));
+    assert_eq!(client.run("GET k"), Value::Null);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_node_that_cannot_read_names_no_master_and_still_reports_info() {
+    let cluster = Cluster::start_with_resp(2);
+    let mut client = Connection::open(cluster.resp_addr(1));
+    client.run("SET k 1");
+    let is_counted = |client: &mut Connection| info(client, "db0").starts_with("keys=1,");
+    wait_until("the key is counted", || is_counted(&mut client));
+    signal(cluster.pid(2), Signal::STOP);
+    wait_until("the lease ends", || {
+        let reply = client.run("SENTINEL MASTERS");
+        reply.is_error("UNAVAILABLE this node cannot read")
+    });
+    assert!(is_counted(&mut client));
+    signal(cluster.pid(2), Signal::CONT);
+}
