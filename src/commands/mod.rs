@@ -4,6 +4,7 @@ mod admin;
 mod cert;
 mod completions;
 mod data;
+mod import_redis;
 mod init;
 #[cfg(feature = "harness")]
 mod jepsen;
@@ -80,6 +81,8 @@ enum Command {
     Serve(serve::Command),
     #[command(flatten)]
     Data(data::Command),
+    /// Copy the strings of a running Redis, with their TTLs
+    ImportRedis(import_redis::Args),
     /// Run a command under a distributed lock, or hold the lock until interrupted
     Lock(lock::Args),
     /// Campaign in a leader election, or show or follow its leader
@@ -118,6 +121,9 @@ pub(crate) fn run(cli: Cli) -> Result<ExitCode, Failure> {
         Command::AddHost(args) => init::add::run(&args, &mut output)?,
         Command::Serve(command) => serve::run(command)?,
         Command::Data(command) => run_single_threaded(data::run(command, &global, &mut output))?,
+        Command::ImportRedis(args) => {
+            run_single_threaded(import_redis::run(args, &global, &mut output))?;
+        }
         Command::Lock(args) => return run_single_threaded(lock::lock(args, &global, &mut output)),
         Command::Elect(args) => {
             return run_single_threaded(lock::elect(args, &global, &mut output));

@@ -3,6 +3,7 @@
 mod clients;
 mod differential;
 mod expected;
+mod import;
 mod sentinel;
 mod suites;
 

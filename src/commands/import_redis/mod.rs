@@ -1,0 +1,251 @@
+//! `catena import-redis`: copies the strings of a running Redis into the rows that Redis clients
+//! see. It writes through the SDK, so the cluster needs no listener for them yet.
+
+mod address;
+mod connection;
+mod copy;
+mod report;
+mod source;
+mod tls;
+
+use std::io::ErrorKind;
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+
+use catena_client::Options;
+use catena_input::{limits, text};
+use catena_resp::internal::database_prefix;
+
+use self::address::Address;
+use self::connection::Connection;
+use self::copy::{Copier, CopyError};
+use self::report::Report;
+use self::source::{Source, SourceError};
+use self::tls::TlsArgs;
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::output::{Output, note, printable};
+use crate::cli::{Global, arguments};
+
+const NAME: &str = "import-redis";
+
+/// Arguments of `catena import-redis`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Each skipped key is printed with its reason: its type, key_too_long, value_too_large, denied,
+database_above_15, or gone if it disappeared during the copy. Skipped keys do not fail the command.
+
+The copy is not a snapshot, so stop the writers first. Existing keys are overwritten, and other keys
+are kept. Exit status 6 means that some keys may have been written: run the command again.
+
+Examples:
+  catena import-redis redis://old.example.com:6379 --dry-run
+  catena import-redis redis://old.example.com/2 --match 'session:*' --to-db 0
+  catena import-redis rediss://app@old.example.com:6380 --redis-password-file redis.password")]
+pub(crate) struct Args {
+    /// The server, as `redis://[USER@]HOST[:PORT][/DB]`, or `rediss://` for TLS; without DB, every
+    /// database is copied
+    // Parsed later, because clap's error would quote a password.
+    url: String,
+    /// Copy only the keys that match this pattern of SCAN
+    #[arg(long = "match", value_name = "PATTERN", default_value = "*")]
+    pattern: String,
+    /// Database of Catena to write, 0 to 15; needs a DB in the URL [default: the same number]
+    #[arg(long, value_name = "DB", value_parser = parse_database)]
+    to_db: Option<u32>,
+    /// File with the password of Redis [default: the URL's password, or $REDISCLI_AUTH]
+    #[arg(long, value_name = "FILE", value_parser = arguments::path())]
+    redis_password_file: Option<PathBuf>,
+    #[command(flatten)]
+    tls: TlsArgs,
+    /// Count the keys and name those that would be skipped, without writing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+fn parse_database(text: &str) -> Result<u32, String> {
+    let number = text.parse().ok();
+    let number = number.filter(|number| database_prefix(*number).is_some());
+    number.ok_or_else(|| "Catena has the databases 0 to 15".into())
+}
+
+/// Runs `catena import-redis`.
+pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
+    let address = parse_address(&args)?;
+    let what = format!("{NAME} {address}");
+    let tls = args.tls.config(address.is_tls).map_err(|why| {
+        let help = "check --redis-ca-file, --redis-cert-file and --redis-key-file";
+        Failure::usage(&what, why, help)
+    })?;
+    if !args.dry_run {
+        global.endpoints()?;
+    }
+    let failed = |why| source_failure(&what, &address, why);
+    let opened = Connection::open(&address, tls, global.timeout).await;
+    let mut source = Source(opened.map_err(|why| failed(why.into()))?);
+    let (databases, keys) = prepare(&mut source, &address).await.map_err(failed)?;
+
+    let options = Options {
+        timeout: global.timeout,
+        connect_timeout: global.timeout,
+        ..Options::default()
+    };
+    let mut client = None;
+    if !args.dry_run {
+        client = Some(global.connect(options).await?);
+    }
+    let mut report = Report::new(output, keys.filter(|_| args.pattern == "*"));
+    let copying = async {
+        for database in databases {
+            // A server with only one database may have no SELECT. Database 0 comes first.
+            if database != 0 {
+                let number = database.to_string();
+                source.run("SELECT", &[number.as_bytes()]).await?;
+            }
+            let mut copier = Copier {
+                source: &mut source,
+                client: client.as_ref(),
+                report: &mut report,
+                prefix: database_prefix(args.to_db.unwrap_or(database)),
+            };
+            copier.run(database, args.pattern.as_bytes()).await?;
+        }
+        Ok::<_, CopyError>(())
+    };
+    let copied = Box::pin(copying).await;
+    report.clear_progress();
+    if let Some(client) = client {
+        client.close().await;
+    }
+    let failure = match copied {
+        Ok(()) => return report.print_result(args.dry_run),
+        Err(CopyError::Source(why)) => failed(why),
+        Err(CopyError::Write(error)) => Failure::write(&what, &error),
+        Err(CopyError::Output(failure)) if args.dry_run => failure,
+        // A closed stdout is no success here, because the copy is incomplete.
+        Err(CopyError::Output(failure)) => {
+            Failure::local(&what, failure.why, "send stdout to a file")
+        }
+    };
+    let help = format!("{}; repeating the command is safe", failure.help);
+    let written = if args.dry_run { 0 } else { report.copied };
+    Err(Failure {
+        help,
+        ..failure.after_changes(written, "written")
+    })
+}
+
+/// Returns the address, with the password from wherever it was given.
+fn parse_address(args: &Args) -> Result<Address, Failure> {
+    let mut address = Address::parse(&args.url).map_err(|why| {
+        let help =
+            "write it as redis://HOST:6379/0, and pass a password with --redis-password-file";
+        Failure::usage(NAME, why, help)
+    })?;
+    match (address.database, args.to_db) {
+        (None, Some(_)) => {
+            let help = "name the database to copy, as in redis://HOST/0";
+            return Err(Failure::usage(NAME, "--to-db takes one database", help));
+        }
+        (Some(database), None) if database_prefix(database).is_none() => {
+            let why = format!("Catena has no database {database}");
+            return Err(Failure::usage(NAME, why, "pass --to-db with 0 to 15"));
+        }
+        _ => {}
+    }
+    if let Some(path) = &args.redis_password_file {
+        let password = text::read_file(path, limits::CONFIG).map_err(|why| {
+            let why = format!("cannot read {}: {why}", path.display());
+            Failure::usage(NAME, why, "check --redis-password-file")
+        })?;
+        address.password = Some(password.trim_end_matches(['\r', '\n']).into());
+    }
+    let variable = std::env::var_os("REDISCLI_AUTH").filter(|value| !value.is_empty());
+    address.password = address.password.or(variable.map(OsStringExt::into_vec));
+    if address.user.is_some() && address.password.is_none() {
+        let help =
+            "pass --redis-password-file; a URL with only a password is redis://:PASSWORD@HOST";
+        return Err(Failure::usage(
+            NAME,
+            "the URL has a user, but no password",
+            help,
+        ));
+    }
+    Ok(address)
+}
+
+/// Logs in. Returns the databases to copy in ascending order, and their keys if Redis reports them.
+async fn prepare(
+    source: &mut Source,
+    address: &Address,
+) -> Result<(Vec<u32>, Option<u64>), SourceError> {
+    if let Some(password) = &address.password {
+        let words = Vec::from_iter(address.user.as_deref().into_iter().chain([&password[..]]));
+        source.run("AUTH", &words).await?;
+    }
+    let mut sizes = match (source.databases().await, address.database) {
+        // A user who may only read keys has no right to INFO.
+        (Err(SourceError::Refused(..)), Some(database)) => return Ok((vec![database], None)),
+        (sizes, _) => sizes?,
+    };
+    let server = source.info("server").await?;
+    if server.contains("redis_mode:sentinel") {
+        let why = "this is a sentinel, which holds no keys".into();
+        return Err(SourceError::Refused("SCAN", why));
+    }
+    if server.contains("redis_mode:cluster") {
+        note("warning: this is one node of a Redis Cluster: run the command for each master\n");
+    }
+    if let Some(wanted) = address.database {
+        let found = sizes.iter().find(|(database, _)| *database == wanted);
+        sizes = vec![found.copied().unwrap_or((wanted, 0))];
+    } else if server.contains("catena_version:") {
+        // Its counts may be incomplete, and then omit a database.
+        let all = (0..).take_while(|database| database_prefix(*database).is_some());
+        return Ok((all.collect(), None));
+    }
+    sizes.sort_unstable();
+    let keys = (sizes.iter()).fold(0, |sum: u64, (_, keys)| sum.saturating_add(*keys));
+    let databases = sizes.into_iter().map(|(database, _)| database);
+    Ok((databases.collect(), Some(keys)))
+}
+
+fn source_failure(what: &str, address: &Address, error: SourceError) -> Failure {
+    let (command, reply) = match error {
+        SourceError::Refused(command, reply) => (command, reply),
+        SourceError::Connection(why) => {
+            let help = match why.kind() {
+                ErrorKind::ConnectionRefused => {
+                    "check the host and port, and that Redis is running"
+                }
+                ErrorKind::InvalidData if address.is_tls => {
+                    "check --redis-ca-file and --redis-cert-file, and that the port uses TLS"
+                }
+                _ => "check the address and --timeout, and use rediss:// only for a port with TLS",
+            };
+            let why = format!("cannot read from Redis: {why}");
+            return Failure::new(Exit::Unavailable, "source_unavailable", what, why, help);
+        }
+    };
+    let (exit, help) = match (command, reply.split(' ').next()) {
+        ("AUTH", _) | (_, Some("NOAUTH")) => (
+            Exit::Denied,
+            "check the user in the URL, and --redis-password-file or REDISCLI_AUTH",
+        ),
+        ("INFO", Some("NOPERM" | "ERR")) => (
+            Exit::Failed,
+            "name the database to copy, as in redis://HOST/0",
+        ),
+        (_, Some("NOPERM")) => (
+            Exit::Denied,
+            "allow the Redis user SELECT, SCAN, TYPE, STRLEN, GET and PTTL",
+        ),
+        _ => (
+            Exit::Failed,
+            "check that the URL names a database of a master that is serving",
+        ),
+    };
+    // The error for an unknown command quotes its arguments, which may be a password.
+    let reply = reply.split(", with args").next().unwrap_or_default();
+    let why = format!("Redis refused {command}: {}", printable(reply.as_bytes()));
+    Failure::new(exit, "source_refused", what, why, help)
+}

@@ -1,0 +1,113 @@
+//! `catena import-redis`, from a real Redis.
+
+use catena_proto::access::Identity;
+use catena_proto::ids::{ClusterId, NodeId};
+use catena_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use catena_security::issue::{Authority, Validity};
+use catena_testkit::{WAIT_TIMEOUT, ports};
+use serde_json::json;
+
+use crate::harness::daemon::Daemon;
+use crate::harness::{Cluster, finish, tools, write};
+use crate::wire::{Connection, Value};
+
+#[test]
+#[ignore = "slow"]
+fn strings_are_copied_with_their_ttls_and_all_other_keys_are_named() {
+    let Some(mut server) = tools::redis("redis-server") else {
+        return;
+    };
+    let dir = tempfile::tempdir().expect("a directory");
+    let validity = || Validity::from_now(60 * WAIT_TIMEOUT);
+    let (authority, ca) = Authority::create(ClusterId::new(1), validity()).expect("a CA");
+    let holder = Identity::Node(NodeId::new(1));
+    let issued = authority.issue(&holder, &["127.0.0.1".into()], validity());
+    let issued = issued.expect("a certificate");
+    let ca = write(dir.path(), "ca.pem", &ca.cert_pem);
+    let cert = write(dir.path(), "cert.pem", &issued.cert_pem);
+    let key = write(dir.path(), "key.pem", &issued.key_pem);
+    let password = write(dir.path(), "password", "s3cret\n");
+    let (addr, tls_addr) = (ports::free(), ports::free());
+    let config = format!(
+        "bind 127.0.0.1\nport {}\ntls-port {}\ntls-ca-cert-file {ca}\ntls-cert-file {cert}\n\
+         tls-key-file {key}\nrequirepass s3cret\ndatabases 17\nsave ''\nlogfile /dev/stderr\n\
+         user reader on >p@ss ~a* +@read +select\n",
+        addr.port(),
+        tls_addr.port()
+    );
+    server.current_dir(&dir);
+    server.arg(write(dir.path(), "redis.conf", &config));
+    let _server = Daemon::start(&mut server, dir.path().join("redis.log"));
+    let cluster = Cluster::start_with_resp(1);
+
+    let mut redis = Connection::open(addr);
+    let (largest, long_key) = ("v".repeat(VALUE_BYTES_MAX), "k".repeat(KEY_BYTES_MAX));
+    for line in [
+        "AUTH s3cret",
+        "EVAL for\ti=1,2500\tdo\tredis.call('set','n'..i,i)end 0",
+        "SET session alice EX 600",
+        "HSET profile name alice",
+        &format!("MSET l1 {largest} l2 {largest} l3 {largest} huge {largest}v {long_key} 1"),
+        "SELECT 16",
+        "SET beyond 1",
+        "SELECT 3",
+        "MSET a 1 b 2",
+    ] {
+        assert!(!redis.run(line).is_error(""), "{line}");
+    }
+    redis.call(&[&b"SET"[..], b"\xff\r\n", b""]);
+    let import = |line: &str| {
+        let line = format!("import-redis {line} --timeout 60s");
+        let mut command = cluster.command(&Vec::from_iter(line.split(' ')));
+        finish(command.env_remove("REDISCLI_AUTH"), b"")
+    };
+    let mut catena = Connection::open(cluster.resp_addr(1));
+
+    let refused = import(&addr.to_string()).ended(7).stderr;
+    assert!(refused.contains("--redis-password-file"), "{refused}");
+    let refused = import(&format!("redis://:hunter2@{addr}")).ended(7).stderr;
+    assert!(refused.contains("WRONGPASS") && !refused.contains("hunter2"));
+    let untrusted = import(&format!("rediss://{tls_addr}")).ended(5).stderr;
+    assert!(untrusted.contains("--redis-ca-file"), "{untrusted}");
+    let planned = import(&format!("redis://:s3cret@{addr} --dry-run --match [ps]*"));
+    assert_eq!(
+        planned.ended(0).text(),
+        "skipped (hash): db0 profile\nwould copy 1 key; skipped 1: 1 hash\n"
+    );
+    assert_eq!(catena.run("DBSIZE"), Value::Integer(0));
+
+    let copied = import(&format!(
+        "rediss://{tls_addr} --redis-password-file {password} --redis-ca-file {ca} \
+         --redis-cert-file {cert} --redis-key-file {key} --output json"
+    ));
+    let mut lines = copied.ended(0).lines();
+    let result = lines.pop().expect("a result");
+    assert!(
+        result["copied"] == 2507 && result["skipped"] == 4,
+        "{result}"
+    );
+    lines.sort_by_key(|line| line["reason"].to_string());
+    assert_eq!(
+        lines,
+        [
+            json!({"database": 16, "key": "beyond", "reason": "database_above_15"}),
+            json!({"database": 0, "key": "profile", "reason": "hash"}),
+            json!({"database": 0, "key": long_key, "reason": "key_too_long"}),
+            json!({"database": 0, "key": "huge", "reason": "value_too_large"}),
+        ]
+    );
+    assert_eq!(catena.run("DBSIZE"), Value::Integer(2504));
+    let values = Value::bulks(&["1", "2500", "alice"]);
+    assert_eq!(catena.run("MGET n1 n2500 session"), values);
+    assert!(catena.run("GET l3") == Value::bulk(&largest));
+    assert_eq!(catena.run("TTL n1"), Value::Integer(-1));
+    assert!((300..=600).contains(&catena.run("TTL session").integer()));
+    catena.run("SELECT 3");
+    assert_eq!(catena.call(&[&b"GET"[..], b"\xff\r\n"]), Value::bulk(""));
+
+    // This user may read some keys, and may not send INFO.
+    let moved = import(&format!("redis://reader:p%40ss@{addr}/3 --to-db 5")).ended(0);
+    assert!(moved.text().ends_with("1 key; skipped 2: 2 denied\n"));
+    catena.run("SELECT 5");
+    assert_eq!(catena.run("KEYS *"), Value::bulks(&["a"]));
+}
