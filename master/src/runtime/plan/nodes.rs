@@ -43,7 +43,7 @@ pub(crate) fn plan(
         NodeChange::Decommission => wish(DesiredNodeState::Decommission),
         NodeChange::Undrain => wish(DesiredNodeState::Return),
         NodeChange::Forget => {
-            check_gone(observed, node)?;
+            check_gone(observed, node, now)?;
             Change::ForgetNode { node }
         }
         NodeChange::Unspecified => {
@@ -89,14 +89,20 @@ pub(crate) fn plan(
     })
 }
 
-fn check_gone(observed: &Observed, node: NodeId) -> Result<(), Status> {
-    let connected = observed.node(node).is_some_and(|seen| seen.is_connected());
-    if connected {
-        return Err(change_refused(format!(
+fn check_gone(observed: &Observed, node: NodeId, now: Mono) -> Result<(), Status> {
+    let Some(seen) = observed.node(node).filter(|seen| seen.is_connected()) else {
+        return Ok(());
+    };
+    Err(change_refused(match seen.is_silent(now) {
+        // A host that loses power does not close its connections.
+        true => format!(
+            "node {node} is silent, but its connection has not timed out yet: try again in half a \
+             minute"
+        ),
+        false => format!(
             "node {node} is running and would register again at once: stop its process first"
-        )));
-    }
-    Ok(())
+        ),
+    }))
 }
 
 fn blocker(forecast: &Forecast) -> Option<String> {
@@ -159,5 +165,39 @@ fn describe_remaining(trial: &MasterState, observed: &Observed, now: Mono) -> St
             "{able} nodes are left for chains of {wanted} members: {spare} could be lost \
              permanently and be replaced"
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::ids::{ClusterId, DiskId, Incarnation};
+    use catena_proto::level::ProtocolRange;
+    use catena_proto::report::NodeOpen;
+
+    use super::*;
+
+    #[test]
+    fn a_silent_node_that_is_still_connected_is_not_called_running() {
+        let (node, start) = (NodeId::new(3), Mono::default());
+        let open = NodeOpen {
+            cluster: ClusterId::new(7),
+            node,
+            disk: DiskId::new(1),
+            incarnation: Incarnation::new(1),
+            addr: "db3:7401".to_owned(),
+            http: String::new(),
+            zone: String::new(),
+            position: ConfigPosition::default(),
+            speaks: ProtocolRange::of_this_build("test"),
+        };
+        let mut observed = Observed::new(start);
+        observed.on_open(start, &open);
+        let later = start.plus(2 * control::limits::SILENT_AFTER);
+        for (now, expected) in [(start, "is running"), (later, "has not timed out yet")] {
+            let refusal = check_gone(&observed, node, now).expect_err("connected");
+            assert!(refusal.message().contains(expected), "{refusal}");
+        }
+        observed.on_closed(later, node);
+        assert!(check_gone(&observed, node, later).is_ok());
     }
 }
