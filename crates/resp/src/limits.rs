@@ -35,6 +35,8 @@ pub(crate) const UNIT_OPS_MAX: usize = LARGE_BATCH_OPS_MAX;
 /// Maximum number of one user's transactions above [`GROUP_OPS_MAX`] that run or commit at once.
 /// Each takes the head tens of milliseconds, for which the writes of other clients wait.
 pub(crate) const LARGE_TRANSACTIONS_MAX: usize = 2;
+/// Time for which such a transaction waits for the others, before each step.
+pub(crate) const LARGE_TRANSACTION_WAIT: Duration = Duration::from_secs(2);
 /// Maximum number of commands that share a commit, and their conditions and changes.
 pub(crate) const GROUP_OPS_MAX: usize = BATCH_OPS_MAX;
 /// Size of the commands at which no more join a commit.

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use catena_proto::ids::Seq;
+use catena_proto::internal::batch_overhead_bytes;
 use catena_proto::op::{Found, Outcome};
 
 use crate::replica::{Refusal, Reply, ReplyTo};
@@ -73,6 +74,7 @@ impl Waiters {
 }
 
 fn size_of_rows(found: &Found) -> usize {
-    let rows = found.iter().flatten().flatten();
-    rows.map(|row| row.value.len()).sum()
+    let rows = found.as_deref().unwrap_or_default();
+    let values = rows.iter().flatten().map(|row| row.value.len());
+    batch_overhead_bytes(rows.len()) + values.sum::<usize>()
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use catena_proto::errors::Refusal;
 use catena_proto::ids::ShardId;
+use catena_proto::limits::BATCH_OPS_MAX;
 use catena_proto::op::Command;
 use catena_proto::time::Mono;
 
@@ -63,7 +64,12 @@ pub(crate) async fn preread(
     force: bool,
     deadline: Mono,
 ) -> Result<Option<PrereadRows>, Refusal> {
-    match preread_from_memory(reads, shard, command, force) {
+    let from_memory = match command {
+        // Even from memory, so many rows would take too long for an async worker.
+        Command::Batch(batch) if batch.count() > BATCH_OPS_MAX => Err(PrereadError::Miss),
+        _ => preread_from_memory(reads, shard, command, force),
+    };
+    match from_memory {
         Ok(preread) => Ok(preread),
         Err(PrereadError::Refused(refusal)) => Err(refusal),
         Err(PrereadError::Miss) => {

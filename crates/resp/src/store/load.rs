@@ -129,6 +129,7 @@ impl<'a> Loader<'a> {
     pub(super) async fn load_from_head(&mut self, mut keys: &[Bytes]) -> Result<(), Failure> {
         while !keys.is_empty() {
             let (part, rest) = keys.split_at(self.count_for_head(keys));
+            let _permit = self.store.admit(part.len()).await?;
             let batch = part.iter().cloned().fold(Batch::new(), Batch::read);
             let sent_ms = now_us() / 1000;
             let response = self.client.batch(batch).await;

@@ -28,7 +28,7 @@ use catena_proto::ids::Epoch;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::{OnceCell, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use self::attempt::Start;
@@ -40,7 +40,8 @@ use self::scripts::Scripts;
 use self::workers::{Allowance, Workers};
 use crate::commands::{Call, VERSION};
 use crate::limits::{
-    CONCURRENT_READS_MAX, GROUP_BYTES_MAX, GROUP_OPS_MAX, LARGE_TRANSACTIONS_MAX, RETRY_TIMEOUT,
+    CONCURRENT_READS_MAX, GROUP_BYTES_MAX, GROUP_OPS_MAX, LARGE_TRANSACTION_WAIT,
+    LARGE_TRANSACTIONS_MAX, RETRY_TIMEOUT,
 };
 use crate::memory::Budget;
 use crate::reply::Reply;
@@ -113,6 +114,20 @@ impl Store {
         tokio::time::timeout(RETRY_TIMEOUT, connecting)
             .await
             .map_err(|_| late())?
+    }
+
+    /// Waits for a permit if a transaction or a batch of `ops` operations is larger than a group.
+    async fn admit(&self, ops: usize) -> Result<Option<SemaphorePermit<'_>>, Error> {
+        if ops <= GROUP_OPS_MAX {
+            return Ok(None);
+        }
+        let permit = self.0.large_transactions.acquire();
+        match Box::pin(tokio::time::timeout(LARGE_TRANSACTION_WAIT, permit)).await {
+            Ok(Ok(permit)) => Ok(Some(permit)),
+            _ => Err(Error::Failed(Cause::Overloaded(
+                "other large transactions keep this node busy".into(),
+            ))),
+        }
     }
 
     /// Returns the shard of a row, if its route is known.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::{Batch, Client, Expect, ScanRange, Seq};
+use catena_client::{Batch, Client, Error, Expect, ScanRange, Seq};
 use catena_proto::limits::BATCH_OPS_MAX;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -218,6 +218,7 @@ impl Executor {
 
     /// Deletes the scripts of `owner`, or all scripts for an anonymous user.
     pub(crate) async fn flush_scripts(&self, owner: Option<&str>) -> Result<(), Reply> {
+        let mut has_deleted = false;
         let flushed = async {
             let client = self.resources.internal.client().await?;
             let Some(owner) = owner else {
@@ -230,11 +231,15 @@ impl Executor {
                 for part in own.chunks(BATCH_OPS_MAX) {
                     let batch = part.iter().cloned().fold(Batch::new(), Batch::delete);
                     client.batch(batch).await?;
+                    has_deleted = true;
                 }
             }
             Ok(())
         };
-        let flushed = flushed.await;
+        let flushed = flushed.await.map_err(|error| match error {
+            Error::Failed(cause) if has_deleted => Error::Unknown(cause),
+            error => error,
+        });
         *self.store.0.scripts.usage.lock().await = None;
         tokio::time::sleep(CACHE_TTL + CACHE_TTL / 10).await;
         flushed.map_err(|error| Failure::from(error).reply(&self.resources.counters))

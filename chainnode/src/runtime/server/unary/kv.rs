@@ -18,6 +18,7 @@ use catena_proto::conversion::kv::get_calls;
 use catena_proto::conversion::write::WriteOrBatch;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{ClusterId, NodeId, ShardId};
+use catena_proto::internal::batch_overhead_bytes;
 use catena_proto::level::Level;
 use catena_proto::op::{Command, Found, Outcome, RequestId};
 use catena_proto::watch::WatchCall;
@@ -284,7 +285,8 @@ impl KvService {
                     Box::pin(self.write_batch(call.clone(), by)).await
                 }
             }?;
-            let row_bytes = response.found.iter().map(|row| row.value.len()).sum();
+            let values = response.found.iter().map(|row| row.value.len());
+            let row_bytes = batch_overhead_bytes(response.found.len()) + values.sum::<usize>();
             Ok(charged(
                 Response::new(response),
                 self.ctx.responses.charge(row_bytes),

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_client::{Cause, Client, Error};
-use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
 use self::suspend::SUSPENSIONS_BEFORE_GUESSING;
@@ -140,7 +139,7 @@ impl Executor {
     }
 }
 
-impl<'a> Transaction<'a> {
+impl Transaction<'_> {
     async fn finish(&mut self) -> Vec<Reply> {
         let failure = loop {
             if matches!(&self.units[0], Unit::Call(call) if self.executor.must_split(call)) {
@@ -249,10 +248,8 @@ impl<'a> Transaction<'a> {
                 return loaded.await.map(|()| None);
             }
         }
-        let _permit = match run.commit.ops() > GROUP_OPS_MAX {
-            true => Some(self.admit_large().await?),
-            false => None,
-        };
+        let store = &self.executor.store;
+        let _permit = store.admit(run.commit.ops()).await?;
         self.wrote = std::mem::take(&mut run.wrote);
         let (deletes_expired, began) = (run.commit.expired > 0, Instant::now());
         let result = limited(self.deadline, Error::Unknown, self.commit(run)).await;
@@ -320,24 +317,14 @@ impl<'a> Transaction<'a> {
         if units.iter().any(|unit| unit.first_script().is_some()) {
             return Box::pin(self.run_scripts()).await;
         }
-        if units.iter().map(Unit::ops).sum::<usize>() <= GROUP_OPS_MAX {
+        let ops = units.iter().map(Unit::ops).sum();
+        let Some(_permit) = self.executor.store.admit(ops).await? else {
             return Ok(transaction::run(units, &self.loader.rows, now_us(), None));
-        }
-        let _permit = self.admit_large().await?;
+        };
         let (units, rows) = (units.to_vec(), self.loader.rows.clone());
         let run = move || transaction::run(&units, &rows, now_us(), None);
         let lost = |_| Error::Failed(Cause::Internal("the command's task ended".into()));
         Ok(tokio::task::spawn_blocking(run).await.map_err(lost)?)
-    }
-
-    async fn admit_large(&self) -> Result<SemaphorePermit<'a>, Failure> {
-        let permit = self.executor.store.0.large_transactions.acquire();
-        let end = self.deadline.max(Instant::now() + GRACE);
-        let permit = tokio::time::timeout_at(end, permit).await;
-        permit.ok().and_then(Result::ok).ok_or_else(|| {
-            let why = "other large transactions keep this node busy";
-            Error::Failed(Cause::Overloaded(why.into())).into()
-        })
     }
 
     /// Refuses keys of several shards here, because a transaction that only reads may need no batch.
