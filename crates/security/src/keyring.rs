@@ -40,7 +40,7 @@ pub enum Port {
     Grpc,
     /// The port of probes and metrics.
     Http,
-    /// A node's port for Redis clients.
+    /// A node's port for Redis clients or for etcd clients.
     Resp,
 }
 

@@ -40,3 +40,9 @@ pub use self::metrics::Metrics;
 pub use self::process::{Alarm, PeerWatch, Security};
 pub use self::service::AuthService;
 pub use self::trust::{Holder, Peer, Presented};
+
+/// Items for other crates of the workspace, which the compatibility promises do not cover.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::caller::check_writes_within;
+}

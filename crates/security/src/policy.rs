@@ -6,12 +6,13 @@ use std::sync::{Arc, LazyLock, OnceLock};
 
 use catena_proto::access::{AccessTable, Digest, Identity, Name, Rights};
 use catena_proto::errors::{Reason, Refusal};
+use catena_proto::internal::listener_rights;
 
 use crate::Holder;
 use crate::deny::DenyList;
 
 static ADMIN: LazyLock<Arc<Rights>> = LazyLock::new(|| Arc::new(Rights::admin()));
-static RESP_INTERNAL: LazyLock<Arc<Rights>> = LazyLock::new(|| Arc::new(Rights::resp_internal()));
+static LISTENER: LazyLock<Arc<Rights>> = LazyLock::new(|| Arc::new(listener_rights()));
 static NONE: LazyLock<Arc<Rights>> = LazyLock::new(Arc::default);
 
 /// The evidence of who made a call.
@@ -118,9 +119,7 @@ impl Policy {
         let rights = match &identity {
             // A node asks for these rights by naming a node as its caller. Its certificate alone
             // gives none, because anonymous callers are forwarded with it.
-            Identity::Node(_) if matches!(proof, Proof::Forwarded { .. }) => {
-                Arc::clone(&RESP_INTERNAL)
-            }
+            Identity::Node(_) if matches!(proof, Proof::Forwarded { .. }) => Arc::clone(&LISTENER),
             Identity::Node(_) | Identity::Master(_) => Arc::clone(&NONE),
             Identity::Admin(_) => Arc::clone(&ADMIN),
             Identity::User(name) => self.users()?.rights(name).ok_or_else(|| {

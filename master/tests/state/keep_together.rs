@@ -31,6 +31,15 @@ fn range(start: &'static str, end: &'static str) -> KeyRange {
 }
 
 #[test]
+fn no_automatic_cut_divides_an_etcd_namespace_even_without_patterns() {
+    let none = KeepTogether::from_iter([]);
+    let cut = none.safe_cut(b"etcd/default/k/pods", &range("a", "z"));
+    assert_eq!(cut, Some("etcd/default/".into()));
+    let inside = range("etcd/default/", "etcd/default0");
+    assert_eq!(none.safe_cut(b"etcd/default/k/pods", &inside), None);
+}
+
+#[test]
 fn a_cut_divides_the_widest_group_whose_prefix_it_extends() {
     let groups = groups(&["account", "tenant/*/", "tenant/*/log/", "*/x/*/"]);
     for (key, prefix) in [

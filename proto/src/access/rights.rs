@@ -97,7 +97,7 @@ impl Rights {
         }
     }
 
-    fn of_grants(grants: &[&Grant]) -> Self {
+    pub(crate) fn of_grants(grants: &[&Grant]) -> Self {
         let prefixes = |has: fn(&Grant) -> bool| {
             let granted = grants.iter().filter(|grant| has(grant));
             granted
@@ -135,6 +135,11 @@ impl Rights {
     pub fn readable(&self, range: &KeyRange) -> Vec<KeyRange> {
         let granted = self.read.ranges.iter();
         granted.filter_map(|it| it.overlap(range)).collect()
+    }
+
+    pub(crate) fn may_write_within(&self, range: &KeyRange) -> bool {
+        let mut granted = self.write.ranges.iter();
+        granted.any(|granted| granted.overlap(range).is_some())
     }
 
     /// Checks that the grants cover every key that `action` may read or write.
@@ -368,6 +373,16 @@ mod tests {
         );
         assert_eq!(rights.check(Action::DeleteRange(&scripts)), Ok(()));
         assert_eq!(rights.readable(&KeyRange::all()), [scripts]);
+        assert!(!rights.is_monitor() && !rights.is_admin());
+    }
+
+    #[test]
+    fn the_listeners_reach_their_own_rows_alone() {
+        let rights = crate::internal::listener_rights();
+        let own = ["etcd/", RESP_INTERNAL_PREFIX].map(|prefix| KeyRange::prefix(prefix.into()));
+        assert_eq!(rights.readable(&KeyRange::all()), own);
+        assert!(rights.may_write_within(&KeyRange::prefix("etcd/default/".into())));
+        assert!(!rights.may_write_within(&KeyRange::prefix("resp/0/".into())));
         assert!(!rights.is_monitor() && !rights.is_admin());
     }
 

@@ -2,7 +2,34 @@
 
 pub mod audit;
 
+use crate::access::{Grant, RESP_INTERNAL_PREFIX, Rights};
 use crate::limits::{BATCH_OPS_MAX, LARGE_BATCH_OP_BYTES};
+use crate::range::KeyRange;
+
+/// The prefix of the namespaces that the listeners for etcd clients serve.
+pub const ETCD_PREFIX: &str = "etcd/";
+/// The keep-together pattern that matches each of those namespaces.
+pub const ETCD_NAMESPACES: &str = "etcd/*/";
+/// After a restore, new versions start at a multiple of this, and at least this far above every
+/// position in the backup. The margin covers the writes that were acknowledged and then lost.
+pub const VERSION_MARGIN: u64 = 1_000_000_000_000;
+
+/// Returns the rights with which a node's listeners keep their own rows.
+#[must_use]
+pub fn listener_rights() -> Rights {
+    let [redis, etcd] = [RESP_INTERNAL_PREFIX, ETCD_PREFIX].map(|prefix| Grant {
+        prefix: prefix.into(),
+        read: true,
+        write: true,
+    });
+    Rights::of_grants(&[&redis, &etcd])
+}
+
+/// Returns true if `rights` allow writing some key of `range`.
+#[must_use]
+pub fn may_write_within(rights: &Rights, range: &KeyRange) -> bool {
+    rights.may_write_within(range)
+}
 
 /// Returns the bytes that this many operations count toward the size limit of a batch, beside their
 /// keys and values.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use catena_proto::access::{AccessTable, Name};
 use catena_proto::config::{ClusterConfig, KeyRange};
 use catena_proto::ids::{Seq, ShardId};
+use catena_proto::internal::VERSION_MARGIN;
 use catena_proto::settings::Settings;
 use catena_proto::split_policy::SplitPolicy;
 use futures::TryStreamExt;
@@ -17,10 +18,6 @@ use crate::Metadata;
 use crate::internal::SHARDS_AT_ONCE;
 use crate::lineage::History;
 use crate::store::BackupError;
-
-/// New versions start at a multiple of this, and at least this far above every position in the
-/// backup. The margin covers the writes that the old cluster acknowledged but never backed up.
-const VERSION_MARGIN: u64 = 1_000_000_000_000;
 
 /// A checked plan of a restore.
 #[derive(Clone, Debug)]

@@ -1,12 +1,13 @@
 //! Callers whose credentials belong to a connection and not to a request, as with Redis clients.
 
 use catena_proto::access::{Identity, Rule, Token};
-use catena_proto::errors::Refusal;
-use catena_proto::range::KeyRange;
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::internal::may_write_within;
+use catena_proto::range::{KeyRange, printable};
 use tonic::codegen::http::HeaderMap;
 
 use super::{Caller, proof};
-use crate::policy::Proof;
+use crate::policy::{Principal, Proof};
 use crate::{AuthMode, Presented, Security};
 
 /// The user name that Redis clients send when they were given only a password.
@@ -73,4 +74,23 @@ impl Caller {
         let principal = security.authenticate(&self.0.proof);
         principal.map_or_else(|_| Vec::new(), |known| known.rights.readable(range))
     }
+}
+
+/// Checks that `caller` may write some key of `range`.
+///
+/// # Errors
+/// The refusal to send. It has been counted and logged.
+pub fn check_writes_within(caller: &Caller, range: &KeyRange) -> Result<(), Refusal> {
+    let refusal = match caller.permissions().principal {
+        None => return Ok(()),
+        Some(Err(refusal)) => refusal,
+        Some(Ok(Principal { rights, .. })) if may_write_within(&rights, range) => return Ok(()),
+        Some(Ok(Principal { identity, .. })) => {
+            let start = printable(&range.start);
+            let why = format!("{identity} may write no key of `{start}`: see `catena role grant`");
+            Refusal::new(Reason::PermissionDenied, why)
+        }
+    };
+    let security = &caller.0.security;
+    security.deny(security.auth(), refusal)
 }

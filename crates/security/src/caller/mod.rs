@@ -15,6 +15,7 @@ use catena_proto::range::KeyRange;
 use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
 
+pub use self::login::check_writes_within;
 use crate::policy::{Principal, Proof};
 use crate::{AuthMode, Presented, Security, TlsMode};
 

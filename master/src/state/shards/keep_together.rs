@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use catena_proto::internal::ETCD_NAMESPACES;
 use catena_proto::range::{KeyRange, printable};
 use serde::{Deserialize, Serialize};
 
@@ -54,12 +55,19 @@ impl KeepTogether {
     }
 
     /// Returns the widest group that a cut at `key` would divide. Its start is its prefix.
+    ///
+    /// Each etcd namespace is a group whatever the patterns are, because a divided one can never be
+    /// served again.
     #[must_use]
     pub fn group_of(&self, key: &[u8]) -> Option<KeyRange> {
-        let lengths = self.0.iter().filter_map(|it| prefix_length(it, key));
-        // A cut at the prefix itself leaves the whole group on the upper side.
-        let length = lengths.min().filter(|length| *length < key.len())?;
-        Some(KeyRange::prefix(Bytes::copy_from_slice(&key[..length])))
+        let declared = self.0.iter().map(|pattern| &pattern[..]);
+        widest_group(declared.chain([ETCD_NAMESPACES.as_bytes()]), key)
+    }
+
+    /// Like [`Self::group_of`], for the stored patterns alone. Only they may decide a command:
+    /// masters of every release must apply it alike.
+    pub(in crate::state) fn declared_group_of(&self, key: &[u8]) -> Option<KeyRange> {
+        widest_group(self.0.iter().map(|pattern| &pattern[..]), key)
     }
 
     /// Returns a key at which `range` can be cut without dividing a group: `key` itself, else the
@@ -98,6 +106,13 @@ impl KeepTogether {
     pub(in crate::state) fn is_default(&self) -> bool {
         *self == Self::default()
     }
+}
+
+fn widest_group<'a>(patterns: impl Iterator<Item = &'a [u8]>, key: &[u8]) -> Option<KeyRange> {
+    let lengths = patterns.filter_map(|pattern| prefix_length(pattern, key));
+    // A cut at the prefix itself leaves the whole group on the upper side.
+    let length = lengths.min().filter(|length| *length < key.len())?;
+    Some(KeyRange::prefix(Bytes::copy_from_slice(&key[..length])))
 }
 
 /// Shortens a cut at one of the ascending `samples` to the shortest key between that sample and its

@@ -121,7 +121,7 @@ impl MasterState {
         self.check_split(shard)?;
         // An operator may have added the pattern while the command was in flight.
         if command.by != Controller::Operator
-            && let Some(group) = self.keep_together.group_of(key)
+            && let Some(group) = self.keep_together.declared_group_of(key)
         {
             return Err(Refused::Invalid(format!(
                 "the keys with the prefix `{}` are kept together: only an operator may divide them",
