@@ -126,6 +126,9 @@ fn node_command(
     if let Some(resp) = node.resp {
         flag("--resp-listen", resp.to_string());
     }
+    if let Some(etcd) = node.etcd {
+        flag("--etcd-listen", etcd.to_string());
+    }
     if !cluster.masters.is_empty() {
         flag("--masters", addresses(&cluster.masters));
     }
@@ -134,8 +137,9 @@ fn node_command(
     if !node.zone.is_empty() {
         flag("--zone", node.zone.clone());
     }
-    // Tools for release 0.2 run copies of this command, and change only the ports that they know.
+    // Tools for earlier releases run copies of this command, and change only the ports that they know.
     cmd.extend(node.resp.map(|_| "--resp-optional".to_owned()));
+    cmd.extend(node.etcd.map(|_| "--etcd-optional".to_owned()));
     cmd
 }
 
@@ -181,6 +185,7 @@ mod tests {
             addr: SocketAddr::from(([127, 0, 0, 1], port)),
             http: SocketAddr::from(([127, 0, 0, 1], port + 1)),
             resp: None,
+            etcd: None,
             zone: String::new(),
         };
         let mut cluster = ClusterFile {

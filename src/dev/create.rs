@@ -55,6 +55,7 @@ pub(super) async fn create(args: &Args, layout: &Layout) -> Result<LocalCluster,
                 addr: claims.choose()?,
                 http: claims.choose()?,
                 resp: None,
+                etcd: None,
                 zone: String::new(),
             })
         };
@@ -68,7 +69,7 @@ pub(super) async fn create(args: &Args, layout: &Layout) -> Result<LocalCluster,
         to_bootstrap: None,
         secure: args.secure,
     };
-    assign_resp_ports(&mut cluster, &mut claims)?;
+    assign_client_ports(&mut cluster, &mut claims)?;
     let zones = args.zones.iter().flatten().cycle();
     for (node, zone) in cluster.nodes.iter_mut().zip(zones) {
         node.zone.clone_from(zone);
@@ -116,18 +117,19 @@ pub(super) async fn create(args: &Args, layout: &Layout) -> Result<LocalCluster,
     })
 }
 
-/// Gives a port for Redis clients to each node that has none, as in a directory of release 0.2, or
-/// whose port another program has taken. Returns true if a node got one.
-fn assign_resp_ports(cluster: &mut ClusterFile, claims: &mut Claims) -> Result<bool, Failure> {
+/// Gives ports for Redis and etcd clients to each node that has none, as in a directory of an earlier
+/// release, or whose port another program has taken. Returns true if a node got one.
+fn assign_client_ports(cluster: &mut ClusterFile, claims: &mut Claims) -> Result<bool, Failure> {
     let mut is_changed = false;
     for node in &mut cluster.nodes {
         // If the gRPC port is taken too, the node of a killed `dev` is still exiting.
-        let is_ours = |resp| ports::is_free(resp) || !ports::is_free(node.addr);
-        if node.resp.is_some_and(is_ours) {
-            continue;
+        let is_ours = |addr| ports::is_free(addr) || !ports::is_free(node.addr);
+        for port in [&mut node.resp, &mut node.etcd] {
+            if !port.is_some_and(is_ours) {
+                *port = Some(claims.choose()?);
+                is_changed = true;
+            }
         }
-        node.resp = Some(claims.choose()?);
-        is_changed = true;
     }
     Ok(is_changed)
 }
@@ -263,10 +265,13 @@ pub(super) async fn reopen(
     }
     let mut claims = Claims::default();
     for entry in cluster.masters.iter().chain(&cluster.nodes) {
-        let addrs = [entry.addr, entry.http].into_iter().chain(entry.resp);
+        let addrs = [entry.addr, entry.http]
+            .into_iter()
+            .chain(entry.resp)
+            .chain(entry.etcd);
         addrs.for_each(|addr| claims.renew(addr));
     }
-    if assign_resp_ports(&mut cluster, &mut claims)? {
+    if assign_client_ports(&mut cluster, &mut claims)? {
         layout.write_cluster(&cluster)?;
     }
     let credentials = credentials::prepare(layout, &cluster)?;

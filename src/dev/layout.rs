@@ -78,6 +78,9 @@ pub(crate) struct NodeEntry {
     /// A node's address for Redis clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) resp: Option<SocketAddr>,
+    /// A node's address for etcd clients.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) etcd: Option<SocketAddr>,
     /// A node's failure domain; empty when it has none.
     #[serde(default)]
     pub(crate) zone: String,
@@ -310,6 +313,7 @@ mod tests {
                 addr: SocketAddr::from(([127, 0, 0, 1], 1)),
                 http: SocketAddr::from(([127, 0, 0, 1], 2)),
                 resp: None,
+                etcd: None,
                 zone: String::new(),
             }],
         }

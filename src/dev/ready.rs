@@ -19,6 +19,8 @@ pub(crate) struct Ready {
     endpoints: Vec<String>,
     /// The nodes' addresses for Redis clients.
     resp_endpoints: Vec<SocketAddr>,
+    /// The nodes' addresses for etcd clients.
+    etcd_endpoints: Vec<SocketAddr>,
     /// The URL of the first node's web console.
     console: String,
     snapshot_store: String,
@@ -67,6 +69,9 @@ struct Entry {
     /// A node's address for Redis clients.
     #[serde(skip_serializing_if = "Option::is_none")]
     resp: Option<SocketAddr>,
+    /// A node's address for etcd clients.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    etcd: Option<SocketAddr>,
     console: String,
     /// The process ID; null while the process is not running.
     pid: Option<u32>,
@@ -85,6 +90,7 @@ impl Ready {
             addr: entry.addr.to_string(),
             http: entry.http.to_string(),
             resp: entry.resp,
+            etcd: entry.etcd,
             console: console(entry),
             pid: process.pid(),
             dir: dir.display().to_string(),
@@ -100,6 +106,7 @@ impl Ready {
                 .map(|node| node.addr.to_string())
                 .collect(),
             resp_endpoints: cluster.nodes.iter().filter_map(|it| it.resp).collect(),
+            etcd_endpoints: cluster.nodes.iter().filter_map(|node| node.etcd).collect(),
             console: cluster.nodes.first().map(console).unwrap_or_default(),
             snapshot_store: super::store::url(layout),
             masters: masters
@@ -151,9 +158,9 @@ impl Ready {
         };
         let exports = self.shell_lines().join("\n");
         let console = self.console_lines();
-        let redis = self.redis_lines();
+        let clients = self.redis_lines() + &self.etcd_lines();
         let text =
-            format!("\n{exports}\n\n{redis}{console}\n{masters}{kept}; Ctrl-C stops the cluster");
+            format!("\n{exports}\n\n{clients}{console}\n{masters}{kept}; Ctrl-C stops the cluster");
         output.line(text.as_bytes())?;
         output.flush()
     }
@@ -171,6 +178,24 @@ impl Ready {
         }
         let all = Vec::from_iter(self.resp_endpoints.iter().map(SocketAddr::to_string));
         format!("Redis clients: {}\n  {command}\n", all.join(", "))
+    }
+
+    /// Returns the addresses for etcd clients, and a command that uses them.
+    fn etcd_lines(&self) -> String {
+        if self.etcd_endpoints.is_empty() {
+            return String::new();
+        }
+        let all = Vec::from_iter(self.etcd_endpoints.iter().map(SocketAddr::to_string));
+        let mut command = format!("etcdctl --endpoints {}", all.join(","));
+        if let Some(files) = &self.security {
+            let paths = [&files.ca_file, &files.cert_file, &files.key_file];
+            let [ca, cert, key] = paths.map(|path| shell_word(path));
+            command += &format!(" --cacert {ca} --cert {cert} --key {key}");
+        }
+        format!(
+            "etcd clients: {}\n  {command} endpoint status\n",
+            all.join(", ")
+        )
     }
 
     /// Returns the console's URL, and how to log in.

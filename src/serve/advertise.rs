@@ -1,4 +1,4 @@
-//! The address that a node gives to Sentinel clients.
+//! The address at which clients are told to reach a listener of the node.
 
 use std::net::SocketAddr;
 

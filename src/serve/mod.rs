@@ -1,6 +1,10 @@
 //! `catena serve`: configuration, startup and shutdown of a node or master process.
 
+mod advertise;
+mod client_port;
 mod config;
+mod etcd;
+mod local_cluster;
 mod logging;
 mod master;
 mod node;
@@ -95,7 +99,6 @@ pub(crate) fn run(command: Command) -> Result<(), Failure> {
             apply(&startup.common)?;
             let me = Identity::Node(startup.node);
             let security = security::load(&startup.common, me, &startup.advertise)?;
-            security::warn_about_resp_port(&startup.common.security, startup.resp_listen);
             run_multi_threaded(node::run(startup, security))
         }
         Command::Master(flags) => {

@@ -4,14 +4,16 @@ use catena_chainnode::runtime::{Fatal, Node, NodeConfig, NodeOptions, RunningNod
 use catena_platform::service::Stage;
 use catena_proto::access::Identity;
 use catena_security::Security;
+use futures::future::OptionFuture;
+use prometheus_client::registry::Registry;
 
 use super::config::backup::BackupConfig;
 use super::config::node::NodeStartup;
-use super::resp::{BoundListener, RunningListener};
 use super::service_manager::notify;
 use super::signals::StopSignals;
 use super::start_failure::{DUPLICATE_HELP, start_failure, unassigned};
 use super::umask::PrivateUmask;
+use super::{etcd, resp};
 use crate::cli::exit::{DaemonExit, Failure};
 
 /// Runs the node until a signal stops it or it fails.
@@ -20,8 +22,12 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     let mut stop = StopSignals::of_daemon(security.clone())?;
     let what = format!("node {}", start.node);
     tracing::info!(advertise = start.advertise, zone = start.zone, dir = %start.common.dir.display(), "starting {what}");
-    let resp = tokio::select! {
-        bound = BoundListener::bind(&start, &security) => bound?,
+    let binding = async {
+        let resp = resp::BoundListener::bind(&start, &security);
+        tokio::try_join!(resp, etcd::BoundListener::bind(&start, &security))
+    };
+    let (resp, etcd) = tokio::select! {
+        bound = binding => bound?,
         () = stop.next() => return Ok(()),
     };
     notify(
@@ -35,10 +41,10 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     let me = Identity::Node(start.node);
     options.http_routes = super::console(me, &start.advertise, &start.common, &security);
     options.security = security;
-    options.metrics = resp
-        .as_ref()
-        .map(BoundListener::metrics)
-        .unwrap_or_default();
+    let mut metrics = Registry::default();
+    resp.iter().for_each(|resp| resp.register(&mut metrics));
+    etcd.iter().for_each(|etcd| etcd.register(&mut metrics));
+    options.metrics = metrics.into();
     options.backup = start.backup.map(BackupConfig::open).transpose()?;
     let config = NodeConfig {
         cluster: start.common.cluster,
@@ -60,6 +66,7 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
         () = stop.next() => return Ok(()),
     };
     let resp = resp.map(|bound| bound.start(node.is_cut_off()));
+    let etcd = etcd.map(|bound| bound.start(node.is_cut_off()));
     tracing::info!(addr = %node.addr, http = %node.http, "{what} is listening");
     notify(
         Stage::Ready,
@@ -79,7 +86,7 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     tracing::info!("{what} is leaving its chains and shutting down");
     notify(Stage::Stopping, &format!("{what} is leaving its chains"));
     tokio::select! {
-        () = leave(resp, &node) => {}
+        () = leave(resp, etcd, &node) => {}
         why = node.failed() => return Err(fatal_failure(&what, &node, why)),
         // A second signal skips the handover.
         () = stop.next() => {}
@@ -88,11 +95,16 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     Ok(())
 }
 
-/// Hands the node's chains over, after the commands of Redis clients that need them have finished.
-async fn leave(resp: Option<RunningListener>, node: &RunningNode) {
-    if let Some(resp) = resp {
-        resp.stop().await;
-    }
+/// Hands the node's chains over, after the calls of Redis and etcd clients have finished.
+async fn leave(
+    resp: Option<resp::RunningListener>,
+    etcd: Option<etcd::RunningListener>,
+    node: &RunningNode,
+) {
+    tokio::join!(
+        OptionFuture::from(resp.map(resp::RunningListener::stop)),
+        OptionFuture::from(etcd.map(etcd::RunningListener::stop)),
+    );
     node.leave().await;
 }
 

@@ -42,20 +42,7 @@ pub(super) fn load(
     Ok(security)
 }
 
-/// Logs a warning if the port for Redis clients is open to other machines without credentials.
-pub(super) fn warn_about_resp_port(config: &SecurityConfig, address: Option<SocketAddr>) {
-    let exposed = address.filter(|it| is_exposed(*it) && config.auth != AuthMode::Enforce);
-    if let Some(address) = exposed {
-        tracing::warn!(
-            "`resp_listen` is {address}, which is not on loopback, and `auth` is \"{}\": anyone \
-             who reaches this port can read and change the keys below resp/ and run scripts; see \
-             docs/operations/security.md",
-            config.auth
-        );
-    }
-}
-
-fn is_exposed(address: SocketAddr) -> bool {
+pub(super) fn is_exposed(address: SocketAddr) -> bool {
     !address.ip().to_canonical().is_loopback()
 }
 

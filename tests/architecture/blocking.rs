@@ -14,6 +14,7 @@ const CHECKED: &[&str] = &[
     "client/src",
     "crates/console/src",
     "crates/daemon/src",
+    "crates/etcd/src",
     "master/src",
     "crates/resp/src",
     "crates/snapshots/src",
@@ -75,6 +76,7 @@ const MAY_SPAWN: &[&str] = &[
     "master/src/runtime/subscriptions/mod.rs",
     "crates/resp/src/info/census.rs",
     "crates/resp/src/store/lanes.rs",
+    "crates/transport/src/etcd.rs",
     "crates/transport/src/grpc.rs",
     "crates/transport/src/resp/mod.rs",
 ];

@@ -111,6 +111,11 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
         ],
     ),
     (
+        "catena-etcd",
+        "crates/etcd",
+        &["catena-proto", "catena-client"],
+    ),
+    (
         "catena-resp",
         "crates/resp",
         &["catena-proto", "catena-client"],
@@ -136,6 +141,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
             "catena-chainnode",
             "catena-client",
             "catena-console",
+            "catena-etcd",
             "catena-resp",
             "catena-bench",
             "catena-gateway",

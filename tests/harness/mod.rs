@@ -63,6 +63,9 @@ pub(crate) struct Process {
     /// A node's address for Redis clients. Absent in catena 0.2.
     #[serde(default)]
     pub(crate) resp: Option<std::net::SocketAddr>,
+    /// A node's address for etcd clients. Absent before catena 0.4.
+    #[serde(default)]
+    pub(crate) etcd: Option<std::net::SocketAddr>,
     pub(crate) pid: u32,
     pub(crate) dir: PathBuf,
     pub(crate) cmd: Vec<String>,

@@ -27,7 +27,7 @@ use crate::connection::{Connection, ConnectionInfo};
 use crate::http2::{Http2Settings, Responding, serve_connection};
 use crate::revocation::Revocation;
 use crate::routes::{Routes, fail};
-use crate::wrong_port::{REDIS_OPENING, refuse_redis};
+use crate::wrong_port::{ETCD_PATH_PREFIX, NOT_ETCD, REDIS_OPENING, refuse_redis};
 
 /// The difference between the timers of one deadline, which are rounded at each hop.
 const DEADLINE_SLACK: Duration = Duration::from_millis(5);
@@ -143,7 +143,13 @@ impl Gate {
     ) -> Result<Option<Caller>, Status> {
         let has_tls = self.security.tls() != TlsMode::Off;
         let Some(route) = access::grpc_route(request.uri().path()) else {
-            return Err(Status::unimplemented("there is no such method"));
+            let is_etcd = request.uri().path().starts_with(ETCD_PATH_PREFIX);
+            let why = if is_etcd {
+                NOT_ETCD
+            } else {
+                "there is no such method"
+            };
+            return Err(Status::unimplemented(why));
         };
         let admitted = connection.admit(&self.security, route.rule, request.headers());
         let caller = admitted.map_err(|refusal| refusal.to_status())?;

@@ -23,6 +23,8 @@ pub const LINK_FIRST_BYTE: u8 = b'c';
 pub(crate) struct Handshakes {
     security: Security,
     port: Port,
+    /// The ALPN names to offer in place of those of `port`.
+    protocols: Option<&'static [&'static [u8]]>,
     /// One thread for all handshakes of the port, so that a flood of them cannot occupy the
     /// workers that renew leases. The HTTP port already has a thread of its own.
     thread: Option<Runtime>,
@@ -43,8 +45,14 @@ impl Handshakes {
         Self {
             security,
             port,
+            protocols: None,
             thread,
         }
+    }
+
+    pub(crate) const fn offering(mut self, protocols: &'static [&'static [u8]]) -> Self {
+        self.protocols = Some(protocols);
+        self
     }
 
     /// Returns the connection, or `None` if it closes or fails its handshake.
@@ -55,7 +63,7 @@ impl Handshakes {
     ) -> Option<Connection> {
         let (first, socket) = socket.peek().await?;
         let (security, port) = (self.security.clone(), self.port);
-        let Some(config) = security.acceptor(port).filter(|_| first == TLS_FIRST_BYTE) else {
+        let Some(mut config) = security.acceptor(port).filter(|_| first == TLS_FIRST_BYTE) else {
             let protocol = match first {
                 LINK_FIRST_BYTE => Protocol::Link,
                 _ if first == PIPE_GREETING[0] => Protocol::Pipe,
@@ -69,6 +77,10 @@ impl Handshakes {
                 protocol,
             ));
         };
+        if let Some(protocols) = self.protocols {
+            let protocols = protocols.iter().map(|name| name.to_vec());
+            Arc::make_mut(&mut config).alpn_protocols = protocols.collect();
+        }
         let handshake = accept_tls(config.into(), socket, from, security, port);
         match &self.thread {
             Some(thread) => thread.spawn(handshake).await.ok()?,

@@ -4,6 +4,7 @@
 //! ```text
 //! listener ─▶ pool (a permit per socket) ─▶ handshake ─▶ connection
 //!          ─▶ grpc or http (access check per call) ─▶ admission (limits per call) ─▶ service
+//!          ─▶ etcd (credentials per call) ─▶ service
 //!          ─▶ pipe or resp (access check per connection) ─▶ service
 //! ```
 //!
@@ -19,6 +20,7 @@ mod connection;
 mod delegate;
 mod dial;
 mod dns;
+mod etcd;
 mod grpc;
 mod handshake;
 mod http;
@@ -50,3 +52,9 @@ pub use self::pool::{Pool, open_files_max};
 pub use self::resp::{Login, RespConnection, RespLimits, RespService, serve_resp};
 pub use self::routes::Routes;
 pub use self::stream::Stream;
+
+/// Items for the `catena` binary, which the compatibility promises do not cover.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::etcd::{Credentials, EtcdService, PortState, serve_etcd};
+}

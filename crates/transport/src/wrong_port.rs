@@ -14,10 +14,15 @@ use crate::http2::{Http2Settings, serve_connection};
 pub(crate) const REDIS_OPENING: &[u8] = b"*";
 /// The start of HTTP/2's connection preface.
 pub(crate) const GRPC_OPENING: &[u8] = b"PRI * HTTP/2.0";
+/// The start of the paths of etcd's gRPC methods.
+pub(crate) const ETCD_PATH_PREFIX: &str = "/etcdserverpb.";
 
+pub(crate) const NOT_ETCD: &str =
+    "this is a gRPC port of Catena: connect etcd clients to a node's `etcd_listen` address";
 const NOT_REDIS: &[u8] = b"-ERR this is a gRPC port of Catena: connect Redis clients to a node's \
     `resp_listen` address\r\n";
-const NOT_GRPC: &str = "this is the port for Redis clients: use the node's `listen` address";
+const NOT_GRPC: &str = "this is the port for Redis clients: use the node's `listen` address, or `etcd_listen` \
+    for etcd clients";
 
 /// Time for which such a connection stays open. It outlasts the retries of a command with the
 /// default timeout, whose last error would otherwise be the closing.

@@ -199,8 +199,9 @@ fn master_config(plan: &Plan, machine: &Machine, id: u64) -> String {
 }
 
 fn node_config(plan: &Plan, machine: &Machine, id: u64) -> String {
-    let resp = plan.resp_port.map(|it| SocketAddr::new(machine.listen, it));
-    let own = line("resp_listen", resp.map(|addr| addr.to_string()))
+    let address = |port| SocketAddr::new(machine.listen, port).to_string();
+    let own = line("resp_listen", plan.resp_port.map(address))
+        + &line("etcd_listen", plan.etcd_port.map(address))
         + &line("zone", machine.zone.as_deref())
         + &line("backup_store", plan.backup_store.as_deref());
     let gap = if own.is_empty() { "" } else { "\n" };

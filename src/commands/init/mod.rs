@@ -35,7 +35,7 @@ Examples:
   catena init db1 db2 db3 --backup-store s3://acme/catena
   catena init 10.0.0.1,10.0.0.2,10.0.0.3 --zones a,b,c --split-keys g,p
   catena init db{1..9}.example.com --masters m1,m2,m3 --shards 32 --dir prod
-  catena init db1 db2 db3 --resp-port 6379
+  catena init db1 db2 db3 --resp-port 6379 --etcd-port 2379
   catena init $(cat hosts.txt) --output json")]
 pub(crate) struct Args {
     /// DNS names or IP addresses of the machines that run a node, separated by spaces or commas.
@@ -74,6 +74,9 @@ pub(crate) struct Args {
     /// Let every node serve Redis clients on this port, usually 6379 [default: off]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     resp_port: Option<u16>,
+    /// Let every node serve etcd clients on this port, usually 2379 [default: off]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    etcd_port: Option<u16>,
     /// Listen on IPv6 as well as IPv4, for names that resolve to IPv6 addresses
     #[arg(long)]
     ipv6: bool,
@@ -95,6 +98,7 @@ struct InitLine<'a> {
     shards: usize,
     endpoints: Vec<String>,
     resp_endpoints: Vec<String>,
+    etcd_endpoints: Vec<String>,
     hosts: Vec<HostLine<'a>>,
     warnings: &'a [String],
     steps: &'a [steps::Step],
@@ -152,6 +156,10 @@ pub(crate) fn run(args: &Args, output: &mut Output) -> Result<(), Failure> {
         shards: plan.shards,
         endpoints: plan.endpoints(),
         resp_endpoints: plan.resp_port.map(|it| plan.nodes(it)).unwrap_or_default(),
+        etcd_endpoints: plan
+            .etcd_port
+            .map(|port| plan.nodes(port))
+            .unwrap_or_default(),
         hosts: HostLine::list(&plan.dir, &plan.machines),
         warnings: &warnings,
         steps: &steps,

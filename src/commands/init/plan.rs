@@ -62,6 +62,8 @@ pub(super) struct Plan {
     pub(super) snapshot_store: Option<String>,
     /// The nodes' port for Redis clients, if they have one.
     pub(super) resp_port: Option<u16>,
+    /// The nodes' port for etcd clients.
+    pub(super) etcd_port: Option<u16>,
     /// The validity period of the certificates; `None` for a cluster without TLS.
     pub(super) valid_for: Option<Duration>,
 }
@@ -89,7 +91,8 @@ impl Plan {
             settings: settings_file::read(args.settings.as_deref())?,
             backup_store: store("--backup-store", args.backup_store.as_deref())?,
             snapshot_store: store("--snapshot-store", args.snapshot_store.as_deref())?,
-            resp_port: resp_port(args.resp_port)?,
+            resp_port: client_port("--resp-port", args.resp_port, None)?,
+            etcd_port: client_port("--etcd-port", args.etcd_port, args.resp_port)?,
             valid_for: (!args.plaintext).then_some(args.valid_for),
         })
     }
@@ -270,14 +273,15 @@ pub(super) fn masters(
     Ok(chosen.iter().map(|at| hosts[*at].clone()).collect())
 }
 
-/// Returns the port for Redis clients, which must not be one of a node's or master's other ports.
-fn resp_port(given: Option<u16>) -> Result<Option<u16>, Failure> {
+/// Returns a port for Redis or etcd clients, which must differ from `other` and from the ports of
+/// nodes and masters.
+fn client_port(flag: &str, given: Option<u16>, other: Option<u16>) -> Result<Option<u16>, Failure> {
     let taken = [NODE_PORT, NODE_PORT + 1, MASTER_PORT, MASTER_PORT + 1];
     match given {
-        Some(port) if taken.contains(&port) => Err(Failure::usage(
-            format!("--resp-port {port}"),
+        Some(port) if taken.contains(&port) || given == other => Err(Failure::usage(
+            format!("{flag} {port}"),
             "the nodes or masters already use this port",
-            "choose another, such as 6379",
+            "choose another, such as 6379 for Redis clients or 2379 for etcd clients",
         )),
         _ => Ok(given),
     }
@@ -348,7 +352,9 @@ mod tests {
     fn redis_clients_get_a_port_of_their_own_and_only_on_request() {
         assert_eq!(plan("a").resp_port, None);
         assert_eq!(plan("a --resp-port 6379").resp_port, Some(6379));
-        assert!(resp_port(Some(NODE_PORT + 1)).is_err());
+        assert_eq!(plan("a --etcd-port 2379").etcd_port, Some(2379));
+        assert!(client_port("--resp-port", Some(NODE_PORT + 1), None).is_err());
+        assert!(client_port("--etcd-port", Some(6379), Some(6379)).is_err());
     }
 
     #[test]

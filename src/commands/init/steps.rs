@@ -79,6 +79,7 @@ pub(super) fn of(plan: &Plan) -> Vec<Step> {
         ],
     ));
     steps.extend(redis_step(plan));
+    steps.extend(etcd_step(plan));
     let token = path(&plan.dir, &format!("{PROMETHEUS}/{PROMETHEUS_TOKEN}"));
     let add_user = format!("catena user add prometheus --role monitor --save-token {token}");
     let (scheme, first) = match plan.is_secure() {
@@ -119,6 +120,29 @@ fn redis_step(plan: &Plan) -> Option<Step> {
     Some(Step {
         name: "redis",
         text: "Connect a Redis client, to any node:".into(),
+        hosts: Vec::new(),
+        commands,
+    })
+}
+
+/// Returns the step that connects an etcd client, if the nodes have a port for them.
+fn etcd_step(plan: &Plan) -> Option<Step> {
+    let endpoints = shell_word(&plan.nodes(plan.etcd_port?).join(","));
+    let connect = format!("etcdctl --endpoints {endpoints}");
+    let commands = if plan.is_secure() {
+        let token = path(&plan.dir, "etcd.token");
+        let ca = path(&plan.dir, &format!("{CERTS}/ca.pem"));
+        vec![
+            "catena role add etcd --read-write etcd/default/".into(),
+            format!("catena user add etcd --role etcd --save-token {token}"),
+            format!("ETCDCTL_USER=\"etcd:$(cat {token})\" {connect} --cacert {ca} endpoint status"),
+        ]
+    } else {
+        vec![format!("{connect} endpoint status")]
+    };
+    Some(Step {
+        name: "etcd",
+        text: "Connect an etcd client:".into(),
         hosts: Vec::new(),
         commands,
     })

@@ -5,6 +5,7 @@
 
 pub(super) mod backup;
 pub(super) mod common;
+pub(super) mod etcd;
 pub(super) mod master;
 pub(super) mod node;
 mod security;

@@ -12,6 +12,7 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 
 use super::backup::{BackupConfig, BackupFlags};
 use super::common::{CommonConfig, CommonFlags, bad_config, key, listen_key, process_id};
+use super::etcd::{EtcdFlags, EtcdStartup};
 use crate::cli::exit::Failure;
 use crate::config::schema::NodeFile;
 
@@ -55,6 +56,8 @@ pub(crate) struct NodeFlags {
     /// Run without Redis clients if their port is not free
     #[arg(long, hide = true)]
     resp_optional: bool,
+    #[command(flatten)]
+    etcd: EtcdFlags,
     /// Failure domain, such as a rack or availability zone; chains are spread over zones [default:
     /// none]
     #[arg(long, env = "CATENA_ZONE", value_name = "NAME")]
@@ -87,6 +90,8 @@ pub(crate) struct NodeStartup {
     pub(crate) resp_advertise: Option<String>,
     /// True if the node also starts when it cannot listen there.
     pub(crate) resp_optional: bool,
+    /// `None` if the listener for etcd clients is off.
+    pub(crate) etcd: Option<EtcdStartup>,
     /// The failure domain; empty if unset.
     pub(crate) zone: String,
     pub(crate) engine: EngineKind,
@@ -111,15 +116,10 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStartup, Failure> {
     })?;
     let mut common = CommonConfig::resolve(flags.common, file.take_common(), DEFAULT_PORT)?;
     let backup = flags.backup.resolve(&mut file, &mut common.warnings)?;
+    let etcd = flags.etcd.resolve(&mut file)?;
     let node = NodeId::new(process_id("node_id", flags.node_id, file.node_id)?);
     let resp_listen = listen_key("resp_listen", flags.resp_listen, file.resp_listen)?;
-    let taken = [("listen", common.listen), ("http", common.http)];
-    let is_same = |(_, addr): &&(_, SocketAddr)| resp_listen == Some(*addr) && addr.port() != 0;
-    if let Some((other, addr)) = taken.iter().find(is_same) {
-        let why = format!("{addr} is also the address of `{other}`");
-        let help = "give Redis clients a port of their own, such as 6379";
-        return Err(bad_config("resp_listen", why, help));
-    }
+    check_distinct(&common, resp_listen, etcd.as_ref().map(|etcd| etcd.listen))?;
     let zone = flags.zone.or(file.zone.map(|zone| zone.to_string()));
     let zone = zone.unwrap_or_default();
     if zone.len() > ZONE_BYTES_MAX {
@@ -152,6 +152,7 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStartup, Failure> {
             address::parse,
         )?,
         resp_optional: flags.resp_optional,
+        etcd,
         zone,
         engine: engine.unwrap_or_default(),
         memory_budget: key(
@@ -163,6 +164,30 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStartup, Failure> {
         disk_warn: key("disk_warn", flags.disk_warn, file.disk_warn, size)?,
         backup,
     })
+}
+
+/// Refuses a port for Redis or etcd clients that another key has too.
+fn check_distinct(
+    common: &CommonConfig,
+    resp: Option<SocketAddr>,
+    etcd: Option<SocketAddr>,
+) -> Result<(), Failure> {
+    let mut taken = vec![("listen", common.listen), ("http", common.http)];
+    for (key, addr, product, port) in [
+        ("resp_listen", resp, "Redis", 6379),
+        ("etcd_listen", etcd, "etcd", 2379),
+    ] {
+        let Some(addr) = addr.filter(|addr| addr.port() != 0) else {
+            continue;
+        };
+        if let Some((other, _)) = taken.iter().find(|(_, other)| *other == addr) {
+            let why = format!("{addr} is also the address of `{other}`");
+            let help = format!("give {product} clients a port of their own, such as {port}");
+            return Err(bad_config(key, why, &help));
+        }
+        taken.push((key, addr));
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -236,6 +261,11 @@ mod tests {
             "listen = 7000",
             "resp_listen = 6379",
             "resp_listen = '0.0.0.0:7000'",
+            "etcd_listen = 2379",
+            "etcd_listen = '0.0.0.0:7000'",
+            "etcd_namespace = 'a/b'",
+            "etcd_history = '1 fortnight'",
+            "etcd_history = '10ms'",
             "log_format = 'xml'",
             &zone,
         ] {

@@ -2,19 +2,15 @@
 //! credentials, to `catena-resp`, which runs commands through the SDK.
 
 mod access;
-mod advertise;
 mod metrics;
 mod stores;
 
-use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use catena_chainnode::runtime::data_dir::DataDirError;
-use catena_daemon::{data_dir, essential};
+use catena_daemon::essential;
 use catena_platform::process::Process;
 use catena_resp::internal::{Node, server_of};
 use catena_resp::{Access, OpenAccess, Server};
@@ -25,25 +21,22 @@ use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use self::access::UserAccess;
 use self::stores::Stores;
-use super::config::common::bad_config;
+use super::advertise;
+use super::client_port::REDIS;
 use super::config::node::NodeStartup;
-use super::start_failure::{start_failure, unassigned};
-use crate::cli::exit::{DaemonExit, Failure};
+use crate::cli::exit::Failure;
 
 /// Maximum connections, as in Redis. They also get at most an eighth of the file descriptors: the
-/// node's other ports may take eleven sixteenths, and the engine and the links need the rest.
+/// node's other ports may take three quarters, and the engine and the links need the rest.
 const CLIENTS_MAX: usize = 10_000;
 /// Maximum connections that are being refused. Each lasts a round trip or a TLS handshake.
 const REJECTED_MAX: usize = 64;
 /// Maximum users with a client of their own, which holds up to two connections to each node.
 const USERS_MAX: usize = 256;
-/// Time for which a busy port is tried again: a killed predecessor may still hold it.
-const BIND_TIMEOUT: Duration = Duration::from_secs(2);
-const BIND_RETRY: Duration = Duration::from_millis(20);
 /// Time for the commands in flight at a graceful stop. A command is retried for three seconds.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time for closing sessions at a graceful stop. Those that remain expire.
@@ -77,18 +70,10 @@ impl BoundListener {
         start: &NodeStartup,
         security: &Security,
     ) -> Result<Option<Self>, Failure> {
-        let Some(addr) = start.resp_listen else {
+        let bound = REDIS.bind(start, start.resp_listen, start.resp_optional);
+        let Some((socket, addr)) = bound.await? else {
             return Ok(None);
         };
-        let failed = |why| bind_failure(start, addr, &why);
-        let socket = match bind(addr).await {
-            Err(why) if start.resp_optional => {
-                tracing::warn!(%addr, %why, "cannot listen for Redis clients; continuing without");
-                return Ok(None);
-            }
-            bound => bound.map_err(failed)?,
-        };
-        let addr = socket.local_addr().map_err(failed)?;
         let files = open_files_max();
         let limits = RespLimits {
             clients_max: (files / 8).min(CLIENTS_MAX),
@@ -125,11 +110,10 @@ impl BoundListener {
         }))
     }
 
-    /// Returns the metrics, which are sampled at each scrape.
-    pub(super) fn metrics(&self) -> Arc<Registry> {
-        let mut registry = Registry::with_prefix("catena_resp");
+    /// Adds the metrics, which are sampled at each scrape.
+    pub(super) fn register(&self, registry: &mut Registry) {
+        let registry = registry.sub_registry_with_prefix("catena_resp");
         registry.register_collector(Box::new(metrics::Sampler(Arc::clone(&self.service))));
-        Arc::new(registry)
     }
 
     /// Starts accepting connections, except while `is_cut_off`. The node must be listening.
@@ -194,43 +178,4 @@ impl RespService for Service {
     fn is_cut_off(&self) -> bool {
         self.is_cut_off.load(Ordering::Relaxed)
     }
-}
-
-async fn bind(addr: SocketAddr) -> std::io::Result<TcpListener> {
-    let deadline = Instant::now() + BIND_TIMEOUT;
-    loop {
-        match catena_transport::bind(addr) {
-            Err(why) if why.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
-                sleep(BIND_RETRY).await;
-            }
-            bound => return bound,
-        }
-    }
-}
-
-fn bind_failure(start: &NodeStartup, addr: SocketAddr, why: &std::io::Error) -> Failure {
-    let dir = &start.common.dir;
-    if is_locked(dir) {
-        // The node was started twice, which has an exit status of its own.
-        let why = DataDirError::InUse { dir: dir.clone() };
-        let what = format!("node {}", start.node);
-        return start_failure(&what, DaemonExit::AlreadyRunning as u8, &why);
-    }
-    if let Some(failure) = unassigned(addr, why) {
-        return failure;
-    }
-    let help = match why.kind() {
-        ErrorKind::AddrInUse => {
-            "stop the Redis server or other process on that port, or set \
-                                 `resp_listen` to a free port"
-        }
-        _ => "set `resp_listen` to a port above 1023",
-    };
-    let why = format!("cannot listen on {addr} for Redis clients: {why}");
-    bad_config("resp_listen", why, help)
-}
-
-/// Returns true if a process has locked the data directory. Does not create the directory.
-fn is_locked(dir: &Path) -> bool {
-    dir.join(data_dir::IDENTITY_FILE).exists() && matches!(data_dir::try_lock(dir), Ok(None))
 }

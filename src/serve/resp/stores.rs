@@ -5,25 +5,19 @@
 //! and no token is kept. It learns its routes from this node, and never contacts a master.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_client::{ByteStream, Client, Connector, Options, Transport};
+use catena_client::Client;
 use catena_proto::access::Identity;
-use catena_proto::ids::ClusterId;
 use catena_resp::Store;
 use catena_security::Security;
-use catena_transport::Delegate;
-use futures::TryFutureExt;
-use futures::future::{BoxFuture, join_all};
+use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tonic::codegen::http::HeaderMap;
-use tonic::transport::{Channel, Endpoint, Error};
 
 use crate::serve::config::node::NodeStartup;
+use crate::serve::local_cluster::LocalCluster;
 
 /// Time without a command before a user's client may make room for another's. It exceeds the time
 /// for which a write is retried, and bounds the rate at which clients are replaced.
@@ -54,31 +48,18 @@ struct Upstream {
     client: Arc<Mutex<Option<Client>>>,
 }
 
-/// The cluster as this node reaches it.
-#[derive(Debug)]
-struct LocalCluster {
-    id: ClusterId,
-    /// The node's own gRPC port.
-    endpoint: SocketAddr,
-    security: Security,
-}
-
 impl Stores {
     /// Creates the stores of a node. Each connects when it is first used.
     pub(super) fn new(start: &NodeStartup, security: &Security, users_max: usize) -> Self {
-        let cluster = LocalCluster {
-            id: start.common.cluster,
-            endpoint: dialable(start.common.listen),
-            security: security.clone(),
-        };
+        let cluster = LocalCluster::new(start, security);
         Self::of(cluster, &Identity::Node(start.node), users_max)
     }
 
     fn of(cluster: LocalCluster, node: &Identity, users_max: usize) -> Self {
         Self {
-            anonymous: cluster.upstream(None),
+            anonymous: Upstream::new(&cluster, None),
             // A node that names itself as the caller has rights on the internal rows alone.
-            internal: cluster.upstream(Some(node)),
+            internal: Upstream::new(&cluster, Some(node)),
             cluster,
             users: Mutex::default(),
             users_max,
@@ -116,7 +97,7 @@ impl Stores {
         }
         let created = Arc::new(UserStore {
             user: user.clone(),
-            upstream: self.cluster.upstream(Some(user)),
+            upstream: Upstream::new(&self.cluster, Some(user)),
             used_at: Mutex::new(Instant::now()),
         });
         users.insert(user.clone(), Arc::clone(&created));
@@ -141,6 +122,22 @@ impl UserStore {
 }
 
 impl Upstream {
+    fn new(cluster: &LocalCluster, caller: Option<&Identity>) -> Self {
+        let connect = cluster.connector(caller);
+        let client = Arc::<Mutex<_>>::default();
+        let connected = Arc::clone(&client);
+        let store = Store::new(Box::new(move || {
+            let connecting = connect(Store::client_options());
+            let connected = Arc::clone(&connected);
+            Box::pin(async move {
+                let client = connecting.await?;
+                *connected.lock() = Some(client.clone());
+                Ok(client)
+            })
+        }));
+        Self { store, client }
+    }
+
     /// Closes the client's sessions. Its connections close with the last clone of the store.
     fn close(&self) -> impl Future<Output = ()> + use<> {
         let client = self.client.lock().take();
@@ -152,68 +149,12 @@ impl Upstream {
     }
 }
 
-impl LocalCluster {
-    fn upstream(&self, caller: Option<&Identity>) -> Upstream {
-        let transport = NodeTransport(Delegate::new(&self.security, caller));
-        let connector = Connector::with_transport(Arc::new(transport));
-        let options = Options {
-            cluster: Some(self.id),
-            ..Store::client_options()
-        };
-        let (endpoint, client) = (self.endpoint.to_string(), Arc::<Mutex<_>>::default());
-        let connected = Arc::clone(&client);
-        let store = Store::new(Box::new(move || {
-            let connecting = connector.connect_boxed(endpoint.clone(), options.clone());
-            let connected = Arc::clone(&connected);
-            Box::pin(async move {
-                let client = connecting.await?;
-                *connected.lock() = Some(client.clone());
-                Ok(client)
-            })
-        }));
-        Upstream { store, client }
-    }
-}
-
-/// Returns the address at which this machine reaches a port that listens on `addr`.
-fn dialable(addr: SocketAddr) -> SocketAddr {
-    match addr {
-        _ if !addr.ip().is_unspecified() => addr,
-        SocketAddr::V4(_) => (Ipv4Addr::LOCALHOST, addr.port()).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::LOCALHOST, addr.port()).into(),
-    }
-}
-
-struct NodeTransport(Delegate);
-
-impl Transport for NodeTransport {
-    fn lazy_channel(&self, endpoint: &Endpoint) -> Channel {
-        self.0.lazy_channel(endpoint)
-    }
-
-    fn connect(&self, endpoint: &Endpoint) -> BoxFuture<'static, Result<Channel, Error>> {
-        self.0.connect(endpoint)
-    }
-
-    fn connect_pipe(
-        &self,
-        addr: &str,
-        timeout: Duration,
-    ) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>> {
-        Box::pin(
-            self.0
-                .connect_pipe(addr, timeout)
-                .map_ok(|stream| Box::new(stream) as _),
-        )
-    }
-
-    fn authenticate(&self, headers: &mut HeaderMap) {
-        self.0.name_caller(headers);
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
+    use catena_proto::ids::ClusterId;
+
     use super::*;
 
     #[tokio::test]

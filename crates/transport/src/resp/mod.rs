@@ -27,7 +27,7 @@ use crate::wrong_port::{GRPC_OPENING, refuse_grpc};
 
 /// TCP keepalive is the only way to find a dead client, because a server may not ping. It frees the
 /// permit after about a minute and a half, and keeps the entries of NAT gateways alive.
-const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
+pub(crate) const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(60))
     .with_interval(Duration::from_secs(10))
     .with_retries(3);

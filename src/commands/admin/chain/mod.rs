@@ -2,6 +2,7 @@
 
 mod change;
 mod keep_together;
+mod raise;
 mod split;
 
 use catena_client::admin::{LearnerSummary, MemberSummary};
@@ -64,7 +65,7 @@ Examples:
 The shard keeps the keys below the split key. A new shard on the same nodes takes the rest, and the
 placement controller may move it later. Reads and writes continue. A batch is atomic within one
 shard, so a batch with keys on both sides of the split key fails afterwards. A split cannot be
-undone.
+undone, so one within a namespace that etcd clients use is refused.
 
 Examples:
   catena chain split 1 --dry-run            # show both ranges and their sizes
@@ -86,6 +87,18 @@ Examples:
   catena chain recover 1 2 --dry-run
   catena chain recover 1 2                  # restart shard 1 from node 2")]
     Recover(change::Args),
+    /// Make a shard's next versions higher than any that it may have lost
+    #[command(after_help = "\
+After `catena chain recover`, a shard assigns the versions of lost writes again. This skips its log
+by at least 10^12 positions, so that fencing tokens and etcd revisions only rise. It changes no key,
+needs no master, and cannot be undone.
+
+Examples:
+  catena chain raise-versions 1")]
+    RaiseVersions {
+        /// ID of the shard
+        shard: u64,
+    },
 }
 
 /// Runs a `catena chain` command.
@@ -100,6 +113,7 @@ pub(crate) async fn run(
         Command::RemoveMember(args) => args.run(change::Kind::Remove, global, output).await,
         Command::AddMember(args) => args.run(change::Kind::Add, global, output).await,
         Command::Recover(args) => args.run(change::Kind::Recover, global, output).await,
+        Command::RaiseVersions { shard } => raise::run(shard, global, output).await,
         Command::Move(args) => args.run(global, output).await,
         Command::Reorder(args) => args.run(global, output).await,
         Command::Split(args) => args.run(global, output).await,

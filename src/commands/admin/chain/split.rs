@@ -1,5 +1,6 @@
 //! `catena chain split`: chooses the key, splits the shard, and waits until both halves serve.
 
+use catena_client::Options;
 use catena_client::admin::{ChainSummary, ClusterView, Progress};
 use catena_proto::ids::ShardId;
 use catena_proto::load::SizeProfile;
@@ -98,6 +99,7 @@ impl Args {
         let profile = match at {
             // With a key, the sizes are only for display.
             Some(key) => {
+                check_etcd_namespace(&what, &key, global).await?;
                 request.key = key;
                 profile.ok()
             }
@@ -151,6 +153,21 @@ impl Args {
             false => show(&line, [&parent, &child], self.encoding, output),
         }
     }
+}
+
+/// Refuses a key within a namespace that etcd clients use, which could never be served again.
+async fn check_etcd_namespace(what: &str, key: &[u8], global: &Global) -> Result<(), Failure> {
+    let Some((prefix, state)) = catena_etcd::internal::namespace_divided_by(key) else {
+        return Ok(());
+    };
+    let client = global.connect(Options::single_command()).await?;
+    let row = client.get(state).await;
+    if row.map_err(|error| Failure::read(what, &error))?.is_none() {
+        return Ok(());
+    }
+    let why = format!("the key is within `{prefix}`, which etcd clients need in one shard");
+    let help = format!("split at `{prefix}`, or outside it");
+    Err(Failure::new(Exit::Failed, "refused", what, why, help))
 }
 
 /// Measures the shard on the first in-sync member that can, tail first, to spare the head.

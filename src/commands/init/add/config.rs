@@ -16,7 +16,7 @@ use crate::cert_dir::{CertDir, cluster_of, first_certificate, tls_file_keys};
 use crate::cli::exit::Failure;
 
 /// The keys that a new process does not inherit, besides those that it gets a value for.
-const NOT_INHERITED: [&str; 9] = [
+const NOT_INHERITED: [&str; 11] = [
     "bootstrap",
     "restore",
     "join",
@@ -26,6 +26,8 @@ const NOT_INHERITED: [&str; 9] = [
     "split_keys",
     "settings",
     "zone",
+    "resp_advertise",
+    "etcd_advertise",
 ];
 /// The keys that name a file which only the operator can supply.
 const FOREIGN_FILES: [&str; 4] = [
@@ -135,7 +137,7 @@ fn config(
     };
     set(&format!("{role}_id"), process.id.cast_signed().into());
     set("advertise", process.address().into());
-    for key in ["listen", "http", "resp_listen"] {
+    for key in ["listen", "http", "resp_listen", "etcd_listen"] {
         let Some((host, port)) = model.listener(key) else {
             continue;
         };

@@ -39,6 +39,7 @@ pub(super) fn describe(args: &LiveArgs, testbed: &Testbed) -> Result<ClusterFile
             addr: addresses.grpc,
             http: addresses.http,
             resp: has_listener.then(|| testbed::resp_address(addresses.grpc)),
+            etcd: None,
             zone: String::new(),
         }
     };

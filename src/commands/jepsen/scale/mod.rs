@@ -123,6 +123,7 @@ fn cluster(args: &ScaleArgs, testbed: &Testbed) -> Result<ClusterFile, Failure> 
             addr: addresses.grpc,
             http: addresses.http,
             resp: None,
+            etcd: None,
             zone: String::new(),
         }
     };

@@ -1,0 +1,64 @@
+//! The interface through which the process that owns the sockets checks credentials (K14).
+//!
+//! The listener reads and writes with the node's own rights, and serves much from its index. No node
+//! sees the user, so every call must be checked here.
+
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::range::KeyRange;
+
+use crate::error::Error;
+
+/// A right on the rows of a namespace.
+#[derive(Clone, Copy, Debug)]
+pub enum Need<'a> {
+    /// `read` on all of a range.
+    Read(&'a KeyRange),
+    /// `write` on one row.
+    Write(&'a [u8]),
+    /// `read` and `write` on all of a range.
+    Delete(&'a KeyRange),
+    /// `write` on some part of a range.
+    WriteSome(&'a KeyRange),
+    /// `read` or `write` on some part of a range.
+    UseSome(&'a KeyRange),
+}
+
+/// A check of a user's name and password.
+pub type Authenticator = Box<dyn Fn(&str, &str) -> Result<(), Refusal> + Send>;
+
+/// The credentials of one connection.
+pub trait Credentials {
+    /// Returns the caller of a request with this token, or `None` if rights are not checked.
+    ///
+    /// # Errors
+    /// The credentials are missing or invalid.
+    fn caller(&self, token: Option<&[u8]>) -> Result<Option<Box<dyn Caller>>, Refusal>;
+
+    /// Returns a check of a user's name and password, or `None` if the cluster has no users.
+    fn authenticator(&self) -> Option<Authenticator>;
+}
+
+/// The caller of one request.
+pub trait Caller: Send + Sync {
+    /// Checks a right against the current grants.
+    ///
+    /// # Errors
+    /// The caller lacks the right, or has been revoked.
+    fn check(&self, need: Need<'_>) -> Result<(), Refusal>;
+
+    /// Returns a number that changes whenever a check may have another result.
+    fn grants_version(&self) -> u64;
+}
+
+/// Returns etcd's error for a refusal. A client with a token authenticates again after it.
+pub(crate) fn denied(refusal: &Refusal, has_token: bool) -> Error {
+    match refusal.reason {
+        Reason::Unauthenticated if has_token => Error::InvalidToken,
+        Reason::Unauthenticated => Error::NoCredentials,
+        Reason::PermissionDenied => Error::PermissionDenied,
+        Reason::TlsRequired => Error::Refused(refusal.message.clone()),
+        Reason::Overloaded => Error::TooManyRequests,
+        // The node has no users yet, so the credentials may be valid.
+        _ => Error::NoLeader,
+    }
+}

@@ -1,0 +1,94 @@
+//! The context of one call: the store that serves it, its caller's rights and its response.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use catena_proto::errors::Refusal;
+use catena_proto::range::KeyRange;
+use futures::stream::BoxStream;
+
+use crate::access::{Caller, Need, denied};
+use crate::budget::{Charge, Chunk};
+use crate::error::Result;
+use crate::rows::Rows;
+use crate::store::Store;
+use crate::wire::{put_message, span};
+
+/// A response, as gRPC messages.
+pub(crate) enum Reply {
+    One(Chunk),
+    /// The parts of a large response, or the responses of a streaming call.
+    Stream(BoxStream<'static, Result<Chunk>>),
+}
+
+impl Reply {
+    pub(crate) fn of(response: &impl prost::Message, charge: Charge) -> Self {
+        let mut bytes = Vec::new();
+        put_message(response, &mut bytes);
+        Self::One(charge.holding(bytes))
+    }
+}
+
+/// The context of one call.
+pub(crate) struct Call {
+    pub(crate) store: Arc<Store>,
+    /// `None` if rights are not checked.
+    pub(crate) caller: Option<Box<dyn Caller>>,
+    pub(crate) has_token: bool,
+    /// True if the client wants a stream to end while the listener is not current (K9).
+    pub(crate) requires_leader: bool,
+}
+
+impl Call {
+    /// Returns an empty charge for the call's values and response.
+    pub(crate) fn charge(&self) -> Charge {
+        self.store.namespace.responses.charge()
+    }
+
+    pub(crate) fn check_read(&self, key: &Bytes, range_end: &Bytes) -> Result<()> {
+        self.check(|caller, rows| caller.check(Need::Read(&rows.keys(&span(key, range_end)))))
+    }
+
+    pub(crate) fn check_span(&self, span: &KeyRange) -> Result<()> {
+        self.check(|caller, rows| caller.check(Need::Read(&rows.keys(span))))
+    }
+
+    pub(crate) fn check_write(&self, key: &[u8]) -> Result<()> {
+        self.check(|caller, rows| caller.check(Need::Write(&rows.key(key))))
+    }
+
+    pub(crate) fn check_delete(&self, key: &Bytes, range_end: &Bytes) -> Result<()> {
+        if range_end.is_empty() {
+            return self.check_write(key);
+        }
+        self.check(|caller, rows| caller.check(Need::Delete(&rows.keys(&span(key, range_end)))))
+    }
+
+    /// Checks that the caller may read and write every key.
+    pub(crate) fn check_owner(&self) -> Result<()> {
+        self.check(|caller, rows| caller.check(Need::Delete(&rows.all_keys())))
+    }
+
+    /// Checks that the caller may write some key.
+    pub(crate) fn check_writer(&self) -> Result<()> {
+        self.check(|caller, rows| caller.check(Need::WriteSome(&rows.all_keys())))
+    }
+
+    /// Checks that the caller may read or write some key.
+    pub(crate) fn check_user(&self) -> Result<()> {
+        self.check(|caller, rows| caller.check(Need::UseSome(&rows.all_keys())))
+    }
+
+    /// Returns a number that changes whenever a check may have another result.
+    pub(crate) fn grants_version(&self) -> u64 {
+        let caller = self.caller.as_ref();
+        caller.map_or(0, |caller| caller.grants_version())
+    }
+
+    fn check(&self, check: impl FnOnce(&dyn Caller, &Rows) -> Result<(), Refusal>) -> Result<()> {
+        let Some(caller) = &self.caller else {
+            return Ok(());
+        };
+        check(&**caller, self.store.rows()).map_err(|refusal| denied(&refusal, self.has_token))
+    }
+}

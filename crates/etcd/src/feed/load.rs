@@ -1,0 +1,285 @@
+//! The loading of a namespace (K3), and the checks that its revisions still mean what they did (K10).
+//!
+//! The rows are scanned while the feed runs. Each value is a fact that only gains an end, so their
+//! union is complete once the feed has passed the end of the scan. No snapshot is needed.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use catena_client::{Batch, Client, ScanRow};
+use catena_proto::internal::VERSION_MARGIN;
+use catena_proto::range::printable;
+use tokio::time::{Instant, sleep};
+
+use super::{End, Feed, parse};
+use crate::error::Error;
+use crate::index::{FIRST_REVISION, Index, Key, LIVE};
+use crate::namespace::Namespace;
+use crate::rows::{Compaction, Name, Rows, decode_value, scan_of};
+use crate::store::{StateRow, Store, foreign_row, reset, revision_of};
+
+/// Time without a foreign change before a reset, so that a restore or a deletion has ended.
+const QUIET: Duration = Duration::from_secs(1);
+/// Interval between the log lines of a long load.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// Consecutive failures of a scan after which the load starts again.
+const SCAN_FAILURES_MAX: u32 = 6;
+
+struct Loader<'a> {
+    client: &'a Client,
+    rows: &'a Rows,
+    feed: Feed,
+    index: Index,
+    /// The rows whose deletion the feed has shown. A page that was read earlier may still have them.
+    purged: Vec<(Key, i64)>,
+    ended_leases: BTreeSet<i64>,
+    /// The highest version of a scanned value.
+    newest: i64,
+    reported_at: Instant,
+}
+
+/// The rows that describe a namespace as a whole.
+struct Summary {
+    state: Option<StateRow>,
+    anchor: Option<i64>,
+    revision: Option<i64>,
+}
+
+/// Loads a namespace. `changed_at` is the position of the last foreign change that was seen, or 0.
+pub(crate) async fn load(
+    namespace: &Arc<Namespace>,
+    client: &Client,
+    changed_at: i64,
+) -> Result<(Store, Feed), End> {
+    let mut loader = Loader {
+        client,
+        rows: &namespace.rows,
+        feed: Feed::open(client, &namespace.rows).await?,
+        index: Index::default(),
+        purged: Vec::new(),
+        ended_leases: BTreeSet::new(),
+        newest: 0,
+        reported_at: Instant::now(),
+    };
+    let is_raised = loader.check().await?;
+    loader.scan_all().await?;
+    let mut summary = loader.summary().await?;
+    let is_stale = loader.is_stale(&summary, changed_at, is_raised);
+    let mut is_unanchored = false;
+    if let Some(known) = &summary.state
+        && (is_stale || summary.anchor.is_none())
+    {
+        loader.beside_feed(sleep(QUIET)).await?;
+        let resetting = reset(client, loader.rows, loader.feed.recovered, known);
+        match loader.beside_feed(resetting).await? {
+            Err(Error::NoSpace) if !is_stale => is_unanchored = true,
+            done => done?,
+        }
+        summary = loader.summary().await?;
+        if loader.is_stale(&summary, changed_at, false) {
+            // Another listener has compacted in between.
+            return Err(Error::NoLeader.into());
+        }
+    }
+    loader.finish(namespace, &summary, is_unanchored).await
+}
+
+impl Loader<'_> {
+    /// Refuses a namespace that an operator must attend to. Returns true if the shard's versions
+    /// have been raised since its last revision, as after a restore.
+    async fn check(&self) -> Result<bool, End> {
+        let prefix = printable(&self.rows.prefix);
+        // Before the state, which precedes every value.
+        let any = scan_of(self.rows.all_keys()).keys_only().limited(1);
+        let has_keys = self.client.scan(any).next().await?.is_some();
+        let summary = self.summary().await?;
+        let Some(row) = summary.state else {
+            if !has_keys {
+                return Ok(false);
+            }
+            return Err(End::Failed(Error::Refused(format!(
+                "`{prefix}` has keys but no row `state`: wait until `catena backup restore` has \
+                 finished, or set `etcd_namespace` to a name that is not in use"
+            ))));
+        };
+        let last = summary.revision.unwrap_or(0).max(row.version);
+        let is_raised = self.feed.position - last > (VERSION_MARGIN / 2).cast_signed();
+        let is_recovered = row.state.cluster == self.client.cluster().to_string()
+            && row.state.recovered != self.feed.recovered.get();
+        if is_recovered && !is_raised {
+            let shard = self.client.locate(&self.rows.prefix);
+            let shard = shard.map_or("SHARD".into(), |location| location.shard.to_string());
+            return Err(End::Failed(Error::Refused(format!(
+                "the shard of `{prefix}` was recovered with data loss, and would use revisions \
+                 twice: run `catena chain raise-versions {shard}`"
+            ))));
+        }
+        Ok(is_raised)
+    }
+
+    async fn summary(&self) -> Result<Summary, End> {
+        let version = async |key| {
+            let row = self.client.get(key).await?;
+            Ok::<_, End>(row.map(|row| revision_of(row.version)))
+        };
+        // In this order, each row is at least as new as the one before refers to.
+        Ok(Summary {
+            state: StateRow::read(self.client, self.rows).await?,
+            anchor: version(self.rows.anchor.clone()).await?,
+            revision: version(self.rows.revision.clone()).await?,
+        })
+    }
+
+    /// Returns true if clients may have seen something else than these rows at their revisions.
+    fn is_stale(&self, summary: &Summary, changed_at: i64, is_raised: bool) -> bool {
+        summary.state.as_ref().is_some_and(|row| {
+            let is_reset_since = |position| row.compaction().watch_from > position;
+            (is_raised && !is_reset_since(self.feed.position - (VERSION_MARGIN / 2).cast_signed()))
+                || (changed_at > 0 && !is_reset_since(changed_at))
+                || row.state.cluster != self.client.cluster().to_string()
+                || row.state.recovered != self.feed.recovered.get()
+                || summary
+                    .anchor
+                    .is_some_and(|anchor| anchor != row.state.anchor)
+                || self.newest > summary.revision.unwrap_or(0)
+        })
+    }
+
+    async fn scan_all(&mut self) -> Result<(), End> {
+        let rows = self.rows;
+        for range in [rows.all_keys(), rows.all_replaced(), rows.all_leases()] {
+            let mut scan = self.client.scan(scan_of(range));
+            let mut failures = 0;
+            loop {
+                match self.beside_feed(scan.next_page()).await? {
+                    Ok(Some(page)) => {
+                        failures = 0;
+                        self.add_page(page).await?;
+                    }
+                    Ok(None) => break,
+                    Err(_) if failures < SCAN_FAILURES_MAX => failures += 1,
+                    Err(error) => return Err(error.into()),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn add_page(&mut self, page: Vec<ScanRow>) -> Result<(), End> {
+        let mut impossible = Vec::new();
+        let mut timers = BTreeSet::new();
+        let mut leases = Vec::new();
+        for row in page {
+            let version = revision_of(row.version);
+            let (key, modified, ended) = match self.rows.parse(&row.key) {
+                Name::Key(key) => (key, version, LIVE),
+                Name::Replaced { modified, key } if modified < version => (key, modified, version),
+                // An import from another cluster has given it a version before its own revision.
+                Name::Replaced { .. } => {
+                    impossible.push(row.key);
+                    continue;
+                }
+                Name::Lease(id) => {
+                    leases.push(id);
+                    continue;
+                }
+                Name::Timer(id) => {
+                    timers.insert(id);
+                    continue;
+                }
+                _ => continue,
+            };
+            let decoded = decode_value(row.value, modified, ended);
+            let (record, _) = decoded.ok_or_else(|| foreign_row(&row.key))?;
+            self.index.insert(key, record);
+            self.newest = self.newest.max(version);
+        }
+        // A timer on the next page makes a false hint, which costs one read.
+        leases.retain(|id| !timers.contains(id));
+        self.ended_leases.extend(leases);
+        for rows in impossible.chunks(catena_proto::limits::BATCH_OPS_MAX) {
+            let batch = rows.iter().cloned().fold(Batch::new(), Batch::delete);
+            self.client.batch(batch).await?;
+        }
+        if self.reported_at.elapsed() > REPORT_INTERVAL {
+            self.reported_at = Instant::now();
+            let totals = self.index.totals();
+            let (values, bytes) = (totals.records, totals.stored_bytes);
+            tracing::info!(values, bytes, "loading the etcd namespace");
+        }
+        Ok(())
+    }
+
+    /// Runs `work`, and meanwhile adds the feed's changes.
+    async fn beside_feed<T>(&mut self, work: impl Future<Output = T>) -> Result<T, End> {
+        let mut work = pin!(work);
+        loop {
+            tokio::select! {
+                done = &mut work => return Ok(done),
+                fed = self.feed_once() => fed?,
+            }
+        }
+    }
+
+    async fn feed_once(&mut self) -> Result<(), End> {
+        let events = match self.feed.next().await {
+            Err(error) if error.is_unavailable() => return Ok(()),
+            events => events?,
+        };
+        for commit in parse(self.rows, &events)? {
+            for (key, record, _) in commit.values {
+                self.index.insert(key, record);
+            }
+            let purged = commit.purged.into_iter();
+            self.purged
+                .extend(purged.map(|(key, modified)| (key.into(), modified)));
+            self.ended_leases.extend(commit.ended_timers);
+            if commit.is_revision {
+                self.index.apply(commit.position, std::iter::empty());
+            }
+            match commit.state.map(|state| state.compaction) {
+                Some(Some(compaction)) => self.index.compact(compaction),
+                Some(None) => self.index.reset(commit.position),
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the feed has passed all that was read, and builds the store.
+    async fn finish(
+        mut self,
+        namespace: &Arc<Namespace>,
+        summary: &Summary,
+        is_unanchored: bool,
+    ) -> Result<(Store, Feed), End> {
+        let read = summary.revision.unwrap_or(FIRST_REVISION);
+        while summary.revision.is_some() && self.feed.position < read {
+            self.feed_once().await?;
+        }
+        let revision = read.max(self.index.revision());
+        let compaction = match &summary.state {
+            Some(_) if is_unanchored => Compaction::hard(revision),
+            Some(row) => row.compaction(),
+            None => Compaction::default(),
+        };
+        let (mut index, purged) = (self.index, self.purged);
+        let building = tokio::task::spawn_blocking(move || {
+            for (key, modified) in purged {
+                index.forget(&key, modified);
+            }
+            index.finish(revision, compaction);
+            index
+        });
+        let index = building.await.map_err(|_| Error::Stopped)?;
+        let (namespace, client) = (Arc::clone(namespace), self.client.clone());
+        let store = Store::new(namespace, client, self.feed.recovered, index);
+        store.exists.send_replace(summary.state.is_some());
+        store.is_unanchored.store(is_unanchored, Ordering::Relaxed);
+        *store.ended_leases.lock() = self.ended_leases;
+        Ok((store, self.feed))
+    }
+}

@@ -1,0 +1,189 @@
+//! The way from a request to its handler, which both framings share.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use catena_proto::errors::Reason;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::timeout;
+use tonic::codegen::http::HeaderMap;
+
+use super::input::{Input, decode};
+use super::methods::Method;
+use crate::access::{Authenticator, Caller, Credentials, denied};
+use crate::budget::Chunk;
+use crate::call::{Call, Reply};
+use crate::error::{Error, Result};
+use crate::limits::RECEIVE_TIMEOUT;
+use crate::server::Server;
+use crate::wire::{AuthenticateRequest, AuthenticateResponse};
+use crate::{cluster, kv, lease, watch};
+
+/// What the headers and the connection say about a call.
+pub(super) struct Head {
+    method: Method,
+    who: Who,
+    has_token: bool,
+    requires_leader: bool,
+}
+
+enum Who {
+    Caller(Result<Option<Box<dyn Caller>>>),
+    /// The call is `Authenticate`, whose request has the credentials.
+    Candidate(Option<Authenticator>),
+}
+
+impl Head {
+    pub(super) fn new(method: Method, headers: &HeaderMap, credentials: &dyn Credentials) -> Self {
+        // etcd's clients send the bare token, in gRPC and in JSON under different names.
+        let token = headers
+            .get("token")
+            .or_else(|| headers.get("authorization"));
+        let token = token
+            .map(|value| value.as_bytes())
+            .filter(|token| !token.is_empty());
+        let token = token.map(|token| token.strip_prefix(b"Bearer ").unwrap_or(token));
+        let has_token = token.is_some();
+        let leader = headers
+            .get("hasleader")
+            .or_else(|| headers.get("grpc-metadata-hasleader"));
+        Self {
+            method,
+            who: match method {
+                Method::Authenticate => Who::Candidate(credentials.authenticator()),
+                _ => Who::Caller(
+                    credentials
+                        .caller(token)
+                        .map_err(|why| denied(&why, has_token)),
+                ),
+            },
+            has_token,
+            requires_leader: leader.is_some_and(|value| value == "true"),
+        }
+    }
+}
+
+/// Runs a call until its response begins. The permit counts it until that has ended.
+pub(super) async fn dispatch(
+    server: &Server,
+    head: Head,
+    input: Input,
+) -> Result<(Reply, OwnedSemaphorePermit)> {
+    let (namespace, method) = (server.namespace(), head.method);
+    let permits = if method.is_stream() {
+        &namespace.streams
+    } else {
+        &namespace.calls
+    };
+    let permit = Arc::clone(permits)
+        .try_acquire_owned()
+        .map_err(|_| Error::TooManyRequests)?;
+    let mut request_charge = namespace.requests.charge();
+    let mut receive = async |input: Input| {
+        let receiving = timeout(RECEIVE_TIMEOUT, input.only(&mut request_charge));
+        receiving.await.map_err(|_| Error::TimedOut)?
+    };
+    let caller = match head.who {
+        Who::Candidate(authenticator) => {
+            let request = decode(receive(input).await?)?;
+            return Ok((authenticate(server, authenticator, request)?, permit));
+        }
+        Who::Caller(Err(Error::NoCredentials)) if method == Method::MemberList => {
+            receive(input).await?;
+            let response = cluster::own_member(namespace);
+            return Ok((Reply::of(&response, namespace.responses.charge()), permit));
+        }
+        Who::Caller(caller) => caller?,
+    };
+    let call = Call {
+        store: server.store().await?,
+        caller,
+        has_token: head.has_token,
+        requires_leader: head.requires_leader,
+    };
+    if call.requires_leader && !call.store.is_fed() {
+        return Err(Error::NoLeader);
+    }
+    let reply = match method {
+        Method::Watch => {
+            call.check_user()?;
+            until_closing(server, watch::watch(call, input.stream()))
+        }
+        Method::LeaseKeepAlive => {
+            call.check_writer()?;
+            until_closing(server, lease::keep_alive(call, input.stream()))
+        }
+        _ => unary(method, call, receive(input).await?).await?,
+    };
+    Ok((reply, permit))
+}
+
+async fn unary(method: Method, call: Call, request: Bytes) -> Result<Reply> {
+    let mut charge = call.charge();
+    /// Awaits a handler on the heap, so that the future of every call is not as large as the largest.
+    macro_rules! reply {
+        ($handling:expr) => {{
+            let response = Box::pin($handling).await?;
+            Ok(Reply::of(&response, charge))
+        }};
+    }
+    match method {
+        Method::Range => Box::pin(kv::range(call, decode(request)?)).await,
+        Method::Put => reply!(kv::put(&call, decode(request)?, &mut charge)),
+        Method::DeleteRange => reply!(kv::delete_range(&call, decode(request)?, &mut charge)),
+        Method::Txn => {
+            kv::count_parts(&request)?;
+            let request = decode(request)?;
+            reply!(kv::txn(&call, &request, &mut charge))
+        }
+        Method::Compact => reply!(kv::compact(&call, decode(request)?)),
+        Method::LeaseGrant => reply!(lease::grant(&call, decode(request)?)),
+        Method::LeaseRevoke => reply!(lease::revoke(&call, decode(request)?)),
+        Method::LeaseTimeToLive => {
+            reply!(lease::time_to_live(&call, decode(request)?, &mut charge))
+        }
+        Method::LeaseLeases => reply!(lease::list(&call, &mut charge)),
+        Method::MemberList => reply!(cluster::member_list(&call)),
+        Method::Status => reply!(cluster::status(&call)),
+        Method::Alarm => Ok(Reply::of(&cluster::alarm(&call, decode(request)?)?, charge)),
+        Method::Defragment => Ok(Reply::of(&cluster::defragment(&call)?, charge)),
+        Method::Watch | Method::LeaseKeepAlive | Method::Authenticate => Err(Error::Internal(
+            format!("{method:?} is not a plain unary call"),
+        )),
+    }
+}
+
+fn authenticate(
+    server: &Server,
+    authenticator: Option<Authenticator>,
+    request: AuthenticateRequest,
+) -> Result<Reply> {
+    let check = authenticator.ok_or(Error::AuthenticationOff)?;
+    check(&request.name, &request.password).map_err(|refusal| match refusal.reason {
+        Reason::Unauthenticated => Error::AuthenticationFailed,
+        _ => denied(&refusal, true),
+    })?;
+    let namespace = server.namespace();
+    let response = AuthenticateResponse {
+        header: namespace.header(server.serving().map_or(0, |store| store.newest())),
+        token: request.password,
+    };
+    Ok(Reply::of(&response, namespace.responses.charge()))
+}
+
+/// Ends a stream when the listener stops, is cut off or loads again. Its connection then closes.
+fn until_closing(server: &Server, chunks: BoxStream<'static, Result<Chunk>>) -> Reply {
+    let mut is_closing = server.is_closing();
+    let mut chunks = chunks.take_until(Box::pin(async move {
+        let _ = is_closing.wait_for(|is_closing| *is_closing).await;
+    }));
+    let chunks = futures::stream::poll_fn(move |context| {
+        let chunk = std::task::ready!(chunks.poll_next_unpin(context));
+        chunk
+            .or_else(|| chunks.take_result().map(|()| Err(Error::Stopped)))
+            .into()
+    });
+    Reply::Stream(chunks.boxed())
+}

@@ -1,0 +1,218 @@
+//! The JSON gateway: Protobuf's JSON mapping around the same handlers as gRPC.
+
+use std::sync::{Arc, LazyLock};
+
+use bytes::{Buf, Bytes};
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use prost::Message;
+use prost_reflect::{
+    DescriptorPool, DeserializeOptions, DynamicMessage, MethodDescriptor, SerializeOptions,
+};
+use serde_json::json;
+use tonic::Code;
+use tonic::codegen::http::StatusCode;
+
+use super::methods::Route;
+use crate::budget::{Budget, Charge, Chunk};
+use crate::call::Reply;
+use crate::error::{Error, Result};
+use crate::limits::{FRAME_BYTES, JSON_RESPONSE_BYTES_MAX, TXN_PARTS_MAX};
+use crate::wire::{DESCRIPTORS, PREFIX_BYTES};
+
+/// The memory of a conversion to JSON, as a multiple of the message.
+const CONVERSION_FACTOR: usize = 4;
+
+static POOL: LazyLock<DescriptorPool> =
+    LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).unwrap_or_default());
+
+fn descriptor(route: &Route) -> Result<MethodDescriptor> {
+    let service = POOL
+        .services()
+        .find(|service| service.name() == route.service);
+    let method =
+        service.and_then(|service| service.methods().find(|method| method.name() == route.name));
+    method.ok_or_else(|| Error::Internal(format!("{} has no descriptor", route.name)))
+}
+
+pub(super) fn malformed(error: &serde_json::Error) -> Error {
+    // The error may quote a value of any length.
+    let mut why = error.to_string();
+    why.truncate(why.floor_char_boundary(200));
+    Error::Invalid(format!(
+        "the request is not the JSON of this method, with keys and values in base64: {why}"
+    ))
+}
+
+/// Runs a conversion, and a large one on a thread of its own.
+async fn convert<T: Send + 'static>(
+    bytes: usize,
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    if bytes <= FRAME_BYTES {
+        return work();
+    }
+    let converted = tokio::task::spawn_blocking(work).await;
+    converted.map_err(|error| Error::Internal(error.to_string()))?
+}
+
+/// Converts a request to Protocol Buffers. Unknown fields are ignored, as in etcd.
+pub(super) async fn parse(route: &'static Route, text: Vec<u8>) -> Result<Bytes> {
+    if text.trim_ascii().is_empty() {
+        return Ok(Bytes::new());
+    }
+    convert(text.len(), move || {
+        // An operation is two objects.
+        if text.iter().filter(|byte| **byte == b'{').count() > 2 * TXN_PARTS_MAX + 1 {
+            return Err(Error::TooManyOps);
+        }
+        let options = DeserializeOptions::new().deny_unknown_fields(false);
+        let mut reader = serde_json::Deserializer::from_slice(&text);
+        let input = descriptor(route)?.input();
+        let message = DynamicMessage::deserialize_with_options(input, &mut reader, &options);
+        let message = message.and_then(|message| reader.end().map(|()| message));
+        Ok(message
+            .map_err(|error| malformed(&error))?
+            .encode_to_vec()
+            .into())
+    })
+    .await
+}
+
+/// Converts complete gRPC messages to JSON, each between `before` and `after`.
+async fn print(
+    route: &'static Route,
+    mut messages: Bytes,
+    (before, after): (&'static str, &'static str),
+) -> Result<Vec<u8>> {
+    convert(messages.len(), move || {
+        let internal = |error: &dyn std::error::Error| Error::Internal(error.to_string());
+        let options = SerializeOptions::new().use_proto_field_name(true);
+        let output = descriptor(route)?.output();
+        let mut text = Vec::new();
+        while messages.len() >= PREFIX_BYTES {
+            let bytes = messages.split_to(PREFIX_BYTES).split_off(1).get_u32() as usize;
+            let message = messages.split_to(bytes.min(messages.len()));
+            let message = DynamicMessage::decode(output.clone(), message);
+            let message = message.map_err(|error| internal(&error))?;
+            text.extend(before.bytes());
+            let mut writer = serde_json::Serializer::new(&mut text);
+            let written = message.serialize_with_options(&mut writer, &options);
+            written.map_err(|error| internal(&error))?;
+            text.extend(after.bytes());
+        }
+        Ok(text)
+    })
+    .await
+}
+
+/// Returns the body of a unary response.
+pub(super) async fn unary(
+    route: &'static Route,
+    reply: Reply,
+    budget: &Arc<Budget>,
+) -> Result<Chunk> {
+    let (first, rest) = match reply {
+        Reply::One(chunk) => (chunk, None),
+        Reply::Stream(mut chunks) => (
+            chunks.try_next().await?.ok_or(Error::Stopped)?,
+            Some(chunks),
+        ),
+    };
+    let Chunk { mut bytes, charge } = first;
+    let length = bytes
+        .get(1..PREFIX_BYTES)
+        .map_or(0, |mut length| length.get_u32() as usize);
+    if length > JSON_RESPONSE_BYTES_MAX {
+        return Err(Error::ResponseTooLarge(JSON_RESPONSE_BYTES_MAX));
+    }
+    let charge = recharge(charge, budget, length).await?;
+    if let Some(mut rest) = rest {
+        let mut whole = Vec::from(bytes);
+        while let Some(chunk) = rest.try_next().await? {
+            whole.extend_from_slice(&chunk.bytes);
+        }
+        bytes = whole.into();
+    }
+    Ok(charge.holding(print(route, bytes, ("", "")).await?))
+}
+
+/// Replaces the charge of a message with that of its conversion. Holding both could deadlock.
+async fn recharge(old: Charge, budget: &Arc<Budget>, bytes: usize) -> Result<Charge> {
+    drop(old);
+    let mut charge = budget.charge();
+    charge.add(CONVERSION_FACTOR * bytes).await?;
+    Ok(charge)
+}
+
+/// Returns the body of a streaming response: one object per line, and the error as the last.
+pub(super) fn stream(
+    route: &'static Route,
+    chunks: BoxStream<'static, Result<Chunk>>,
+    budget: Arc<Budget>,
+) -> BoxStream<'static, Result<Chunk>> {
+    let next = move |chunks: Option<BoxStream<'static, Result<Chunk>>>| {
+        let budget = Arc::clone(&budget);
+        async move {
+            let mut chunks = chunks?;
+            let chunk = chunks.next().await?;
+            let printed = async {
+                let Chunk { bytes, charge } = chunk?;
+                let charge = recharge(charge, &budget, bytes.len()).await?;
+                Ok(charge.holding(print(route, bytes, ("{\"result\":", "}\n")).await?))
+            };
+            Some(match printed.await {
+                Ok(chunk) => (Ok(chunk), Some(chunks)),
+                Err(error) => (Ok(budget.charge().holding(stream_error(&error))), None),
+            })
+        }
+    };
+    futures::stream::unfold(Some(chunks), next).boxed()
+}
+
+pub(super) fn unary_error(error: &Error) -> String {
+    let message = error.to_string();
+    json!({"error": message, "code": error.code() as i32, "message": message}).to_string()
+}
+
+pub(super) fn stream_error(error: &Error) -> String {
+    let status = http_status(error);
+    let error = json!({
+        "grpc_code": error.code() as i32,
+        "http_code": status.as_u16(),
+        "message": error.to_string(),
+        "http_status": status.canonical_reason(),
+    });
+    format!("{}\n", json!({ "error": error }))
+}
+
+pub(super) const fn http_status(error: &Error) -> StatusCode {
+    match error.code() {
+        Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition => {
+            StatusCode::BAD_REQUEST
+        }
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        _ => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::methods::ROUTES;
+    use super::*;
+
+    #[test]
+    fn the_routes_are_the_methods_of_the_proto_file() {
+        for route in ROUTES {
+            let method = descriptor(route).expect(route.name);
+            assert_eq!(method.is_server_streaming(), route.method.is_stream());
+        }
+        let methods = POOL.services().map(|service| service.methods().len());
+        assert_eq!(methods.sum::<usize>(), ROUTES.len());
+    }
+}

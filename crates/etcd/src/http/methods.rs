@@ -1,0 +1,148 @@
+//! The methods of the API, their paths, and what to use in place of the others.
+
+/// A method that the listener serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Method {
+    Range,
+    Put,
+    DeleteRange,
+    Txn,
+    Compact,
+    Watch,
+    LeaseGrant,
+    LeaseRevoke,
+    LeaseKeepAlive,
+    LeaseTimeToLive,
+    LeaseLeases,
+    MemberList,
+    Alarm,
+    Status,
+    Defragment,
+    Authenticate,
+}
+
+/// A method with its names.
+#[derive(Debug)]
+pub(super) struct Route {
+    pub(super) method: Method,
+    pub(super) service: &'static str,
+    pub(super) name: &'static str,
+    /// The path in the JSON gateway, below the version.
+    json: &'static str,
+}
+
+macro_rules! routes {
+    ($($service:literal $method:ident $json:literal,)*) => {
+        &[$(Route {
+            method: Method::$method,
+            service: $service,
+            name: stringify!($method),
+            json: $json,
+        }),*]
+    };
+}
+
+pub(super) const ROUTES: &[Route] = routes![
+    "KV" Range "kv/range",
+    "KV" Txn "kv/txn",
+    "KV" Put "kv/put",
+    "KV" DeleteRange "kv/deleterange",
+    "KV" Compact "kv/compaction",
+    "Watch" Watch "watch",
+    "Lease" LeaseGrant "lease/grant",
+    "Lease" LeaseRevoke "lease/revoke",
+    "Lease" LeaseKeepAlive "lease/keepalive",
+    "Lease" LeaseTimeToLive "lease/timetolive",
+    "Lease" LeaseLeases "lease/leases",
+    "Cluster" MemberList "cluster/member/list",
+    "Maintenance" Alarm "maintenance/alarm",
+    "Maintenance" Status "maintenance/status",
+    "Maintenance" Defragment "maintenance/defragment",
+    "Auth" Authenticate "auth/authenticate",
+];
+
+/// Parts of lowercase paths, each with the advice for a method that has it. The first match counts.
+const ADVICE: &[(&str, &str)] = &[
+    (
+        "catena.v1.",
+        "this is the port for etcd clients: use the node's `listen` address",
+    ),
+    (
+        "snapshot",
+        "use `catena backup` or `catena export` in place of a snapshot",
+    ),
+    (
+        "member",
+        "use `catena add-host` and `catena node` to change the members",
+    ),
+    ("leader", "use `catena chain` to change the head of a chain"),
+    (
+        "hash",
+        "nodes compare their replicas by themselves: see `catena status`",
+    ),
+    (
+        "downgrade",
+        "`catena version` and docs/operations/upgrades.md describe upgrades",
+    ),
+    ("role", "use `catena role` to change roles"),
+    (
+        "auth",
+        "use `catena user` to change users, and the config key `auth` to require them",
+    ),
+    (
+        "lock",
+        "use `catena lock`, or the locks of a client library, which need only `KV`",
+    ),
+    (
+        "election",
+        "use `catena lock`, or the elections of a client library, which need only `KV`",
+    ),
+    ("rangestream", "use `Range`, or `catena scan`"),
+    ("metrics", "the node's `http` address has the metrics"),
+];
+
+impl Method {
+    pub(super) const fn is_stream(self) -> bool {
+        matches!(self, Self::Watch | Self::LeaseKeepAlive)
+    }
+
+    /// Returns true if a request can hold values or many keys.
+    pub(super) const fn may_be_large(self) -> bool {
+        matches!(
+            self,
+            Self::Range | Self::Put | Self::DeleteRange | Self::Txn
+        )
+    }
+}
+
+pub(super) fn grpc_route(path: &str) -> Option<&'static Route> {
+    let (service, name) = path.strip_prefix("/etcdserverpb.")?.split_once('/')?;
+    ROUTES
+        .iter()
+        .find(|route| route.name == name && route.service == service)
+}
+
+pub(super) fn json_route(path: &str) -> Option<&'static Route> {
+    let (version, path) = path.strip_prefix('/')?.split_once('/')?;
+    // Three of the lease methods also have an older path below `kv`.
+    let old = path
+        .strip_prefix("kv/")
+        .filter(|path| path.starts_with("lease/"));
+    let route = ROUTES
+        .iter()
+        .find(|route| route.json == old.unwrap_or(path))?;
+    matches!(version, "v3" | "v3beta" | "v3alpha").then_some(route)
+}
+
+/// Returns the error message for a path that the listener does not serve.
+pub(super) fn advice(path: &str) -> String {
+    let lowercase = path.to_ascii_lowercase();
+    let advice = ADVICE.iter().find(|(part, _)| lowercase.contains(part));
+    let advice = match advice {
+        _ if path.starts_with("/v2") => "use etcd's v3 API",
+        Some((_, advice)) => advice,
+        None => "see `catena --help` and docs/guide/etcd.md",
+    };
+    let path = &path[..path.floor_char_boundary(128)];
+    format!("{path} is not supported: {advice}")
+}

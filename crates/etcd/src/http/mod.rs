@@ -1,0 +1,212 @@
+//! The protocols of the port: gRPC, the JSON gateway and the probes.
+//!
+//! The listener frames gRPC messages itself, because tonic encodes each into one buffer, which it
+//! keeps for as long as a client does not read.
+
+mod dispatch;
+mod input;
+mod json;
+mod methods;
+mod output;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use serde_json::json;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::header::{CONTENT_TYPE, ORIGIN};
+use tonic::codegen::http::{self, HeaderValue, Request, Response, StatusCode};
+
+use self::dispatch::{Head, dispatch};
+use self::input::Input;
+use self::methods::{Route, advice, grpc_route, json_route};
+use self::output::Output;
+use crate::access::Credentials;
+use crate::call::Reply;
+use crate::cluster::{CLUSTER_VERSION, VERSION};
+use crate::error::{Error, Result};
+use crate::server::Server;
+
+const GRPC: &str = "application/grpc";
+const JSON: &str = "application/json";
+/// A `HealthCheckResponse` with the status `SERVING`, and one with `NOT_SERVING`.
+const SERVING: &[u8] = &[0, 0, 0, 0, 2, 8, 1];
+const NOT_SERVING: &[u8] = &[0, 0, 0, 0, 2, 8, 2];
+
+pub(crate) fn call(
+    server: &Server,
+    request: Request<Body>,
+    credentials: &dyn Credentials,
+) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+    let (server, (parts, body)) = (server.clone(), request.into_parts());
+    let path = parts.uri.path();
+    if let Some(route) = grpc_route(path) {
+        let head = Head::new(route.method, &parts.headers, credentials);
+        let input = Input::new(body, route, false);
+        return Box::pin(async move {
+            Ok(match measured(&server, route, head, input).await {
+                Ok((reply, permit)) => respond(reply, GRPC, Some(permit)),
+                Err(error) => error.status().into_http(),
+            })
+        });
+    }
+    let Some(route) = json_route(path) else {
+        return other(server, parts).map(Ok).boxed();
+    };
+    // Any web page can make a browser post to a port on its user's machine.
+    let refusal = if parts.headers.contains_key(ORIGIN) {
+        Some("the gateway does not accept requests from web pages")
+    } else {
+        (parts.method != http::Method::POST).then_some("use the HTTP method POST")
+    };
+    if let Some(why) = refusal {
+        let response = json_error(&server, &Error::Invalid(why.into()), false);
+        return std::future::ready(Ok(response)).boxed();
+    }
+    let head = Head::new(route.method, &parts.headers, credentials);
+    Box::pin(async move {
+        let responding = Box::pin(gateway(&server, route, head, Input::new(body, route, true)));
+        let is_stream = route.method.is_stream();
+        Ok(responding
+            .await
+            .unwrap_or_else(|error| json_error(&server, &error, is_stream)))
+    })
+}
+
+async fn measured(
+    server: &Server,
+    route: &'static Route,
+    head: Head,
+    input: Input,
+) -> Result<(Reply, OwnedSemaphorePermit)> {
+    let began = Instant::now();
+    let result = dispatch(server, head, input).await;
+    let counters = &server.namespace().counters;
+    counters.record(route.name, result.as_ref().err(), began.elapsed());
+    result
+}
+
+async fn gateway(
+    server: &Server,
+    route: &'static Route,
+    head: Head,
+    input: Input,
+) -> Result<Response<Body>> {
+    let (reply, permit) = measured(server, route, head, input).await?;
+    let budget = &server.namespace().responses;
+    let reply = match reply {
+        Reply::Stream(chunks) if route.method.is_stream() => {
+            Reply::Stream(json::stream(route, chunks, Arc::clone(budget)))
+        }
+        reply => Reply::One(json::unary(route, reply, budget).await?),
+    };
+    Ok(respond(reply, JSON, Some(permit)))
+}
+
+/// Serves the probes, which need no credentials, and refuses every other path.
+async fn other(server: Server, parts: http::request::Parts) -> Response<Body> {
+    let content_type = parts.headers.get(CONTENT_TYPE);
+    let is_grpc = content_type.is_some_and(|value| value.as_bytes().starts_with(GRPC.as_bytes()));
+    let is_local = parts
+        .uri
+        .query()
+        .is_some_and(|query| query.contains("serializable=true"));
+    let text = |is_ok: bool, content_type, text: String| {
+        let mut response = fixed(&server, text.into(), content_type);
+        if !is_ok {
+            *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+        }
+        response
+    };
+    match parts.uri.path() {
+        "/version" => {
+            let versions = json!({"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION});
+            text(true, JSON, versions.to_string())
+        }
+        "/livez" => text(true, "text/plain", "ok\n".into()),
+        "/readyz" => {
+            let is_ok = is_healthy(&server, false).await;
+            text(
+                is_ok,
+                "text/plain",
+                if is_ok { "ok\n" } else { "unavailable\n" }.into(),
+            )
+        }
+        "/health" => {
+            let is_ok = is_healthy(&server, is_local).await;
+            let reason = if is_ok { "" } else { "RAFT NO LEADER" };
+            text(
+                is_ok,
+                JSON,
+                json!({"health": is_ok.to_string(), "reason": reason}).to_string(),
+            )
+        }
+        "/grpc.health.v1.Health/Check" => {
+            let is_ok = is_healthy(&server, false).await;
+            fixed(
+                &server,
+                if is_ok { SERVING } else { NOT_SERVING }.into(),
+                GRPC,
+            )
+        }
+        // Catena's clients would take `UNIMPLEMENTED` for an older release.
+        path if path.starts_with("/catena.v1.") => Status::unavailable(advice(path)).into_http(),
+        path if is_grpc => Error::Unimplemented(advice(path)).status().into_http(),
+        path => {
+            let mut response = json_error(&server, &Error::Unimplemented(advice(path)), false);
+            // Clients probe for the versions of the API.
+            if !path.starts_with("/v3") {
+                *response.status_mut() = StatusCode::NOT_FOUND;
+            }
+            response
+        }
+    }
+}
+
+async fn is_healthy(server: &Server, is_local: bool) -> bool {
+    let Some(store) = server.serving() else {
+        return false;
+    };
+    is_local || (store.is_fed() && store.current_revision().await.is_ok())
+}
+
+fn json_error(server: &Server, error: &Error, is_stream: bool) -> Response<Body> {
+    let text = if is_stream {
+        json::stream_error(error)
+    } else {
+        json::unary_error(error)
+    };
+    let mut response = fixed(server, text.into(), JSON);
+    *response.status_mut() = json::http_status(error);
+    response
+}
+
+fn fixed(server: &Server, bytes: Bytes, content_type: &'static str) -> Response<Body> {
+    let chunk = server.namespace().responses.charge().holding(bytes);
+    respond(Reply::One(chunk), content_type, None)
+}
+
+fn respond(
+    reply: Reply,
+    content_type: &'static str,
+    permit: Option<OwnedSemaphorePermit>,
+) -> Response<Body> {
+    let is_grpc = content_type == GRPC;
+    let length = match &reply {
+        Reply::One(chunk) if !is_grpc => Some(chunk.bytes.len()),
+        _ => None,
+    };
+    let mut response = Response::new(Body::new(Output::new(reply, is_grpc, permit)));
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    if let Some(length) = length {
+        headers.insert(http::header::CONTENT_LENGTH, length.into());
+    }
+    response
+}

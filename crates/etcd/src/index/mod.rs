@@ -1,0 +1,347 @@
+//! The index: every key and revision of a namespace, without values (K3). It is a pure copy of the
+//! rows as of one revision, and forgets a replaced value only when its row is deleted.
+
+mod history;
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use catena_proto::range::KeyRange;
+
+use self::history::History;
+pub(crate) use self::history::{LIVE, Moment, Record};
+use crate::rows::Compaction;
+
+/// The revision of a namespace without writes, as in etcd. No write has so low a position.
+pub(crate) const FIRST_REVISION: i64 = 1;
+
+// The memory of the parts of the index, including what their containers leave unused.
+const KEY_OVERHEAD_BYTES: usize = 160;
+const OLDER_RECORD_BYTES: usize = 96;
+const CHANGE_BYTES: usize = 48;
+const ATTACHMENT_BYTES: usize = 48;
+
+/// A key that the parts of the index share.
+pub(crate) type Key = Arc<[u8]>;
+
+/// The keys and revisions of a namespace.
+#[derive(Debug, Default)]
+pub(crate) struct Index {
+    keys: BTreeMap<Key, History>,
+    /// All changes after `purged`, in the order of their events, and the earlier ones whose replaced
+    /// rows still exist.
+    log: VecDeque<Change>,
+    /// The current keys that have a lease, by lease.
+    attached: BTreeSet<(i64, Key)>,
+    revision: i64,
+    /// The limit for new reads and watches.
+    compaction: Compaction,
+    /// The oldest revision whose state is complete here. Those in flight may continue from it.
+    purged: i64,
+    totals: Totals,
+}
+
+/// The size of a namespace.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Totals {
+    pub(crate) live_keys: usize,
+    /// Current and replaced values.
+    pub(crate) records: usize,
+    /// The bytes of their keys and values.
+    pub(crate) stored_bytes: usize,
+    key_bytes: usize,
+}
+
+/// One put or deletion.
+#[derive(Debug)]
+pub(crate) struct Change {
+    pub(crate) revision: i64,
+    pub(crate) key: Key,
+    /// The revision of the value that this change ended, or 0.
+    previous: i64,
+}
+
+/// A change with the records of its values.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Event {
+    pub(crate) revision: i64,
+    pub(crate) key: Key,
+    /// `None` for a deletion.
+    pub(crate) put: Option<Record>,
+    pub(crate) previous: Option<Record>,
+}
+
+impl Index {
+    pub(crate) const fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    pub(crate) const fn compaction(&self) -> Compaction {
+        self.compaction
+    }
+
+    pub(crate) const fn purged(&self) -> i64 {
+        self.purged
+    }
+
+    pub(crate) const fn totals(&self) -> Totals {
+        self.totals
+    }
+
+    /// Returns an estimate of the index's memory.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.keys.len() * KEY_OVERHEAD_BYTES
+            + self.totals.key_bytes
+            + (self.totals.records - self.keys.len()) * OLDER_RECORD_BYTES
+            + self.log.len() * CHANGE_BYTES
+            + self.attached.len() * ATTACHMENT_BYTES
+    }
+
+    pub(crate) fn get(&self, key: &[u8], at: Moment) -> Option<Record> {
+        self.keys.get(key)?.at(at).copied()
+    }
+
+    /// Returns the keys of `span` that the index knows, each with its record if it exists `at`.
+    pub(crate) fn range<'a>(
+        &'a self,
+        span: &KeyRange,
+        at: Moment,
+    ) -> impl Iterator<Item = (&'a Key, Option<&'a Record>)> + use<'a> {
+        let start = &span.start[..];
+        let end = span.end.as_deref().map(|end| end.max(start));
+        let bounds = (
+            Bound::Included(start),
+            end.map_or(Bound::Unbounded, Bound::Excluded),
+        );
+        let keys = self.keys.range::<[u8], _>(bounds);
+        keys.map(move |(key, history)| (key, history.at(at)))
+    }
+
+    /// Returns the current keys of a lease from `start` on, in order.
+    pub(crate) fn attached(
+        &self,
+        lease: i64,
+        start: &[u8],
+    ) -> impl Iterator<Item = (&Key, &Record)> + use<'_> {
+        let keys = self.attached.range((lease, Key::from(start))..);
+        let keys = keys.take_while(move |(id, _)| *id == lease);
+        keys.filter_map(|(_, key)| Some((key, self.keys.get(key)?.live()?)))
+    }
+
+    /// Returns the changes after a revision, which must be at least [`Self::purged`].
+    pub(crate) fn changes_after(&self, revision: i64) -> impl Iterator<Item = &Change> {
+        let first = self
+            .log
+            .partition_point(|change| change.revision <= revision);
+        self.log.range(first..)
+    }
+
+    pub(crate) fn event(&self, change: &Change) -> Event {
+        let history = self.keys.get(&change.key);
+        let written_at = |revision| history?.written_at(revision).copied();
+        Event {
+            revision: change.revision,
+            key: Arc::clone(&change.key),
+            put: written_at(change.revision),
+            previous: written_at(change.previous),
+        }
+    }
+
+    /// Adds the row of a current or replaced value, while the index is being loaded.
+    pub(crate) fn insert(&mut self, key: &[u8], record: Record) -> Key {
+        let known = self.keys.get_key_value(key);
+        let key = known.map_or_else(|| Key::from(key), |(key, _)| Arc::clone(key));
+        let lease = |history: &History| history.live().map(|record| record.lease);
+        let (before, is_new, after) = match self.keys.get_mut(&key) {
+            Some(history) => (lease(history), history.insert(record), lease(history)),
+            None => {
+                let history = History::new(record);
+                let after = lease(&history);
+                self.totals.key_bytes += key.len();
+                self.keys.insert(Arc::clone(&key), history);
+                (None, true, after)
+            }
+        };
+        if is_new {
+            self.totals.records += 1;
+            self.totals.stored_bytes += key.len() + record.value_bytes as usize;
+        }
+        self.totals.live_keys += usize::from(after.is_some());
+        self.totals.live_keys -= usize::from(before.is_some());
+        if let Some(lease) = before.filter(|lease| *lease != 0) {
+            self.attached.remove(&(lease, Arc::clone(&key)));
+        }
+        if let Some(lease) = after.filter(|lease| *lease != 0) {
+            self.attached.insert((lease, Arc::clone(&key)));
+        }
+        key
+    }
+
+    /// Ends the loading: derives the order of events from the records.
+    pub(crate) fn finish(&mut self, revision: i64, compaction: Compaction) {
+        self.revision = revision;
+        self.compact(compaction);
+        self.purged = self.purged.max(self.compaction.watch_from - 1);
+        let mut changes = Vec::new();
+        for (key, history) in &self.keys {
+            let mut last_end = 0;
+            for record in history.iter() {
+                if record.modified != last_end && record.modified > self.purged {
+                    changes.push(Change::began(key, record));
+                }
+                if record.ended != LIVE {
+                    changes.push(Change::ended(key, record));
+                }
+                last_end = record.ended;
+            }
+        }
+        changes.sort_unstable_by_key(|(position, change)| (change.revision, *position));
+        self.log = changes.into_iter().map(|(_, change)| change).collect();
+    }
+
+    /// Applies the next revision, given the rows of the values that it wrote and ended.
+    pub(crate) fn apply<'a>(
+        &mut self,
+        revision: i64,
+        records: impl Iterator<Item = (&'a [u8], Record)>,
+    ) {
+        let mut changes = Vec::new();
+        for (key, record) in records {
+            let key = self.insert(key, record);
+            changes.push(match record.ended {
+                LIVE => Change::began(&key, &record),
+                _ => Change::ended(&key, &record),
+            });
+        }
+        // A put that replaces a value is one change, which names that value.
+        changes.sort_unstable_by_key(|(position, change)| (*position, change.previous == 0));
+        changes.dedup_by_key(|(position, _)| *position);
+        self.log
+            .extend(changes.into_iter().map(|(_, change)| change));
+        self.revision = revision;
+    }
+
+    /// Raises the limit for new reads and watches.
+    pub(crate) fn compact(&mut self, to: Compaction) {
+        self.compaction.revision = self.compaction.revision.max(to.revision);
+        self.compaction.watch_from = self.compaction.watch_from.max(to.watch_from);
+    }
+
+    /// Compacts, and also ends the watches in flight from before `revision` (K10).
+    pub(crate) fn reset(&mut self, revision: i64) {
+        self.compact(Compaction::hard(revision));
+        self.purged = self.purged.max(revision - 1);
+    }
+
+    /// Returns the compaction at `revision`, which the index must have reached.
+    pub(crate) fn compaction_at(&self, revision: i64) -> Compaction {
+        let before = self
+            .log
+            .partition_point(|change| change.revision < revision);
+        let previous = before.checked_sub(1).map(|at| self.log[at].revision);
+        let previous = previous.unwrap_or(FIRST_REVISION).max(self.purged);
+        Compaction {
+            revision,
+            watch_from: (previous + 1).max(self.compaction.watch_from).min(revision),
+        }
+    }
+
+    /// Returns the revision that divides the uncompacted changes in half.
+    pub(crate) fn middle_revision(&self) -> Option<i64> {
+        let compacted = self.compaction.revision;
+        let first = self
+            .log
+            .partition_point(|change| change.revision <= compacted);
+        let middle = self.log.get(first.midpoint(self.log.len()))?;
+        Some(middle.revision)
+    }
+
+    /// Removes a replaced value, whose row has been deleted.
+    pub(crate) fn forget(&mut self, key: &[u8], modified: i64) {
+        let Some(history) = self.keys.get_mut(key) else {
+            return;
+        };
+        let record = history.written_at(modified).copied();
+        let Some(record) = record.filter(|record| record.ended != LIVE) else {
+            return;
+        };
+        if !history.remove(modified) {
+            self.keys.remove(key);
+            self.totals.key_bytes -= key.len();
+        }
+        self.totals.records -= 1;
+        self.totals.stored_bytes -= key.len() + record.value_bytes as usize;
+        self.purged = self.purged.max(record.ended);
+        // On a full disk, rows are deleted without a compaction on record (K11).
+        self.compact(Compaction::hard(record.ended + 1));
+    }
+
+    /// Drops up to `count` changes before the revision `before` that have no row left. Returns the
+    /// number dropped.
+    pub(crate) fn trim(&mut self, before: i64, count: usize) -> usize {
+        let old = self
+            .log
+            .iter()
+            .take_while(|change| change.revision < before);
+        let done = old.take(count).take_while(|change| !self.has_row(change));
+        let dropped = done.count();
+        if let Some(last) = self.log.drain(..dropped).next_back() {
+            self.purged = self.purged.max(last.revision);
+        }
+        if self.log.len() < self.log.capacity() / 4 {
+            self.log.shrink_to_fit();
+        }
+        dropped
+    }
+
+    /// Returns the rows that the first `count` changes before the revision `before` have replaced.
+    pub(crate) fn garbage(&self, before: i64, count: usize) -> impl Iterator<Item = Event> {
+        let old = self
+            .log
+            .iter()
+            .take_while(move |change| change.revision < before);
+        let events = old.take(count).map(|change| self.event(change));
+        events.filter(|event| event.previous.is_some())
+    }
+
+    /// Returns the compacted revision, if changes before it remain.
+    pub(crate) fn unpurged(&self) -> Option<i64> {
+        let compacted = self.compaction.revision;
+        (self.log.front()?.revision < compacted).then_some(compacted)
+    }
+
+    /// Returns true if the index has the value that the revision `modified` has written.
+    pub(crate) fn knows(&self, key: &[u8], modified: i64) -> bool {
+        let history = self.keys.get(key);
+        history.is_some_and(|history| history.written_at(modified).is_some())
+    }
+
+    fn has_row(&self, change: &Change) -> bool {
+        change.previous != 0 && self.knows(&change.key, change.previous)
+    }
+}
+
+impl Change {
+    /// Returns the change that wrote a value, with its position.
+    fn began(key: &Key, record: &Record) -> (u16, Self) {
+        let change = Self {
+            revision: record.modified,
+            key: Arc::clone(key),
+            previous: 0,
+        };
+        (record.position, change)
+    }
+
+    /// Returns the change that ended a value, with its position.
+    fn ended(key: &Key, record: &Record) -> (u16, Self) {
+        let change = Self {
+            revision: record.ended,
+            key: Arc::clone(key),
+            previous: record.modified,
+        };
+        (record.end_position, change)
+    }
+}

@@ -1,0 +1,126 @@
+//! Calls of `DeleteRange`. A range that exceeds one revision takes several (K7).
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+
+use super::alone;
+use super::range::{ENTRY_BYTES, encoded_bytes};
+use crate::budget::Charge;
+use crate::call::Call;
+use crate::error::{Error, Result};
+use crate::index::{Key, Moment, Record};
+use crate::limits::{REVISION_BYTES_MAX, REVISION_KEYS_MAX};
+use crate::store::Footprint;
+use crate::wire::request_op::Request;
+use crate::wire::response_op::Response;
+use crate::wire::{DeleteRangeRequest, DeleteRangeResponse, span};
+
+/// Times that writers may double a part of the range before it is deleted.
+const OVERTAKEN_MAX: usize = 8;
+
+pub(crate) async fn delete_range(
+    call: &Call,
+    request: DeleteRangeRequest,
+    charge: &mut Charge,
+) -> Result<DeleteRangeResponse> {
+    match at_once(call, request.clone(), charge).await {
+        Err(Error::RequestTooLarge) => {}
+        done => return done,
+    }
+    *charge = call.charge();
+    let mut total = DeleteRangeResponse::default();
+    match Box::pin(in_parts(call, request, charge, &mut total)).await {
+        Ok(()) => Ok(total),
+        Err(error) if total.deleted > 0 => Err(error.after_effect()),
+        Err(error) => Err(error),
+    }
+}
+
+async fn at_once(
+    call: &Call,
+    request: DeleteRangeRequest,
+    charge: &mut Charge,
+) -> Result<DeleteRangeResponse> {
+    match alone(call, Request::RequestDeleteRange(request), charge).await? {
+        (header, Some(Response::ResponseDeleteRange(response))) => {
+            Ok(DeleteRangeResponse { header, ..response })
+        }
+        _ => Err(Error::Internal("a deletion has no response".into())),
+    }
+}
+
+async fn in_parts(
+    call: &Call,
+    mut rest: DeleteRangeRequest,
+    charge: &mut Charge,
+    total: &mut DeleteRangeResponse,
+) -> Result<()> {
+    // A response that would be too large is refused before anything is deleted.
+    let mut reserved = if rest.prev_kv {
+        response_bytes(call, &rest).await?
+    } else {
+        0
+    };
+    charge.add(reserved).await?;
+    let mut overtaken = 0;
+    loop {
+        let end = end_of_part(call, &rest).await?;
+        let part = DeleteRangeRequest {
+            range_end: end.clone().unwrap_or_else(|| rest.range_end.clone()),
+            ..rest.clone()
+        };
+        let response = match at_once(call, part, &mut call.charge()).await {
+            Err(Error::RequestTooLarge) if overtaken < OVERTAKEN_MAX => {
+                overtaken += 1;
+                continue;
+            }
+            response => response?,
+        };
+        total.header = response.header;
+        total.deleted += response.deleted;
+        let kvs = response.prev_kvs.iter();
+        let bytes: usize = kvs
+            .map(|kv| ENTRY_BYTES + kv.key.len() + kv.value.len())
+            .sum();
+        charge.add(bytes.saturating_sub(reserved)).await?;
+        reserved = reserved.saturating_sub(bytes);
+        total.prev_kvs.extend(response.prev_kvs);
+        match end {
+            Some(end) => rest.key = end,
+            None => return Ok(()),
+        }
+    }
+}
+
+/// Returns the first key beyond half a revision, which leaves room for keys written meanwhile.
+async fn end_of_part(call: &Call, rest: &DeleteRangeRequest) -> Result<Option<Bytes>> {
+    let mut footprint = Footprint::default();
+    let mut end = None;
+    let visit = |key: &Key, record: &Record| {
+        if footprint.keys >= REVISION_KEYS_MAX / 2 || footprint.bytes >= REVISION_BYTES_MAX / 2 {
+            end = Some(Bytes::copy_from_slice(key));
+            return ControlFlow::Break(());
+        }
+        footprint.add(key, record.value_bytes as usize);
+        ControlFlow::Continue(())
+    };
+    let at = Moment::after(call.store.current_revision().await?);
+    call.store
+        .walk(span(&rest.key, &rest.range_end), at, visit)
+        .await?;
+    Ok(end)
+}
+
+async fn response_bytes(call: &Call, request: &DeleteRangeRequest) -> Result<usize> {
+    let mut bytes = 0;
+    let visit = |key: &Key, record: &Record| {
+        bytes += ENTRY_BYTES + encoded_bytes(key, record, false);
+        ControlFlow::Continue(())
+    };
+    let at = Moment::after(call.store.current_revision().await?);
+    call.store
+        .walk(span(&request.key, &request.range_end), at, visit)
+        .await?;
+    Ok(bytes)
+}

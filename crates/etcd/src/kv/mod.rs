@@ -1,0 +1,63 @@
+//! The service `KV`. Puts and deletions run as transactions of one operation.
+
+mod check;
+mod compare;
+mod delete;
+mod range;
+mod txn;
+
+pub(crate) use self::check::count_parts;
+pub(crate) use self::delete::delete_range;
+pub(crate) use self::range::range;
+pub(crate) use self::txn::txn;
+use crate::budget::Charge;
+use crate::call::Call;
+use crate::error::{Error, Result};
+use crate::upkeep::purge;
+use crate::wire::request_op::Request;
+use crate::wire::response_op::Response;
+use crate::wire::{
+    CompactionRequest, CompactionResponse, PutRequest, PutResponse, RequestOp, ResponseHeader,
+    TxnRequest,
+};
+
+/// Attempts of a read that compactions overtake.
+const READ_ATTEMPTS_MAX: usize = 3;
+
+pub(crate) async fn put(
+    call: &Call,
+    request: PutRequest,
+    charge: &mut Charge,
+) -> Result<PutResponse> {
+    match alone(call, Request::RequestPut(request), charge).await? {
+        (header, Some(Response::ResponsePut(response))) => Ok(PutResponse { header, ..response }),
+        _ => Err(Error::Internal("a put has no response".into())),
+    }
+}
+
+pub(crate) async fn compact(call: &Call, request: CompactionRequest) -> Result<CompactionResponse> {
+    call.check_owner()?;
+    call.store.compact(request.revision).await?;
+    if request.physical {
+        let purging = purge(&call.store, request.revision, std::time::Duration::ZERO);
+        purging.await.map_err(Error::after_effect)?;
+    }
+    let header = call.store.newest_header();
+    Ok(CompactionResponse { header })
+}
+
+/// Runs one operation as a transaction.
+async fn alone(
+    call: &Call,
+    request: Request,
+    charge: &mut Charge,
+) -> Result<(Option<ResponseHeader>, Option<Response>)> {
+    let request = Some(request);
+    let request = TxnRequest {
+        success: vec![RequestOp { request }],
+        ..TxnRequest::default()
+    };
+    let mut response = txn(call, &request, charge).await?;
+    let only = response.responses.pop().and_then(|op| op.response);
+    Ok((response.header, only))
+}

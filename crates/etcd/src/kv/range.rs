@@ -1,0 +1,442 @@
+//! Reads of a range. The index knows the size of a response before any value is read, so one in key
+//! order is sent page by page, whatever its size.
+
+use std::cmp::Ordering;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use catena_proto::range::{KeyRange, key_after};
+use futures::StreamExt;
+use prost::{Message, length_delimiter_len};
+use tokio::time::timeout;
+
+use super::READ_ATTEMPTS_MAX;
+use super::check::check_range;
+use crate::budget::{Charge, Chunk};
+use crate::call::{Call, Reply};
+use crate::error::{Error, Result};
+use crate::index::{Key, Moment, Record};
+use crate::limits::{PAGE_BYTES, REQUEST_BYTES_MAX, WAIT_TIMEOUT};
+use crate::store::{Entry, Store};
+use crate::wire::range_request::{SortOrder, SortTarget};
+use crate::wire::{KeyValue, RangeRequest, RangeResponse, put_fields, put_prefix, span};
+
+/// The memory of a key on its way into a response, beside its encoding.
+pub(super) const ENTRY_BYTES: usize = 256;
+/// The largest message that a gRPC client can accept.
+const GRPC_BYTES_MAX: usize = i32::MAX as usize;
+
+/// The keys that a request returns in key order.
+#[derive(Debug, Default)]
+struct Selection {
+    /// The first of them, up to one page.
+    page: Vec<(Key, Record)>,
+    /// Their number, and the size of their encoding.
+    keys: usize,
+    bytes: usize,
+    count: i64,
+    more: bool,
+}
+
+/// Handles a call of `Range`.
+pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Reply> {
+    check_range(&request)?;
+    call.check_read(&request.key, &request.range_end)?;
+    let store = &*call.store;
+    let mut attempts = 1;
+    loop {
+        let revision = if request.serializable {
+            store.local_revision().await?
+        } else {
+            store.current_revision().await?
+        };
+        if request.revision > 0 {
+            if !request.serializable {
+                store.refresh_state().await?;
+            }
+            check_revision(store, request.revision, revision)?;
+        }
+        let at = moment_of(&request, Moment::after(revision));
+        let (mut charge, header) = (call.charge(), store.header(revision));
+        match read_first(store, &request, at, &mut charge).await {
+            Ok(Found::All(response)) => {
+                return Ok(Reply::of(&RangeResponse { header, ..response }, charge));
+            }
+            Ok(Found::Large(selection)) => return stream(call, request, at, revision, &selection),
+            Err(Error::Purged) if attempts < READ_ATTEMPTS_MAX => attempts += 1,
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Checks a requested revision against the current one and the compaction that the index knows.
+pub(super) fn check_revision(store: &Store, requested: i64, current: i64) -> Result<()> {
+    if requested > current {
+        return Err(Error::FutureRevision);
+    }
+    if requested < store.index()?.compaction().revision {
+        return Err(Error::Compacted);
+    }
+    Ok(())
+}
+
+/// Returns the point in the history that a request reads.
+pub(super) const fn moment_of(request: &RangeRequest, current: Moment) -> Moment {
+    match request.revision {
+        ..=0 => current,
+        revision => Moment::after(revision),
+    }
+}
+
+/// Reads a range into memory. The response has no header.
+pub(super) async fn read(
+    store: &Store,
+    request: &RangeRequest,
+    at: Moment,
+    charge: &mut Charge,
+) -> Result<RangeResponse> {
+    let selection = match read_first(store, request, at, charge).await? {
+        Found::All(response) => return Ok(response),
+        Found::Large(selection) => selection,
+    };
+    charge.add(selection.memory_bytes()).await?;
+    let span = span(&request.key, &request.range_end);
+    let records = page(store, request, span, at, selection.keys, usize::MAX).await?;
+    Ok(selection.response(key_values(store, request, records).await?))
+}
+
+enum Found {
+    All(RangeResponse),
+    /// More than a page, in key order. No value has been read.
+    Large(Selection),
+}
+
+async fn read_first(
+    store: &Store,
+    request: &RangeRequest,
+    at: Moment,
+    charge: &mut Charge,
+) -> Result<Found> {
+    if request.range_end.is_empty() && at == Moment::after(at.revision) {
+        charge.add(store.expected_bytes(&request.key)?).await?;
+        let entry = store.entry_at(&request.key, at.revision).await?;
+        return Ok(Found::All(of_one_key(request, entry)));
+    }
+    let is_key_order = request.sort_target() == SortTarget::Key && !is_descending(request);
+    if !is_key_order && !request.count_only {
+        return Box::pin(read_sorted(store, request, at, charge))
+            .await
+            .map(Found::All);
+    }
+    Box::pin(async move {
+        // A page is in memory before it is charged.
+        let turn = timeout(WAIT_TIMEOUT, store.selections.acquire()).await;
+        let turn = turn.map_err(|_| Error::TooManyRequests)?;
+        let mut selection = select(store, request, at, request.limit).await?;
+        let records = std::mem::take(&mut selection.page);
+        if records.len() < selection.keys {
+            return Ok(Found::Large(selection));
+        }
+        charge.add(selection.memory_bytes()).await?;
+        drop(turn);
+        Ok(Found::All(
+            selection.response(key_values(store, request, records).await?),
+        ))
+    })
+    .await
+}
+
+fn of_one_key(request: &RangeRequest, entry: Option<Entry>) -> RangeResponse {
+    let count = entry.is_some().into();
+    let mut entry = entry.filter(|entry| !request.count_only && matches(request, &entry.record));
+    if let Some(entry) = entry.as_mut().filter(|_| request.keys_only) {
+        entry.value.clear();
+    }
+    RangeResponse {
+        kvs: entry.map(Entry::key_value).into_iter().collect(),
+        count,
+        ..RangeResponse::default()
+    }
+}
+
+async fn select(
+    store: &Store,
+    request: &RangeRequest,
+    at: Moment,
+    limit: i64,
+) -> Result<Selection> {
+    let mut selection = Selection::default();
+    let visit = |key: &Key, record: &Record| {
+        selection.count += 1;
+        if request.count_only || !matches(request, record) {
+            return ControlFlow::Continue(());
+        }
+        if limit > 0 && selection.keys as u64 == limit.cast_unsigned() {
+            selection.more = true;
+            return ControlFlow::Continue(());
+        }
+        if selection.memory_bytes() < PAGE_BYTES {
+            selection.page.push((key.clone(), *record));
+        }
+        selection.keys += 1;
+        selection.bytes += encoded_bytes(key, record, request.keys_only);
+        ControlFlow::Continue(())
+    };
+    store
+        .walk(span(&request.key, &request.range_end), at, visit)
+        .await?;
+    Ok(selection)
+}
+
+/// Returns the first keys of `span` that the request selects. It stops after `keys_max`, or once
+/// they take `bytes_max`.
+async fn page(
+    store: &Store,
+    request: &RangeRequest,
+    span: KeyRange,
+    at: Moment,
+    keys_max: usize,
+    bytes_max: usize,
+) -> Result<Vec<(Key, Record)>> {
+    let mut records = Vec::new();
+    let mut bytes = 0;
+    let visit = |key: &Key, record: &Record| {
+        if records.len() == keys_max || bytes >= bytes_max {
+            return ControlFlow::Break(());
+        }
+        if matches(request, record) {
+            records.push((key.clone(), *record));
+            bytes += ENTRY_BYTES + encoded_bytes(key, record, request.keys_only);
+        }
+        ControlFlow::Continue(())
+    };
+    store.walk(span, at, visit).await?;
+    Ok(records)
+}
+
+/// Returns a response as a head and pages. Protocol Buffers merge them into one message.
+fn stream(
+    call: Call,
+    request: RangeRequest,
+    at: Moment,
+    revision: i64,
+    selection: &Selection,
+) -> Result<Reply> {
+    let head = RangeResponse {
+        header: call.store.header(revision),
+        ..selection.response(Vec::new())
+    };
+    let bytes = head.encoded_len() + selection.bytes;
+    if bytes > GRPC_BYTES_MAX {
+        return Err(Error::ResponseTooLarge(GRPC_BYTES_MAX + 1));
+    }
+    let mut first = Vec::new();
+    put_prefix(bytes, &mut first);
+    put_fields(&head, &mut first);
+    let first = futures::stream::iter([Ok(call.charge().holding(first))]);
+    let pages = Pages {
+        span: span(&request.key, &request.range_end),
+        keys_left: selection.keys,
+        call,
+        request,
+        at,
+    };
+    let pages = futures::stream::try_unfold(pages, |mut pages| async move {
+        Ok(pages.next().await?.map(|chunk| (chunk, pages)))
+    });
+    Ok(Reply::Stream(first.chain(pages).boxed()))
+}
+
+/// The rest of a large response.
+struct Pages {
+    call: Call,
+    request: RangeRequest,
+    at: Moment,
+    span: KeyRange,
+    keys_left: usize,
+}
+
+impl Pages {
+    async fn next(&mut self) -> Result<Option<Chunk>> {
+        if self.keys_left == 0 {
+            return Ok(None);
+        }
+        let (store, request) = (&*self.call.store, &self.request);
+        self.call.check_read(&request.key, &request.range_end)?;
+        let mut charge = self.call.charge();
+        // The last key may exceed the page by one value. Reserving that too saves a second wait.
+        charge.add(PAGE_BYTES + REQUEST_BYTES_MAX).await?;
+        let span = self.span.clone();
+        let records = page(store, request, span, self.at, self.keys_left, PAGE_BYTES).await?;
+        self.span.start = key_after(&records.last().ok_or(Error::Purged)?.0);
+        self.keys_left -= records.len();
+        let response = RangeResponse {
+            kvs: key_values(store, request, records).await?,
+            ..RangeResponse::default()
+        };
+        Ok(Some(charge.holding(response.encode_to_vec())))
+    }
+}
+
+async fn read_sorted(
+    store: &Store,
+    request: &RangeRequest,
+    at: Moment,
+    charge: &mut Charge,
+) -> Result<RangeResponse> {
+    let is_by_value = request.sort_target() == SortTarget::Value;
+    let mut selection = select(store, request, at, 0).await?;
+    selection.page = Vec::new();
+    let limit = usize::try_from(request.limit)
+        .ok()
+        .filter(|limit| *limit > 0);
+    let limit = limit.map_or(selection.keys, |limit| limit.min(selection.keys));
+    selection.more = limit < selection.keys;
+    // Without values, the first keys can be picked whenever twice as many have gathered.
+    let kept = if is_by_value { selection.keys } else { limit };
+    charge.add(kept * ENTRY_BYTES).await?;
+    let order = |one: &(Key, Record), other: &(Key, Record)| {
+        compare(request, (&one.0, &one.1, &[]), (&other.0, &other.1, &[]))
+    };
+    let mut records = Vec::new();
+    let visit = |key: &Key, record: &Record| {
+        if matches(request, record) {
+            records.push((key.clone(), *record));
+        }
+        if records.len() > 2 * kept {
+            records.select_nth_unstable_by(kept, order);
+            records.truncate(kept);
+        }
+        ControlFlow::Continue(())
+    };
+    store
+        .walk(span(&request.key, &request.range_end), at, visit)
+        .await?;
+    records.sort_unstable_by(order);
+    records.truncate(kept);
+    let keys_only = request.keys_only && !is_by_value;
+    let bytes = records
+        .iter()
+        .map(|(key, record)| encoded_bytes(key, record, keys_only));
+    charge.add(bytes.sum()).await?;
+    if !is_by_value {
+        return Ok(selection.response(key_values(store, request, records).await?));
+    }
+    let mut entries = store.entries(records).await?;
+    entries.sort_unstable_by(|one, other| {
+        let one = (&one.key[..], &one.record, &one.value[..]);
+        compare(request, one, (&other.key, &other.record, &other.value))
+    });
+    entries.truncate(limit);
+    if request.keys_only {
+        entries.iter_mut().for_each(|entry| entry.value.clear());
+    }
+    Ok(selection.response(entries.into_iter().map(Entry::key_value).collect()))
+}
+
+type Sorted<'a> = (&'a [u8], &'a Record, &'a [u8]);
+
+/// Compares two keys, each with its record and value, in the order of a request.
+fn compare(request: &RangeRequest, one: Sorted<'_>, other: Sorted<'_>) -> Ordering {
+    let order = match request.sort_target() {
+        SortTarget::Key => one.0.cmp(other.0),
+        SortTarget::Version => one.1.version.cmp(&other.1.version),
+        SortTarget::Create => one.1.created.cmp(&other.1.created),
+        SortTarget::Mod => one.1.modified.cmp(&other.1.modified),
+        SortTarget::Value => one.2.cmp(other.2),
+    };
+    let order = if is_descending(request) {
+        order.reverse()
+    } else {
+        order
+    };
+    order.then_with(|| one.0.cmp(other.0))
+}
+
+fn is_descending(request: &RangeRequest) -> bool {
+    request.sort_order() == SortOrder::Descend
+}
+
+/// Applies the bounds on revisions.
+const fn matches(request: &RangeRequest, record: &Record) -> bool {
+    const fn is_within(revision: i64, min: i64, max: i64) -> bool {
+        revision >= min && (max == 0 || revision <= max)
+    }
+    is_within(
+        record.modified,
+        request.min_mod_revision,
+        request.max_mod_revision,
+    ) && is_within(
+        record.created,
+        request.min_create_revision,
+        request.max_create_revision,
+    )
+}
+
+async fn key_values(
+    store: &Store,
+    request: &RangeRequest,
+    records: Vec<(Key, Record)>,
+) -> Result<Vec<KeyValue>> {
+    if request.keys_only {
+        let bare = |(key, record): (Key, Record)| {
+            record.key_value(Bytes::copy_from_slice(&key), Bytes::new())
+        };
+        return Ok(records.into_iter().map(bare).collect());
+    }
+    let entries = store.entries(records).await?;
+    Ok(entries.into_iter().map(Entry::key_value).collect())
+}
+
+/// Returns the size of one element of `kvs`.
+pub(super) fn encoded_bytes(key: &[u8], record: &Record, keys_only: bool) -> usize {
+    let field = |bytes: usize| match bytes {
+        0 => 0,
+        _ => 1 + length_delimiter_len(bytes) + bytes,
+    };
+    let numbers = record.key_value(Bytes::new(), Bytes::new()).encoded_len();
+    let value_bytes = if keys_only {
+        0
+    } else {
+        record.value_bytes as usize
+    };
+    field(numbers + field(key.len()) + field(value_bytes))
+}
+
+impl Selection {
+    const fn memory_bytes(&self) -> usize {
+        self.keys * ENTRY_BYTES + self.bytes
+    }
+
+    const fn response(&self, kvs: Vec<KeyValue>) -> RangeResponse {
+        RangeResponse {
+            header: None,
+            kvs,
+            more: self.more,
+            count: self.count,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn the_announced_size_is_that_of_the_encoding(
+            key_bytes in 1..300usize,
+            value_bytes in prop_oneof![0..200u32, 16_200..16_400u32],
+            modified in 1..i64::MAX,
+            lease in prop_oneof![Just(0), any::<i64>()],
+        ) {
+            let record = Record { modified, version: 1, lease, value_bytes, ..Record::default() };
+            let (key, value) = (vec![1; key_bytes], vec![2; value_bytes as usize]);
+            let kvs = vec![record.key_value(key.clone().into(), value.into())];
+            let response = RangeResponse { kvs, ..RangeResponse::default() };
+            prop_assert_eq!(encoded_bytes(&key, &record, false), response.encoded_len());
+        }
+    }
+}

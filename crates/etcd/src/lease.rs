@@ -1,0 +1,366 @@
+//! The service `Lease` (K12). A lease is a row with its TTL, and a timer that expires with it.
+//!
+//! Once the timer is gone, no key can be attached and no renewal succeeds. Any listener may then
+//! delete the keys, and the lease's row with the last of them. No client is told that a lease has
+//! ended before that.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_client::{Batch, Expect};
+use catena_proto::limits::TTL_MAX;
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use tokio::time::Instant;
+
+use crate::budget::{Charge, Chunk};
+use crate::call::Call;
+use crate::config::Mutant;
+use crate::error::{Error, Result};
+use crate::index::{Key, Record};
+use crate::limits::{
+    LEASE_KEYS_PER_REVISION, LEASE_TTL_MAX, LEASE_TTL_MIN, VISITS_PER_TURN, WRITE_TIMEOUT,
+};
+use crate::rows::{Name, scan_of};
+use crate::store::{Changes, Commit, Footprint, Outcome, Store, foreign_row};
+use crate::wire::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, put_message,
+};
+
+/// Renewals that one stream has in flight. A client renews all its leases on one.
+const RENEWALS_PER_STREAM: usize = 128;
+/// The memory of a key or a lease in a response, beside the key.
+const LISTED_BYTES: usize = 48;
+
+/// The row of a lease.
+struct Lease {
+    id: i64,
+    /// In seconds.
+    ttl: i64,
+    /// Tells the lease from an earlier one with its ID.
+    version: Expect,
+}
+
+impl Lease {
+    async fn read(store: &Store, id: i64) -> Result<Option<Self>> {
+        let name = store.rows().lease(id);
+        let Some(row) = store.client.get(name.clone()).await? else {
+            return Ok(None);
+        };
+        let ttl = str::from_utf8(&row.value)
+            .ok()
+            .and_then(|text| text.parse().ok());
+        Ok(Some(Self {
+            id,
+            ttl: ttl.ok_or_else(|| foreign_row(&name))?,
+            version: Expect::Version(row.version),
+        }))
+    }
+
+    fn require(&self, store: &Store, batch: Batch) -> Batch {
+        batch.expect(store.rows().lease(self.id), self.version.clone())
+    }
+}
+
+fn start_timer(store: &Store, batch: Batch, id: i64, ttl: i64) -> Batch {
+    let ttl = Duration::from_secs(ttl.unsigned_abs()).min(TTL_MAX);
+    batch.put_with_ttl(store.rows().timer(id), Bytes::new(), ttl)
+}
+
+pub(crate) async fn grant(call: &Call, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
+    call.check_writer()?;
+    if request.ttl > LEASE_TTL_MAX {
+        return Err(Error::LeaseTtlTooLarge);
+    }
+    let store = &*call.store;
+    let ttl = request.ttl.max(LEASE_TTL_MIN);
+    let id = match request.id {
+        0 => random_id()?,
+        id => id,
+    };
+    store.create().await?;
+    let row = store.rows().lease(id);
+    let batch = Batch::new().expect(row.clone(), Expect::Absent);
+    let batch = start_timer(store, batch.put(row, ttl.to_string()), id, ttl);
+    // An earlier lease with this ID may have ended.
+    if store.execute(batch.clone()).await? == Outcome::Conflict(0) {
+        finish(store, id).await?;
+        if store.execute(batch).await? == Outcome::Conflict(0) {
+            return Err(Error::LeaseExists);
+        }
+    }
+    Ok(LeaseGrantResponse {
+        header: store.header(
+            store
+                .current_revision()
+                .await
+                .map_err(Error::after_effect)?,
+        ),
+        id,
+        ttl,
+        error: String::new(),
+    })
+}
+
+fn random_id() -> Result<i64> {
+    let random = getrandom::u64().map_err(|error| Error::Internal(error.to_string()))?;
+    Ok((random >> 1).cast_signed().max(1))
+}
+
+pub(crate) async fn revoke(
+    call: &Call,
+    request: LeaseRevokeRequest,
+) -> Result<LeaseRevokeResponse> {
+    call.check_writer()?;
+    let (store, id) = (&*call.store, request.id);
+    let deadline = Instant::now() + WRITE_TIMEOUT;
+    while Instant::now() < deadline {
+        let lease = Lease::read(store, id).await?.ok_or(Error::LeaseNotFound)?;
+        if call.caller.is_some() {
+            visit_keys(store, id, |key, _| call.check_write(key)).await?;
+        }
+        let timer = store.rows().timer(id);
+        let batch = lease.require(store, Batch::new());
+        match store
+            .execute(batch.expect(timer.clone(), Expect::Present).delete(timer))
+            .await?
+        {
+            Outcome::Written(_) => {}
+            Outcome::Conflict(0) => continue,
+            Outcome::Conflict(_) => {
+                finish(store, id).await?;
+                return Err(Error::LeaseNotFound);
+            }
+        }
+        let revision = match finish(store, id).await.map_err(Error::after_effect)? {
+            Some(revision) => revision,
+            None => store
+                .current_revision()
+                .await
+                .map_err(Error::after_effect)?,
+        };
+        let header = store.header(revision);
+        return Ok(LeaseRevokeResponse { header });
+    }
+    Err(Error::TooManyRequests)
+}
+
+/// Deletes a lease with its keys, if its timer is gone. Returns the revision in which this call has
+/// deleted the last of them.
+pub(crate) async fn finish(store: &Store, id: i64) -> Result<Option<i64>> {
+    let timer = store.rows().timer(id);
+    let mut deadline = Instant::now() + WRITE_TIMEOUT;
+    while Instant::now() < deadline {
+        let Some(lease) = Lease::read(store, id).await? else {
+            return Ok(None);
+        };
+        if store.client.get(timer.clone()).await?.is_some() {
+            return Ok(None);
+        }
+        // Every key was attached before the timer ended, so the index then has them all.
+        store.wait_for(store.current_revision().await?).await?;
+        let (footprint, _) = first_keys(store, id, |_, _| ())?;
+        let mut charge = store.namespace.responses.charge();
+        charge.add(footprint.bytes).await?;
+        let mut records = Vec::new();
+        let (_, is_last) = first_keys(store, id, |key, record| {
+            records.push((key.clone(), *record))
+        })?;
+        let entries = match store.entries(records).await {
+            Err(Error::Purged) => continue,
+            entries => entries?,
+        };
+        let mut changes = Changes::new(store);
+        changes.with(|batch| {
+            lease
+                .require(store, batch)
+                .expect(timer.clone(), Expect::Absent)
+        });
+        for entry in &entries {
+            changes.require_key(&entry.key, Some(entry.record.modified));
+            changes.delete(entry)?;
+        }
+        if is_last {
+            changes.with(|batch| batch.delete(store.rows().lease(id)));
+        }
+        match changes.commit(None).await? {
+            Commit::Done(revision) if is_last => {
+                store.namespace.counters.leases_ended.inc();
+                return Ok((!entries.is_empty()).then_some(revision));
+            }
+            Commit::Done(_) => deadline = Instant::now() + WRITE_TIMEOUT,
+            Commit::Conflict | Commit::LeaseEnded(_) => {}
+        }
+    }
+    Err(Error::NoLeader)
+}
+
+/// Visits the keys of a lease that fit into one revision. Returns true if those are all.
+fn first_keys(
+    store: &Store,
+    id: i64,
+    mut visit: impl FnMut(&Key, &Record),
+) -> Result<(Footprint, bool)> {
+    let mut footprint = Footprint::default();
+    let flow = store
+        .index()?
+        .attached(id, &[])
+        .try_for_each(|(key, record)| {
+            if footprint.keys == LEASE_KEYS_PER_REVISION
+                || !footprint.add(key, record.value_bytes as usize)
+            {
+                return ControlFlow::Break(());
+            }
+            visit(key, record);
+            ControlFlow::Continue(())
+        });
+    Ok((footprint, flow.is_continue()))
+}
+
+/// Visits the current keys of a lease.
+async fn visit_keys(
+    store: &Store,
+    id: i64,
+    mut visit: impl FnMut(&Key, &Record) -> Result<()>,
+) -> Result<()> {
+    store.wait_for(store.current_revision().await?).await?;
+    let mut start = Key::from([]);
+    loop {
+        start = {
+            let index = store.index()?;
+            let mut keys = index.attached(id, &start);
+            for (key, record) in keys.by_ref().take(VISITS_PER_TURN) {
+                visit(key, record)?;
+            }
+            match keys.next() {
+                Some((key, _)) => Arc::clone(key),
+                None => return Ok(()),
+            }
+        };
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Serves a stream of renewals.
+pub(crate) fn keep_alive(
+    call: Call,
+    requests: BoxStream<'static, Result<LeaseKeepAliveRequest>>,
+) -> BoxStream<'static, Result<Chunk>> {
+    let call = Arc::new(call);
+    let respond = move |request: LeaseKeepAliveRequest| {
+        let call = Arc::clone(&call);
+        async move {
+            call.check_writer()?;
+            // A client stops renewing after most errors, but not after this one.
+            let ttl = renew(&call.store, request.id)
+                .await
+                .map_err(|error| match error {
+                    Error::TooManyRequests | Error::NoSpace => Error::TimedOut,
+                    error => error,
+                })?;
+            let response = LeaseKeepAliveResponse {
+                header: call.store.newest_header(),
+                id: request.id,
+                ttl,
+            };
+            let mut bytes = Vec::new();
+            put_message(&response, &mut bytes);
+            Ok(call.charge().holding(bytes))
+        }
+    };
+    requests
+        .map_ok(respond)
+        .try_buffered(RENEWALS_PER_STREAM)
+        .boxed()
+}
+
+/// Restarts a lease's timer, and returns its TTL, or 0 if it has ended.
+async fn renew(store: &Store, id: i64) -> Result<i64> {
+    let Some(lease) = Lease::read(store, id).await? else {
+        return Ok(0);
+    };
+    let mut batch = lease.require(store, Batch::new());
+    if !store.namespace.has_mutant(Mutant::NoTimer) {
+        batch = batch.expect(store.rows().timer(id), Expect::Present);
+    }
+    match store
+        .execute(start_timer(store, batch, id, lease.ttl))
+        .await?
+    {
+        Outcome::Written(_) => Ok(lease.ttl),
+        Outcome::Conflict(_) => Box::pin(finish(store, id)).await.map(|_| 0),
+    }
+}
+
+pub(crate) async fn time_to_live(
+    call: &Call,
+    request: LeaseTimeToLiveRequest,
+    charge: &mut Charge,
+) -> Result<LeaseTimeToLiveResponse> {
+    call.check_user()?;
+    let (store, id) = (&*call.store, request.id);
+    let mut response = LeaseTimeToLiveResponse {
+        id,
+        ttl: -1,
+        ..LeaseTimeToLiveResponse::default()
+    };
+    if let Some(lease) = Lease::read(store, id).await? {
+        let mut keys = Vec::new();
+        if request.keys {
+            let mut bytes = 0;
+            let measure = |key: &Key, _: &Record| {
+                bytes += LISTED_BYTES + key.len();
+                Ok(())
+            };
+            visit_keys(store, id, measure).await?;
+            charge.add(bytes).await?;
+            let add = |key: &Key, _: &Record| {
+                let key = Bytes::copy_from_slice(key);
+                call.check_read(&key, &Bytes::new())?;
+                keys.push(key);
+                Ok(())
+            };
+            visit_keys(store, id, add).await?;
+        }
+        // Last, so that the keys are those of a lease that had not ended.
+        if let Some(timer) = store.client.get(store.rows().timer(id)).await? {
+            // The figure may be high by a fraction of a second, and is rounded down as in etcd.
+            let left = timer
+                .ttl
+                .unwrap_or_default()
+                .saturating_sub(Duration::from_millis(1));
+            response.ttl = left.as_secs().cast_signed();
+            response.granted_ttl = lease.ttl;
+            response.keys = keys;
+        } else {
+            finish(store, id).await?;
+        }
+    }
+    response.header = store.header(store.current_revision().await?);
+    Ok(response)
+}
+
+pub(crate) async fn list(call: &Call, charge: &mut Charge) -> Result<LeaseLeasesResponse> {
+    call.check_user()?;
+    let store = &*call.store;
+    let mut scan = store
+        .client
+        .scan(scan_of(store.rows().all_leases()).keys_only());
+    let mut leases = Vec::new();
+    while let Some(page) = scan.next_page().await? {
+        charge.add(page.len() * LISTED_BYTES / 2).await?;
+        leases.extend(
+            page.iter()
+                .filter_map(|row| match store.rows().parse(&row.key) {
+                    Name::Lease(id) => Some(LeaseStatus { id }),
+                    _ => None,
+                }),
+        );
+    }
+    let header = store.header(store.current_revision().await?);
+    Ok(LeaseLeasesResponse { header, leases })
+}

@@ -1,0 +1,51 @@
+//! The listener for etcd clients: the v3 API, over gRPC and JSON, as a layer over the SDK.
+//!
+//! ```text
+//! http ─▶ kv, lease, watch, cluster ─▶ store ─▶ SDK
+//!                                       └▶ index ◀─ feed ◀─ one SDK watch
+//! ```
+//!
+//! A *namespace* keeps its keys, their history and its leases in ordinary `rows` of one shard, so a
+//! revision is a log position. Each listener has an `index` of them in memory, without values.
+//! Listeners never talk to each other or to a master. `docs/internals/etcd.md` has the rules, which
+//! comments cite as K1 to K14.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: timers and random lease IDs"
+)]
+
+mod access;
+mod budget;
+mod call;
+mod cluster;
+mod config;
+mod error;
+mod feed;
+mod http;
+mod index;
+mod kv;
+mod lease;
+mod limits;
+mod metrics;
+mod namespace;
+mod rows;
+mod server;
+mod store;
+mod upkeep;
+mod watch;
+mod wire;
+
+/// Items for the `catena` binary and for tests, which the compatibility promises do not cover.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::access::{Authenticator, Caller, Credentials, Need};
+    pub use crate::config::{Config, Mutant, parse_namespace};
+    pub use crate::rows::namespace_divided_by;
+    pub use crate::server::{Connect, Server};
+
+    /// The messages of etcd's API, and gRPC clients for it.
+    pub mod wire {
+        pub use crate::wire::generated::*;
+    }
+}

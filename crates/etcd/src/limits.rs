@@ -1,0 +1,75 @@
+//! The listener's limits and timeouts, each with its reason.
+
+use std::time::Duration;
+
+/// Maximum length of a key. A row's key has 4,096 bytes, and that of a replaced value also holds the
+/// namespace and a revision.
+pub(crate) const KEY_BYTES_MAX: usize = 4000;
+/// Maximum length of a namespace's name.
+pub(crate) const NAMESPACE_BYTES_MAX: usize = 64;
+/// Maximum size of a request, as in etcd. Watch responses are fragmented at the same size.
+pub(crate) const REQUEST_BYTES_MAX: usize = 1536 << 10;
+/// Size from which etcd refuses a request without reading it, with another error.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 2 << 20;
+/// Maximum size of a request on a stream, which holds two keys at most.
+pub(crate) const STREAM_REQUEST_BYTES_MAX: usize = 32 << 10;
+/// Maximum comparisons of a transaction, and operations in each branch, as in etcd.
+pub(crate) const TXN_OPS_MAX: usize = 128;
+/// Maximum comparisons and operations of a transaction with all nested ones. An empty one takes two
+/// bytes on the wire and over a hundred in memory.
+pub(crate) const TXN_PARTS_MAX: usize = 8192;
+
+/// Maximum keys that one revision changes. Each takes two of a batch's 30,000 operations.
+pub(crate) const REVISION_KEYS_MAX: usize = 10_000;
+/// Maximum bytes of one revision, which must fit into a batch of 8 MiB.
+pub(crate) const REVISION_BYTES_MAX: usize = 7680 << 10;
+/// Maximum keys per revision when a lease ends. Each also takes a condition.
+pub(crate) const LEASE_KEYS_PER_REVISION: usize = 9000;
+
+/// Shortest TTL of a lease in seconds, as in etcd. It outlasts a failover.
+pub(crate) const LEASE_TTL_MIN: i64 = 2;
+/// Longest TTL of a lease in seconds, as in etcd.
+pub(crate) const LEASE_TTL_MAX: i64 = 9_000_000_000;
+
+/// Maximum unary calls in flight, which is what one of the SDK's connections carries.
+pub(crate) const CALLS_MAX: usize = 8192;
+/// Maximum open streams. One that is not read holds two frames.
+pub(crate) const STREAMS_MAX: usize = 10_000;
+/// Maximum watches, of which each counts once more for every [`WATCH_KEY_BYTES`] of its keys.
+pub(crate) const WATCHES_MAX: usize = 100_000;
+pub(crate) const WATCH_KEY_BYTES: usize = 512;
+
+/// Memory for requests that are larger than a frame.
+pub(crate) const REQUEST_BUDGET_BYTES: usize = 64 << 20;
+/// Memory for values and responses that are larger than a frame.
+pub(crate) const RESPONSE_BUDGET_BYTES: usize = 256 << 20;
+/// Maximum size of a response that is built in memory. A range in key order is not.
+pub(crate) const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// Maximum size of a response that the gateway converts to JSON, which takes several times as much.
+pub(crate) const JSON_RESPONSE_BYTES_MAX: usize = 16 << 20;
+/// Size of the parts in which a response is passed to its connection, and of the memory that a call
+/// may use outside the budgets.
+pub(crate) const FRAME_BYTES: usize = 32 << 10;
+/// Size of the pages in which a large range is read and sent.
+pub(crate) const PAGE_BYTES: usize = 1 << 20;
+/// Memory for the values of the latest revisions, which most watches need.
+pub(crate) const RECENT_BYTES_MAX: usize = 32 << 20;
+/// Entries of the index that are visited under one lock, so that the feed and other tasks can run.
+pub(crate) const VISITS_PER_TURN: usize = 2048;
+
+/// Time limit of a write with all its retries, as in etcd.
+pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(7);
+/// Time limit of each wait of a call: for the cluster, for the index or for memory.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit for receiving a unary request.
+pub(crate) const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time without a read after which a response loses its memory, if other calls need that.
+pub(crate) const STALL_MAX: Duration = Duration::from_secs(2);
+/// Silence after which the feed is not current. The SDK replaces a silent member sooner.
+pub(crate) const FEED_SILENCE_MAX: Duration = Duration::from_secs(5);
+/// Interval of `progress_notify`, which is what kubeadm configures for etcd.
+pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// TTL of the gate (K7). A listener that dies with it blocks all writes for this long.
+pub(crate) const GATE_TTL: Duration = Duration::from_secs(2);
+/// Time for which compacted rows stay, so that the reads and watches in flight can finish.
+pub(crate) const PURGE_DELAY: Duration = Duration::from_secs(10);

@@ -1,0 +1,61 @@
+//! The state of a listener that outlives each load of its index.
+
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
+
+use crate::budget::Budget;
+use crate::config::{Config, Mutant};
+use crate::limits::{
+    CALLS_MAX, REQUEST_BUDGET_BYTES, RESPONSE_BUDGET_BYTES, STREAMS_MAX, WATCHES_MAX,
+};
+use crate::metrics::Counters;
+use crate::rows::Rows;
+use crate::wire::ResponseHeader;
+
+/// The Raft term of every response. Patroni rejects a member whose term falls (K13).
+pub(crate) const RAFT_TERM: u64 = 1;
+
+/// A namespace as one listener serves it.
+#[derive(Debug)]
+pub(crate) struct Namespace {
+    pub(crate) config: Config,
+    pub(crate) rows: Rows,
+    /// Two budgets, so that calls that hold their requests cannot block each other's responses.
+    pub(crate) requests: Arc<Budget>,
+    pub(crate) responses: Arc<Budget>,
+    pub(crate) calls: Arc<Semaphore>,
+    pub(crate) streams: Arc<Semaphore>,
+    pub(crate) watches: Arc<Semaphore>,
+    pub(crate) counters: Counters,
+}
+
+impl Namespace {
+    pub(crate) fn new(config: Config) -> Self {
+        Self {
+            rows: Rows::new(&config.namespace),
+            config,
+            requests: Budget::new(REQUEST_BUDGET_BYTES),
+            responses: Budget::new(RESPONSE_BUDGET_BYTES),
+            calls: Arc::new(Semaphore::new(CALLS_MAX)),
+            streams: Arc::new(Semaphore::new(STREAMS_MAX)),
+            watches: Arc::new(Semaphore::new(WATCHES_MAX)),
+            counters: Counters::default(),
+        }
+    }
+
+    pub(crate) fn has_mutant(&self, mutant: Mutant) -> bool {
+        self.config.mutant == Some(mutant)
+    }
+
+    pub(crate) fn header(&self, revision: i64) -> Option<ResponseHeader> {
+        let cluster = self.config.cluster.get();
+        let cluster = (cluster >> 64) as u64 ^ cluster as u64;
+        Some(ResponseHeader {
+            cluster_id: xxhash_rust::xxh3::xxh3_64_with_seed(&self.rows.prefix, cluster),
+            member_id: self.config.node.get(),
+            revision,
+            raft_term: RAFT_TERM,
+        })
+    }
+}

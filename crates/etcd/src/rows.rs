@@ -1,0 +1,341 @@
+//! The rows of a namespace: their names and their contents. This is a stored format.
+//!
+//! `state` is the last name, so that a restore, which loads rows in order, completes the namespace
+//! with it.
+
+use bytes::Bytes;
+use catena_client::ScanRange;
+use catena_proto::internal::ETCD_PREFIX;
+use catena_proto::range::KeyRange;
+use prost::Message;
+use serde::{Deserialize, Serialize};
+
+use crate::index::{LIVE, Record};
+
+/// The version of this format.
+pub(crate) const FORMAT: u32 = 4;
+
+const ANCHOR: &[u8] = b"anchor";
+const GATE: &[u8] = b"gate";
+const REPLACED: &[u8] = b"h/";
+const KEYS: &[u8] = b"k/";
+const LEASES: &[u8] = b"l/";
+const TIMER_SUFFIX: &[u8] = b"/timer";
+const MEMBERS: &[u8] = b"members/";
+const REVISION: &[u8] = b"revision";
+const STATE: &[u8] = b"state";
+/// The length of a revision or a lease ID in a name.
+const HEX_DIGITS: usize = 16;
+
+/// Returns the prefix of the namespace that a split at `key` would divide, and the row that exists
+/// if a listener has used that namespace.
+#[must_use]
+pub fn namespace_divided_by(key: &[u8]) -> Option<(String, Bytes)> {
+    let rest = key.strip_prefix(ETCD_PREFIX.as_bytes())?;
+    let name = str::from_utf8(rest.split(|byte| *byte == b'/').next()?).ok()?;
+    let divides = rest.len() > name.len() + 1;
+    divides.then(|| (format!("{ETCD_PREFIX}{name}/"), Rows::new(name).state))
+}
+
+/// The names of one namespace's rows.
+#[derive(Debug)]
+pub(crate) struct Rows {
+    pub(crate) prefix: Bytes,
+    /// An empty row whose version [`State`] records. A copy with new versions therefore shows.
+    pub(crate) anchor: Bytes,
+    /// An empty row that holds back all writes but one (K7).
+    pub(crate) gate: Bytes,
+    /// An empty row whose version is the current revision (K2).
+    pub(crate) revision: Bytes,
+    pub(crate) state: Bytes,
+}
+
+/// The meaning of a row's name.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Name<'a> {
+    Anchor,
+    /// The value that `key` had from the revision `modified` until the row's version.
+    Replaced {
+        modified: i64,
+        key: &'a [u8],
+    },
+    /// The current value of a key.
+    Key(&'a [u8]),
+    /// A lease, with its TTL in decimal seconds.
+    Lease(i64),
+    /// An empty row that expires with a lease.
+    Timer(i64),
+    Revision,
+    State,
+    Other,
+}
+
+impl Rows {
+    pub(crate) fn new(name: &str) -> Self {
+        let prefix = Bytes::from(format!("{ETCD_PREFIX}{name}/"));
+        let named = |name: &[u8]| Bytes::from([&prefix[..], name].concat());
+        Self {
+            anchor: named(ANCHOR),
+            gate: named(GATE),
+            revision: named(REVISION),
+            state: named(STATE),
+            prefix,
+        }
+    }
+
+    pub(crate) fn key(&self, key: &[u8]) -> Bytes {
+        [&self.prefix[..], KEYS, key].concat().into()
+    }
+
+    pub(crate) fn replaced(&self, modified: i64, key: &[u8]) -> Bytes {
+        let revision = format!("{modified:016x}/");
+        [&self.prefix[..], REPLACED, revision.as_bytes(), key]
+            .concat()
+            .into()
+    }
+
+    pub(crate) fn lease(&self, id: i64) -> Bytes {
+        let id = format!("{id:016x}");
+        [&self.prefix[..], LEASES, id.as_bytes()].concat().into()
+    }
+
+    pub(crate) fn timer(&self, id: i64) -> Bytes {
+        [&self.lease(id)[..], TIMER_SUFFIX].concat().into()
+    }
+
+    pub(crate) fn member(&self, node: u64) -> Bytes {
+        let node = node.to_string();
+        [&self.prefix[..], MEMBERS, node.as_bytes()].concat().into()
+    }
+
+    /// Returns the rows of a range of keys.
+    pub(crate) fn keys(&self, span: &KeyRange) -> KeyRange {
+        let end = span.end.as_ref().map(|end| self.key(end));
+        KeyRange {
+            start: self.key(&span.start),
+            end: end.or_else(|| self.all_keys().end),
+        }
+    }
+
+    pub(crate) fn all_keys(&self) -> KeyRange {
+        self.all(KEYS)
+    }
+
+    pub(crate) fn all_replaced(&self) -> KeyRange {
+        self.all(REPLACED)
+    }
+
+    pub(crate) fn all_leases(&self) -> KeyRange {
+        self.all(LEASES)
+    }
+
+    pub(crate) fn all_members(&self) -> KeyRange {
+        self.all(MEMBERS)
+    }
+
+    fn all(&self, kind: &[u8]) -> KeyRange {
+        KeyRange::prefix([&self.prefix[..], kind].concat().into())
+    }
+
+    pub(crate) fn parse<'a>(&self, row: &'a [u8]) -> Name<'a> {
+        let name = row.strip_prefix(&self.prefix[..]).unwrap_or_default();
+        if let Some(key) = name.strip_prefix(KEYS) {
+            return Name::Key(key);
+        }
+        if let Some((modified, [b'/', key @ ..])) = name.strip_prefix(REPLACED).and_then(hex) {
+            return Name::Replaced { modified, key };
+        }
+        match (name, name.strip_prefix(LEASES).and_then(hex)) {
+            (_, Some((id, []))) => Name::Lease(id),
+            (_, Some((id, TIMER_SUFFIX))) => Name::Timer(id),
+            (ANCHOR, _) => Name::Anchor,
+            (REVISION, _) => Name::Revision,
+            (STATE, _) => Name::State,
+            _ => Name::Other,
+        }
+    }
+}
+
+pub(crate) fn scan_of(range: KeyRange) -> ScanRange {
+    ScanRange::between(range.start, range.end)
+}
+
+/// Splits a name into its leading number and the rest.
+fn hex(name: &[u8]) -> Option<(i64, &[u8])> {
+    let (digits, rest) = name.split_at_checked(HEX_DIGITS)?;
+    let number = u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()?;
+    Some((number.cast_signed(), rest))
+}
+
+/// The contents of the row of a current or replaced value.
+#[derive(Message)]
+struct StoredValue {
+    /// The create revision, or 0 if that is the revision of this value, which its writer cannot know.
+    #[prost(int64, tag = "1")]
+    created: i64,
+    /// At least 1.
+    #[prost(int64, tag = "2")]
+    version: i64,
+    #[prost(int64, tag = "3")]
+    lease: i64,
+    #[prost(uint32, tag = "4")]
+    position: u32,
+    #[prost(uint32, tag = "5")]
+    end_position: u32,
+    #[prost(bytes = "bytes", tag = "6")]
+    value: Bytes,
+}
+
+/// Returns the contents of a value's row. The revisions in `record` are its name and version.
+pub(crate) fn encode_value(record: &Record, value: Bytes) -> Bytes {
+    let stored = StoredValue {
+        created: record.created,
+        version: record.version,
+        lease: record.lease,
+        position: record.position.into(),
+        end_position: record.end_position.into(),
+        value,
+    };
+    stored.encode_to_vec().into()
+}
+
+/// Parses the row of a value that was current from `modified` until `ended`, which may be [`LIVE`].
+pub(crate) fn decode_value(contents: Bytes, modified: i64, ended: i64) -> Option<(Record, Bytes)> {
+    let stored = StoredValue::decode(contents).ok()?;
+    let record = Record {
+        modified,
+        ended,
+        // A copy from another cluster can have lower versions than the revisions in its rows.
+        created: match stored.created {
+            0 => modified,
+            created => created.min(modified),
+        },
+        version: stored.version,
+        lease: stored.lease,
+        value_bytes: u32::try_from(stored.value.len()).ok()?,
+        position: u16::try_from(stored.position).ok()?,
+        end_position: match ended {
+            LIVE => 0,
+            _ => u16::try_from(stored.end_position).ok()?,
+        },
+    };
+    (record.version > 0).then_some((record, stored.value))
+}
+
+/// The contents of the row `state`, as JSON.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct State {
+    pub(crate) format: u32,
+    /// The cluster and the recovery epoch in which the revisions were assigned (K10).
+    pub(crate) cluster: String,
+    pub(crate) recovered: u64,
+    /// The version of the row `anchor`.
+    pub(crate) anchor: i64,
+    /// `None` if all revisions before this row's version are compacted.
+    pub(crate) compaction: Option<Compaction>,
+}
+
+/// The start of the history.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Compaction {
+    /// The oldest revision that can be read.
+    pub(crate) revision: i64,
+    /// The lowest start of a watch. Revisions have gaps, so this is below `revision` by the gap
+    /// before it: a watch that continues after the previous revision misses nothing.
+    pub(crate) watch_from: i64,
+}
+
+impl Compaction {
+    /// Returns the compaction that ends every watch from before `revision`.
+    pub(crate) const fn hard(revision: i64) -> Self {
+        Self {
+            revision,
+            watch_from: revision,
+        }
+    }
+}
+
+impl State {
+    pub(crate) fn encode(&self) -> Bytes {
+        serde_json::to_vec(self).unwrap_or_default().into()
+    }
+
+    pub(crate) fn decode(contents: &[u8]) -> Option<Self> {
+        let state: Self = serde_json::from_slice(contents).ok()?;
+        (state.format == FORMAT).then_some(state)
+    }
+
+    /// Returns the compaction of a row with this version.
+    pub(crate) fn compaction_at(&self, version: i64) -> Compaction {
+        self.compaction.unwrap_or(Compaction::hard(version))
+    }
+}
+
+/// The contents of a listener's row below `members/`, as JSON.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Member {
+    /// A restore brings the members of another cluster.
+    pub(crate) cluster: String,
+    pub(crate) node: u64,
+    pub(crate) url: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::limits;
+
+    use super::*;
+    use crate::limits::{KEY_BYTES_MAX, NAMESPACE_BYTES_MAX};
+
+    #[test]
+    fn names_keep_their_stored_form_and_parse_back() {
+        let rows = Rows::new("n");
+        let key = &b"/a"[..];
+        for (row, stored, name) in [
+            (rows.key(key), "etcd/n/k//a", Name::Key(key)),
+            (
+                rows.replaced(26, key),
+                "etcd/n/h/000000000000001a//a",
+                Name::Replaced { modified: 26, key },
+            ),
+            (rows.lease(-2), "etcd/n/l/fffffffffffffffe", Name::Lease(-2)),
+            (
+                rows.timer(7),
+                "etcd/n/l/0000000000000007/timer",
+                Name::Timer(7),
+            ),
+            (rows.anchor.clone(), "etcd/n/anchor", Name::Anchor),
+            (rows.gate.clone(), "etcd/n/gate", Name::Other),
+            (rows.member(3), "etcd/n/members/3", Name::Other),
+            (rows.revision.clone(), "etcd/n/revision", Name::Revision),
+            (rows.state.clone(), "etcd/n/state", Name::State),
+        ] {
+            assert_eq!(row, stored);
+            assert_eq!(rows.parse(&row), name);
+            assert!(rows.anchor <= row && row <= rows.state);
+        }
+    }
+
+    #[test]
+    fn contents_keep_their_stored_form() {
+        let stored = Bytes::from_static(b"\x08\x05\x10\x02\x18\x09\x20\x01\x28\x03\x32\x01v");
+        let (record, value) = decode_value(stored.clone(), 7, 8).expect("a value");
+        assert_eq!((record.created, record.version, record.lease), (5, 2, 9));
+        assert_eq!((record.position, record.end_position), (1, 3));
+        assert_eq!(encode_value(&record, value), stored);
+        for foreign in ["", "plain text"] {
+            assert!(decode_value(foreign.into(), 7, LIVE).is_none());
+        }
+
+        let stored = r#"{"format":4,"cluster":"2a","recovered":1,"anchor":2,"compaction":{"revision":9,"watch_from":6}}"#;
+        let state = State::decode(stored.as_bytes()).expect("a state");
+        assert_eq!(state.encode(), stored);
+        assert!(State::decode(stored.replace(":4,", ":5,").as_bytes()).is_none());
+    }
+
+    #[test]
+    fn the_longest_key_fits_a_row() {
+        let rows = Rows::new(&"n".repeat(NAMESPACE_BYTES_MAX));
+        assert!(rows.replaced(i64::MAX, &[0; KEY_BYTES_MAX]).len() <= limits::KEY_BYTES_MAX);
+    }
+}

@@ -1,0 +1,224 @@
+//! The listener of one node: it loads the namespace, serves it, and loads it again when needed.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use catena_client::{Client, Options};
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+
+use crate::access::Credentials;
+use crate::config::Config;
+use crate::error::{Error, Result};
+use crate::feed::{End, load};
+use crate::limits::{CALLS_MAX, WAIT_TIMEOUT};
+use crate::namespace::Namespace;
+use crate::store::Store;
+use crate::{http, upkeep};
+
+/// The pause before another attempt to load. After a long attempt it is as long as that.
+const RETRY_MIN: Duration = Duration::from_millis(250);
+/// Time without success after which failures are logged. A cluster that starts needs less.
+const FAILURE_GRACE: Duration = Duration::from_secs(10);
+/// Interval at which a lasting failure is logged again.
+const FAILURE_REPEAT: Duration = Duration::from_secs(60);
+
+/// Connects to the cluster with these options, as a caller with all rights on the namespace.
+pub type Connect =
+    Box<dyn Fn(Options) -> BoxFuture<'static, Result<Client, catena_client::Error>> + Send + Sync>;
+
+/// The listener of one node. Clones share it.
+#[derive(Clone, Debug)]
+pub struct Server(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    namespace: Arc<Namespace>,
+    phase: watch::Sender<Phase>,
+    is_loading: watch::Sender<bool>,
+    is_closing: watch::Sender<bool>,
+}
+
+#[derive(Debug)]
+enum Phase {
+    Loading,
+    Refused(Error),
+    Serving(Arc<Store>),
+}
+
+impl Server {
+    /// Creates a listener, which serves once [`Server::run`] has loaded the namespace.
+    #[must_use]
+    pub fn new(config: Config) -> Self {
+        Self(Arc::new(Shared {
+            namespace: Arc::new(Namespace::new(config)),
+            phase: watch::Sender::new(Phase::Loading),
+            is_loading: watch::Sender::new(true),
+            is_closing: watch::Sender::new(false),
+        }))
+    }
+
+    /// Returns the task that keeps the namespace loaded. It never ends.
+    #[inline(never)]
+    #[must_use]
+    pub fn run(&self, connect: Connect) -> BoxFuture<'static, ()> {
+        let server = self.clone();
+        Box::pin(async move {
+            let options = Options {
+                timeout: WAIT_TIMEOUT,
+                in_flight_max: CALLS_MAX,
+                // All requests within the budget, each with a replaced value.
+                queue_bytes_max: 256 << 20,
+                ..Options::default()
+            };
+            let client = loop {
+                match connect(options.clone()).await {
+                    Ok(client) => break client,
+                    Err(error) => tracing::debug!(%error, "the etcd listener cannot connect yet"),
+                }
+                sleep(RETRY_MIN).await;
+            };
+            server.keep_loaded(&client).await;
+        })
+    }
+
+    /// Returns the response to a gRPC or HTTP request.
+    #[inline(never)]
+    pub fn call(
+        &self,
+        request: Request<Body>,
+        credentials: &dyn Credentials,
+    ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+        http::call(self, request, credentials)
+    }
+
+    /// Returns a flag that is true while calls would wait for the namespace to be loaded.
+    #[must_use]
+    pub fn is_loading(&self) -> watch::Receiver<bool> {
+        self.0.is_loading.subscribe()
+    }
+
+    /// While `is_closing`, streams end, so that their clients move to another listener.
+    pub fn set_closing(&self, is_closing: bool) {
+        self.0.is_closing.send_replace(is_closing);
+    }
+
+    /// Closes the session of a listener that has stopped.
+    #[must_use]
+    pub fn close(&self) -> BoxFuture<'static, ()> {
+        let client = self.serving().map(|store| store.client.clone());
+        Box::pin(async move {
+            if let Some(client) = client {
+                client.close().await;
+            }
+        })
+    }
+
+    pub(crate) fn namespace(&self) -> &Namespace {
+        &self.0.namespace
+    }
+
+    pub(crate) fn is_closing(&self) -> watch::Receiver<bool> {
+        self.0.is_closing.subscribe()
+    }
+
+    pub(crate) fn serving(&self) -> Option<Arc<Store>> {
+        match &*self.0.phase.borrow() {
+            Phase::Serving(store) => Some(Arc::clone(store)),
+            Phase::Loading | Phase::Refused(_) => None,
+        }
+    }
+
+    /// Returns the store, after a short wait if it is being loaded.
+    pub(crate) async fn store(&self) -> Result<Arc<Store>> {
+        if let Some(store) = self.serving() {
+            return Ok(store);
+        }
+        let mut phase = self.0.phase.subscribe();
+        let loaded = phase.wait_for(|phase| !matches!(phase, Phase::Loading));
+        match timeout(WAIT_TIMEOUT, loaded).await {
+            Ok(Ok(phase)) => match &*phase {
+                Phase::Serving(store) => Ok(Arc::clone(store)),
+                Phase::Refused(error) => Err(error.clone()),
+                Phase::Loading => Err(Error::NoLeader),
+            },
+            _ => Err(Error::NoLeader),
+        }
+    }
+
+    fn enter(&self, phase: Phase) {
+        let is_loading = matches!(phase, Phase::Loading);
+        self.0.phase.send_replace(phase);
+        (self.0.is_loading)
+            .send_if_modified(|was| std::mem::replace(was, is_loading) != is_loading);
+    }
+
+    async fn keep_loaded(&self, client: &Client) {
+        let namespace = &self.0.namespace;
+        let name = &namespace.config.namespace;
+        let mut changed_at = 0;
+        let mut log_at = Instant::now() + FAILURE_GRACE;
+        loop {
+            let began = Instant::now();
+            let mut pause = RETRY_MIN;
+            let end = match Box::pin(load(namespace, client, changed_at)).await {
+                Ok((store, mut feed)) => {
+                    changed_at = 0;
+                    let store = Arc::new(store);
+                    self.begin_serving(&store, began.elapsed());
+                    let end = tokio::select! {
+                        end = feed.follow(&store) => end,
+                        () = upkeep::run(&store) => End::Failed(Error::Stopped),
+                    };
+                    self.enter(Phase::Loading);
+                    let index = store.close();
+                    // A large index takes seconds to free.
+                    let _ = tokio::task::spawn_blocking(move || drop(index)).await;
+                    log_at = Instant::now();
+                    end
+                }
+                Err(end) => {
+                    pause = began.elapsed().clamp(RETRY_MIN, FAILURE_GRACE);
+                    end
+                }
+            };
+            let was_refused = matches!(*self.0.phase.borrow(), Phase::Refused(_));
+            let mut is_due = Instant::now() >= log_at;
+            match &end {
+                End::Failed(error @ Error::Refused(_)) => {
+                    is_due |= !was_refused;
+                    self.enter(Phase::Refused(error.clone()));
+                }
+                End::Foreign(position) => changed_at = *position,
+                End::Cluster(_) | End::Failed(_) => pause = RETRY_MIN,
+            }
+            if is_due {
+                log_at = Instant::now() + FAILURE_REPEAT;
+                tracing::warn!(name, why = %end, "cannot serve the etcd namespace; loading it again");
+            }
+            sleep(pause).await;
+        }
+    }
+
+    fn begin_serving(&self, store: &Arc<Store>, took: Duration) {
+        let namespace = self.namespace();
+        namespace.counters.loads.inc();
+        if let Ok(index) = store.index() {
+            let (name, revision) = (&namespace.config.namespace, index.revision());
+            let (keys, index_bytes) = (index.totals().live_keys, index.memory_bytes());
+            tracing::info!(
+                name,
+                revision,
+                keys,
+                index_bytes,
+                ?took,
+                "serving the etcd namespace"
+            );
+        }
+        self.enter(Phase::Serving(Arc::clone(store)));
+    }
+}

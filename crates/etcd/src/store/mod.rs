@@ -1,0 +1,255 @@
+//! One load of a namespace: its index, and the reads and writes of its rows.
+//!
+//! A store closes when its feed ends, and its calls then fail. The listener loads another.
+
+mod changes;
+mod gate;
+mod read;
+mod recent;
+mod state;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+
+use catena_client::{Batch, BatchOutcome, Client, Seq};
+use catena_proto::ids::Epoch;
+use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::{Instant, timeout};
+
+pub(crate) use self::changes::{Changes, Commit, Footprint};
+pub(crate) use self::gate::Gate;
+pub(crate) use self::read::{Entry, foreign_row};
+use self::recent::Recent;
+pub(crate) use self::state::{StateRow, reset};
+use crate::config::Mutant;
+use crate::error::{Error, Result};
+use crate::index::{FIRST_REVISION, Index};
+use crate::limits::{FEED_SILENCE_MAX, WAIT_TIMEOUT};
+use crate::namespace::Namespace;
+use crate::rows::Rows;
+use crate::wire::ResponseHeader;
+
+/// The number of locks over which the keys are spread.
+const KEY_LOCKS: usize = 8192;
+/// Maximum reads of values in flight, which leaves room in the SDK's queues for other requests.
+const VALUE_READS_MAX: usize = 2048;
+/// Maximum ranges whose first page is selected and not charged yet.
+const SELECTIONS_MAX: usize = 256;
+
+/// One load of a namespace.
+#[derive(Debug)]
+pub(crate) struct Store {
+    pub(crate) namespace: Arc<Namespace>,
+    pub(crate) client: Client,
+    /// The recovery epoch of the shard. Positions of another one are not comparable (K10).
+    recovered: Epoch,
+    /// `None` once the store is closed.
+    index: RwLock<Option<Index>>,
+    /// The revision of the index, or `None` once the store is closed.
+    applied: watch::Sender<Option<i64>>,
+    /// The highest revision that this listener has seen, which the index may not have reached.
+    newest: AtomicI64,
+    fed_at: Mutex<Instant>,
+    pub(crate) recent: Mutex<Recent>,
+    value_reads: Semaphore,
+    pub(crate) selections: Semaphore,
+    /// Writes of one key take turns here, because all but one would conflict.
+    key_locks: Box<[tokio::sync::Mutex<()>]>,
+    /// The same for writes that depend on a range.
+    pub(crate) range_lock: tokio::sync::Mutex<()>,
+    /// The version of a gate whose call has ended without removing it.
+    abandoned_gate: watch::Sender<Option<Seq>>,
+    /// True once the row `state` exists. Nothing is written before a client needs it.
+    pub(crate) exists: watch::Sender<bool>,
+    /// True while the row `anchor` is missing after a compaction on a full disk (K11).
+    pub(crate) is_unanchored: AtomicBool,
+    /// Leases whose timer was seen to end. It is a hint, which the rows must confirm.
+    pub(crate) ended_leases: Mutex<BTreeSet<i64>>,
+    pub(crate) lease_ended: Notify,
+}
+
+/// The outcome of a conditional batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    /// The batch has this position.
+    Written(i64),
+    /// The condition with this index failed, and nothing was changed.
+    Conflict(usize),
+}
+
+/// Returns a log position as a revision. Positions stay below 2^53.
+pub(crate) const fn revision_of(version: Seq) -> i64 {
+    version.get().cast_signed()
+}
+
+pub(crate) const fn version_of(revision: i64) -> Seq {
+    Seq::new(revision.cast_unsigned())
+}
+
+impl Store {
+    pub(crate) fn new(
+        namespace: Arc<Namespace>,
+        client: Client,
+        recovered: Epoch,
+        index: Index,
+    ) -> Self {
+        Self {
+            namespace,
+            client,
+            recovered,
+            applied: watch::Sender::new(Some(index.revision())),
+            newest: AtomicI64::new(index.revision()),
+            index: RwLock::new(Some(index)),
+            fed_at: Mutex::new(Instant::now()),
+            recent: Mutex::default(),
+            value_reads: Semaphore::new(VALUE_READS_MAX),
+            selections: Semaphore::new(SELECTIONS_MAX),
+            key_locks: (0..KEY_LOCKS).map(|_| Default::default()).collect(),
+            range_lock: Default::default(),
+            abandoned_gate: watch::Sender::new(None),
+            exists: watch::Sender::new(false),
+            is_unanchored: AtomicBool::new(false),
+            ended_leases: Mutex::default(),
+            lease_ended: Notify::new(),
+        }
+    }
+
+    pub(crate) fn rows(&self) -> &Rows {
+        &self.namespace.rows
+    }
+
+    pub(crate) fn header(&self, revision: i64) -> Option<ResponseHeader> {
+        self.namespace.header(revision)
+    }
+
+    /// Returns the header of a response that is not tied to a revision.
+    pub(crate) fn newest_header(&self) -> Option<ResponseHeader> {
+        self.header(self.newest())
+    }
+
+    pub(crate) fn index(&self) -> Result<MappedRwLockReadGuard<'_, Index>> {
+        RwLockReadGuard::try_map(self.index.read(), Option::as_ref).map_err(|_| Error::Stopped)
+    }
+
+    /// Changes the index, and wakes the calls that wait for it.
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Index) -> T) -> Result<T> {
+        let mut guard = self.index.write();
+        let index = guard.as_mut().ok_or(Error::Stopped)?;
+        let changed = change(index);
+        let revision = Some(index.revision());
+        self.newest.fetch_max(index.revision(), Ordering::Relaxed);
+        // Under the lock, so that it cannot undo `close`.
+        (self.applied).send_if_modified(|applied| std::mem::replace(applied, revision) != revision);
+        Ok(changed)
+    }
+
+    /// Ends all calls, and returns the index.
+    pub(crate) fn close(&self) -> Option<Index> {
+        let index = self.index.write().take();
+        self.applied.send_replace(None);
+        index
+    }
+
+    /// Returns a channel that has the revision of the index, or `None` once the store is closed.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<i64>> {
+        self.applied.subscribe()
+    }
+
+    pub(crate) fn newest(&self) -> i64 {
+        self.newest.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn mark_fed(&self) {
+        *self.fed_at.lock() = Instant::now();
+    }
+
+    /// Returns true if the feed has recently confirmed that it is current.
+    pub(crate) fn is_fed(&self) -> bool {
+        self.fed_at.lock().elapsed() < FEED_SILENCE_MAX
+    }
+
+    /// Returns true if the index has no room for more keys.
+    pub(crate) fn is_full(&self) -> Result<bool> {
+        Ok(self.index()?.memory_bytes() > self.namespace.config.index_bytes_max)
+    }
+
+    /// Reads the current revision, linearizably (K4).
+    pub(crate) async fn current_revision(&self) -> Result<i64> {
+        if self.namespace.has_mutant(Mutant::NoWait) {
+            return Ok(self.index()?.revision());
+        }
+        let row = self.client.get(self.rows().revision.clone()).await?;
+        if !self.has_same_history() {
+            return Err(Error::NoLeader);
+        }
+        let revision = row.map_or(FIRST_REVISION, |row| revision_of(row.version));
+        self.newest.fetch_max(revision, Ordering::Relaxed);
+        Ok(revision)
+    }
+
+    /// Returns the revision of the index, once that has the writes through this listener. It needs
+    /// no other node if the feed is down.
+    pub(crate) async fn local_revision(&self) -> Result<i64> {
+        if self.is_fed() {
+            // An older state is a valid result too.
+            let _ = self.wait_for(self.newest()).await;
+        }
+        Ok(self.index()?.revision())
+    }
+
+    pub(crate) fn has_applied(&self, revision: i64) -> bool {
+        *self.applied.borrow() >= Some(revision)
+    }
+
+    /// Waits until the index has reached `revision`.
+    pub(crate) async fn wait_for(&self, revision: i64) -> Result<()> {
+        if self.has_applied(revision) {
+            return Ok(());
+        }
+        let mut applied = self.subscribe();
+        let reached = applied.wait_for(|applied| applied.is_none_or(|at| at >= revision));
+        match timeout(WAIT_TIMEOUT, reached).await {
+            Ok(Ok(applied)) if applied.is_some() => Ok(()),
+            Ok(_) => Err(Error::Stopped),
+            Err(_) => Err(Error::NoLeader),
+        }
+    }
+
+    /// Commits a batch, at most once.
+    pub(crate) async fn execute(&self, batch: Batch) -> Result<Outcome> {
+        let response = self.client.batch(batch).await?;
+        if !self.has_same_history() {
+            return Err(Error::TimedOut);
+        }
+        Ok(match response.done {
+            BatchOutcome::Written(written) => Outcome::Written(revision_of(written.version)),
+            BatchOutcome::Mismatch { condition, .. }
+            | BatchOutcome::Otherwise { condition, .. } => {
+                self.namespace.counters.conflicts.inc();
+                Outcome::Conflict(condition)
+            }
+        })
+    }
+
+    /// Waits for this listener's other writes of these keys, and holds back later ones.
+    pub(crate) async fn lock_keys(&self, keys: &[&[u8]]) -> Vec<tokio::sync::MutexGuard<'_, ()>> {
+        let lock_of = |key: &&[u8]| xxhash_rust::xxh3::xxh3_64(key) as usize % KEY_LOCKS;
+        let mut locks: Vec<usize> = keys.iter().map(lock_of).collect();
+        locks.sort_unstable();
+        locks.dedup();
+        let mut guards = Vec::with_capacity(locks.len());
+        for lock in locks {
+            guards.push(self.key_locks[lock].lock().await);
+        }
+        guards
+    }
+
+    /// Returns false once the SDK knows of a later recovery. It learns of one before any request
+    /// succeeds in it, and the feed may notice later.
+    fn has_same_history(&self) -> bool {
+        let location = self.client.locate(&self.rows().revision);
+        location.is_none_or(|location| location.recovered == self.recovered)
+    }
+}

@@ -1,0 +1,217 @@
+//! Reads of keys and values: from the rows, or from the index at a revision.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use catena_client::Consistency;
+use catena_proto::range::{KeyRange, printable};
+use futures::{StreamExt, TryStreamExt};
+
+use super::{Store, revision_of};
+use crate::error::{Error, Result};
+use crate::index::{Key, LIVE, Moment, Record};
+use crate::limits::{KEY_BYTES_MAX, VISITS_PER_TURN};
+use crate::rows::decode_value;
+use crate::wire::KeyValue;
+
+/// Reads of values that one call has in flight.
+const READS_PER_CALL: usize = 256;
+/// A value never changes, so any member that has its row may serve it.
+const ANY_STATE: Consistency = Consistency::Stale { lag_ms_max: None };
+
+/// A key with one of its values.
+#[derive(Clone, Debug)]
+pub(crate) struct Entry {
+    pub(crate) key: Bytes,
+    pub(crate) record: Record,
+    pub(crate) value: Bytes,
+}
+
+impl Entry {
+    pub(crate) fn key_value(self) -> KeyValue {
+        self.record.key_value(self.key, self.value)
+    }
+}
+
+impl Store {
+    /// Returns the size that the index has for a key's value, to reserve memory before a read.
+    pub(crate) fn expected_bytes(&self, key: &[u8]) -> Result<usize> {
+        let index = self.index()?;
+        let record = index.get(key, Moment::after(index.revision()));
+        Ok(record.map_or(0, |record| record.value_bytes as usize))
+    }
+
+    /// Reads a key's row, linearizably.
+    pub(crate) async fn latest(&self, key: &Bytes) -> Result<Option<Entry>> {
+        if key.len() > KEY_BYTES_MAX {
+            return Ok(None);
+        }
+        let Some(row) = self.client.get(self.rows().key(key)).await? else {
+            return Ok(None);
+        };
+        let decoded = decode_value(row.value, revision_of(row.version), LIVE);
+        let (record, value) = decoded.ok_or_else(|| foreign_row(&self.rows().key(key)))?;
+        let key = key.clone();
+        Ok(Some(Entry { key, record, value }))
+    }
+
+    /// Reads a key at a revision that has been committed (K4).
+    pub(crate) async fn entry_at(&self, key: &Bytes, revision: i64) -> Result<Option<Entry>> {
+        // The feed is a few milliseconds behind. Most keys have not changed since the revision,
+        // which the rows can show sooner.
+        if !self.has_applied(revision) {
+            match self.latest(key).await? {
+                Some(entry) if entry.record.modified <= revision => return Ok(Some(entry)),
+                None if self.current_revision().await? == revision => return Ok(None),
+                _ => self.wait_for(revision).await?,
+            }
+        }
+        let record = {
+            let index = self.index()?;
+            if revision < index.purged() {
+                return Err(Error::Purged);
+            }
+            index.get(key, Moment::after(revision))
+        };
+        let Some(record) = record else {
+            return Ok(None);
+        };
+        let cached = self.recent.lock().get(key, &record);
+        let value = match cached {
+            Some(value) => value,
+            None => self.read_value(key, &record).await?,
+        };
+        let key = key.clone();
+        Ok(Some(Entry { key, record, value }))
+    }
+
+    /// Visits the keys of `span` that exist `at`, in order, until `visit` breaks.
+    pub(crate) async fn walk(
+        &self,
+        mut span: KeyRange,
+        at: Moment,
+        mut visit: impl FnMut(&Key, &Record) -> ControlFlow<()>,
+    ) -> Result<()> {
+        self.wait_for(at.revision).await?;
+        loop {
+            span.start = {
+                let index = self.index()?;
+                if at.complete_revision() < index.purged() {
+                    return Err(Error::Purged);
+                }
+                let mut keys = index.range(&span, at);
+                for (key, record) in keys.by_ref().take(VISITS_PER_TURN) {
+                    if record.is_some_and(|record| visit(key, record).is_break()) {
+                        return Ok(());
+                    }
+                }
+                match keys.next() {
+                    Some((key, _)) => Bytes::copy_from_slice(key),
+                    None => return Ok(()),
+                }
+            };
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Returns the values of these records, and caches them for the watches that follow.
+    pub(crate) async fn shared_values(&self, records: &[(Key, Record)]) -> Result<Vec<Bytes>> {
+        let (values, read) = self.values(records).await?;
+        for at in read {
+            let (key, record) = &records[at];
+            self.recent.lock().insert(key, record, &values[at]);
+        }
+        Ok(values)
+    }
+
+    /// Returns the values of these records in their order, and the indexes of those that were not
+    /// cached. The caller has reserved their memory.
+    async fn values(&self, records: &[(Key, Record)]) -> Result<(Vec<Bytes>, Vec<usize>)> {
+        let mut values = Vec::with_capacity(records.len());
+        let mut missing = Vec::new();
+        for turn in records.chunks(VISITS_PER_TURN) {
+            {
+                let recent = self.recent.lock();
+                for (key, record) in turn {
+                    let cached = recent.get(key, record);
+                    if cached.is_none() && record.value_bytes > 0 {
+                        missing.push(values.len());
+                    }
+                    values.push(cached.unwrap_or_default());
+                }
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+        if !missing.is_empty() {
+            Box::pin(self.read_values(records, &missing, &mut values)).await?;
+        }
+        Ok((values, missing))
+    }
+
+    /// Returns the keys with their values.
+    pub(crate) async fn entries(&self, records: Vec<(Key, Record)>) -> Result<Vec<Entry>> {
+        let (values, _) = self.values(&records).await?;
+        let entry = |((key, record), value): ((Key, Record), Bytes)| {
+            let key = Bytes::copy_from_slice(&key);
+            Entry { key, record, value }
+        };
+        Ok(records.into_iter().zip(values).map(entry).collect())
+    }
+
+    async fn read_values(
+        &self,
+        records: &[(Key, Record)],
+        missing: &[usize],
+        values: &mut [Bytes],
+    ) -> Result<()> {
+        let read = |at: usize| async move {
+            let (key, record) = &records[at];
+            let _permit = self.value_reads.acquire().await;
+            Ok::<_, Error>((at, self.read_value(key, record).await?))
+        };
+        let reads = futures::stream::iter(missing.to_vec()).map(read);
+        let mut reads = reads.buffer_unordered(READS_PER_CALL);
+        while let Some((at, value)) = reads.try_next().await? {
+            values[at] = value;
+        }
+        Ok(())
+    }
+
+    /// Reads a value from the row that holds it. It moves once, when it is replaced, so the rows are
+    /// tried in that order (K3).
+    async fn read_value(&self, key: &[u8], record: &Record) -> Result<Bytes> {
+        let (current, replaced) = (true, false);
+        let attempts: &[_] = match record.ended {
+            LIVE => &[
+                (current, ANY_STATE),
+                (current, Consistency::Linearizable),
+                (replaced, Consistency::Linearizable),
+            ],
+            _ => &[(replaced, ANY_STATE), (replaced, Consistency::Linearizable)],
+        };
+        for &(is_current, consistency) in attempts {
+            let name = if is_current {
+                self.rows().key(key)
+            } else {
+                self.rows().replaced(record.modified, key)
+            };
+            let row = self.client.get_with(name.clone(), consistency).await?;
+            let row = row.filter(|row| !is_current || revision_of(row.version) == record.modified);
+            if let Some(row) = row {
+                let decoded = decode_value(row.value, record.modified, record.ended);
+                let value = decoded.filter(|(found, _)| found.value_bytes == record.value_bytes);
+                return Ok(value.ok_or_else(|| foreign_row(&name))?.1);
+            }
+        }
+        Err(Error::Purged)
+    }
+}
+
+/// Returns the refusal of a namespace with a row that no listener has written.
+pub(crate) fn foreign_row(name: &[u8]) -> Error {
+    Error::Refused(format!(
+        "the row `{}` was not written by this release's etcd listener: upgrade the node, or delete \
+         the row with `catena del`",
+        printable(name)
+    ))
+}

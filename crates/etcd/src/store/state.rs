@@ -1,0 +1,169 @@
+//! The row `state`: the creation of a namespace, its compaction (K11) and its reset (K10).
+
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use catena_client::{Batch, BatchOutcome, Client, Expect, Swap};
+use catena_proto::ids::Epoch;
+
+use super::{Outcome, Store, foreign_row, revision_of, version_of};
+use crate::error::{Error, Result};
+use crate::rows::{Compaction, FORMAT, Rows, State};
+
+/// Attempts to change the row, each of which another listener may overtake.
+const ATTEMPTS_MAX: usize = 8;
+
+/// The row `state` as it was read.
+#[derive(Clone, Debug)]
+pub(crate) struct StateRow {
+    pub(crate) state: State,
+    pub(crate) version: i64,
+}
+
+impl StateRow {
+    pub(crate) async fn read(client: &Client, rows: &Rows) -> Result<Option<Self>> {
+        let Some(row) = client.get(rows.state.clone()).await? else {
+            return Ok(None);
+        };
+        let state = State::decode(&row.value).ok_or_else(|| foreign_row(&rows.state))?;
+        let version = revision_of(row.version);
+        Ok(Some(Self { state, version }))
+    }
+
+    pub(crate) fn compaction(&self) -> Compaction {
+        self.state.compaction_at(self.version)
+    }
+
+    /// Returns a batch that requires the row to be unchanged.
+    fn require(&self, rows: &Rows) -> Batch {
+        let version = Expect::Version(version_of(self.version));
+        Batch::new().expect(rows.state.clone(), version)
+    }
+}
+
+/// Returns the state of a namespace that this cluster serves from now on, and creates its anchor.
+async fn adopt(
+    client: &Client,
+    rows: &Rows,
+    recovered: Epoch,
+    compaction: Option<Compaction>,
+) -> Result<State> {
+    let created = client.compare_and_swap(rows.anchor.clone(), Expect::Absent, Bytes::new());
+    let anchor = match created.await? {
+        Swap::Swapped(written) => Some(written.version),
+        Swap::Mismatch { actual, .. } => actual,
+    };
+    Ok(State {
+        format: FORMAT,
+        cluster: client.cluster().to_string(),
+        recovered: recovered.get(),
+        anchor: anchor.map_or(0, revision_of),
+        compaction,
+    })
+}
+
+/// Compacts the namespace to a new revision, so that clients list again (K10). It does nothing if
+/// the state is no longer `known`.
+pub(crate) async fn reset(
+    client: &Client,
+    rows: &Rows,
+    recovered: Epoch,
+    known: &StateRow,
+) -> Result<()> {
+    let state = adopt(client, rows, recovered, None).await?;
+    let batch = known.require(rows).put(rows.state.clone(), state.encode());
+    let batch = batch.put(rows.revision.clone(), Bytes::new());
+    if let BatchOutcome::Written(written) = client.batch(batch).await?.done {
+        let revision = written.version.get();
+        tracing::info!(
+            revision,
+            "compacted the etcd namespace, so that clients list again"
+        );
+    }
+    Ok(())
+}
+
+impl Store {
+    /// Creates the namespace unless it exists.
+    pub(crate) async fn create(&self) -> Result<()> {
+        if *self.exists.borrow() {
+            return Ok(());
+        }
+        let creating = async {
+            let (client, rows) = (&self.client, self.rows());
+            let state = adopt(client, rows, self.recovered, Some(Compaction::default())).await?;
+            let batch = Batch::new().expect(rows.state.clone(), Expect::Absent);
+            self.execute(batch.put(rows.state.clone(), state.encode()))
+                .await
+        };
+        Box::pin(creating).await?;
+        self.exists.send_replace(true);
+        Ok(())
+    }
+
+    /// Reads the state, so that the index knows every compaction that has been acknowledged.
+    pub(crate) async fn refresh_state(&self) -> Result<Option<StateRow>> {
+        let row = StateRow::read(&self.client, self.rows()).await?;
+        if let Some(compaction) = row.as_ref().map(StateRow::compaction)
+            && compaction.revision > self.index()?.compaction().revision
+        {
+            self.update(|index| index.compact(compaction))?;
+        }
+        Ok(row)
+    }
+
+    /// Makes `revision` the oldest one that can be read. The rows before it are deleted later.
+    pub(crate) async fn compact(&self, revision: i64) -> Result<()> {
+        let rows = self.rows();
+        if revision > self.current_revision().await? {
+            return Err(Error::FutureRevision);
+        }
+        self.create().await?;
+        self.wait_for(revision).await?;
+        for _ in 0..ATTEMPTS_MAX {
+            let known = self.refresh_state().await?.ok_or(Error::NoLeader)?;
+            let (compacted, compaction) = {
+                let index = self.index()?;
+                (index.compaction().revision, index.compaction_at(revision))
+            };
+            if revision <= compacted {
+                return if revision == 0 && compacted == 0 {
+                    Ok(())
+                } else {
+                    Err(Error::Compacted)
+                };
+            }
+            let state = State {
+                compaction: Some(compaction),
+                ..known.state.clone()
+            };
+            let batch = known.require(rows).put(rows.state.clone(), state.encode());
+            match self.execute(batch).await {
+                Ok(Outcome::Conflict(_)) => continue,
+                Ok(Outcome::Written(_)) => {}
+                // A full disk accepts only deletions. Without the anchor, a listener that starts
+                // does not trust the history.
+                Err(Error::NoSpace) => {
+                    self.client.delete(rows.anchor.clone()).await?;
+                    self.is_unanchored.store(true, Ordering::Relaxed);
+                }
+                Err(error) => return Err(error),
+            }
+            return self.update(|index| index.compact(compaction));
+        }
+        Err(Error::TooManyRequests)
+    }
+
+    /// Puts a compaction on record that a full disk has refused.
+    pub(crate) async fn anchor(&self) -> Result<()> {
+        let (client, rows) = (&self.client, self.rows());
+        if let Some(known) = self.refresh_state().await? {
+            let anchor = client.get(rows.anchor.clone()).await?;
+            if anchor.is_none_or(|row| revision_of(row.version) != known.state.anchor) {
+                reset(client, rows, self.recovered, &known).await?;
+            }
+        }
+        self.is_unanchored.store(false, Ordering::Relaxed);
+        Ok(())
+    }
+}

@@ -1,0 +1,55 @@
+//! `catena chain raise-versions`: skips a shard's log past all versions that it may have lost.
+
+use catena_client::admin::restore::raise_versions_in;
+use catena_client::{KeyRange, Options, Seq};
+use catena_proto::internal::VERSION_MARGIN;
+use serde::Serialize;
+
+use super::no_such_chain;
+use crate::cli::Global;
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::output::Output;
+use crate::commands::admin::cluster;
+
+/// The JSON output.
+#[derive(Debug, Serialize)]
+struct RaiseLine {
+    shard: u64,
+    /// Every later version is higher.
+    floor: u64,
+}
+
+/// Runs `catena chain raise-versions`.
+pub(super) async fn run(shard: u64, global: &Global, output: &mut Output) -> Result<(), Failure> {
+    let what = format!("chain raise-versions {shard}");
+    let chains = cluster::poll(global).await?.status().chains;
+    let chain = chains.into_iter().find(|chain| chain.shard == shard);
+    let chain = chain.ok_or_else(|| no_such_chain(&what))?;
+    let replicas = chain
+        .members
+        .iter()
+        .filter_map(|member| member.replica.as_ref());
+    let Some(last) = replicas.map(|replica| replica.last_seq).max() else {
+        let why = "no member of the chain responds";
+        let help = format!("see `catena why chain/{shard}`");
+        return Err(Failure::new(
+            Exit::Unavailable,
+            "not_ready",
+            what,
+            why,
+            help,
+        ));
+    };
+    let floor = (last + VERSION_MARGIN).next_multiple_of(VERSION_MARGIN);
+    let range = KeyRange {
+        start: chain.start,
+        end: chain.end,
+    };
+    let client = global.connect(Options::default()).await?;
+    let raised = raise_versions_in(&client, &range, Seq::new(floor)).await;
+    raised.map_err(|error| Failure::write(what, &error))?;
+    if output.is_json() {
+        return output.json(&RaiseLine { shard, floor });
+    }
+    output.line(format!("the versions of shard {shard} continue above {floor}").as_bytes())
+}

@@ -1,0 +1,99 @@
+//! Configuration of a node's listener for etcd clients.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use catena_etcd::internal::parse_namespace;
+use catena_input::{address, quantity};
+
+use super::common::{key, listen_key};
+use crate::cli::exit::Failure;
+use crate::config::schema::NodeFile;
+
+/// The namespace of a listener that names none.
+const NAMESPACE_DEFAULT: &str = "default";
+/// The shortest history. The listener compacts at most once a second.
+const HISTORY_MIN: Duration = Duration::from_secs(1);
+
+/// Arguments of `catena serve node` for etcd clients.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(super) struct EtcdFlags {
+    /// Address to listen on for etcd clients, such as 127.0.0.1:2379 [default: none]
+    #[arg(long, env = "CATENA_ETCD_LISTEN", value_name = "ADDR", value_parser = address::parse)]
+    etcd_listen: Option<String>,
+    /// Address in etcd's list of members [default: the host of --advertise, with the port of
+    /// --etcd-listen]
+    #[arg(long, env = "CATENA_ETCD_ADVERTISE", value_name = "ADDR", value_parser = address::parse)]
+    etcd_advertise: Option<String>,
+    /// Name under which the keys of etcd clients are stored; nodes with the same name are one etcd
+    /// cluster [default: default]
+    #[arg(long, env = "CATENA_ETCD_NAMESPACE", value_name = "NAME", value_parser = parse_namespace)]
+    etcd_namespace: Option<String>,
+    /// Compact etcd revisions that are older than this, such as 1h; 0 leaves it to the clients
+    /// [default: 0]
+    #[arg(long, env = "CATENA_ETCD_HISTORY", value_name = "DURATION", value_parser = history)]
+    etcd_history: Option<Duration>,
+    /// Run without etcd clients if their port is not free
+    #[arg(long, hide = true)]
+    etcd_optional: bool,
+}
+
+/// The resolved configuration of the listener.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct EtcdStartup {
+    pub(crate) listen: SocketAddr,
+    /// `None` for the default.
+    pub(crate) advertise: Option<String>,
+    pub(crate) namespace: String,
+    /// `None` if only clients compact.
+    pub(crate) history: Option<Duration>,
+    /// True if the node also starts when it cannot listen.
+    pub(crate) is_optional: bool,
+}
+
+fn history(text: &str) -> Result<Duration, String> {
+    if text.trim() == "0" {
+        return Ok(Duration::ZERO);
+    }
+    let history = quantity::duration(text)?;
+    if !history.is_zero() && history < HISTORY_MIN {
+        return Err(format!(
+            "`{text}` is less than a second; 0 keeps all revisions"
+        ));
+    }
+    Ok(history)
+}
+
+impl EtcdFlags {
+    /// Merges the flags over the file. Returns `None` if the listener is off.
+    pub(super) fn resolve(self, file: &mut NodeFile) -> Result<Option<EtcdStartup>, Failure> {
+        let listen = listen_key("etcd_listen", self.etcd_listen, file.etcd_listen.take())?;
+        let advertise = file.etcd_advertise.take();
+        let advertise = key(
+            "etcd_advertise",
+            self.etcd_advertise,
+            advertise,
+            address::parse,
+        )?;
+        let namespace = file.etcd_namespace.take();
+        let namespace = key(
+            "etcd_namespace",
+            self.etcd_namespace,
+            namespace,
+            parse_namespace,
+        )?;
+        let history = key(
+            "etcd_history",
+            self.etcd_history,
+            file.etcd_history.take(),
+            history,
+        )?;
+        Ok(listen.map(|listen| EtcdStartup {
+            listen,
+            advertise,
+            namespace: namespace.unwrap_or_else(|| NAMESPACE_DEFAULT.into()),
+            history: history.filter(|history| !history.is_zero()),
+            is_optional: self.etcd_optional,
+        }))
+    }
+}

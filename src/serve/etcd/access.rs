@@ -1,0 +1,66 @@
+//! The access of an etcd client to a node: its certificate or token, and the grants of that user.
+
+use catena_etcd::internal::{self as etcd, Authenticator, Need};
+use catena_proto::access::Action;
+use catena_proto::errors::Refusal;
+use catena_proto::op::{Command, WriteOp};
+use catena_security::internal::check_writes_within;
+use catena_security::{AuthMode, Caller, Security, TlsMode};
+use catena_transport::internal::Credentials;
+
+/// The credentials of one connection.
+pub(super) struct Access<'a> {
+    pub(super) security: &'a Security,
+    pub(super) credentials: &'a Credentials,
+}
+
+struct User {
+    security: Security,
+    caller: Caller,
+}
+
+impl etcd::Credentials for Access<'_> {
+    fn caller(&self, token: Option<&[u8]>) -> Result<Option<Box<dyn etcd::Caller>>, Refusal> {
+        if self.security.tls() == TlsMode::Off {
+            return Ok(None);
+        }
+        let caller = self.credentials.caller(token)?;
+        if self.security.auth() == AuthMode::Off {
+            return Ok(None);
+        }
+        let security = self.security.clone();
+        Ok(Some(Box::new(User { security, caller })))
+    }
+
+    fn authenticator(&self) -> Option<Authenticator> {
+        if self.security.auth() == AuthMode::Off {
+            return None;
+        }
+        let credentials = self.credentials.clone();
+        Some(Box::new(move |user, password| {
+            credentials.authenticate(user.as_bytes(), password.as_bytes())
+        }))
+    }
+}
+
+impl etcd::Caller for User {
+    fn check(&self, need: Need<'_>) -> Result<(), Refusal> {
+        let check = |action: Action<'_>| self.caller.permissions().check(action);
+        match need {
+            Need::Read(range) => check(Action::Scan(range)),
+            Need::Write(key) => check(Action::Command(&Command::Write {
+                key: key.to_vec().into(),
+                op: WriteOp::Delete,
+            })),
+            Need::Delete(range) => check(Action::DeleteRange(range)),
+            Need::UseSome(range) if !self.caller.readable(range).is_empty() => Ok(()),
+            Need::UseSome(range) | Need::WriteSome(range) => {
+                check_writes_within(&self.caller, range)
+            }
+        }
+    }
+
+    fn grants_version(&self) -> u64 {
+        self.security.revision()
+    }
+}

@@ -1,0 +1,226 @@
+//! The listener for etcd clients beside a node: connects `catena-transport`, which owns sockets and
+//! credentials, to `catena-etcd`, which runs calls through the SDK.
+
+mod access;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use catena_chainnode::runtime::{TESTING, default_memory_budget};
+use catena_daemon::essential;
+use catena_etcd::internal::{Config, Connect, Server};
+use catena_proto::access::Identity;
+use catena_security::{Security, TlsMode};
+use catena_transport::internal::{Credentials, EtcdService, PortState, serve_etcd};
+use catena_transport::open_files_max;
+use futures::future::BoxFuture;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+
+use self::access::Access;
+use super::advertise;
+use super::client_port::ETCD;
+use super::config::node::NodeStartup;
+use super::local_cluster::LocalCluster;
+use crate::cli::exit::Failure;
+
+/// Maximum connections. They also get at most a sixteenth of the file descriptors.
+const CLIENTS_MAX: usize = 10_000;
+/// Time for the calls in flight at a graceful stop.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A listener that has its port, and accepts no connection yet.
+pub(super) struct BoundListener {
+    socket: TcpListener,
+    clients_max: usize,
+    connect: Connect,
+    service: Arc<Service>,
+}
+
+/// A listener that accepts connections.
+pub(super) struct RunningListener {
+    accepting: JoinHandle<()>,
+    loading: JoinHandle<()>,
+    service: Arc<Service>,
+}
+
+#[derive(Debug)]
+struct Service {
+    server: Server,
+    security: Security,
+    /// The accepting task and each connection hold one receiver.
+    state: watch::Sender<PortState>,
+    rejected: Counter,
+}
+
+impl BoundListener {
+    /// Binds the port for etcd clients, if the node has one.
+    pub(super) async fn bind(
+        start: &NodeStartup,
+        security: &Security,
+    ) -> Result<Option<Self>, Failure> {
+        let Some(etcd) = &start.etcd else {
+            return Ok(None);
+        };
+        let bound = ETCD.bind(start, Some(etcd.listen), etcd.is_optional);
+        let Some((socket, addr)) = bound.await? else {
+            return Ok(None);
+        };
+        let clients = (open_files_max() / 16).min(CLIENTS_MAX);
+        tracing::info!(%addr, clients, namespace = etcd.namespace, "port for etcd clients");
+        let grpc = (start.common.listen, start.advertise.as_str());
+        let (host, port) = advertise::address(etcd.advertise.as_deref(), addr, grpc);
+        let host = if host.contains(':') {
+            format!("[{host}]")
+        } else {
+            host
+        };
+        let scheme = if security.tls() == TlsMode::Require {
+            "https"
+        } else {
+            "http"
+        };
+        let memory_bytes = start.memory_budget.unwrap_or_else(default_memory_budget);
+        let mutant = std::env::var("CATENA_TESTING_ETCD_MUTANT").ok();
+        let server = Server::new(Config {
+            cluster: start.common.cluster,
+            node: start.node,
+            namespace: etcd.namespace.clone(),
+            url: format!("{scheme}://{host}:{port}"),
+            history: etcd.history,
+            index_bytes_max: usize::try_from(memory_bytes).unwrap_or(usize::MAX),
+            mutant: mutant
+                .filter(|_| TESTING)
+                .and_then(|name| name.parse().ok()),
+        });
+        // A node that names itself as the caller has rights on the listeners' rows alone.
+        let connect =
+            LocalCluster::new(start, security).connector(Some(&Identity::Node(start.node)));
+        Ok(Some(Self {
+            socket,
+            clients_max: clients,
+            connect: Box::new(connect),
+            service: Arc::new(Service {
+                server,
+                security: security.clone(),
+                state: watch::Sender::new(PortState::Held),
+                rejected: Counter::default(),
+            }),
+        }))
+    }
+
+    /// Adds the metrics, which are sampled at each scrape.
+    pub(super) fn register(&self, registry: &mut Registry) {
+        let registry = registry.sub_registry_with_prefix("catena_etcd");
+        let help = "Connections of etcd clients that exceeded the limit";
+        registry.register("rejected_connections", help, self.service.rejected.clone());
+        registry.register_collector(Box::new(Connections(self.service.state.clone())));
+        registry.register_collector(Box::new(self.service.server.clone()));
+    }
+
+    /// Loads the namespace and starts accepting connections. The node must be listening.
+    pub(super) fn start(self, is_cut_off: watch::Receiver<bool>) -> RunningListener {
+        let service = self.service;
+        let (served, state) = (Arc::clone(&service), service.state.subscribe());
+        let accepting = serve_etcd(
+            self.socket,
+            self.clients_max,
+            &service.security,
+            served,
+            state,
+        );
+        let following = Arc::clone(&service).follow(is_cut_off);
+        let both = async {
+            tokio::join!(accepting, following);
+        };
+        RunningListener {
+            accepting: essential::spawn("etcd listener", both),
+            loading: essential::spawn("etcd feed", service.server.run(self.connect)),
+            service,
+        }
+    }
+}
+
+impl RunningListener {
+    /// Closes the port, and lets connections finish their calls. Returns within a time limit.
+    pub(super) async fn stop(self) {
+        self.accepting.abort();
+        // Its last change of the state must not follow this one.
+        let _ = self.accepting.await;
+        self.service.state.send_replace(PortState::Stopping);
+        self.service.server.set_closing(true);
+        if timeout(DRAIN_TIMEOUT, self.service.state.closed())
+            .await
+            .is_err()
+        {
+            tracing::warn!("stopping before every etcd client has read its responses");
+        }
+        self.loading.abort();
+        self.service.server.close().await;
+    }
+}
+
+impl Service {
+    /// Holds the port while the listener cannot serve. A gRPC client uses every endpoint that keeps
+    /// its connection, and retries no write.
+    async fn follow(self: Arc<Self>, mut is_cut_off: watch::Receiver<bool>) {
+        let mut is_loading = self.server.is_loading();
+        loop {
+            let is_held = *is_cut_off.borrow_and_update() | *is_loading.borrow_and_update();
+            let state = if is_held {
+                PortState::Held
+            } else {
+                PortState::Open
+            };
+            self.server.set_closing(is_held);
+            self.state.send_replace(state);
+            tokio::select! {
+                Ok(()) = is_cut_off.changed() => {}
+                Ok(()) = is_loading.changed() => {}
+                else => return,
+            }
+        }
+    }
+}
+
+impl EtcdService for Service {
+    fn call(
+        &self,
+        request: Request<Body>,
+        credentials: &Credentials,
+    ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+        let access = Access {
+            security: &self.security,
+            credentials,
+        };
+        self.server.call(request, &access)
+    }
+
+    fn record_rejection(&self) {
+        self.rejected.inc();
+    }
+}
+
+/// Counts the connections at each scrape.
+#[derive(Debug)]
+struct Connections(watch::Sender<PortState>);
+
+impl Collector for Connections {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
+        let help = "Open connections of etcd clients.";
+        let sample = encoder.encode_descriptor("connections", help, None, MetricType::Gauge)?;
+        let connections = self.0.receiver_count().saturating_sub(1) as u64;
+        ConstGauge::new(catena_daemon::metrics::gauge_value(connections)).encode(sample)
+    }
+}
