@@ -1,4 +1,4 @@
-//! The address at which clients are told to reach a listener of the node.
+//! The addresses at which clients and other nodes are told to reach a listener of the node.
 
 use std::net::SocketAddr;
 
@@ -17,6 +17,15 @@ pub(super) fn address(
     let advertised = split(grpc.1).filter(|_| is_same_host);
     let host = advertised.map_or_else(|| local.ip().to_string(), |(host, _)| host);
     (host, local.port())
+}
+
+/// Returns the address, as `host:port`, at which other nodes reach the listener. A configured one
+/// is for clients, and may be a load balancer.
+pub(super) fn peer_address(local: SocketAddr, grpc: (SocketAddr, &str)) -> String {
+    match address(None, local, grpc) {
+        (host, port) if host.contains(':') => format!("[{host}]:{port}"),
+        (host, port) => format!("{host}:{port}"),
+    }
 }
 
 fn split(address: &str) -> Option<(String, u16)> {
@@ -42,5 +51,7 @@ mod tests {
             let address = address(configured, parse(local), grpc);
             assert_eq!(address, (host.to_owned(), port), "{local}");
         }
+        assert_eq!(peer_address(parse("0.0.0.0:6379"), grpc), "n1:6379");
+        assert_eq!(peer_address(parse("[::1]:6379"), grpc), "[::1]:6379");
     }
 }

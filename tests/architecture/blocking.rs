@@ -77,6 +77,7 @@ const MAY_SPAWN: &[&str] = &[
     "crates/resp/src/info/census.rs",
     "crates/resp/src/store/lanes.rs",
     "crates/transport/src/etcd.rs",
+    "crates/resp/src/store/sequencer/mod.rs",
     "crates/transport/src/grpc.rs",
     "crates/transport/src/resp/mod.rs",
 ];

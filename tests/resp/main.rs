@@ -17,4 +17,5 @@ mod failures;
 mod interop;
 mod introspection;
 mod listener;
+mod sequencer;
 mod wire;

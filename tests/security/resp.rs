@@ -1,6 +1,7 @@
 //! Redis clients: TLS, `AUTH`, grants, revocation and the modes.
 
 use std::net::TcpStream;
+use std::thread;
 
 use catena_testkit::wait_until;
 use rustls::{ClientConnection, StreamOwned};
@@ -263,6 +264,41 @@ fn every_command_has_the_rights_of_its_own_user() {
     assert_eq!(owner.call(&["AUTH", &tokens[0]]), Value::ok());
     assert_eq!(owner.run("FLUSHDB"), Value::ok());
     assert_eq!(reader.run("DBSIZE"), Value::Integer(0));
+}
+
+#[test]
+#[ignore = "slow"]
+fn only_nodes_reach_the_sequencer_of_a_contended_key() {
+    let cluster = SecureCluster::start();
+    let token = cluster.add_user("alice", "--read-write resp/0/");
+    let mut clients = NODES.map(|node| cluster.logged_in(node, &token));
+    let script = "return redis.call('set', KEYS[1], (redis.call('get', KEYS[1]) or 0) + 1)";
+    let conflicts = || -> i64 {
+        let of = |node| cluster.metric(node, "resp_conflicts_total");
+        NODES
+            .into_iter()
+            .map(|node| of(node).expect("a metric"))
+            .sum()
+    };
+    let mut count = 0;
+    wait_until("conflicts have become rare", || {
+        let before = conflicts();
+        thread::scope(|scope| {
+            for client in &mut clients {
+                count += 40;
+                let mut call = move || client.call(&["EVAL", script, "1", "hot"]);
+                scope.spawn(move || (0..40).for_each(|_| assert_eq!(call(), Value::ok())));
+            }
+        });
+        before > 0 && conflicts() - before < 20
+    });
+    let record = cluster.as_admin(&["get", "resp/internal/sequencer"]);
+    let record = record.ended(0).text();
+    for client in &mut clients {
+        let greeting = client.call(&["catena.sequence.1", record.trim()]);
+        greeting.expect_error("ERR unknown command");
+        assert_eq!(client.run("GET hot"), Value::bulk(count.to_string()));
+    }
 }
 
 #[test]

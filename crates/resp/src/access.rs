@@ -52,6 +52,11 @@ pub trait Access: Debug + Send {
     fn is_monitor(&self) -> bool {
         false
     }
+
+    /// Returns true if the client may be trusted as another node, which sees all users' values.
+    fn is_node(&self) -> bool {
+        false
+    }
 }
 
 /// The text of an error reply, starting with a code that Redis clients know, such as `NOAUTH` or
@@ -104,6 +109,10 @@ impl Access for OpenAccess {
     }
 
     fn is_monitor(&self) -> bool {
+        true
+    }
+
+    fn is_node(&self) -> bool {
         true
     }
 }

@@ -2,6 +2,7 @@
 //! credentials, to `catena-resp`, which runs commands through the SDK.
 
 mod access;
+mod dialer;
 mod metrics;
 mod stores;
 
@@ -24,6 +25,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use self::access::UserAccess;
+use self::dialer::NodeDialer;
 use self::stores::Stores;
 use super::advertise;
 use super::client_port::REDIS;
@@ -82,16 +84,15 @@ impl BoundListener {
         let (clients, users) = (limits.clients_max, (files / 128).clamp(1, USERS_MAX));
         tracing::info!(%addr, clients, users, "port for Redis clients");
         let stores = Arc::new(Stores::new(start, security, users));
-        let (host, port) = advertise::address(
-            start.resp_advertise.as_deref(),
-            addr,
-            (start.common.listen, &start.advertise),
-        );
+        let grpc = (start.common.listen, start.advertise.as_str());
+        let (host, port) = advertise::address(start.resp_advertise.as_deref(), addr, grpc);
         let rejected = Arc::default();
         let node = Node {
             local: addr,
             host,
             port,
+            peer_addr: advertise::peer_address(addr, grpc),
+            dialer: Some(Arc::new(NodeDialer::new(security))),
             clients_max: Some(clients),
             rejected: Arc::clone(&rejected),
             resident_bytes: || Process::current().resident_memory_bytes(),

@@ -3,6 +3,7 @@
 //! Commands that have arrived together are collected and executed together. A command that changes
 //! or shows the connection's state first waits for those before it.
 
+mod follower;
 mod local;
 mod multi;
 mod scripts;
@@ -194,6 +195,9 @@ impl Connection {
         let spec = match self.admit(&args) {
             Ok(spec) => spec,
             Err(error) => {
+                if let Some(follower) = self.follower(&args) {
+                    return Box::pin(self.serve_follower(follower)).await;
+                }
                 commands::find(&args[0]).inspect(|spec| self.tally.on_rejected(spec));
                 self.refuse(&args[0], error);
                 return Ok(());

@@ -43,7 +43,7 @@ impl Connection {
                 Arc::clone(self.recent_script.insert(script))
             }
         };
-        Ok(Unit::Eval(Box::new(Eval {
+        Ok(Unit::Eval(Arc::new(Eval {
             script,
             database,
             // Scripts also get other things than keys in `KEYS`, which may be too long for one.

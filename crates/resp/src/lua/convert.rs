@@ -171,6 +171,10 @@ impl Builder<'_> {
         let text = text.as_bytes();
         self.grow(text.len())?;
         self.run.charge_bytes(text.len())?;
+        // The most common reply needs no memory that another thread must free.
+        if *text == *b"OK" {
+            return Ok(Bytes::from_static(b"OK"));
+        }
         Ok(Bytes::copy_from_slice(&text))
     }
 

@@ -5,36 +5,30 @@
 //! joins the first.
 
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use catena_client::{Cause, Error, ShardId};
-use catena_proto::rng::Rng;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio::task;
 use tokio::time::Instant;
 
 use super::Executor;
-use super::attempt::{Start, Transacted};
+use super::attempt::Start;
 use super::failure::Failure;
+use super::pace::{Pace, gather_timeout};
 use crate::commands::Effect;
 use crate::limits::{GROUP_BYTES_MAX, GROUP_OPS_MAX, RETRY_TIMEOUT};
 use crate::reply::Reply;
 use crate::transaction::{Rows, Unit};
 
-/// Commits in a row after which a lane pauses, in case another node is waiting for its keys. A
-/// writer that keeps losing changes nothing, so the winner cannot see it.
-const STREAK_MAX: u32 = 16;
-/// Groups after a conflict for which a lane expects more, and pauses after every commit.
-const CONTENDED_GROUPS: u32 = 16;
 /// Rows in use from which overwrites of different rows share commits. With fewer, waiting for a
 /// lane would cost more time than it saves.
 const BUSY_ROWS_MIN: usize = 16;
 /// Lanes for those overwrites in each shard. Several keep the chain's pipeline full.
 const SHARED_LANES: u64 = 3;
-/// The longest commit that a pause is based on. A longer one has spanned a failover.
-const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// The replies to the first units of a job, and the units that were not executed.
 #[derive(Debug)]
@@ -46,6 +40,8 @@ pub(super) struct Done {
 /// Consecutive units of one connection. Each connection has at most one job.
 #[derive(Debug)]
 struct Job {
+    /// The task of the connection.
+    client: Option<task::Id>,
     units: Vec<Unit>,
     ops: usize,
     bytes: usize,
@@ -75,6 +71,17 @@ struct State {
     /// The waiting jobs of the lanes that have any.
     waiting: HashMap<u64, VecDeque<Job>>,
     lanes_created: u64,
+    /// The lanes that wait for the clients of their last group.
+    gathering: HashMap<u64, Gathering>,
+}
+
+/// A client that sends one command at a time is back soon after its reply. A group that started
+/// without it would split the clients in two, and double the commits.
+#[derive(Debug)]
+struct Gathering {
+    missing: HashSet<Option<task::Id>>,
+    /// Dropped to wake the lane.
+    _wake: oneshot::Sender<()>,
 }
 
 impl State {
@@ -107,6 +114,8 @@ struct Turn<'a> {
     claims: Vec<u64>,
     pace: Pace,
     next: Start,
+    /// If the next group waits for the clients of the last: its timeout, and the signal.
+    gathered: Option<(Duration, oneshot::Receiver<()>)>,
 }
 
 impl Drop for Turn<'_> {
@@ -114,7 +123,7 @@ impl Drop for Turn<'_> {
         let mut state = self.executor.store.0.lanes.state.lock();
         // A lane keeps its rows during a pause, so that a lone client's next command waits too.
         let mut claims = std::mem::take(&mut self.claims);
-        if self.pace.pause.is_zero() {
+        if self.pace.pause.is_zero() && self.gathered.is_none() {
             state.release(&std::mem::take(&mut claims));
             if !state.waiting.contains_key(&self.lane) {
                 return;
@@ -124,35 +133,8 @@ impl Drop for Turn<'_> {
         // There is no runtime while the process exits.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             let (executor, next) = (self.executor.clone(), std::mem::take(&mut self.next));
-            runtime.spawn(drive(executor, self.lane, claims, self.pace, next));
-        }
-    }
-}
-
-/// The pauses with which a lane lets the writers on other nodes win too.
-#[derive(Clone, Copy, Debug, Default)]
-struct Pace {
-    streak: u32,
-    contended_groups: u32,
-    pause: Duration,
-}
-
-impl Pace {
-    fn note(&mut self, group: &Transacted, random: u64) {
-        self.contended_groups = match group.has_conflicted {
-            // An increment cannot lose, so only the streak makes its lane pause.
-            _ if group.next.is_counting => 0,
-            true => CONTENDED_GROUPS,
-            false => self.contended_groups.saturating_sub(1),
-        };
-        self.streak += 1;
-        self.pause = Duration::ZERO;
-        if let Some(time) = group.commit_time
-            && (self.streak >= STREAK_MAX || self.contended_groups > 0)
-        {
-            self.streak = 0;
-            // The jitter keeps several nodes from falling into step.
-            self.pause = time.min(PAUSE_MAX) * (50 + Rng::new(random).below(100) as u32) / 100;
+            let (lane, gathered) = (self.lane, self.gathered.take());
+            runtime.spawn(drive(executor, lane, claims, self.pace, next, gathered));
         }
     }
 }
@@ -195,8 +177,9 @@ impl Lanes {
             return Admission::First(lane, claims);
         };
         state.claim(lane, &mut claims);
-        let (done, receiver) = oneshot::channel();
+        let ((done, receiver), client) = (oneshot::channel(), task::try_id());
         state.waiting.entry(lane).or_default().push_back(Job {
+            client,
             ops: units.iter().map(Unit::ops).sum(),
             bytes: units.iter().map(Unit::bytes).sum(),
             units: std::mem::take(units),
@@ -204,6 +187,12 @@ impl Lanes {
             claims,
             done,
         });
+        if let Entry::Occupied(mut gathering) = state.gathering.entry(lane) {
+            gathering.get_mut().missing.remove(&client);
+            if gathering.get().missing.is_empty() {
+                gathering.remove();
+            }
+        }
         Admission::Queued(receiver)
     }
 }
@@ -233,6 +222,7 @@ impl Executor {
             claims,
             pace: Pace::default(),
             next: Start::default(),
+            gathered: None,
         };
         let replies = turn.transact(&mut units, Instant::now()).await;
         units.drain(..replies.len());
@@ -246,7 +236,7 @@ impl Executor {
 impl Turn<'_> {
     async fn transact(&mut self, units: &mut [Unit], since: Instant) -> Vec<Reply> {
         let start = Start {
-            is_contended: self.pace.contended_groups > 0,
+            is_contended: self.pace.is_contended(),
             ..std::mem::take(&mut self.next)
         };
         let group = self.executor.transact(units, since, start).await;
@@ -276,6 +266,20 @@ impl Turn<'_> {
         }
     }
 
+    /// Makes the next group wait for the clients of `jobs`, unless a lone client uses the lane.
+    fn expect_back(&mut self, jobs: &VecDeque<Job>) {
+        let mut state = self.executor.store.0.lanes.state.lock();
+        if self.pace.should_gather() && (jobs.len() > 1 || state.waiting.contains_key(&self.lane)) {
+            let (wake, gathered) = oneshot::channel();
+            let gathering = Gathering {
+                missing: jobs.iter().map(|job| job.client).collect(),
+                _wake: wake,
+            };
+            state.gathering.insert(self.lane, gathering);
+            self.gathered = Some((gather_timeout(jobs.len()), gathered));
+        }
+    }
+
     /// Puts jobs that were not begun back at the front of the queue.
     fn put_back(&self, jobs: VecDeque<Job>) {
         let mut state = self.executor.store.0.lanes.state.lock();
@@ -287,7 +291,14 @@ impl Turn<'_> {
 }
 
 /// Runs the next group of a lane. Dropping the turn starts the one after it.
-async fn drive(executor: Executor, lane: u64, claims: Vec<u64>, mut pace: Pace, next: Start) {
+async fn drive(
+    executor: Executor,
+    lane: u64,
+    claims: Vec<u64>,
+    mut pace: Pace,
+    next: Start,
+    gathered: Option<(Duration, oneshot::Receiver<()>)>,
+) {
     let pause = std::mem::take(&mut pace.pause);
     let mut turn = Turn {
         executor: &executor,
@@ -295,9 +306,15 @@ async fn drive(executor: Executor, lane: u64, claims: Vec<u64>, mut pace: Pace, 
         claims,
         pace,
         next,
+        gathered: None,
     };
     if !pause.is_zero() {
         tokio::time::sleep(pause).await;
+    }
+    if let Some((timeout, gathered)) = gathered {
+        let is_complete = tokio::time::timeout(timeout, gathered).await.is_ok();
+        executor.store.0.lanes.state.lock().gathering.remove(&lane);
+        turn.pace.note_gathering(is_complete);
     }
     let (mut jobs, now) = (turn.take_group(), Instant::now());
     // The turn releases the claims, even after a panic.
@@ -316,6 +333,10 @@ async fn drive(executor: Executor, lane: u64, claims: Vec<u64>, mut pace: Pace, 
         return;
     };
     let mut replies = turn.transact(&mut units, since).await.into_iter();
+    // Overwrites of many rows share lanes, whose next commands go to any of them.
+    if replies.len() == units.len() && !units.iter().all(Unit::is_overwrite) {
+        turn.expect_back(&jobs);
+    }
     let (mut units, mut unstarted) = (units.into_iter(), VecDeque::new());
     for (mut job, length) in jobs.into_iter().zip(lengths) {
         let own: Vec<Reply> = replies.by_ref().take(length).collect();

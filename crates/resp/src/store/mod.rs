@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! Executor::run ─▶ ordered (reads) ──────────▶ load ─▶ SDK
-//!               └▶ lanes ─▶ attempt (writes) ─▶ load, workers, commit
+//!               └▶ lanes ─▶ attempt (writes) ─▶ sequencer, load, workers, commit
 //! ```
 
 mod attempt;
@@ -12,8 +12,10 @@ mod failure;
 mod lanes;
 mod load;
 mod ordered;
+mod pace;
 mod ranges;
 mod scripts;
+mod sequencer;
 mod split;
 mod workers;
 
@@ -37,6 +39,8 @@ use self::deadlines::Deadlines;
 use self::lanes::Lanes;
 pub(crate) use self::ordered::Window;
 use self::scripts::Scripts;
+use self::sequencer::Sequencer;
+pub(crate) use self::sequencer::{Follower, GREETING};
 use self::workers::{Allowance, Workers};
 use crate::commands::{Call, VERSION};
 use crate::limits::{
@@ -44,6 +48,7 @@ use crate::limits::{
     LARGE_TRANSACTIONS_MAX, RETRY_TIMEOUT,
 };
 use crate::memory::Budget;
+use crate::node::Node;
 use crate::reply::Reply;
 use crate::stats::Counters;
 use crate::transaction::Unit;
@@ -155,16 +160,18 @@ impl Store {
 pub(crate) struct Resources {
     pub(crate) budget: Arc<Budget>,
     pub(crate) counters: Counters,
+    pub(crate) sequencer: Arc<Sequencer>,
     /// The store for scripts and cursors.
     internal: Store,
     workers: Workers,
 }
 
 impl Resources {
-    pub(crate) fn new(internal: Store) -> Self {
+    pub(crate) fn new(internal: Store, node: &Node) -> Self {
         Self {
             budget: Arc::default(),
             counters: Counters::default(),
+            sequencer: Arc::new(Sequencer::new(internal.clone(), node)),
             internal,
             workers: Workers::default(),
         }

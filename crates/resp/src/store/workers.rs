@@ -5,7 +5,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Once};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -31,7 +31,12 @@ const UNWIND_TIME: Duration = Duration::from_millis(500);
 struct Task {
     work: Box<dyn FnOnce(&mut Interpreter) + Send>,
     tenure: Arc<Mutex<Tenure>>,
+    /// The thread's own channel, which it puts back among the idle ones.
+    thread: Sender<Task>,
 }
+
+/// The idle threads. The last is used first, because its interpreter is still in the CPU's cache.
+type IdleThreads = Mutex<Vec<Sender<Task>>>;
 
 /// The permits that a task holds until it ends.
 #[derive(Default)]
@@ -53,25 +58,20 @@ impl Default for Allowance {
 
 #[derive(Debug)]
 pub(super) struct Workers {
-    /// One permit per thread, which bounds the channel.
+    /// One permit per thread, which bounds their number.
     idle: Arc<Semaphore>,
     replacements: Arc<Semaphore>,
-    /// The threads start with the first script, and end when this is dropped.
-    sender: Sender<Task>,
-    receiver: Arc<Mutex<Receiver<Task>>>,
-    start: Once,
+    /// A thread starts when none is idle, and ends when this is dropped.
+    threads: Arc<IdleThreads>,
     stuck_after: Duration,
 }
 
 impl Default for Workers {
     fn default() -> Self {
-        let (sender, receiver) = channel();
         Self {
             idle: Arc::new(Semaphore::new(THREADS)),
             replacements: Arc::new(Semaphore::new(STUCK_THREADS_MAX)),
-            sender,
-            receiver: Arc::new(Mutex::new(receiver)),
-            start: Once::new(),
+            threads: Arc::default(),
             stuck_after: SCRIPT_TIMEOUT + UNWIND_TIME,
         }
     }
@@ -100,20 +100,21 @@ impl Workers {
         let (Ok(Ok(permit)), 1..) = (permit.await, allowance.0.available_permits()) else {
             return Err(Failure::ScriptsBusy);
         };
-        self.start
-            .call_once(|| (0..THREADS).for_each(|_| self.start_thread()));
+        let idle = self.threads.lock().pop();
+        let thread = idle.unwrap_or_else(|| self.start_thread());
         let (sender, result) = oneshot::channel();
         let tenure = Arc::new(Mutex::new(Tenure {
             permits: vec![permit],
             is_replaced: false,
         }));
-        // Sending cannot fail, since `self` has the receiver.
-        let _ = self.sender.send(Task {
+        // If the thread could not start, this drops the task, and `result` fails.
+        let _ = thread.clone().send(Task {
             work: Box::new(move |interpreter| {
                 // The connection may have closed.
                 let _ = sender.send(work(interpreter, &mut Clock(Instant::now())));
             }),
             tenure: Arc::clone(&tenure),
+            thread,
         });
         match tokio::time::timeout(self.stuck_after, result).await {
             Ok(result) => result.map_err(|_| Failure::ScriptsBusy),
@@ -130,7 +131,6 @@ impl Workers {
         }
         let take = |permits: &Arc<Semaphore>| Arc::clone(permits).try_acquire_owned().ok();
         if let Some(replacement) = take(&self.replacements) {
-            self.start_thread();
             (tenure.permits, tenure.is_replaced) = (vec![replacement], true);
         }
         tenure.permits.extend(take(&allowance.0));
@@ -138,27 +138,35 @@ impl Workers {
         tracing::warn!(is_replaced, "a script holds its thread past the time limit");
     }
 
-    fn start_thread(&self) {
-        let receiver = Arc::clone(&self.receiver);
+    fn start_thread(&self) -> Sender<Task> {
+        let ((sender, tasks), idle) = (channel(), Arc::downgrade(&self.threads));
         let thread = std::thread::Builder::new()
             .name("lua".into())
             .stack_size(STACK_BYTES);
-        if let Err(why) = thread.spawn(move || run_tasks(&receiver)) {
+        if let Err(why) = thread.spawn(move || run_tasks(&tasks, &idle)) {
             tracing::error!(%why, "cannot start a thread for scripts");
         }
+        sender
     }
 }
 
-fn run_tasks(tasks: &Mutex<Receiver<Task>>) {
+fn run_tasks(tasks: &Receiver<Task>, idle: &Weak<IdleThreads>) {
     let mut interpreter = Interpreter::new();
-    let next = || tasks.lock().recv().ok();
-    while let Some(Task { work, tenure }) = next() {
+    for Task {
+        work,
+        tenure,
+        thread,
+    } in tasks
+    {
         // A panic fails one request, which has committed nothing.
         if catch_unwind(AssertUnwindSafe(|| work(&mut interpreter))).is_err() {
             interpreter = Interpreter::new();
         }
-        if std::mem::take(&mut *tenure.lock()).is_replaced {
-            return;
+        // The permits are released only when the thread can be found again.
+        let tenure = std::mem::take(&mut *tenure.lock());
+        match idle.upgrade() {
+            Some(idle) if !tenure.is_replaced => idle.lock().push(thread),
+            _ => return,
         }
     }
 }

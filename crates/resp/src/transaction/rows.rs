@@ -40,6 +40,8 @@ pub(crate) enum Moment {
     Read(u32),
     /// None: the row is the result of an earlier commit, and only a condition can confirm it.
     Assumed,
+    /// None: the row is from a [`Forecast`](super::Forecast). Its version and its TTL are unknown.
+    Predicted,
 }
 
 /// A glob pattern for the keys of a database.
@@ -73,6 +75,18 @@ impl Rows {
         self.read.values().any(|(_, it)| *it == Moment::Assumed)
     }
 
+    pub(crate) fn has_predicted(&self) -> bool {
+        (self.read.values()).any(|(_, moment)| *moment == Moment::Predicted)
+    }
+
+    pub(super) fn is_predicted(&self, key: &[u8]) -> bool {
+        self.moment(key) == Some(Moment::Predicted)
+    }
+
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.read.keys()
+    }
+
     pub(crate) fn has_expired(&self, key: &[u8]) -> bool {
         self.get(key)
             .flatten()
@@ -87,7 +101,8 @@ impl Rows {
     pub(crate) fn is_snapshot<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> bool {
         let mut moments = keys.into_iter().map(|key| self.moment(key));
         moments.next().is_none_or(|first| {
-            first != Some(Moment::Assumed) && moments.all(|moment| moment == first)
+            !matches!(first, Some(Moment::Assumed | Moment::Predicted))
+                && moments.all(|moment| moment == first)
         })
     }
 

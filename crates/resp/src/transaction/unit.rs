@@ -14,7 +14,7 @@ use crate::reply::Reply;
 #[derive(Clone, Debug)]
 pub(crate) enum Unit {
     Call(Call),
-    Eval(Box<Eval>),
+    Eval(Arc<Eval>),
     Exec(Box<Exec>),
     /// A reply that needs no data. It is a unit so that it keeps its place in a pipeline.
     Ready(Reply),

@@ -5,13 +5,17 @@ use std::mem::take;
 use bytes::Bytes;
 use catena_client::{Batch, BatchOutcome, Cause, Error};
 use catena_proto::batch::{Change, ChangeOp, Condition};
+use futures::future::join;
 
 use super::Transaction;
 use crate::limits::{GROUP_BYTES_MAX, GROUP_OPS_MAX};
 use crate::reply::Reply;
 use crate::store::failure::Failure;
 use crate::store::now_us;
-use crate::transaction::{Run, Unit};
+use crate::transaction::{Forecast, Run, Unit};
+
+/// Conflicts after which a group keeps its ticket until its batch has committed.
+const CONFLICTS_BEFORE_HOLDING: u32 = 2;
 
 impl Transaction<'_> {
     /// Commits a run. Returns `None` after a conflict.
@@ -45,13 +49,37 @@ impl Transaction<'_> {
         let batch = reads.iter().cloned().fold(Batch::new(), Batch::read);
         let at = commit.keys().next().and_then(|row| self.client.locate(row));
         let sent_ms = now_us() / 1000;
+        if let Some(ticket) = &mut self.ticket
+            && !commit.changes.is_empty()
+        {
+            ticket.forecast = Forecast::of(&commit, &self.loader.rows, &ticket.row);
+        }
+        // A group that keeps losing keeps its ticket, so that its retries need no separate read.
+        let ticket = self
+            .ticket
+            .take_if(|_| self.conflicts < CONFLICTS_BEFORE_HOLDING);
+        let conditioned = Vec::from_iter(commit.conditions.iter().map(|it| it.key.clone()));
         let batch = fill(
             batch,
             take(&mut commit.conditions),
             take(&mut commit.changes),
         );
-        let response = self.client.batch(batch).await?;
+        // The SDK's task writes the batch first, so that it reaches the head before the next one.
+        let returned = async {
+            if let Some(ticket) = ticket {
+                tokio::task::yield_now().await;
+                drop(ticket);
+            }
+        };
+        let (response, ()) = join(self.client.batch(batch), returned).await;
+        let response = response?;
         let BatchOutcome::Written(written) = response.done else {
+            if let BatchOutcome::Mismatch { condition, .. } = response.done {
+                self.conflicting_row = conditioned.get(condition).cloned();
+            }
+            if let Some(ticket) = &mut self.ticket {
+                ticket.forecast = Forecast::default();
+            }
             self.loader.clear();
             self.loader
                 .insert_from_head(&reads, response.rows.unwrap_or_default(), sent_ms)?;
@@ -70,7 +98,7 @@ impl Transaction<'_> {
 
     /// Returns the row and the amounts if a contended group only counts one live key up, or down.
     fn counter(&self, run: &Run) -> Option<(Bytes, Vec<i64>)> {
-        let is_contended = self.is_contended || self.is_counting;
+        let is_contended = (self.is_contended || self.is_counting) && self.ticket.is_none();
         let ([condition], true) = (&run.commit.conditions[..], is_contended) else {
             return None;
         };

@@ -2,6 +2,7 @@
 
 mod commit;
 mod suspend;
+mod ticket;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use tokio::time::Instant;
 use self::suspend::SUSPENSIONS_BEFORE_GUESSING;
 use super::failure::Failure;
 use super::load::Loader;
+use super::sequencer::Ticket;
 use super::{Executor, now_us};
 use crate::commands::Effect;
 use crate::limits::{GROUP_OPS_MAX, RETRY_TIMEOUT, UNIT_OPS_MAX};
@@ -47,7 +49,7 @@ pub(super) struct Start {
 pub(super) struct Transacted {
     /// The replies of the first units, at least one.
     pub(super) replies: Vec<Reply>,
-    /// True if another writer got in the way.
+    /// True if another writer got in the way, and the sequencer did not settle that at once.
     pub(super) has_conflicted: bool,
     /// The duration of the commit, if it wrote anything.
     pub(super) commit_time: Option<Duration>,
@@ -67,6 +69,12 @@ struct Transaction<'a> {
     conflicts: u32,
     is_contended: bool,
     is_counting: bool,
+    /// The row on which the last batch failed.
+    conflicting_row: Option<Bytes>,
+    /// The ticket for a contended row, from its grant until the batch is sent.
+    ticket: Option<Ticket<'a>>,
+    may_queue: bool,
+    has_queued: bool,
     suspensions_max: usize,
     /// True once a stopped script has been given a snapshot.
     has_retried_script: bool,
@@ -106,6 +114,10 @@ impl Executor {
             conflicts: 0,
             is_contended: start.is_contended,
             is_counting: start.is_counting,
+            conflicting_row: None,
+            ticket: None,
+            may_queue: true,
+            has_queued: false,
             suspensions_max: SUSPENSIONS_BEFORE_GUESSING,
             has_retried_script: false,
             wrote: Vec::new(),
@@ -115,7 +127,7 @@ impl Executor {
         transaction.loader.rows = start.assumed;
         Transacted {
             replies: transaction.finish().await,
-            has_conflicted: transaction.conflicts > 0,
+            has_conflicted: transaction.conflicts > u32::from(transaction.has_queued),
             commit_time: transaction.commit_time,
             next: transaction.next,
         }
@@ -147,13 +159,24 @@ impl Transaction<'_> {
                 break Failure::TooLarge;
             }
             self.wrote.clear();
-            match self.attempt().await {
+            let result = self.attempt().await;
+            if result.is_err() {
+                self.stop_queuing();
+            }
+            match result {
                 Ok(Some(replies)) => return replies,
                 Ok(None) if self.runs < RUNS_MIN || Instant::now() < self.deadline => {}
                 Ok(None) if self.conflicts == 0 && self.suspensions_max == usize::MAX => {
                     break Failure::SlowReads;
                 }
                 Ok(None) => break Failure::Contended,
+                // A forecast may show a state that never existed, which must cause no error.
+                Err(failure)
+                    if (failure.is_specific() || failure.is_disk_full())
+                        && self.loader.rows.has_predicted() =>
+                {
+                    self.loader.clear();
+                }
                 // Halving would run the script again, and get another thread stuck.
                 Err(Failure::ScriptStuck) if self.count == 1 => {
                     break Failure::Script(Aborted::ByHost);
@@ -201,7 +224,7 @@ impl Transaction<'_> {
 
     /// Runs the units once. Returns `None` if they must run again.
     async fn attempt(&mut self) -> Result<Option<Vec<Reply>>, Failure> {
-        limited(self.deadline, Error::Failed, self.load_named_rows()).await?;
+        limited(self.deadline, Error::Failed, self.load_rows()).await?;
         self.runs += 1;
         let mut run = match self.run().await? {
             Ok(run) => run,
@@ -217,6 +240,11 @@ impl Transaction<'_> {
                 // The time that the script took does not count against the others.
                 self.deadline = Instant::now() + RETRY_TIMEOUT;
                 self.count = index + 1;
+                self.stop_queuing();
+                if self.loader.rows.has_predicted() {
+                    self.loader.clear();
+                    return Ok(None);
+                }
                 if !torn.is_empty() && !std::mem::replace(&mut self.has_retried_script, true) {
                     return self.loader.load_from_head(&torn).await.map(|()| None);
                 }
@@ -230,10 +258,11 @@ impl Transaction<'_> {
         self.count = run.replies.len();
         self.loader.charge(run.bytes)?;
         self.check_one_shard(&run.commit)?;
-        if run.commit.changes.is_empty() {
-            if run.commit.is_snapshot {
-                return Ok(Some(run.replies));
-            }
+        if run.commit.changes.is_empty() && run.commit.is_snapshot {
+            return Ok(Some(run.replies));
+        }
+        // A batch of conditions confirms a forecast without keeping the ticket for a commit.
+        if run.commit.changes.is_empty() && !self.loader.rows.has_predicted() {
             if self.loader.rows.has_assumed() {
                 self.loader.clear();
                 return Ok(None);
@@ -348,6 +377,14 @@ impl Transaction<'_> {
         self.executor.resources.counters.conflicts.increment();
         self.conflicts += 1;
         self.is_contended = true;
+        // Increments have their own way out of a conflict.
+        let is_increment =
+            |unit: &Unit| matches!(unit, Unit::Call(call) if call.increment().is_some());
+        if let Some(row) = &self.conflicting_row
+            && !self.units[..self.count].iter().all(is_increment)
+        {
+            self.executor.resources.sequencer.note_conflict(row);
+        }
         let mut rows = self.units[..self.count].iter().filter_map(Unit::first_row);
         let first = rows.next();
         if self.conflicts >= CONFLICTS_BEFORE_HALVING && rows.any(|row| Some(row) != first) {
