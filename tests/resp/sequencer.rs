@@ -107,6 +107,14 @@ fn a_silent_or_dead_sequencer_is_replaced_and_other_nodes_count_exactly_without_
     nodes.retain(|node| *node != killed);
     wait_sequenced(&cluster, &nodes, &clients);
     signal(cluster.pid(silent), Signal::CONT);
+    // A node that only increments takes no tickets, so its writes make forecasts wrong.
+    let addr = cluster.resp_addr(member);
+    let outsider = Client::start(member, addr, &["INCR", "hot"], &is_done);
+    wait_until("the outsider counts too", || {
+        outsider.replies.load(Ordering::Relaxed) > 30
+    });
+    nodes.push(member);
+    clients.push(outsider);
     is_done.store(true, Ordering::Relaxed);
 
     let (mut counts, mut unknown) = (BTreeSet::new(), 0);
