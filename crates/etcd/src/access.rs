@@ -46,6 +46,9 @@ pub trait Caller: Send + Sync {
     /// The caller lacks the right, or has been revoked.
     fn check(&self, need: Need<'_>) -> Result<(), Refusal>;
 
+    /// Returns true if the caller may read all of `range`. A false result is not logged.
+    fn reads_all(&self, range: &KeyRange) -> bool;
+
     /// Returns a number that changes whenever a check may have another result.
     fn grants_version(&self) -> u64;
 }

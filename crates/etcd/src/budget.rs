@@ -13,13 +13,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use crate::error::{Error, Result};
-use crate::limits::{FRAME_BYTES, RESPONSE_BYTES_MAX, STALL_MAX, WAIT_TIMEOUT};
+use crate::limits::{
+    FRAME_BYTES, RESPONSE_BYTES_MAX, STALL_MAX, STREAM_WINDOW_BYTES, WAIT_TIMEOUT,
+};
 
 /// An amount of memory that all calls share.
 #[derive(Debug)]
 pub(crate) struct Budget {
     bytes_max: usize,
     free: Arc<Semaphore>,
+    /// The bytes that connections may buffer for requests that wait for `free`.
+    unread: Semaphore,
     unsent: Mutex<Unsent>,
 }
 
@@ -35,6 +39,8 @@ struct Unsent {
 pub(crate) struct Charge {
     budget: Arc<Budget>,
     bytes: usize,
+    /// The memory that each added byte takes.
+    factor: usize,
     permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -62,6 +68,7 @@ impl Budget {
         Arc::new(Self {
             bytes_max,
             free: Arc::new(Semaphore::new(bytes_max)),
+            unread: Semaphore::new(bytes_max),
             unsent: Mutex::default(),
         })
     }
@@ -70,6 +77,7 @@ impl Budget {
         Charge {
             budget: Arc::clone(self),
             bytes: 0,
+            factor: 1,
             permit: None,
         }
     }
@@ -97,9 +105,9 @@ impl Budget {
 impl Charge {
     /// Reserves more memory, and waits for it if needed. The first frame is free.
     pub(crate) async fn add(&mut self, bytes: usize) -> Result<()> {
-        let total = self.bytes.saturating_add(bytes);
+        let total = self.bytes.saturating_add(bytes.saturating_mul(self.factor));
         if total > RESPONSE_BYTES_MAX {
-            return Err(Error::ResponseTooLarge(RESPONSE_BYTES_MAX));
+            return Err(Error::ResponseTooLarge(RESPONSE_BYTES_MAX / self.factor));
         }
         let held = self
             .permit
@@ -114,6 +122,26 @@ impl Charge {
         }
         self.bytes = total;
         Ok(())
+    }
+
+    /// Reserves the memory of a request that has not been read. Its first bytes meanwhile take up
+    /// its connection's window, so only as many requests may wait as leave that open.
+    pub(crate) async fn add_unread(&mut self, bytes: usize) -> Result<()> {
+        if bytes <= FRAME_BYTES {
+            return self.add(bytes).await;
+        }
+        let budget = Arc::clone(&self.budget);
+        let buffered = u32::try_from(bytes)
+            .map_or(STREAM_WINDOW_BYTES, |bytes| bytes.min(STREAM_WINDOW_BYTES));
+        let waiting = budget.unread.try_acquire_many(buffered);
+        let _waiting = waiting.map_err(|_| Error::TooManyRequests)?;
+        self.add(bytes).await
+    }
+
+    /// Makes each byte count `factor` times, for a response that will be converted.
+    pub(crate) const fn times(mut self, factor: usize) -> Self {
+        self.factor = factor;
+        self
     }
 
     pub(crate) fn holding(self, bytes: impl Into<Bytes>) -> Chunk {

@@ -10,6 +10,7 @@ use futures::stream::BoxStream;
 use crate::access::{Caller, Need, denied};
 use crate::budget::{Charge, Chunk};
 use crate::error::Result;
+use crate::limits::JSON_FACTOR;
 use crate::rows::Rows;
 use crate::store::Store;
 use crate::wire::{put_message, span};
@@ -35,6 +36,8 @@ pub(crate) struct Call {
     /// `None` if rights are not checked.
     pub(crate) caller: Option<Box<dyn Caller>>,
     pub(crate) has_token: bool,
+    /// True if the response will be converted to JSON, which needs all of it in memory.
+    pub(crate) is_json: bool,
     /// True if the client wants a stream to end while the listener is not current (K9).
     pub(crate) requires_leader: bool,
 }
@@ -42,7 +45,8 @@ pub(crate) struct Call {
 impl Call {
     /// Returns an empty charge for the call's values and response.
     pub(crate) fn charge(&self) -> Charge {
-        self.store.namespace.responses.charge()
+        let factor = if self.is_json { JSON_FACTOR } else { 1 };
+        self.store.namespace.responses.charge().times(factor)
     }
 
     pub(crate) fn check_read(&self, key: &Bytes, range_end: &Bytes) -> Result<()> {
@@ -67,6 +71,13 @@ impl Call {
     /// Checks that the caller may read and write every key.
     pub(crate) fn check_owner(&self) -> Result<()> {
         self.check(|caller, rows| caller.check(Need::Delete(&rows.all_keys())))
+    }
+
+    /// Returns true if no check of a single key can fail.
+    pub(crate) fn is_owner(&self) -> bool {
+        self.caller.as_ref().is_none_or(|caller| {
+            caller.reads_all(&self.store.rows().all_keys()) && self.check_owner().is_ok()
+        })
     }
 
     /// Checks that the caller may write some key.

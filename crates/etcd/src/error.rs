@@ -119,6 +119,16 @@ impl Error {
         Status::new(self.code(), self.to_string())
     }
 
+    /// Returns the error with which a stream ends. Clients give their watches up after a lack of
+    /// resources or of a leader, and resume them after a timeout.
+    pub(crate) fn resumable(self, requires_leader: bool) -> Self {
+        match self {
+            Self::TooManyRequests => Self::TimedOut,
+            Self::NoLeader if !requires_leader => Self::TimedOut,
+            error => error,
+        }
+    }
+
     /// Returns the error of a call of which an earlier step has taken effect.
     pub(crate) fn after_effect(self) -> Self {
         tracing::debug!(error = %self, "an etcd call failed halfway");

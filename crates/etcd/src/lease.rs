@@ -120,8 +120,9 @@ pub(crate) async fn revoke(
     let deadline = Instant::now() + WRITE_TIMEOUT;
     while Instant::now() < deadline {
         let lease = Lease::read(store, id).await?.ok_or(Error::LeaseNotFound)?;
-        if call.caller.is_some() {
-            visit_keys(store, id, |key, _| call.check_write(key)).await?;
+        if !call.is_owner() {
+            store.wait_for(store.current_revision().await?).await?;
+            check_holder(call, id).await?;
         }
         let timer = store.rows().timer(id);
         let batch = lease.require(store, Batch::new());
@@ -221,13 +222,21 @@ fn first_keys(
     Ok((footprint, flow.is_continue()))
 }
 
-/// Visits the current keys of a lease.
+/// Checks that the caller may write every key of a lease, so that no user can prolong, end or take
+/// over another's.
+pub(crate) async fn check_holder(call: &Call, id: i64) -> Result<()> {
+    if call.is_owner() {
+        return Ok(());
+    }
+    visit_keys(&call.store, id, |key, _| call.check_write(key)).await
+}
+
+/// Visits the keys that the index has for a lease.
 async fn visit_keys(
     store: &Store,
     id: i64,
     mut visit: impl FnMut(&Key, &Record) -> Result<()>,
 ) -> Result<()> {
-    store.wait_for(store.current_revision().await?).await?;
     let mut start = Key::from([]);
     loop {
         start = {
@@ -255,6 +264,7 @@ pub(crate) fn keep_alive(
         let call = Arc::clone(&call);
         async move {
             call.check_writer()?;
+            check_holder(&call, request.id).await?;
             // A client stops renewing after most errors, but not after this one.
             let ttl = renew(&call.store, request.id)
                 .await
@@ -274,7 +284,7 @@ pub(crate) fn keep_alive(
     };
     requests
         .map_ok(respond)
-        .try_buffered(RENEWALS_PER_STREAM)
+        .try_buffer_unordered(RENEWALS_PER_STREAM)
         .boxed()
 }
 
@@ -316,6 +326,7 @@ pub(crate) async fn time_to_live(
                 bytes += LISTED_BYTES + key.len();
                 Ok(())
             };
+            store.wait_for(store.current_revision().await?).await?;
             visit_keys(store, id, measure).await?;
             charge.add(bytes).await?;
             let add = |key: &Key, _: &Record| {

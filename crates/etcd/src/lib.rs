@@ -41,6 +41,7 @@ mod wire;
 pub mod internal {
     pub use crate::access::{Authenticator, Caller, Credentials, Need};
     pub use crate::config::{Config, Mutant, parse_namespace};
+    pub use crate::limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
     pub use crate::rows::namespace_divided_by;
     pub use crate::server::{Connect, Server};
 

@@ -45,8 +45,13 @@ pub(crate) const REQUEST_BUDGET_BYTES: usize = 64 << 20;
 pub(crate) const RESPONSE_BUDGET_BYTES: usize = 256 << 20;
 /// Maximum size of a response that is built in memory. A range in key order is not.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 64 << 20;
-/// Maximum size of a response that the gateway converts to JSON, which takes several times as much.
-pub(crate) const JSON_RESPONSE_BYTES_MAX: usize = 16 << 20;
+/// The memory of a response that the gateway converts to JSON, as a multiple of its size.
+pub(crate) const JSON_FACTOR: usize = 4;
+/// The HTTP/2 window of a call, which is what it buffers while its request waits for memory.
+pub const STREAM_WINDOW_BYTES: u32 = 128 << 10;
+/// The HTTP/2 window of a connection. It exceeds what all waiting requests buffer, so that they
+/// cannot block the ones that have their memory.
+pub const CONNECTION_WINDOW_BYTES: u32 = REQUEST_BUDGET_BYTES as u32 + (16 << 20);
 /// Size of the parts in which a response is passed to its connection, and of the memory that a call
 /// may use outside the budgets.
 pub(crate) const FRAME_BYTES: usize = 32 << 10;

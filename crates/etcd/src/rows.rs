@@ -43,7 +43,7 @@ pub(crate) struct Rows {
     pub(crate) prefix: Bytes,
     /// An empty row whose version [`State`] records. A copy with new versions therefore shows.
     pub(crate) anchor: Bytes,
-    /// An empty row that holds back all writes but one (K7).
+    /// A row that holds back all writes but one (K7).
     pub(crate) gate: Bytes,
     /// An empty row whose version is the current revision (K2).
     pub(crate) revision: Bytes,

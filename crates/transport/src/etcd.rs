@@ -26,7 +26,7 @@ use tonic::transport::server::Connected;
 
 use crate::connection::{Connection, ConnectionInfo};
 use crate::handshake::{Handshakes, TLS_FIRST_BYTE};
-use crate::http2::{Http2Settings, Responding, serve_connection};
+use crate::http2::{Http2Settings, Responding, serve_with_window};
 use crate::listener::Listener;
 use crate::pool::Pool;
 use crate::resp::KEEPALIVE;
@@ -51,6 +51,17 @@ pub enum PortState {
     Open,
     /// All connections close after their calls.
     Stopping,
+}
+
+/// The limits of the port.
+#[derive(Clone, Copy, Debug)]
+pub struct EtcdLimits {
+    /// Maximum connections.
+    pub clients_max: usize,
+    /// The HTTP/2 flow control window of a call.
+    pub stream_window_bytes: u32,
+    /// The same for a connection.
+    pub connection_window_bytes: u32,
 }
 
 /// The server behind the port.
@@ -108,19 +119,20 @@ impl Credentials {
 #[inline(never)]
 pub fn serve_etcd(
     socket: TcpListener,
-    clients_max: usize,
+    limits: EtcdLimits,
     security: &Security,
     service: Arc<dyn EtcdService>,
     state: watch::Receiver<PortState>,
 ) -> BoxFuture<'static, ()> {
     // As with Redis clients, an authenticated connection is never evicted.
-    let listener = Listener::new(socket, Port::Resp, Pool::new(clients_max), security)
+    let listener = Listener::new(socket, Port::Resp, Pool::new(limits.clients_max), security)
         .with_overflow(Pool::new(1));
     let handshakes = Handshakes::new(security.clone(), Port::Resp);
     let port = Arc::new(EtcdPort {
         handshakes: Arc::new(handshakes.offering(&[ALPN_GRPC, b"http/1.1"])),
         security: security.clone(),
         service,
+        limits,
     });
     Box::pin(async move {
         loop {
@@ -139,6 +151,7 @@ struct EtcdPort {
     handshakes: Arc<Handshakes>,
     security: Security,
     service: Arc<dyn EtcdService>,
+    limits: EtcdLimits,
 }
 
 impl EtcdPort {
@@ -154,6 +167,7 @@ impl EtcdPort {
             security: self.security.clone(),
             connection: connection.connect_info(),
         };
+        let limits = self.limits;
         let call = move |request| self.service.call(request, &credentials);
         if !is_http2 {
             let stop = state.wait_for(|state| *state == PortState::Stopping);
@@ -162,8 +176,19 @@ impl EtcdPort {
         let opened = state.wait_for(|state| *state != PortState::Held).map(drop);
         timeout(HOLD_TIMEOUT, opened).await.ok()?;
         let stop = state.wait_for(|state| *state != PortState::Open).map(drop);
-        let settings = Http2Settings::default();
-        Box::pin(serve_connection(connection, settings, call, stop)).await;
+        let settings = Http2Settings {
+            window_bytes: Some(limits.stream_window_bytes),
+            ..Http2Settings::default()
+        };
+        let window_bytes = Some(limits.connection_window_bytes);
+        Box::pin(serve_with_window(
+            connection,
+            settings,
+            window_bytes,
+            call,
+            stop,
+        ))
+        .await;
         Some(())
     }
 

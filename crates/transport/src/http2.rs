@@ -48,9 +48,20 @@ pub struct Http2Settings {
 }
 
 /// Serves a connection until it closes. After `stop`, it accepts no further call.
-pub(crate) async fn serve_connection(
+pub(crate) fn serve_connection(
     connection: impl AsyncRead + AsyncWrite + Unpin,
     settings: Http2Settings,
+    call: impl Fn(http::Request<Body>) -> Responding,
+    stop: impl Future<Output = ()>,
+) -> impl Future<Output = ()> {
+    serve_with_window(connection, settings, settings.window_bytes, call, stop)
+}
+
+/// Like [`serve_connection`], with another flow control window for the connection than for a call.
+pub(crate) async fn serve_with_window(
+    connection: impl AsyncRead + AsyncWrite + Unpin,
+    settings: Http2Settings,
+    connection_window_bytes: Option<u32>,
     call: impl Fn(http::Request<Body>) -> Responding,
     stop: impl Future<Output = ()>,
 ) {
@@ -61,7 +72,7 @@ pub(crate) async fn serve_connection(
             .timer(TokioTimer::new())
             .auto_date_header(false)
             .initial_stream_window_size(settings.window_bytes)
-            .initial_connection_window_size(settings.window_bytes)
+            .initial_connection_window_size(connection_window_bytes)
             .max_frame_size(settings.frame_bytes)
             .max_concurrent_streams(settings.streams_max)
             .max_local_error_reset_streams(None)

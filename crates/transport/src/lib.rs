@@ -56,5 +56,5 @@ pub use self::stream::Stream;
 /// Items for the `catena` binary, which the compatibility promises do not cover.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::etcd::{Credentials, EtcdService, PortState, serve_etcd};
+    pub use crate::etcd::{Credentials, EtcdLimits, EtcdService, PortState, serve_etcd};
 }

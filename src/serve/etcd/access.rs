@@ -4,6 +4,7 @@ use catena_etcd::internal::{self as etcd, Authenticator, Need};
 use catena_proto::access::Action;
 use catena_proto::errors::Refusal;
 use catena_proto::op::{Command, WriteOp};
+use catena_proto::range::KeyRange;
 use catena_security::internal::check_writes_within;
 use catena_security::{AuthMode, Caller, Security, TlsMode};
 use catena_transport::internal::Credentials;
@@ -58,6 +59,10 @@ impl etcd::Caller for User {
                 check_writes_within(&self.caller, range)
             }
         }
+    }
+
+    fn reads_all(&self, range: &KeyRange) -> bool {
+        self.caller.readable(range) == std::slice::from_ref(range)
     }
 
     fn grants_version(&self) -> u64 {

@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use catena_chainnode::runtime::{TESTING, default_memory_budget};
 use catena_daemon::essential;
-use catena_etcd::internal::{Config, Connect, Server};
+use catena_etcd::internal::{
+    CONNECTION_WINDOW_BYTES, Config, Connect, STREAM_WINDOW_BYTES, Server,
+};
 use catena_proto::access::Identity;
 use catena_security::{Security, TlsMode};
-use catena_transport::internal::{Credentials, EtcdService, PortState, serve_etcd};
+use catena_transport::internal::{Credentials, EtcdLimits, EtcdService, PortState, serve_etcd};
 use catena_transport::open_files_max;
 use futures::future::BoxFuture;
 use prometheus_client::collector::Collector;
@@ -43,7 +45,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
 /// A listener that has its port, and accepts no connection yet.
 pub(super) struct BoundListener {
     socket: TcpListener,
-    clients_max: usize,
+    limits: EtcdLimits,
     connect: Connect,
     service: Arc<Service>,
 }
@@ -109,7 +111,11 @@ impl BoundListener {
             LocalCluster::new(start, security).connector(Some(&Identity::Node(start.node)));
         Ok(Some(Self {
             socket,
-            clients_max: clients,
+            limits: EtcdLimits {
+                clients_max: clients,
+                stream_window_bytes: STREAM_WINDOW_BYTES,
+                connection_window_bytes: CONNECTION_WINDOW_BYTES,
+            },
             connect: Box::new(connect),
             service: Arc::new(Service {
                 server,
@@ -133,13 +139,7 @@ impl BoundListener {
     pub(super) fn start(self, is_cut_off: watch::Receiver<bool>) -> RunningListener {
         let service = self.service;
         let (served, state) = (Arc::clone(&service), service.state.subscribe());
-        let accepting = serve_etcd(
-            self.socket,
-            self.clients_max,
-            &service.security,
-            served,
-            state,
-        );
+        let accepting = serve_etcd(self.socket, self.limits, &service.security, served, state);
         let following = Arc::clone(&service).follow(is_cut_off);
         let both = async {
             tokio::join!(accepting, following);

@@ -84,7 +84,9 @@ pub(crate) async fn load(
             return Err(Error::NoLeader.into());
         }
     }
-    loader.finish(namespace, &summary, is_unanchored).await
+    let (mut store, feed) = loader.finish(namespace, &summary, is_unanchored).await?;
+    store.was_deleted = summary.state.is_none() && changed_at > 0;
+    Ok((store, feed))
 }
 
 impl Loader<'_> {

@@ -85,6 +85,13 @@ pub(super) async fn dispatch(
         let receiving = timeout(RECEIVE_TIMEOUT, input.only(&mut request_charge));
         receiving.await.map_err(|_| Error::TimedOut)?
     };
+    let resumable = |error: Error| {
+        if method.is_stream() {
+            error.resumable(head.requires_leader)
+        } else {
+            error
+        }
+    };
     let caller = match head.who {
         Who::Candidate(authenticator) => {
             let request = decode(receive(input).await?)?;
@@ -95,12 +102,14 @@ pub(super) async fn dispatch(
             let response = cluster::own_member(namespace);
             return Ok((Reply::of(&response, namespace.responses.charge()), permit));
         }
-        Who::Caller(caller) => caller?,
+        Who::Caller(caller) => caller.map_err(resumable)?,
     };
+    let store = server.store().await;
     let call = Call {
-        store: server.store().await?,
+        store: store.map_err(resumable)?,
         caller,
         has_token: head.has_token,
+        is_json: input.is_json(),
         requires_leader: head.requires_leader,
     };
     if call.requires_leader && !call.store.is_fed() {

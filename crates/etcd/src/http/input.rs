@@ -48,13 +48,17 @@ impl Input {
         }
     }
 
+    pub(super) const fn is_json(&self) -> bool {
+        self.is_json
+    }
+
     /// Reads the one request of a unary call.
     pub(super) async fn only(mut self, charge: &mut Charge) -> Result<Bytes> {
         let request = if self.is_json {
             Box::pin(self.whole_json(charge)).await?
         } else {
             let bytes = self.grpc_length().await?.ok_or_else(truncated)?;
-            charge.add(bytes).await?;
+            charge.add_unread(bytes).await?;
             let request = self.take(bytes).await?;
             if self.fill().await? {
                 return Err(Error::Invalid("a unary call has one request".into()));
@@ -142,7 +146,7 @@ impl Input {
         if bytes > bytes_max {
             return Err(Error::RequestTooLarge);
         }
-        charge.add(bytes).await?;
+        charge.add_unread(bytes).await?;
         let mut text = Vec::new();
         while self.fill().await? {
             if text.len() + self.rest.len() > bytes {

@@ -3,8 +3,8 @@
 use std::sync::{Arc, LazyLock};
 
 use bytes::{Buf, Bytes};
+use futures::StreamExt;
 use futures::stream::BoxStream;
-use futures::{StreamExt, TryStreamExt};
 use prost::Message;
 use prost_reflect::{
     DescriptorPool, DeserializeOptions, DynamicMessage, MethodDescriptor, SerializeOptions,
@@ -14,14 +14,10 @@ use tonic::Code;
 use tonic::codegen::http::StatusCode;
 
 use super::methods::Route;
-use crate::budget::{Budget, Charge, Chunk};
-use crate::call::Reply;
+use crate::budget::{Budget, Chunk};
 use crate::error::{Error, Result};
-use crate::limits::{FRAME_BYTES, JSON_RESPONSE_BYTES_MAX, TXN_PARTS_MAX};
+use crate::limits::{FRAME_BYTES, TXN_PARTS_MAX};
 use crate::wire::{DESCRIPTORS, PREFIX_BYTES};
-
-/// The memory of a conversion to JSON, as a multiple of the message.
-const CONVERSION_FACTOR: usize = 4;
 
 static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).unwrap_or_default());
@@ -107,42 +103,8 @@ async fn print(
 }
 
 /// Returns the body of a unary response.
-pub(super) async fn unary(
-    route: &'static Route,
-    reply: Reply,
-    budget: &Arc<Budget>,
-) -> Result<Chunk> {
-    let (first, rest) = match reply {
-        Reply::One(chunk) => (chunk, None),
-        Reply::Stream(mut chunks) => (
-            chunks.try_next().await?.ok_or(Error::Stopped)?,
-            Some(chunks),
-        ),
-    };
-    let Chunk { mut bytes, charge } = first;
-    let length = bytes
-        .get(1..PREFIX_BYTES)
-        .map_or(0, |mut length| length.get_u32() as usize);
-    if length > JSON_RESPONSE_BYTES_MAX {
-        return Err(Error::ResponseTooLarge(JSON_RESPONSE_BYTES_MAX));
-    }
-    let charge = recharge(charge, budget, length).await?;
-    if let Some(mut rest) = rest {
-        let mut whole = Vec::from(bytes);
-        while let Some(chunk) = rest.try_next().await? {
-            whole.extend_from_slice(&chunk.bytes);
-        }
-        bytes = whole.into();
-    }
+pub(super) async fn unary(route: &'static Route, Chunk { bytes, charge }: Chunk) -> Result<Chunk> {
     Ok(charge.holding(print(route, bytes, ("", "")).await?))
-}
-
-/// Replaces the charge of a message with that of its conversion. Holding both could deadlock.
-async fn recharge(old: Charge, budget: &Arc<Budget>, bytes: usize) -> Result<Charge> {
-    drop(old);
-    let mut charge = budget.charge();
-    charge.add(CONVERSION_FACTOR * bytes).await?;
-    Ok(charge)
 }
 
 /// Returns the body of a streaming response: one object per line, and the error as the last.
@@ -158,7 +120,6 @@ pub(super) fn stream(
             let chunk = chunks.next().await?;
             let printed = async {
                 let Chunk { bytes, charge } = chunk?;
-                let charge = recharge(charge, &budget, bytes.len()).await?;
                 Ok(charge.holding(print(route, bytes, ("{\"result\":", "}\n")).await?))
             };
             Some(match printed.await {

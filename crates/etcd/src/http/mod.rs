@@ -101,10 +101,8 @@ async fn gateway(
     let (reply, permit) = measured(server, route, head, input).await?;
     let budget = &server.namespace().responses;
     let reply = match reply {
-        Reply::Stream(chunks) if route.method.is_stream() => {
-            Reply::Stream(json::stream(route, chunks, Arc::clone(budget)))
-        }
-        reply => Reply::One(json::unary(route, reply, budget).await?),
+        Reply::Stream(chunks) => Reply::Stream(json::stream(route, chunks, Arc::clone(budget))),
+        Reply::One(chunk) => Reply::One(json::unary(route, chunk).await?),
     };
     Ok(respond(reply, JSON, Some(permit)))
 }

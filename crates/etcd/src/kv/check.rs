@@ -21,6 +21,8 @@ const DEPTH_MAX: usize = 100;
 pub(super) struct Reach<'a> {
     /// The single keys that it puts or deletes.
     pub(super) keys: Vec<&'a [u8]>,
+    /// The leases to which it attaches keys.
+    pub(super) leases: BTreeSet<i64>,
     pub(super) deletes_ranges: bool,
     pub(super) compares_ranges: bool,
 }
@@ -94,6 +96,7 @@ fn check_level<'a>(request: &'a TxnRequest, ops_max: usize, reach: &mut Reach<'a
             Request::RequestPut(put) => {
                 check_put(put)?;
                 reach.keys.push(&put.key);
+                reach.leases.extend((put.lease != 0).then_some(put.lease));
             }
             Request::RequestDeleteRange(delete) => {
                 check_key(&delete.key)?;

@@ -58,7 +58,14 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Reply> {
         }
         let at = moment_of(&request, Moment::after(revision));
         let (mut charge, header) = (call.charge(), store.header(revision));
-        match read_first(store, &request, at, &mut charge).await {
+        let found = if call.is_json {
+            Box::pin(read(store, &request, at, &mut charge))
+                .await
+                .map(Found::All)
+        } else {
+            read_first(store, &request, at, &mut charge).await
+        };
+        match found {
             Ok(Found::All(response)) => {
                 return Ok(Reply::of(&RangeResponse { header, ..response }, charge));
             }
@@ -118,8 +125,11 @@ async fn read_first(
     charge: &mut Charge,
 ) -> Result<Found> {
     if request.range_end.is_empty() && at == Moment::after(at.revision) {
-        charge.add(store.expected_bytes(&request.key)?).await?;
+        let expected = store.expected_bytes(&request.key, at.revision)?;
+        charge.add(expected).await?;
         let entry = store.entry_at(&request.key, at.revision).await?;
+        let actual = entry.as_ref().map_or(0, |entry| entry.value.len());
+        charge.add(actual.saturating_sub(expected)).await?;
         return Ok(Found::All(of_one_key(request, entry)));
     }
     let is_key_order = request.sort_target() == SortTarget::Key && !is_descending(request);

@@ -66,6 +66,9 @@ pub(crate) async fn txn(
 ) -> Result<TxnResponse> {
     let reach = check_txn(request)?;
     authorize(call, request)?;
+    for id in &reach.leases {
+        Box::pin(lease::check_holder(call, *id)).await?;
+    }
     let store = &*call.store;
     let mut attempts = 1;
     loop {
@@ -237,8 +240,11 @@ impl<'a> Attempt<'a> {
         keys.retain(|key| !self.keys.contains_key(*key));
         keys.sort_unstable();
         keys.dedup();
-        let bytes = keys.iter().map(|key| store.expected_bytes(key));
-        self.charge.add(bytes.sum::<Result<usize>>()?).await?;
+        let bytes = keys
+            .iter()
+            .map(|key| store.expected_bytes(key, revision.unwrap_or(i64::MAX)));
+        let expected = bytes.sum::<Result<usize>>()?;
+        self.charge.add(expected).await?;
         let read = |key| async move {
             match revision {
                 Some(revision) => Box::pin(store.entry_at(key, revision)).await,
@@ -246,6 +252,12 @@ impl<'a> Attempt<'a> {
             }
         };
         let entries = try_join_all(Vec::from_iter(keys.iter().copied().map(read))).await?;
+        let actual: usize = entries
+            .iter()
+            .flatten()
+            .map(|entry| entry.value.len())
+            .sum();
+        self.charge.add(actual.saturating_sub(expected)).await?;
         self.keys.extend(keys.into_iter().cloned().zip(entries));
         Ok(())
     }

@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::{Batch, Expect, Seq};
+use catena_client::{Batch, Expect};
 use tokio::time::{Instant, sleep};
 
-use super::{Outcome, Store, version_of};
+use super::{Outcome, Store};
 use crate::error::{Error, Result};
 use crate::limits::{GATE_TTL, WRITE_TIMEOUT};
 
@@ -17,17 +17,21 @@ use crate::limits::{GATE_TTL, WRITE_TIMEOUT};
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(32);
 
-/// A gate that this listener has put. Dropping it has it removed.
+/// Abandoned gates that are remembered. All but the last have been replaced or have expired.
+const ABANDONED_MAX: usize = 16;
+
+/// A gate that this listener has put, or is putting. Dropping it has it removed.
 pub(crate) struct Gate<'a> {
     store: &'a Store,
-    version: Seq,
+    /// The contents of the row, which no other gate has.
+    token: Bytes,
     is_released: bool,
 }
 
 impl Gate<'_> {
     /// Makes `batch` remove the gate. It adds one condition.
     pub(super) fn release_with(&self, batch: Batch) -> Batch {
-        release(self.store, self.version, batch)
+        release(self.store, self.token.clone(), batch)
     }
 
     pub(super) const fn mark_released(&mut self) {
@@ -38,14 +42,17 @@ impl Gate<'_> {
 impl Drop for Gate<'_> {
     fn drop(&mut self) {
         if !self.is_released {
-            self.store.abandoned_gate.send_replace(Some(self.version));
+            let mut abandoned = self.store.abandoned_gates.lock();
+            abandoned.truncate(ABANDONED_MAX - 1);
+            abandoned.insert(0, self.token.clone());
+            self.store.gate_abandoned.notify_one();
         }
     }
 }
 
-fn release(store: &Store, version: Seq, batch: Batch) -> Batch {
+fn release(store: &Store, token: Bytes, batch: Batch) -> Batch {
     let row = &store.rows().gate;
-    let batch = batch.expect(row.clone(), Expect::Version(version));
+    let batch = batch.expect(row.clone(), Expect::Value(token));
     batch.delete(row.clone())
 }
 
@@ -53,16 +60,19 @@ impl Store {
     /// Puts the gate, after any other one has ended. The caller sets a time limit.
     pub(crate) async fn close_gate(&self) -> Result<Gate<'_>> {
         let row = &self.rows().gate;
+        let token = getrandom::u64().map_err(|error| Error::Internal(error.to_string()))?;
+        // It exists before the put, which takes effect even if the call is cancelled.
+        let gate = Gate {
+            store: self,
+            token: format!("{token:016x}").into(),
+            is_released: false,
+        };
         loop {
             let batch = Batch::new().expect(row.clone(), Expect::Absent);
-            let batch = batch.put_with_ttl(row.clone(), Bytes::new(), GATE_TTL);
-            if let Outcome::Written(position) = self.execute(batch).await? {
+            let batch = batch.put_with_ttl(row.clone(), gate.token.clone(), GATE_TTL);
+            if let Outcome::Written(_) = self.execute(batch).await? {
                 self.namespace.counters.gates.inc();
-                return Ok(Gate {
-                    store: self,
-                    version: version_of(position),
-                    is_released: false,
-                });
+                return Ok(gate);
             }
             self.wait_for_gate().await?;
         }
@@ -83,15 +93,12 @@ impl Store {
 
     /// Removes the gates of calls that have ended without a commit. It never returns.
     pub(crate) async fn remove_abandoned_gates(&self) {
-        let mut abandoned = self.abandoned_gate.subscribe();
-        while abandoned.changed().await.is_ok() {
-            let version = *abandoned.borrow_and_update();
-            if let Some(version) = version {
+        loop {
+            self.gate_abandoned.notified().await;
+            let tokens = std::mem::take(&mut *self.abandoned_gates.lock());
+            for token in tokens {
                 // After a failure, the gate expires.
-                let _ = self
-                    .client
-                    .batch(release(self, version, Batch::new()))
-                    .await;
+                let _ = self.client.batch(release(self, token, Batch::new())).await;
             }
         }
     }

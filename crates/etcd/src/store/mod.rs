@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
+use bytes::Bytes;
 use catena_client::{Batch, BatchOutcome, Client, Seq};
 use catena_proto::ids::Epoch;
 use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
@@ -59,10 +60,13 @@ pub(crate) struct Store {
     key_locks: Box<[tokio::sync::Mutex<()>]>,
     /// The same for writes that depend on a range.
     pub(crate) range_lock: tokio::sync::Mutex<()>,
-    /// The version of a gate whose call has ended without removing it.
-    abandoned_gate: watch::Sender<Option<Seq>>,
+    /// The tokens of gates whose calls have ended without removing them, newest first.
+    abandoned_gates: Mutex<Vec<Bytes>>,
+    gate_abandoned: Notify,
     /// True once the row `state` exists. Nothing is written before a client needs it.
     pub(crate) exists: watch::Sender<bool>,
+    /// True if this listener has seen the namespace being deleted.
+    pub(crate) was_deleted: bool,
     /// True while the row `anchor` is missing after a compaction on a full disk (K11).
     pub(crate) is_unanchored: AtomicBool,
     /// Leases whose timer was seen to end. It is a hint, which the rows must confirm.
@@ -108,8 +112,10 @@ impl Store {
             selections: Semaphore::new(SELECTIONS_MAX),
             key_locks: (0..KEY_LOCKS).map(|_| Default::default()).collect(),
             range_lock: Default::default(),
-            abandoned_gate: watch::Sender::new(None),
+            abandoned_gates: Mutex::default(),
+            gate_abandoned: Notify::new(),
             exists: watch::Sender::new(false),
+            was_deleted: false,
             is_unanchored: AtomicBool::new(false),
             ended_leases: Mutex::default(),
             lease_ended: Notify::new(),

@@ -34,10 +34,11 @@ impl Entry {
 }
 
 impl Store {
-    /// Returns the size that the index has for a key's value, to reserve memory before a read.
-    pub(crate) fn expected_bytes(&self, key: &[u8]) -> Result<usize> {
+    /// Returns the size that the index has for a key's value, to reserve memory before a read. The
+    /// value may be newer than the index, and larger.
+    pub(crate) fn expected_bytes(&self, key: &[u8], revision: i64) -> Result<usize> {
         let index = self.index()?;
-        let record = index.get(key, Moment::after(index.revision()));
+        let record = index.get(key, Moment::after(revision.min(index.revision())));
         Ok(record.map_or(0, |record| record.value_bytes as usize))
     }
 

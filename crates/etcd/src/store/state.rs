@@ -91,10 +91,15 @@ impl Store {
         }
         let creating = async {
             let (client, rows) = (&self.client, self.rows());
-            let state = adopt(client, rows, self.recovered, Some(Compaction::default())).await?;
+            // The watches of a deleted namespace have seen no deletion.
+            let compaction = (!self.was_deleted).then(Compaction::default);
+            let state = adopt(client, rows, self.recovered, compaction).await?;
             let batch = Batch::new().expect(rows.state.clone(), Expect::Absent);
-            self.execute(batch.put(rows.state.clone(), state.encode()))
-                .await
+            let mut batch = batch.put(rows.state.clone(), state.encode());
+            if self.was_deleted {
+                batch = batch.put(rows.revision.clone(), Bytes::new());
+            }
+            self.execute(batch).await
         };
         Box::pin(creating).await?;
         self.exists.send_replace(true);

@@ -90,10 +90,7 @@ pub(crate) fn watch(
     let next = |mut stream: Box<Stream>| async move {
         match stream.next().await {
             Ok(chunk) => Ok(Some((chunk, stream))),
-            // A client gives its watches up after these, and resumes them after a timeout.
-            Err(Error::TooManyRequests) => Err(Error::TimedOut),
-            Err(Error::NoLeader) if !stream.call.requires_leader => Err(Error::TimedOut),
-            Err(error) => Err(error),
+            Err(error) => Err(error.resumable(stream.call.requires_leader)),
         }
     };
     futures::stream::try_unfold(stream, next).boxed()
@@ -294,6 +291,7 @@ impl Stream {
                 }
             });
             if events.is_empty() {
+                tokio::task::coop::consume_budget().await;
                 continue;
             }
             options.is_quiet = false;
