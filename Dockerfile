@@ -22,7 +22,7 @@ COPY --from=build /usr/local/bin/catena /usr/bin/catena
 USER 10001:10001
 WORKDIR /srv/catena
 # A node's gRPC and HTTP ports, a master's, and the usual one for Redis clients.
-EXPOSE 7401 7402 7501 7502 6379
+EXPOSE 7401 7402 7501 7502 6379 2379
 # The probes need neither TLS nor credentials. For a master, use port 7502.
 HEALTHCHECK --interval=5s --timeout=5s --start-period=60s \
     CMD ["curl", "--fail", "--silent", "--noproxy", "*", "http://127.0.0.1:7402/readyz"]

@@ -219,6 +219,27 @@ groups:
             Read the node's log for the error. Check that the backup store is reachable, has
             space and accepts the node's credentials.
 
+  - name: catena-etcd
+    rules:
+      - alert: CatenaEtcdNotServing
+        expr: catena_etcd_ready == 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} does not serve its etcd clients."
+          action: Read the node's log, which names the cause or the progress of the load.
+
+      # The listener compacts from three quarters on, so only the current keys can take this much.
+      - alert: CatenaEtcdIndexFull
+        expr: catena_etcd_index_bytes > 0.85 * catena_etcd_index_bytes_max
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} will soon refuse the puts of etcd clients."
+          action: Delete keys, or raise the node's `memory_budget`.
+
   - name: catena-security
     rules:
       # The alarm CERT_EXPIRING gives the earlier warning.

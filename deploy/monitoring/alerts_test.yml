@@ -392,6 +392,44 @@ tests:
         exp_samples:
           - {labels: '{instance="a"}', value: 1}
 
+  - name: CatenaEtcdNotServing
+    interval: 1m
+    input_series:
+      - series: catena_etcd_ready{instance="a"}
+        values: 1 0x9
+      - series: catena_etcd_ready{instance="b"}
+        values: 1 0 1x8
+    alert_rule_test:
+      - {alertname: CatenaEtcdNotServing, eval_time: 5m, exp_alerts: []}
+    promql_expr_test:
+      - expr: >-
+          count without (alertname, alertstate, severity)
+          (ALERTS{alertname="CatenaEtcdNotServing", alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{instance="a"}', value: 1}
+
+  - name: CatenaEtcdIndexFull
+    interval: 1m
+    input_series:
+      - series: catena_etcd_index_bytes{instance="a"}
+        values: 70 90x9
+      - series: catena_etcd_index_bytes{instance="b"}
+        values: 80x10
+      - series: catena_etcd_index_bytes_max{instance="a"}
+        values: 100x10
+      - series: catena_etcd_index_bytes_max{instance="b"}
+        values: 100x10
+    alert_rule_test:
+      - {alertname: CatenaEtcdIndexFull, eval_time: 5m, exp_alerts: []}
+    promql_expr_test:
+      - expr: >-
+          count without (alertname, alertstate, severity)
+          (ALERTS{alertname="CatenaEtcdIndexFull", alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{instance="a"}', value: 1}
+
   - name: CatenaCertificateExpiring
     interval: 1m
     input_series:

@@ -84,6 +84,8 @@ fn the_metrics_reference_matches_a_running_cluster() {
     let cluster = Cluster::start(&["--masters", "1", "--backup-store", backup]);
     let tail = cluster.node(cluster.with_role(1, "tail"));
     provoke_refusal(&tail.addr);
+    let etcd = tail.etcd.expect("a port for etcd clients").to_string();
+    http::post(&etcd, "/v3/maintenance/status");
     let node = scrape(&tail.http, "catena_refusals_total");
     let master = scrape(&cluster.master(1).http, "catena_master_node_config_version");
     check(
