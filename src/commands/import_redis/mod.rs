@@ -23,7 +23,7 @@ use self::report::Report;
 use self::source::{Source, SourceError};
 use self::tls::TlsArgs;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::output::{Output, note, printable};
+use crate::cli::output::{Output, format_keys, note, printable};
 use crate::cli::{Global, arguments};
 
 const NAME: &str = "import-redis";
@@ -32,7 +32,8 @@ const NAME: &str = "import-redis";
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Each skipped key is printed with its reason: its type, key_too_long, value_too_large, denied,
-database_above_15, or gone if it disappeared during the copy. Skipped keys do not fail the command.
+database_above_15, or gone if it disappeared during the copy. Only denied keys fail the command. A
+server that is loading, or a replica whose link to its master is down, is refused.
 
 The copy is not a snapshot, so stop the writers first. Existing keys are overwritten, and other keys
 are kept. Exit status 6 means that some keys may have been written: run the command again.
@@ -109,7 +110,11 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
             };
             copier.run(database, args.pattern.as_bytes()).await?;
         }
-        Ok::<_, CopyError>(())
+        // A replica may have lost its master meanwhile.
+        match source.check_current().await {
+            Ok(()) | Err(SourceError::Refused(..)) => Ok(()),
+            Err(why) => Err(CopyError::Source(why)),
+        }
     };
     let copied = Box::pin(copying).await;
     report.clear_progress();
@@ -117,7 +122,15 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         client.close().await;
     }
     let failure = match copied {
-        Ok(()) => return report.print_result(args.dry_run),
+        Ok(()) if report.denied == 0 => return report.print_result(args.dry_run),
+        Ok(()) => {
+            // A closed stdout must not hide this failure.
+            let _ = report.print_result(args.dry_run);
+            let why = format!("the Redis user may not read {}", format_keys(report.denied));
+            let help = "allow that user all keys with the ACL rule %R~*, or leave the others out \
+                        with --match";
+            Failure::new(Exit::Denied, "source_refused", &what, why, help)
+        }
         Err(CopyError::Source(why)) => failed(why),
         Err(CopyError::Write(error)) => Failure::write(&what, &error),
         Err(CopyError::Output(failure)) if args.dry_run => failure,
@@ -182,11 +195,17 @@ async fn prepare(
         let words = Vec::from_iter(address.user.as_deref().into_iter().chain([&password[..]]));
         source.run("AUTH", &words).await?;
     }
-    let mut sizes = match (source.databases().await, address.database) {
+    match (source.check_current().await, address.database) {
         // A user who may only read keys has no right to INFO.
-        (Err(SourceError::Refused(..)), Some(database)) => return Ok((vec![database], None)),
-        (sizes, _) => sizes?,
-    };
+        (Err(SourceError::Refused(_, reply)), Some(database)) => {
+            if !reply.starts_with("NOAUTH") {
+                note("warning: Redis refuses INFO: make sure that it is no outdated replica\n");
+            }
+            return Ok((vec![database], None));
+        }
+        (checked, _) => checked?,
+    }
+    let mut sizes = source.databases().await?;
     let server = source.info("server").await?;
     if server.contains("redis_mode:sentinel") {
         let why = "this is a sentinel, which holds no keys".into();
@@ -210,7 +229,22 @@ async fn prepare(
 }
 
 fn source_failure(what: &str, address: &Address, error: SourceError) -> Failure {
+    let stale =
+        |why: &str, help: &str| Failure::new(Exit::Unavailable, "source_stale", what, why, help);
     let (command, reply) = match error {
+        SourceError::Disconnected => {
+            return stale(
+                "this replica's link to its master is down, so its keys may be outdated or missing",
+                "copy from the master, or wait for master_link_status:up in INFO; if the master is \
+                 lost, send the replica REPLICAOF NO ONE",
+            );
+        }
+        SourceError::Loading => {
+            return stale(
+                "Redis is still loading its keys",
+                "wait for loading:0 in INFO",
+            );
+        }
         SourceError::Refused(command, reply) => (command, reply),
         SourceError::Connection(why) => {
             let help = match why.kind() {

@@ -35,6 +35,8 @@ pub(super) struct Report<'a> {
     bar: ProgressBar,
     noted_at: Instant,
     pub(super) copied: u64,
+    /// The skipped keys that the Redis user may not read.
+    pub(super) denied: u64,
     skipped: u64,
     skipped_by_reason: BTreeMap<String, u64>,
     /// The skipped keys of the current page, which are not printed yet.
@@ -49,6 +51,7 @@ impl<'a> Report<'a> {
             bar: keys.map_or_else(ProgressBar::new_spinner, ProgressBar::new),
             noted_at: Instant::now(),
             copied: 0,
+            denied: 0,
             skipped: 0,
             skipped_by_reason: BTreeMap::new(),
             unprinted: Vec::new(),
@@ -56,6 +59,7 @@ impl<'a> Report<'a> {
     }
 
     pub(super) fn skip(&mut self, key: Vec<u8>, why: Skip) {
+        self.denied += u64::from(why == Skip::Denied);
         self.unprinted.push((key, why));
     }
 
@@ -104,7 +108,7 @@ impl<'a> Report<'a> {
         self.bar.finish_and_clear();
     }
 
-    pub(super) fn print_result(self, dry_run: bool) -> Result<(), Failure> {
+    pub(super) fn print_result(&mut self, dry_run: bool) -> Result<(), Failure> {
         if self.output.is_json() {
             return self.output.json(&ResultLine {
                 copied: self.copied,

@@ -20,6 +20,10 @@ pub(super) enum SourceError {
     Connection(io::Error),
     /// The name of a command, and the error that Redis replied.
     Refused(&'static str, String),
+    /// The server is a replica without a link to its master.
+    Disconnected,
+    /// The server has not read all its keys from disk yet.
+    Loading,
 }
 
 impl From<io::Error> for SourceError {
@@ -103,6 +107,18 @@ impl Source {
         self.0.send(&[b"INFO", section.as_bytes()]);
         let text = self.read_string("INFO", INFO_BYTES_MAX).await?;
         Ok(String::from_utf8_lossy(&text).into_owned())
+    }
+
+    /// Checks that the server's keys are complete and current, which no reply to a read shows.
+    pub(super) async fn check_current(&mut self) -> Result<(), SourceError> {
+        let has = |info: String, field: &str| info.lines().any(|line| line == field);
+        if has(self.info("persistence").await?, "loading:1") {
+            return Err(SourceError::Loading);
+        }
+        if has(self.info("replication").await?, "master_link_status:down") {
+            return Err(SourceError::Disconnected);
+        }
+        Ok(())
     }
 
     /// Returns the number and the size of each database that has keys.

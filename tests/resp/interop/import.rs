@@ -106,8 +106,23 @@ fn strings_are_copied_with_their_ttls_and_all_other_keys_are_named() {
     assert_eq!(catena.call(&[&b"GET"[..], b"\xff\r\n"]), Value::bulk(""));
 
     // This user may read some keys, and may not send INFO.
-    let moved = import(&format!("redis://reader:p%40ss@{addr}/3 --to-db 5")).ended(0);
+    let moved = import(&format!("redis://reader:p%40ss@{addr}/3 --to-db 5")).ended(6);
+    assert!(moved.stderr.contains("may not read 2 keys"), "{moved:?}");
     assert!(moved.text().ends_with("1 key; skipped 2: 2 denied\n"));
     catena.run("SELECT 5");
     assert_eq!(catena.run("KEYS *"), Value::bulks(&["a"]));
+    import(&format!("redis://reader:p%40ss@{addr}/3 --match b")).ended(7);
+    import(&format!("redis://reader:p%40ss@{addr}/3 --match a")).ended(0);
+
+    // This master never responds.
+    let master = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let port = master.local_addr().expect("an address").port();
+    assert_eq!(
+        redis.run(&format!("REPLICAOF 127.0.0.1 {port}")),
+        Value::ok()
+    );
+    let stale = import(&format!("redis://:s3cret@{addr}/3 --to-db 6")).ended(5);
+    assert!(stale.stderr.contains("REPLICAOF NO ONE"), "{stale:?}");
+    catena.run("SELECT 6");
+    assert_eq!(catena.run("DBSIZE"), Value::Integer(0));
 }
