@@ -13,6 +13,7 @@ use catena_proto::time::Mono;
 
 use super::subscribers::Subscribers;
 use crate::control::Observed;
+use crate::control::limits::LEADER_SEARCH_MAX;
 use crate::state::{Change, Command, Controller, MasterState, WallMs};
 
 /// The refusal of a node that advertises the address of `holder`.
@@ -30,7 +31,8 @@ pub(crate) struct AddressTaken {
 /// The nodes that are being refused in this term.
 #[derive(Debug, Default)]
 pub(super) struct Addresses {
-    refused: BTreeMap<NodeId, AddressTaken>,
+    /// The last refusal of each node, and its time.
+    refused: BTreeMap<NodeId, (AddressTaken, Mono)>,
     /// The subset of `refused` that the event log does not have yet.
     unlogged: BTreeMap<NodeId, AddressTaken>,
 }
@@ -53,7 +55,9 @@ impl Addresses {
         let addr = open.addr.clone();
         let taken = AddressTaken { node, addr, holder };
         let has_room = self.refused.len() < NODES_MAX || self.refused.contains_key(&node);
-        if has_room && self.refused.insert(node, taken.clone()).as_ref() != Some(&taken) {
+        let is_new =
+            |last: Option<(AddressTaken, Mono)>| last.is_none_or(|(last, _)| last != taken);
+        if has_room && is_new(self.refused.insert(node, (taken.clone(), now))) {
             self.unlogged.insert(node, taken.clone());
         }
         Err(taken)
@@ -95,6 +99,13 @@ impl Addresses {
         holders.find(|other| !(is_move && has_left(*other)))
     }
 
+    /// Returns the nodes that are refused and still try to subscribe, each with the reason.
+    pub(super) fn refusals(&self, now: Mono) -> Vec<(NodeId, String)> {
+        let refused = self.refused.values();
+        let recent = refused.filter(|(_, at)| now.since(*at) < LEADER_SEARCH_MAX);
+        Vec::from_iter(recent.map(|(taken, _)| (taken.node, taken.to_string())))
+    }
+
     /// Returns the commands that log each new refusal as an event.
     pub(super) fn take_events(&mut self, at: WallMs) -> Vec<Command> {
         let event = |taken: AddressTaken| Command {
@@ -123,7 +134,6 @@ mod tests {
     use catena_proto::level::ProtocolRange;
 
     use super::*;
-    use crate::control::limits::LEADER_SEARCH_MAX;
     use crate::leader::SubscriptionId;
     use crate::state::Applied;
 
@@ -212,9 +222,14 @@ mod tests {
         assert!(events[0].cause.contains("node forget 3"), "{events:?}");
         assert_eq!(leader.subscribe(open(5, "H3:1")), Err(3));
         assert_eq!(leader.addresses.take_events(WallMs(1)).len(), 0);
+        let refusals = leader.addresses.refusals(leader.now);
+        assert_eq!(refusals, [(NodeId::new(5), events[0].cause.clone())]);
+        let later = leader.now.plus(LEADER_SEARCH_MAX);
+        assert_eq!(leader.addresses.refusals(later), []);
         let node = NodeId::new(3);
         leader.apply(Change::ForgetNode { node });
         assert_eq!(leader.subscribe(open(5, "h3:1")), Ok(()));
+        assert_eq!(leader.addresses.refusals(leader.now), []);
         // Node 5 is not registered yet.
         assert_eq!(leader.subscribe(open(6, "h3:1")), Err(5));
         assert_eq!(leader.addresses.take_events(WallMs(1)).len(), 1);

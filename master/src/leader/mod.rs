@@ -163,6 +163,11 @@ impl Leader {
         self.addresses.check(state, seen, now, open)
     }
 
+    /// Returns the nodes that [`Self::check_address`] keeps refusing, each with the reason.
+    pub(crate) fn refused_addresses(&self, now: Mono) -> Vec<(NodeId, String)> {
+        self.addresses.refusals(now)
+    }
+
     /// Admits a subscription, and closes the node's previous one.
     ///
     /// # Errors

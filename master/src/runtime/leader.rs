@@ -182,7 +182,7 @@ impl TermState {
                 let (node, incarnation, version) =
                     (open.node, open.incarnation, open.position.version);
                 if let Err(taken) = self.leader.check_address(&self.context.state(), now, &open) {
-                    // The node keeps retrying, so only the event reports this, and only once.
+                    // The node keeps retrying, so this is logged only once, as an event.
                     let _ = out.try_send(Err(streams::status_of_taken(&taken)));
                     return;
                 }
@@ -254,7 +254,7 @@ impl TermState {
         for reply in self.viewers.drain(..) {
             let (observed, ages) = (leader.observed(), leader.ages());
             let view = LeaderView::new(state, observed, &output.found, ages, leader.rollout(), now);
-            let _ = reply.send(view);
+            let _ = reply.send(view.with_refused(leader.refused_addresses(now)));
         }
         for (target, reply) in std::mem::take(&mut self.explainers) {
             let _ = reply.send(self.explain(target, state, &output.found, now));

@@ -67,6 +67,37 @@ async fn a_replaced_master_exits_when_it_comes_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
+async fn a_new_master_gets_an_address_only_after_its_holder_is_removed() {
+    let mut masters = Masters::start(3).await;
+    masters.propose(&create()).await;
+    let (dead, new) = (master(2), master(4));
+    masters.stop(dead).await;
+    let addr = masters.config(dead, None).addr;
+    drop(masters.prepare(new).await);
+    masters.moved(new, addr.parse().expect("an address"));
+    let listener = TcpListener::bind(&addr).await.expect("free");
+    let mut config = masters.config(new, Some(InitMode::Join));
+    config.listed.remove(&dead);
+    masters.run(config, listener).await.expect("it starts");
+
+    let add = MembershipChange::Add(new, addr);
+    eventually("the leader refuses the address", async || {
+        let leader = masters.raft(masters.leader().await);
+        match leader.change_membership(&add, false).await {
+            Err(MembershipError::Propose(_)) => false,
+            Err(error) if error.to_string().contains("catena master remove 2") => true,
+            other => panic!("{other:?}"),
+        }
+    })
+    .await;
+    change(&masters, MembershipChange::Remove(dead)).await;
+    change(&masters, add).await;
+    wait_voters(&masters, &[1, 3, 4]).await;
+    masters.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_wiped_master_does_not_count_toward_a_majority() {
     let mut masters = Masters::start(3).await;
     masters.propose(&create()).await;

@@ -63,6 +63,7 @@ impl RaftHandle {
         match change {
             MembershipChange::Add(id, addr) => {
                 let preview = membership.add(*id).map_err(MembershipError::Refused)?;
+                check_address(&nodes, *id, addr)?;
                 let joiner = self.joiner(*id, addr).await?;
                 if !dry_run {
                     let added = self.raft.add_learner(*id, joiner.node, false);
@@ -271,6 +272,23 @@ impl RaftHandle {
             Some(_) => Ok(()),
             None => Err(self.not_leading()),
         }
+    }
+}
+
+/// Refuses the address of another master, which could never respond again but would still count
+/// toward the majority.
+fn check_address(
+    nodes: &BTreeMap<MasterId, MasterNode>,
+    id: MasterId,
+    addr: &str,
+) -> Result<(), MembershipError> {
+    let mut others = nodes.iter().filter(|(other, _)| **other != id);
+    match others.find(|(_, node)| node.addr.eq_ignore_ascii_case(addr)) {
+        Some((holder, _)) => refused(format!(
+            "{addr} is the address of master {holder}: give master {id} an address of its own; \
+             or, if master {holder} is lost, run `catena master remove {holder}` first"
+        )),
+        None => Ok(()),
     }
 }
 

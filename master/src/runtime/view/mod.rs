@@ -123,6 +123,28 @@ impl LeaderView {
             scaling: Some(scaling::view(state, observed, now)),
         }
     }
+
+    /// Adds the reasons why nodes may not subscribe. Such a node may not be registered, and would
+    /// then look healthy to a client that reaches it.
+    pub(crate) fn with_refused(mut self, refused: Vec<(NodeId, String)>) -> Self {
+        for (node, why) in refused {
+            match self
+                .nodes
+                .iter_mut()
+                .find(|view| view.node_id == node.get())
+            {
+                Some(view) => view.why = why,
+                None => self.nodes.push(wire::NodeView {
+                    node_id: node.get(),
+                    state: "down".to_owned(),
+                    report_age_ms: u64::MAX,
+                    why,
+                    ..wire::NodeView::default()
+                }),
+            }
+        }
+        self
+    }
 }
 
 const fn desired_state_name(desired: DesiredNodeState) -> &'static str {
@@ -283,4 +305,21 @@ pub(crate) fn alarms(state: &MasterState) -> Vec<wire::Alarm> {
             detail: format!("{subject}: {}", event.cause),
         })
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refused_node_has_its_reason_whether_it_is_registered_or_not() {
+        let view = LeaderView {
+            nodes: vec![node_view(NodeId::new(1), "suspect", None, Mono::default())],
+            ..LeaderView::default()
+        };
+        let refused = [1, 5].map(|node| (NodeId::new(node), "taken".to_owned()));
+        let nodes = view.with_refused(refused.into()).nodes;
+        let shown = Vec::from_iter(nodes.iter().map(|it| (it.node_id, &*it.state, &*it.why)));
+        assert_eq!(shown, [(1, "suspect", "taken"), (5, "down", "taken")]);
+    }
 }
