@@ -23,7 +23,7 @@ pub(super) fn of(existing: &Existing, addition: &Addition<'_>) -> Vec<Step> {
     steps.extend(start_steps(machines));
     steps.extend(join_step(existing, addition, &connect));
     let text =
-        "Check. A new node joins short chains at once, and gets its share of the others later:";
+        "Check. A new node joins chains that have been short for 10 s, and the others later:";
     steps.push(Step::here(
         "check",
         text,
