@@ -76,6 +76,7 @@ const MAY_SPAWN: &[&str] = &[
     "master/src/runtime/subscriptions/mod.rs",
     "crates/resp/src/info/census.rs",
     "crates/resp/src/store/lanes.rs",
+    "crates/resp/src/store/reservation.rs",
     "crates/transport/src/etcd.rs",
     "crates/resp/src/store/sequencer/mod.rs",
     "crates/transport/src/grpc.rs",

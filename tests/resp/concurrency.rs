@@ -1,8 +1,10 @@
 //! Order, atomicity and fairness, with clients on several nodes.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::thread;
+
+use catena_testkit::wait_until;
 
 use crate::harness::Cluster;
 use crate::wire::{Connection, Value};
@@ -99,6 +101,41 @@ fn a_node_that_never_rests_does_not_starve_another() {
             (0..10).for_each(|_| assert!(connection.call(&command).integer() > 0));
         });
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_node_that_never_rests_does_not_starve_a_bulk_write() {
+    let cluster = Cluster::start_with_resp(3);
+    let mut connection = Connection::open(cluster.resp_addr(2));
+    let increments = String::from_iter((1..=2000).map(|no| format!("INCR k{no}\n")));
+    let script = "for i = 1, 2000 do redis.call('incr', 'k' .. i) end return 1";
+    let count = AtomicI64::new(0);
+    let background = |connection: &mut Connection| {
+        connection.run("INCR k1").integer();
+        count.fetch_add(1, Ordering::Relaxed);
+        assert_eq!(connection.run("SET k2 0"), Value::ok());
+    };
+    // A busy machine may take longer for one attempt than a reservation lasts.
+    let mut failures = 0;
+    let mut has_committed = |reply: Value| {
+        failures += u32::from(reply.is_error(""));
+        assert!(failures < 4, "{reply:?}");
+        !reply.is_error("UNAVAILABLE")
+    };
+    beside(&cluster, background, || {
+        wait_until("the writers run", || count.load(Ordering::Relaxed) > 0);
+        wait_until("the transaction commits", || {
+            connection.send_raw(format!("MULTI\n{increments}EXEC\n").as_bytes());
+            (0..=2000).for_each(|_| drop(connection.read()));
+            has_committed(connection.read())
+        });
+        wait_until("the script commits", || {
+            has_committed(connection.call(&["EVAL", script, "0"]))
+        });
+    });
+    let hot = (count.into_inner() + 2).to_string();
+    assert_eq!(connection.run("MGET k1 k2000"), Value::bulks(&[&hot, "2"]));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! Executor::run ─▶ ordered (reads) ──────────▶ load ─▶ SDK
-//!               └▶ lanes ─▶ attempt (writes) ─▶ sequencer, load, workers, commit
+//!               └▶ lanes ─▶ attempt (writes) ─▶ sequencer, reservation, load, workers, commit
 //! ```
 
 mod attempt;
@@ -14,6 +14,7 @@ mod load;
 mod ordered;
 mod pace;
 mod ranges;
+mod reservation;
 mod scripts;
 mod sequencer;
 mod split;
@@ -38,6 +39,7 @@ use self::cursors::LocalCursors;
 use self::deadlines::Deadlines;
 use self::lanes::Lanes;
 pub(crate) use self::ordered::Window;
+use self::reservation::Reservations;
 use self::scripts::Scripts;
 use self::sequencer::Sequencer;
 pub(crate) use self::sequencer::{Follower, GREETING};
@@ -161,6 +163,7 @@ pub(crate) struct Resources {
     pub(crate) budget: Arc<Budget>,
     pub(crate) counters: Counters,
     pub(crate) sequencer: Arc<Sequencer>,
+    reservations: Arc<Reservations>,
     /// The store for scripts and cursors.
     internal: Store,
     workers: Workers,
@@ -172,6 +175,7 @@ impl Resources {
             budget: Arc::default(),
             counters: Counters::default(),
             sequencer: Arc::new(Sequencer::new(internal.clone(), node)),
+            reservations: Arc::new(Reservations::new(internal.clone())),
             internal,
             workers: Workers::default(),
         }

@@ -76,6 +76,7 @@ impl Transaction<'_> {
         let BatchOutcome::Written(written) = response.done else {
             if let BatchOutcome::Mismatch { condition, .. } = response.done {
                 self.conflicting_row = conditioned.get(condition).cloned();
+                self.lost_rows = conditioned;
             }
             if let Some(ticket) = &mut self.ticket {
                 ticket.forecast = Forecast::default();

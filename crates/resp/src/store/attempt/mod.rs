@@ -1,6 +1,7 @@
 //! The loop of an optimistic transaction: read, run, commit, and start again after a conflict.
 
 mod commit;
+mod reserve;
 mod suspend;
 mod ticket;
 
@@ -14,6 +15,7 @@ use tokio::time::Instant;
 use self::suspend::SUSPENSIONS_BEFORE_GUESSING;
 use super::failure::Failure;
 use super::load::Loader;
+use super::reservation::Reservation;
 use super::sequencer::Ticket;
 use super::{Executor, now_us};
 use crate::commands::Effect;
@@ -64,6 +66,8 @@ struct Transaction<'a> {
     /// The number of leading units that are attempted.
     count: usize,
     loader: Loader<'a>,
+    /// The time at which the oldest unit began to wait.
+    since: Instant,
     deadline: Instant,
     runs: u32,
     conflicts: u32,
@@ -71,6 +75,9 @@ struct Transaction<'a> {
     is_counting: bool,
     /// The row on which the last batch failed.
     conflicting_row: Option<Bytes>,
+    /// The rows on which that batch had conditions.
+    lost_rows: Vec<Bytes>,
+    reservation: Option<Reservation>,
     /// The ticket for a contended row, from its grant until the batch is sent.
     ticket: Option<Ticket<'a>>,
     may_queue: bool,
@@ -109,12 +116,15 @@ impl Executor {
             count: units.len(),
             units,
             loader: Loader::new(self, client),
+            since,
             deadline,
             runs: 0,
             conflicts: 0,
             is_contended: start.is_contended,
             is_counting: start.is_counting,
             conflicting_row: None,
+            lost_rows: Vec::new(),
+            reservation: None,
             ticket: None,
             may_queue: true,
             has_queued: false,
@@ -224,6 +234,9 @@ impl Transaction<'_> {
 
     /// Runs the units once. Returns `None` if they must run again.
     async fn attempt(&mut self) -> Result<Option<Vec<Reply>>, Failure> {
+        if self.should_reserve() {
+            Box::pin(limited(self.deadline, Error::Failed, self.reserve())).await?;
+        }
         limited(self.deadline, Error::Failed, self.load_rows()).await?;
         self.runs += 1;
         let mut run = match self.run().await? {
@@ -276,6 +289,11 @@ impl Transaction<'_> {
                 );
                 return loaded.await.map(|()| None);
             }
+        }
+        if let Some(seen) = self.reservation_against(&run.commit) {
+            drop(run);
+            Box::pin(self.give_way(seen)).await;
+            return Ok(None);
         }
         let store = &self.executor.store;
         let _permit = store.admit(run.commit.ops()).await?;
