@@ -139,6 +139,12 @@ fn redis_reads_and_deletes(redis: &mut Connection) {
     assert!(set.expect_error("UNAVAILABLE").contains("is full"));
     let expected = [Value::bulk("1"), Value::Integer(1), Value::Integer(0)];
     assert_eq!([got, deleted, left], expected);
+
+    let loaded = redis.call(&["SCRIPT", "LOAD", "return redis.call('del', 'a')"]);
+    let call = ["EVALSHA", &loaded.text(), "0"];
+    assert_eq!(redis.call(&call), Value::Integer(1), "{loaded:?}");
+    assert_eq!(redis.run("SCRIPT FLUSH"), Value::ok());
+    redis.call(&call).expect_error("NOSCRIPT");
 }
 
 fn another_program_fills_the_tail(engine: &str) {

@@ -241,6 +241,10 @@ fn every_command_has_the_rights_of_its_own_user() {
     );
     let shared = other.call(&["SCRIPT", "LOAD", &large]).text();
     assert_eq!(owner.run("SCRIPT FLUSH"), Value::ok());
+    let tenants = tenant.call(&["SCRIPT", "LOAD", "return 'tenant'"]).text();
+    assert_eq!(tenant.run("SCRIPT FLUSH"), Value::ok());
+    let flushed = tenant.call(&["EVALSHA", &tenants, "0"]);
+    flushed.expect_error("NOSCRIPT");
     let found = elsewhere.call(&["SCRIPT", "EXISTS", &own, &sha, &shared]);
     assert_eq!(found, Value::Array([0, 1, 1].map(Value::Integer).into()));
     assert_eq!(owner.call(&["SCRIPT", "LOAD", &large]).text(), shared);

@@ -102,11 +102,13 @@ impl Connection {
                 Ok(Reply::Array(found))
             }
             ("flush", options) if super::local::is_flush_mode(options) => {
-                // Other users may call these scripts, so this takes the same right as `FLUSHDB`.
-                self.access
-                    .check_delete(&self.session.database.range(b""))?;
-                self.recent_script = None;
                 let owner = self.access.script_owner();
+                if owner.is_none() {
+                    // This deletes the scripts of all users, so it takes the right to `FLUSHDB`.
+                    self.access
+                        .check_delete(&self.session.database.range(b""))?;
+                }
+                self.recent_script = None;
                 self.executor()?.flush_scripts(owner.as_deref()).await?;
                 Ok(Reply::OK)
             }

@@ -69,7 +69,7 @@ struct Inner {
     deadlines: Deadlines,
     cursors: LocalCursors,
     scripts: Scripts,
-    stuck_threads: Allowance,
+    script_threads: Allowance,
     /// Permits to run or commit a transaction that is larger than a group.
     large_transactions: Semaphore,
     /// The newest committed version seen in each shard since its last recovery.
@@ -93,7 +93,7 @@ impl Store {
             deadlines: Deadlines::default(),
             cursors: LocalCursors::default(),
             scripts: Scripts::default(),
-            stuck_threads: Allowance::default(),
+            script_threads: Allowance::default(),
             large_transactions: Semaphore::new(LARGE_TRANSACTIONS_MAX),
             committed: Mutex::default(),
         }))

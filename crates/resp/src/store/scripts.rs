@@ -2,13 +2,15 @@
 //! through another.
 //!
 //! Each user stores a copy of its own, at `scripts/HASH/USER`; an anonymous one is at
-//! `scripts/HASH`. A user may call any copy, and flushes and pays for only its own.
+//! `scripts/HASH`. A user may call any copy, and flushes and pays for only its own. While a full
+//! disk refuses that row, the node keeps the script in memory, since it may be one that deletes.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::{Batch, Client, Error, Expect, ScanRange, Seq};
+use catena_client::{Batch, Cause, Client, Error, Expect, ScanRange, Seq};
 use catena_proto::limits::BATCH_OPS_MAX;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -35,6 +37,9 @@ const REFUSING_USAGE_AGE_MAX: Duration = Duration::from_secs(1);
 const CACHE_TTL: Duration = Duration::from_millis(50);
 const CACHED_SCRIPTS_MAX: usize = 32;
 const CACHED_SOURCE_BYTES_MAX: usize = 16 << 10;
+/// Bounds on one user's scripts in memory. A client loads a script again if it was dropped.
+const LOCAL_SCRIPTS_MAX: usize = 64;
+const LOCAL_SOURCE_BYTES_MAX: usize = 1 << 20;
 const SHA_BYTES: usize = 40;
 
 /// What a node knows about one user's scripts.
@@ -42,6 +47,8 @@ const SHA_BYTES: usize = 40;
 pub(super) struct Scripts {
     /// Recent reads, each with the time at which it began.
     cache: Mutex<Vec<(Instant, Found)>>,
+    /// The scripts that could not be stored, newest first.
+    local: Mutex<VecDeque<Arc<Script>>>,
     /// The time of the last count, and its result plus what this node has stored since.
     usage: tokio::sync::Mutex<Option<(Instant, usize)>>,
 }
@@ -58,6 +65,24 @@ impl Scripts {
         let cache = self.cache.lock();
         let mut fresh = cache.iter().filter(|(at, _)| at.elapsed() < CACHE_TTL);
         Some(fresh.find(|(_, it)| it.script.sha == sha)?.1.clone())
+    }
+
+    fn keep_locally(&self, source: &[u8]) {
+        // A copy, because an argument may share the buffer of a large input.
+        let script = Arc::new(Script::new(Bytes::copy_from_slice(source)));
+        let (mut local, mut bytes) = (self.local.lock(), 0);
+        local.retain(|kept| kept.sha != script.sha);
+        local.truncate(LOCAL_SCRIPTS_MAX - 1);
+        local.push_front(script);
+        local.retain(|kept| {
+            bytes += kept.source.len();
+            bytes <= LOCAL_SOURCE_BYTES_MAX
+        });
+    }
+
+    fn kept_locally(&self, sha: &str) -> Option<Arc<Script>> {
+        let local = self.local.lock();
+        local.iter().find(|kept| kept.sha == sha).cloned()
     }
 
     fn remember(&self, began: Instant, found: &Found) {
@@ -96,7 +121,8 @@ impl Executor {
     ) -> Result<Option<Arc<Script>>, Reply> {
         let found = self.find(sha, owner).await;
         let found = found.map_err(|failure| self.fail_script(&failure))?;
-        Ok(found.map(|found| found.script))
+        let stored = found.map(|found| found.script);
+        Ok(stored.or_else(|| self.store.0.scripts.kept_locally(sha)))
     }
 
     async fn find(&self, sha: &str, owner: Option<&str>) -> Result<Option<Found>, Failure> {
@@ -153,7 +179,7 @@ impl Executor {
             if self.find(&script.sha, owner).await?.is_some_and(is_kept) {
                 return Ok(Ok(()));
             }
-            let (compiled, allowance) = (Arc::clone(script), &self.store.0.stuck_threads);
+            let (compiled, allowance) = (Arc::clone(script), &self.store.0.script_threads);
             let compiled = (self.resources.workers).run(allowance, move |interpreter, _| {
                 interpreter.compile(&compiled)
             });
@@ -173,7 +199,12 @@ impl Executor {
                     .expect(row.clone(), Expect::Absent)
                     .put_with_ttl(row, source, EVAL_TTL),
             };
-            client.batch(batch).await?;
+            match client.batch(batch).await {
+                Err(Error::Failed(Cause::ReadOnly(_))) => {
+                    self.store.0.scripts.keep_locally(&script.source);
+                }
+                written => drop(written?),
+            }
             self.store.0.scripts.cache.lock().clear();
             Ok(Ok(()))
         };
@@ -218,6 +249,7 @@ impl Executor {
 
     /// Deletes the scripts of `owner`, or all scripts for an anonymous user.
     pub(crate) async fn flush_scripts(&self, owner: Option<&str>) -> Result<(), Reply> {
+        self.store.0.scripts.local.lock().clear();
         let mut has_deleted = false;
         let flushed = async {
             let client = self.resources.internal.client().await?;
@@ -265,4 +297,20 @@ async fn count_usage(client: &Client, owner: &str) -> Result<usize, Failure> {
 async fn renew(client: &Client, row: Bytes, version: Seq) {
     let batch = Batch::new().expect(row.clone(), Expect::Version(version));
     let _ = client.batch(batch.set_ttl(row, Some(EVAL_TTL))).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_newest_scripts_stay_in_memory() {
+        let scripts = Scripts::default();
+        for (bytes, kept) in [(8, LOCAL_SCRIPTS_MAX), (LOCAL_SOURCE_BYTES_MAX / 4, 4)] {
+            let source = |no: usize| vec![no as u8; bytes];
+            (0..=kept).for_each(|no| scripts.keep_locally(&source(no)));
+            let is_kept = |no| scripts.kept_locally(&Script::new(source(no).into()).sha);
+            assert_eq!([0, 1].map(|no| is_kept(no).is_some()), [false, true]);
+        }
+    }
 }

@@ -16,11 +16,13 @@ use crate::limits::{RETRY_TIMEOUT, SCRIPT_TIMEOUT};
 use crate::lua::Interpreter;
 use crate::transaction::ScriptClock;
 
-/// The number of threads. With several, one endless script does not hold up the others; each may
-/// use the interpreter's whole memory limit.
-const THREADS: usize = 4;
+/// The threads that one user may occupy. With several, one endless script does not hold up the
+/// others; each may use the interpreter's whole memory limit.
+const THREADS_PER_USER: usize = 4;
+/// The number of threads, of which no user can occupy all.
+const THREADS: usize = THREADS_PER_USER + 1;
 /// Maximum number of replaced threads that still run. Each holds its interpreter's memory.
-const STUCK_THREADS_MAX: usize = 2 * THREADS;
+const STUCK_THREADS_MAX: usize = 2 * THREADS_PER_USER;
 /// Lua limits its own recursion, but its C frames are large in an unoptimized build.
 const STACK_BYTES: usize = 8 << 20;
 /// Time after which no further script joins a commit.
@@ -45,14 +47,22 @@ struct Tenure {
     is_replaced: bool,
 }
 
-/// The number of threads that one user may still get stuck. Without any left, that user's scripts
-/// are refused, so that those of the other users still run.
+/// One user's share of the threads.
 #[derive(Debug)]
-pub(super) struct Allowance(Arc<Semaphore>);
+pub(super) struct Allowance {
+    /// Permits to use a thread or to wait for one. The user's other scripts wait here, and so are
+    /// never ahead of another user's.
+    running: Arc<Semaphore>,
+    /// The threads that the user may still get stuck. Without any left, its scripts are refused.
+    stuck: Arc<Semaphore>,
+}
 
 impl Default for Allowance {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(THREADS)))
+        Self {
+            running: Arc::new(Semaphore::new(THREADS_PER_USER)),
+            stuck: Arc::new(Semaphore::new(THREADS_PER_USER)),
+        }
     }
 }
 
@@ -96,15 +106,19 @@ impl Workers {
         allowance: &Allowance,
         work: impl FnOnce(&mut Interpreter, &mut dyn ScriptClock) -> T + Send + 'static,
     ) -> Result<T, Failure> {
-        let permit = tokio::time::timeout(RETRY_TIMEOUT, Arc::clone(&self.idle).acquire_owned());
-        let (Ok(Ok(permit)), 1..) = (permit.await, allowance.0.available_permits()) else {
+        let permits = tokio::time::timeout(RETRY_TIMEOUT, async {
+            let share = Arc::clone(&allowance.running).acquire_owned().await.ok()?;
+            let thread = Arc::clone(&self.idle).acquire_owned().await.ok()?;
+            Some(vec![thread, share])
+        });
+        let (Ok(Some(permits)), 1..) = (permits.await, allowance.stuck.available_permits()) else {
             return Err(Failure::ScriptsBusy);
         };
         let idle = self.threads.lock().pop();
         let thread = idle.unwrap_or_else(|| self.start_thread());
         let (sender, result) = oneshot::channel();
         let tenure = Arc::new(Mutex::new(Tenure {
-            permits: vec![permit],
+            permits,
             is_replaced: false,
         }));
         // If the thread could not start, this drops the task, and `result` fails.
@@ -133,7 +147,7 @@ impl Workers {
         if let Some(replacement) = take(&self.replacements) {
             (tenure.permits, tenure.is_replaced) = (vec![replacement], true);
         }
-        tenure.permits.extend(take(&allowance.0));
+        tenure.permits.extend(take(&allowance.stuck));
         let is_replaced = tenure.is_replaced;
         tracing::warn!(is_replaced, "a script holds its thread past the time limit");
     }
@@ -181,7 +195,7 @@ mod tests {
         let timeout = std::mem::replace(&mut workers.stuck_after, Duration::from_millis(1));
         let (user, other) = (Allowance::default(), Allowance::default());
         let mut releases = Vec::new();
-        for _ in 0..THREADS {
+        for _ in 0..THREADS_PER_USER {
             let (release, released) = channel::<()>();
             releases.push(release);
             let stuck = workers.run(&user, move |_, _| released.recv()).await;
@@ -193,7 +207,20 @@ mod tests {
         assert!(matches!(refused, Err(Failure::ScriptsBusy)));
 
         drop(releases);
-        drop(user.0.acquire_many(THREADS as u32).await);
+        drop(user.stuck.acquire_many(THREADS_PER_USER as u32).await);
         assert!(workers.run(&user, |_, _| ()).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_user_with_many_endless_scripts_leaves_a_thread_to_the_others() {
+        let workers = Workers::default();
+        let (user, other) = (Allowance::default(), Allowance::default());
+        let (releases, waits): (Vec<_>, Vec<_>) = (0..4 * THREADS).map(|_| channel::<()>()).unzip();
+        let run = |released: Receiver<()>| workers.run(&user, move |_, _| released.recv());
+        let mut endless = futures::future::join_all(waits.into_iter().map(run));
+        assert!(futures::FutureExt::now_or_never(&mut endless).is_none());
+        assert!(workers.run(&other, |_, _| ()).await.is_ok());
+        drop(releases);
+        assert!(endless.await.iter().all(Result::is_ok));
     }
 }

@@ -57,7 +57,7 @@ impl Transaction<'_> {
             waited: Duration::ZERO,
         };
         let executor = self.executor;
-        let allowance = &executor.store.0.stuck_threads;
+        let allowance = &executor.store.0.script_threads;
         let run = (executor.resources.workers).run(allowance, move |interpreter, clock| {
             let scripting = Scripting {
                 interpreter,
