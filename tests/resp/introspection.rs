@@ -50,6 +50,9 @@ fn info_counts_keys_replicas_commands_and_hits_and_follows_the_cluster() {
     assert!(get.starts_with("calls=2,") && get.ends_with("rejected_calls=1,failed_calls=0"));
     assert!(info(&mut client, "cmdstat_incrby").ends_with("failed_calls=1"));
     assert!(!client.run("INFO").text().contains("cmdstat"));
+    for line in ["LATENCY LATEST", "LATENCY HISTOGRAM"] {
+        assert_eq!(client.run(line), Value::Array(Vec::new()));
+    }
     let memory: u64 = info(&mut client, "used_memory").parse().expect("a size");
     assert!(memory > 1 << 20);
 
@@ -89,11 +92,14 @@ fn client_list_shows_the_state_of_each_open_connection() {
 
 #[test]
 fn a_sentinel_names_its_own_node_and_accepts_only_its_own_events() {
-    let cluster = Cluster::start_with_resp(1);
+    let cluster = Cluster::start_with_resp(3);
     let addr = cluster.resp_addr(1);
     let mut client = Connection::open(addr);
     let own = Value::bulks(&["127.0.0.1", &addr.port().to_string()]);
     assert_eq!(client.run("SENTINEL get-master-addr-by-name catena"), own);
+    let master = client.run("SENTINEL MASTER catena");
+    let others = [Value::bulk("num-other-sentinels"), Value::bulk("2")];
+    assert!(master.items().chunks(2).any(|field| field == others));
     assert_eq!(client.run("ROLE").items()[0], Value::bulk("master"));
     let unknown = client.run("SENTINEL MASTER mymaster").expect_error("ERR");
     assert!(unknown.contains("use 'catena'"), "{unknown}");

@@ -171,3 +171,12 @@ pub(crate) fn function(args: &[Bytes]) -> Outcome {
         _ => Err(bad_subcommand(args, &["flush", "list"])),
     }
 }
+
+/// `LATENCY`: the replies of a Redis whose latency monitor and latency tracking are off.
+pub(crate) fn latency(args: &[Bytes]) -> Outcome {
+    match (word(&args[1]).as_str(), &args[2..]) {
+        ("histogram", _) => Ok(Reply::Map(Vec::new())),
+        ("latest", []) => Ok(Reply::Array(Vec::new())),
+        _ => Err(bad_subcommand(args, &["histogram", "latest"])),
+    }
+}

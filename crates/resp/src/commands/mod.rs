@@ -91,6 +91,7 @@ pub(crate) enum Local {
     Function,
     Hello,
     Info,
+    Latency,
     Role,
     Script,
     Select,

@@ -74,6 +74,7 @@ pub(crate) static COMMANDS: &[Spec] = &[
     spec("incrbyfloat", 3, Keys::First, Data(Update, strings::incrbyfloat)),
     local("info", -1, Local::Info),
     range("keys", 2, Range::Keys),
+    local("latency", -2, Local::Latency),
     spec("memory", -2, Keys::Second, Data(Read, keys::memory)),
     spec("mget", -2, Keys::All, Data(Read, strings::mget)),
     spec("mset", -3, Keys::Pairs, Data(Overwrite, strings::mset)),

@@ -65,7 +65,7 @@ const FEATURES: &[(&str, &str, &str)] = &[
     (
         "Redis's administration",
         "use the `catena` command",
-        "acl bgrewriteaof bgsave debug failover lastsave latency module object psync replconf \
+        "acl bgrewriteaof bgsave debug failover lastsave module object psync replconf \
          replicaof save shutdown slaveof slowlog sync",
     ),
 ];

@@ -49,6 +49,7 @@ impl Connection {
                 };
                 Ok(Box::pin(self.listener.info(&args[1..], viewer)).await)
             }
+            Local::Latency => introspection::latency(args),
             Local::Role => Ok(sentinel::role()),
             Local::Script => self.script(args).await,
             Local::Select => {

@@ -60,8 +60,9 @@ fn is_event(name: &[u8]) -> bool {
     unsigned.any(|name| EVENTS.split(' ').any(|event| event.as_bytes() == name))
 }
 
-fn describe_master(node: &Node) -> Reply {
-    let port = node.port.to_string();
+/// Describes this node as the master, and the rest of the cluster's `nodes` as other sentinels.
+fn describe_master(node: &Node, nodes: usize) -> Reply {
+    let (port, others) = (node.port.to_string(), nodes.saturating_sub(1).to_string());
     let fields = [
         ("name", SERVICE_NAME),
         ("ip", node.host.as_str()),
@@ -70,7 +71,7 @@ fn describe_master(node: &Node) -> Reply {
         ("role-reported", "master"),
         ("config-epoch", "0"),
         ("num-slaves", "0"),
-        ("num-other-sentinels", "0"),
+        ("num-other-sentinels", others.as_str()),
         ("quorum", "1"),
     ];
     let fields = fields.map(|(name, value)| (Reply::text(name), Reply::text(value)));
@@ -85,30 +86,30 @@ pub(super) fn role() -> Reply {
 
 impl Connection {
     pub(super) async fn sentinel(&mut self, args: &[Bytes]) -> Outcome {
-        let node = &self.listener.node;
-        let reply = match (word(&args[1]).as_str(), &args[2..]) {
-            ("masters", []) => Reply::Array(vec![describe_master(node)]),
+        let reply: fn(&Node, usize) -> Reply = match (word(&args[1]).as_str(), &args[2..]) {
+            ("masters", []) => |node, nodes| Reply::Array(vec![describe_master(node, nodes)]),
             (known, [name]) if SUBCOMMANDS.contains(&known) && name != SERVICE_NAME => {
                 return Err(Reply::error(format!(
                     "ERR No such master with that name: use '{SERVICE_NAME}' instead of '{}'",
                     quoted(name)
                 )));
             }
-            ("master", [_]) => describe_master(node),
-            ("get-master-addr-by-name", [_]) => {
+            ("master", [_]) => describe_master,
+            ("get-master-addr-by-name", [_]) => |node, _| {
                 let (host, port) = (node.host.as_str(), node.port.to_string());
                 Reply::Array(vec![Reply::text(host), Reply::text(port)])
-            }
+            },
             ("replicas" | "sentinels" | "slaves", [_]) => return Ok(Reply::Array(Vec::new())),
             _ => return Err(bad_subcommand(args, SUBCOMMANDS)),
         };
-        self.check_serving().await?;
-        Ok(reply)
+        let nodes = self.check_serving().await?;
+        Ok(reply(&self.listener.node, nodes))
     }
 
     /// Succeeds if this node can read the user's first row or an internal one. Either is enough,
     /// because the user may have no grant, and may not depend on the shard of the internal rows.
-    async fn check_serving(&mut self) -> Result<(), Reply> {
+    /// Returns the number of nodes that the reader knows.
+    async fn check_serving(&mut self) -> Result<usize, Reply> {
         let user = self.executor()?.clone();
         let internal = Executor {
             store: self.listener.internal.clone(),
@@ -117,12 +118,20 @@ impl Connection {
         let readable = self.access.readable(&DATABASE_ROWS).into_iter().take(1);
         let rows = readable.map(|range| (&user, range.start));
         let rows = rows.chain([(&internal, Bytes::from_static(INTERNAL_PREFIX.as_bytes()))]);
-        let reads = rows.map(|(executor, row)| executor.versions(vec![row]).boxed());
+        let reads = rows.map(|(executor, row)| {
+            let read = async move {
+                executor.versions(vec![row]).await.map_err(drop)?;
+                let client = executor.store.client().await.map_err(drop)?;
+                Ok::<_, ()>(client.nodes().len())
+            };
+            read.boxed()
+        });
         let failure = Reply::error(
             "UNAVAILABLE this node cannot read from its cluster: use another node, and see \
              `catena status`",
         );
-        select_ok(reads).await.map(drop).map_err(|_| failure)
+        let (nodes, _) = select_ok(reads).await.map_err(|()| failure)?;
+        Ok(nodes)
     }
 
     /// Runs `SUBSCRIBE`, `UNSUBSCRIBE` or their forms for patterns, which have a reply for each

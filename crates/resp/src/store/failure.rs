@@ -104,9 +104,9 @@ impl Failure {
                 _ => format!("ERR {error}; {}", error.help()),
             },
             Self::TooLarge => format!(
-                "ERR the command or transaction is too large, and changed nothing: split it. The \
-                 limits are {UNIT_OPS_MAX} keys, where one that is read and written counts twice, \
-                 {} MiB written and {} MiB read",
+                "ERR the command or transaction is too large, and changed nothing: split it, or \
+                 delete many keys with `catena del --prefix`. The limits are {UNIT_OPS_MAX} keys, \
+                 where one that is read and written counts twice, {} MiB written and {} MiB read",
                 BATCH_BYTES_MAX >> 20,
                 REPLY_BYTES_MAX >> 20
             ),
