@@ -6,3 +6,8 @@ pub use crate::live::copies::Copies;
 pub mod recovery {
     pub use crate::model::recovery::*;
 }
+
+/// The model of transactions across shards.
+pub mod transaction {
+    pub use crate::model::transaction::*;
+}

@@ -6,7 +6,8 @@
 //! protocol rule to show that the search detects it, and [`script`] converts a trace for the
 //! production replicas.
 //!
-//! [`split`] is a separate model of a shard split, and `recovery` of the recoveries after one.
+//! [`split`] is a separate model of a shard split, `recovery` of the recoveries after one, and
+//! `transaction` of transactions across shards.
 //!
 //! Rule numbers such as C3 and R2 refer to `docs/internals/protocol.md`.
 //!
@@ -56,6 +57,7 @@ mod rules;
 pub mod split;
 mod state;
 mod step;
+pub(crate) mod transaction;
 
 pub use self::bounds::{Bounds, Scenario};
 pub use self::check::{Limits, Report, check, scenario};

@@ -9,7 +9,7 @@ use std::fmt::Display;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use catena_jepsen::internal::recovery;
+use catena_jepsen::internal::{recovery, transaction};
 use catena_jepsen::model::{self, Limits, Report, split};
 
 use crate::cli::exit::Failure;
@@ -32,7 +32,12 @@ fn scenario_names() -> Vec<&'static str> {
     let of_chain = model::Scenario::ALL.iter().map(|s| s.name);
     let of_split = split::Scenario::ALL.iter().map(|s| s.name);
     let of_recovery = recovery::Scenario::ALL.iter().map(|s| s.name);
-    of_chain.chain(of_split).chain(of_recovery).collect()
+    let of_transaction = transaction::Scenario::ALL.iter().map(|s| s.name);
+    of_chain
+        .chain(of_split)
+        .chain(of_recovery)
+        .chain(of_transaction)
+        .collect()
 }
 
 /// Returns the name of each mutation of all models, and that of its scenario.
@@ -46,7 +51,14 @@ fn mutation_names() -> Vec<(&'static str, &'static str)> {
     let of_recovery = recovery::Mutation::ALL
         .iter()
         .map(|m| (m.name(), m.scenario()));
-    of_chain.chain(of_split).chain(of_recovery).collect()
+    let of_transaction = transaction::Mutation::ALL
+        .iter()
+        .map(|m| (m.name(), m.scenario()));
+    of_chain
+        .chain(of_split)
+        .chain(of_recovery)
+        .chain(of_transaction)
+        .collect()
 }
 
 fn scenario(name: &str) -> Result<&'static str, String> {
@@ -105,6 +117,11 @@ fn search(scenario: &str, mutation: Option<&str>, output: &mut Output) -> Result
     if let Some(found) = recovery::Scenario::named(scenario) {
         let weakened = mutation.and_then(recovery::Mutation::named);
         let report = recovery::check(found.bounds, weakened, limits);
+        return print(scenario, mutation, &report, started, output);
+    }
+    if let Some(found) = transaction::Scenario::named(scenario) {
+        let weakened = mutation.and_then(transaction::Mutation::named);
+        let report = transaction::check(found.bounds, weakened, limits);
         return print(scenario, mutation, &report, started, output);
     }
     let Some(found) = model::Scenario::named(scenario) else {
