@@ -105,6 +105,7 @@ async fn decide<'r>(
     };
     let mut is_at_revision = is_ranged || !may_write;
     let mut conflicts = 0;
+    let mut ended_leases = BTreeSet::new();
     loop {
         *charge = call.charge();
         let mut gate = None;
@@ -146,7 +147,10 @@ async fn decide<'r>(
             Commit::LeaseEnded(id) => {
                 drop(gate);
                 Box::pin(lease::finish(store, id)).await?;
-                return Err(Error::LeaseNotFound);
+                // The decision may have rested on a key of that lease, which is gone now.
+                if !ended_leases.insert(id) {
+                    return Err(Error::LeaseNotFound);
+                }
             }
         }
         is_at_revision = is_ranged;
