@@ -344,7 +344,9 @@ pub(crate) async fn time_to_live(
                 .ttl
                 .unwrap_or_default()
                 .saturating_sub(Duration::from_millis(1));
-            response.ttl = left.as_secs().cast_signed();
+            // A row's TTL is limited to 100 years, and that of a lease is not.
+            let beyond_timer = lease.ttl.unsigned_abs().saturating_sub(TTL_MAX.as_secs());
+            response.ttl = (left.as_secs() + beyond_timer).cast_signed();
             response.granted_ttl = lease.ttl;
             response.keys = keys;
         } else {

@@ -29,9 +29,19 @@ pub(crate) async fn put(
     request: PutRequest,
     charge: &mut Charge,
 ) -> Result<PutResponse> {
-    match alone(call, Request::RequestPut(request), charge).await? {
-        (header, Some(Response::ResponsePut(response))) => Ok(PutResponse { header, ..response }),
-        _ => Err(Error::Internal("a put has no response".into())),
+    let lease = request.lease;
+    match alone(call, Request::RequestPut(request), charge).await {
+        Ok((header, Some(Response::ResponsePut(response)))) => {
+            Ok(PutResponse { header, ..response })
+        }
+        Ok(_) => Err(Error::Internal("a put has no response".into())),
+        // Outside a transaction, etcd reports a missing lease before a missing key.
+        Err(Error::KeyNotFound) if lease != 0 => {
+            let row = call.store.client.get(call.store.rows().lease(lease));
+            let row = Box::pin(row).await?;
+            Err(row.map_or(Error::LeaseNotFound, |_| Error::KeyNotFound))
+        }
+        Err(error) => Err(error),
     }
 }
 
