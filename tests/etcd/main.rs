@@ -7,5 +7,15 @@
     reason = "runtime: these tests drive processes and sockets"
 )]
 
+#[allow(dead_code, reason = "the security tests use the rest")]
+#[path = "../security/client.rs"]
+mod credentials;
 #[path = "../harness/mod.rs"]
 mod harness;
+
+mod access;
+mod bounds;
+mod differential;
+mod operations;
+mod port;
+mod requests;

@@ -1,0 +1,296 @@
+//! Credentials, and the table of rights in `docs/guide/etcd.md` (K14).
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use catena_etcd::internal::wire::request_op::Request;
+use catena_etcd::internal::wire::watch_request::RequestUnion;
+use catena_etcd::internal::wire::{
+    AlarmRequest, AuthenticateRequest, Compare, DefragmentRequest, DeleteRangeRequest,
+    LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberListRequest, PutRequest,
+    StatusRequest, TxnRequest,
+};
+use catena_security::KeyPairFiles;
+use catena_security::issue::{Authority, Validity};
+use catena_testkit::{eventually, http};
+use serde_json::{Value, json};
+use tonic::Code;
+
+use crate::credentials::Credentials;
+use crate::harness::Cluster;
+use crate::port::{Port, Unary, address};
+use crate::requests::{
+    compact, delete, get, grant, op, put, put_leased, span, time_to_live, txn, watch,
+};
+
+const DENIED: &str = "etcdserver: permission denied";
+
+struct Secure {
+    cluster: Cluster,
+    addr: SocketAddr,
+    anonymous: Credentials,
+    ca: Authority,
+}
+
+impl Secure {
+    fn start() -> Self {
+        let cluster = Cluster::start(&["--secure", "--masters", "1", "--nodes", "2"]);
+        let certs = cluster.node(1).dir.with_file_name("certs");
+        let (cert, key) = (certs.join("ca.pem"), certs.join("ca.key"));
+        let trusted = std::fs::read_to_string(&cert).expect("a CA");
+        Self {
+            addr: address(&cluster, 1),
+            anonymous: Credentials::trusting(trusted),
+            ca: Authority::load(&KeyPairFiles { cert, key }, None).expect("a CA"),
+            cluster,
+        }
+    }
+
+    /// Runs an admin command, whose words are separated by spaces.
+    fn admin(&self, line: &str) -> String {
+        let words: Vec<&str> = line.split(' ').collect();
+        let done = self.cluster.run_as_printed(false, &words).ended(0);
+        done.text().trim().to_owned()
+    }
+
+    /// Creates a user with a role of the same name, and returns the token. In `grants`, `@` is the
+    /// prefix of the keys.
+    fn add_user(&self, name: &str, grants: &str) -> String {
+        let grants = grants.replace('@', "etcd/default/k/");
+        self.admin(&format!("role add {name} {grants}"));
+        self.admin(&format!("user add {name} --role {name}"))
+    }
+
+    fn with_token(&self, token: &str) -> Port {
+        Port::at(self.addr, &self.anonymous.clone().header("token", token))
+    }
+
+    fn with_certificate(&self, user: &str) -> Port {
+        let identity = format!("user/{user}").parse().expect("an identity");
+        let validity = Validity::from_now(Duration::from_secs(3600));
+        let issued = self.ca.issue(&identity, &[], validity).expect("issued");
+        Port::at(self.addr, &self.anonymous.clone().certificate(issued))
+    }
+
+    fn post(&self, path: &str, token: &str, body: &Value) -> (u16, Value) {
+        let addr = self.addr.to_string();
+        let stream = self.anonymous.stream(&addr, b"http/1.1").expect("TLS");
+        let (path, header) = (
+            format!("POST /v3/{path}"),
+            format!("authorization: {token}\r\n"),
+        );
+        let response = http::exchange(stream, &addr, &path, &header, &body.to_string());
+        let body = serde_json::from_str(&response.body).expect("JSON");
+        (response.status, body)
+    }
+}
+
+async fn denies(port: &Port, request: impl Unary) {
+    port.refuses(request, Code::PermissionDenied, DENIED).await;
+}
+
+fn login(name: &str, password: &str) -> AuthenticateRequest {
+    AuthenticateRequest {
+        name: name.into(),
+        password: password.into(),
+    }
+}
+
+async fn credentials(secure: &Secure, token: &str) {
+    let anonymous = Port::at(secure.addr, &secure.anonymous);
+    let (invalid, failed) = (Code::InvalidArgument, "authentication failed");
+    anonymous
+        .refuses(get("/app/x"), invalid, "user name is empty")
+        .await;
+    anonymous.refuses(login("web", "no"), invalid, failed).await;
+    anonymous
+        .refuses(login("owner", token), invalid, failed)
+        .await;
+    let session = anonymous.ok(login("web", token)).await.token;
+    let web = secure.with_token(&session);
+    web.put("/app/x", "1").await;
+    let forged = secure.with_token("forged");
+    forged
+        .refuses(get("/app/x"), Code::Unauthenticated, "invalid auth token")
+        .await;
+    let certified = secure.with_certificate("web");
+    assert_eq!(certified.count("/app/*").await, 1);
+    denies(&certified, get("/other")).await;
+    assert!(
+        secure
+            .with_certificate("nobody")
+            .call(get("/app/x"))
+            .await
+            .is_err()
+    );
+
+    let members = MemberListRequest::default();
+    eventually("both members are listed", async || {
+        web.ok(members).await.members.len() == 2
+    })
+    .await;
+    assert_eq!(anonymous.ok(members).await.members.len(), 1);
+
+    let attempt = |password| json!({"name": "web", "password": password});
+    assert_eq!(secure.post("auth/authenticate", "", &attempt("no")).0, 400);
+    let (_, session) = secure.post("auth/authenticate", "", &attempt(token));
+    let session = session["token"].as_str().expect("a token");
+    let (own, other) = (json!({"key": "L2FwcC94"}), json!({"key": "eA=="}));
+    assert_eq!(secure.post("kv/range", session, &own).1["count"], "1");
+    assert_eq!(secure.post("kv/range", session, &other).0, 403);
+    assert_eq!(secure.post("kv/range", "forged", &own).0, 401);
+    assert_eq!(secure.post("kv/range", "", &own).0, 400);
+
+    let plaintext = Port::at(secure.addr, &Credentials::default().header("token", token));
+    let refused = Code::FailedPrecondition;
+    plaintext.refuses(get("/app/x"), refused, "TLS").await;
+    plaintext.refuses(login("web", token), refused, "TLS").await;
+    let (addr, header) = (
+        secure.addr.to_string(),
+        format!("authorization: {token}\r\n"),
+    );
+    let response = http::send(&addr, "POST /v3/kv/range", &header, &own.to_string());
+    assert!(response.status == 400 && response.body.contains("TLS"));
+}
+
+/// `web` may read and write `/app/`, read `/ro/` and write `/wo/`.
+async fn rights_on_keys(web: &Port) {
+    let compare = |keys| {
+        let (key, range_end) = span(keys);
+        let compare = Compare {
+            key,
+            range_end,
+            ..Compare::default()
+        };
+        TxnRequest {
+            compare: vec![compare],
+            ..TxnRequest::default()
+        }
+    };
+    for keys in ["/app/x", "/app/*", "/ro/x", "/ro/*"] {
+        web.ok(get(keys)).await;
+        web.ok(compare(keys)).await;
+        web.watch(watch(keys, 0)).await;
+    }
+    for keys in ["/wo/x", "/wo/*", "/app", "/app*", "/*", "*"] {
+        denies(web, get(keys)).await;
+        denies(web, compare(keys)).await;
+        let refusal = web
+            .stream(watch(keys, 1))
+            .await
+            .expect("a stream")
+            .next()
+            .await;
+        assert!(refusal.canceled && refusal.cancel_reason.ends_with(DENIED));
+    }
+    for (key, may_write, may_read) in [
+        ("/app/y", true, true),
+        ("/wo/y", true, false),
+        ("/ro/y", false, true),
+    ] {
+        let refusal = |is_allowed: bool| (!is_allowed).then(|| DENIED.to_owned());
+        for prev_kv in [false, true] {
+            let expected = refusal(may_write && (may_read || !prev_kv));
+            let request = PutRequest {
+                prev_kv,
+                ..put(key, "1")
+            };
+            assert_eq!(web.call(request).await.err().map(|it| it.1), expected);
+            let request = DeleteRangeRequest {
+                prev_kv,
+                ..delete(key)
+            };
+            assert_eq!(web.call(request).await.err().map(|it| it.1), expected);
+        }
+        let error = web.call(delete(&format!("{key}*"))).await.err();
+        assert_eq!(error.map(|it| it.1), refusal(may_write && may_read));
+    }
+    // A branch that is not taken counts too, at any depth.
+    let hidden = Request::RequestTxn(txn([Request::RequestRange(get("/other"))]));
+    let request = TxnRequest {
+        failure: vec![op(hidden)],
+        ..txn([Request::RequestPut(put("/app/z", "1"))])
+    };
+    denies(web, request).await;
+    assert_eq!(web.count("/app/z").await, 0);
+}
+
+async fn rights_on_the_rest(owner: &Port, web: &Port, reader: &Port, outsider: &Port) {
+    denies(reader, grant(1, 3600)).await;
+    for (id, key) in [(1, "/app/l"), (2, "/wo/l"), (3, "/ro/l")] {
+        web.ok(grant(id, 3600)).await;
+        owner.ok(put_leased(key, id)).await;
+    }
+    assert_eq!(web.ok(time_to_live(3)).await.keys, ["/ro/l"]);
+    let denied = (Code::PermissionDenied, DENIED.to_owned());
+    assert_eq!(web.renew(2).await, Ok(3600));
+    assert_eq!(web.renew(3).await, Err(denied.clone()));
+    assert_eq!(reader.renew(3).await, Err(denied.clone()));
+    web.ok(put_leased("/app/m", 2)).await;
+    denies(web, put_leased("/app/m", 3)).await;
+    denies(web, time_to_live(2)).await;
+    denies(web, LeaseRevokeRequest { id: 3 }).await;
+    denies(reader, LeaseRevokeRequest { id: 3 }).await;
+    for id in [1, 2] {
+        web.ok(LeaseRevokeRequest { id }).await;
+    }
+    assert_eq!(owner.count("/ro/l").await, 1);
+
+    let revision = owner.put("/other", "1").await;
+    denies(web, compact(revision)).await;
+    owner.ok(compact(revision)).await;
+
+    async fn any_grant(reader: &Port, outsider: &Port, request: impl Unary) {
+        reader.ok(request.clone()).await;
+        denies(outsider, request).await;
+    }
+    let lease = LeaseTimeToLiveRequest { id: 3, keys: false };
+    any_grant(reader, outsider, lease).await;
+    any_grant(reader, outsider, LeaseLeasesRequest {}).await;
+    any_grant(reader, outsider, StatusRequest {}).await;
+    any_grant(reader, outsider, AlarmRequest::default()).await;
+    any_grant(reader, outsider, DefragmentRequest {}).await;
+    any_grant(reader, outsider, MemberListRequest::default()).await;
+    any_grant(reader, outsider, TxnRequest::default()).await;
+    let nested = txn([Request::RequestTxn(TxnRequest::default())]);
+    any_grant(reader, outsider, nested).await;
+    assert_eq!(outsider.stream(watch("/ro/x", 0)).await.err(), Some(denied));
+}
+
+async fn revocations(secure: &Secure, owner: &Port, web: &Port) {
+    let mut watches = web.watch(watch("/ro/*", 0)).await;
+    watches.send(RequestUnion::CreateRequest(watch("/app/*", 0)));
+    let kept = watches.next().await.watch_id;
+    secure.admin("role revoke web --read etcd/default/k//ro/");
+    owner.put("/ro/x", "secret").await;
+    let end = watches.next().await;
+    assert!(end.canceled && end.watch_id != kept, "{end:?}");
+    assert!(end.cancel_reason.ends_with(DENIED) && end.events.is_empty());
+    owner.put("/app/x", "2").await;
+    assert_eq!(watches.next().await.watch_id, kept);
+
+    secure.admin("user token revoke web --all");
+    owner.put("/app/x", "secret").await;
+    let invalid = "etcdserver: invalid auth token";
+    let expected = (Code::Unauthenticated, invalid.to_owned());
+    assert_eq!(watches.try_next().await, Err(expected));
+    web.refuses(get("/app/x"), Code::Unauthenticated, invalid)
+        .await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn each_call_needs_credentials_and_the_rights_that_the_guide_lists() {
+    let secure = Secure::start();
+    let owner = secure.with_token(&secure.add_user("owner", "--read-write etcd/default/"));
+    let token = secure.add_user("web", "--read-write @/app/ --read @/ro/ --write @/wo/");
+    let reader = secure.with_token(&secure.add_user("reader", "--read @/ro/"));
+    let outsider = secure.with_token(&secure.add_user("outsider", "--read-write etcd/other/"));
+    let web = secure.with_token(&token);
+    owner.once_served(get("any")).await;
+
+    credentials(&secure, &token).await;
+    rights_on_keys(&web).await;
+    Box::pin(rights_on_the_rest(&owner, &web, &reader, &outsider)).await;
+    revocations(&secure, &owner, &web).await;
+}

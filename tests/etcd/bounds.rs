@@ -1,0 +1,285 @@
+//! The limits of `docs/guide/etcd.md`, large responses, clients that do not read, and bad input.
+
+use std::future::poll_fn;
+
+use bytes::Bytes;
+use catena_etcd::internal::wire::range_request::SortOrder;
+use catena_etcd::internal::wire::request_op::Request;
+use catena_etcd::internal::wire::watch_request::RequestUnion;
+use catena_etcd::internal::wire::{
+    Compare, DeleteRangeRequest, RangeRequest, TxnRequest, WatchCreateRequest,
+};
+use catena_testkit::{eventually, http, soon};
+use tonic::codegen::Service;
+use tonic::{Code, Status};
+
+use crate::harness::Cluster;
+use crate::harness::nodes::memory_kib;
+use crate::port::{Port, address, revision};
+use crate::requests::{delete, get, get_at, grant, put, txn, watch};
+
+const MIB: usize = 1 << 20;
+const INVALID: Code = Code::InvalidArgument;
+const EXHAUSTED: Code = Code::ResourceExhausted;
+const TOO_LARGE: &str = "etcdserver: request is too large";
+const TOO_MANY_OPS: &str = "etcdserver: too many operations in txn request";
+
+fn post(cluster: &Cluster, path: &str, body: &str) -> http::Response {
+    let addr = address(cluster, 1).to_string();
+    http::send(&addr, &format!("POST /v3/{path}"), "", body)
+}
+
+/// Sends bytes as the body of a gRPC call that must fail before its response begins.
+async fn refusal(port: &Port, method: &str, body: &[u8]) -> Status {
+    let body = tonic::body::Body::new(axum::body::Body::from(body.to_vec()));
+    let request = tonic::codegen::http::Request::post(format!("/etcdserverpb.{method}"));
+    let request = request.header("content-type", "application/grpc");
+    let mut channel = port.0.clone();
+    let ready = poll_fn(|context| {
+        Service::<tonic::codegen::http::Request<tonic::body::Body>>::poll_ready(
+            &mut channel,
+            context,
+        )
+    });
+    ready.await.expect("a connection");
+    let response = channel.call(request.body(body).expect("a request"));
+    let response = soon("the call ends", response).await.expect("a response");
+    Status::from_header_map(response.headers()).expect("a status")
+}
+
+async fn limits_of_requests(port: &Port) {
+    let key = "k".repeat(4000);
+    let first = port.put(&key, "1").await;
+    port.put(&key, "2").await;
+    assert_eq!(port.ok(get_at(&key, first)).await.kvs[0].value, "1");
+    // A longer key cannot exist, but may be asked for.
+    for length in [4001, 5000] {
+        let key = "k".repeat(length);
+        port.refuses(put(&key, ""), INVALID, "at most 4000").await;
+        assert_eq!(port.ok(get(&key)).await.count, 0);
+        assert_eq!(port.ok(delete(&key)).await.deleted, 0);
+    }
+
+    let sized = |bytes: usize| put("k", vec![7; bytes - 7]);
+    port.ok(sized(3 * MIB / 2)).await;
+    port.ok(sized(3 * MIB / 2)).await;
+    port.refuses(sized(3 * MIB / 2 + 1), INVALID, TOO_LARGE)
+        .await;
+    port.refuses(sized(2 * MIB + 1), EXHAUSTED, "larger than max")
+        .await;
+    let long = port.stream(watch(&"k".repeat(32 << 10), 0)).await;
+    let ended = long.expect("a stream").try_next().await;
+    assert_eq!(ended, Err((INVALID, TOO_LARGE.to_owned())));
+
+    let reads = |count| txn(vec![Request::RequestRange(get("none")); count]);
+    assert_eq!(port.ok(reads(128)).await.responses.len(), 128);
+    port.refuses(reads(129), INVALID, TOO_MANY_OPS).await;
+    let compare = Compare {
+        key: "k".into(),
+        ..Compare::default()
+    };
+    let compares = TxnRequest {
+        compare: vec![compare; 129],
+        ..TxnRequest::default()
+    };
+    port.refuses(compares, INVALID, TOO_MANY_OPS).await;
+    let nested = |count, inner: TxnRequest| txn(vec![Request::RequestTxn(inner); count]);
+    port.refuses(nested(21, nested(21, reads(21))), INVALID, TOO_MANY_OPS)
+        .await;
+    let deep = (0..60).fold(reads(1), |inner, _| nested(1, inner));
+    port.refuses(deep, INVALID, TOO_MANY_OPS).await;
+
+    assert_eq!(port.ok(grant(0, -5)).await.ttl, 2);
+    let forever = grant(0, 9_000_000_001);
+    port.refuses(forever, Code::OutOfRange, "too large lease TTL")
+        .await;
+    let unsorted = RangeRequest {
+        sort_target: 9,
+        ..get("*")
+    };
+    port.refuses(unsorted, INVALID, "invalid sort option").await;
+}
+
+async fn malformed_frames(port: &Port) {
+    let cases: [(&str, &[u8], Code, &str); 9] = [
+        ("KV/Put", b"", INVALID, "ends within a message"),
+        ("KV/Put", b"\0\0\0", INVALID, "ends within a message"),
+        (
+            "KV/Put",
+            b"\0\0\0\0\x09ab",
+            INVALID,
+            "ends within a message",
+        ),
+        ("KV/Put", b"\0\0\0\0\0\0\0\0\0\0", INVALID, "one request"),
+        ("KV/Put", b"\0\0\0\0\x02\x0a\x09", INVALID, "decode"),
+        ("KV/Txn", b"\0\0\0\0\x02\x12\x09", INVALID, "TxnRequest"),
+        ("KV/Put", b"\0\xff\xff\xff\xff", EXHAUSTED, "larger than"),
+        ("KV/Put", b"\x01\0\0\0\0", Code::Unimplemented, "compress"),
+        ("KV/Other", b"", Code::Unimplemented, "not supported"),
+    ];
+    for (method, body, code, part) in cases {
+        let status = refusal(port, method, body).await;
+        let is_expected = status.code() == code && status.message().contains(part);
+        assert!(is_expected, "{body:?}: {status:?}");
+    }
+}
+
+fn malformed_json(cluster: &Cluster) {
+    let nested = r#"{"success":[{"request_txn":"#;
+    let deep = format!("{}{{}}{}", nested.repeat(500), "}]}".repeat(500));
+    let deep_unknown = format!(r#"{{"unknown":{}"#, "[".repeat(100_000));
+    for (path, body) in [
+        ("kv/put", "{"),
+        ("kv/put", "[]"),
+        ("kv/put", r#"{"key": "not base64!"}"#),
+        ("kv/put", r#"{"key": 5}"#),
+        ("kv/put", r#"{"key": "YQ=="} {}"#),
+        ("kv/put", r#"{"key": "YQ==", "lease": "1e99"}"#),
+        ("kv/put", &deep_unknown),
+        ("kv/txn", &deep),
+    ] {
+        let response = post(cluster, path, body);
+        let is_explained = response.body.contains("not the JSON of this method");
+        assert!(response.status == 400 && is_explained, "{response:?}");
+        assert!(response.body.len() < 1000);
+    }
+    for (path, body, part) in [
+        ("watch", "nonsense", "not the JSON"),
+        ("lease/keepalive", r#"{"ID": "#, "ends within a message"),
+    ] {
+        let response = post(cluster, path, body);
+        assert!(response.body.contains(part), "{response:?}");
+    }
+}
+
+#[tokio::test]
+async fn requests_beyond_a_limit_and_malformed_ones_get_their_errors() {
+    let cluster = Cluster::start(&["--nodes", "1"]);
+    let port = Port::of(&cluster, 1).await;
+    limits_of_requests(&port).await;
+    let before = port.put("k", "1").await;
+    malformed_frames(&port).await;
+    malformed_json(&cluster);
+    assert_eq!(revision(port.ok(get("k")).await.header), before);
+}
+
+fn large_value(number: u8) -> Bytes {
+    vec![number; MIB].into()
+}
+
+async fn large_ranges(cluster: &Cluster, port: &Port, values: u8) {
+    let all = port.ok(get("*")).await;
+    assert_eq!((all.count, all.more), (3000 + i64::from(values), false));
+    assert_eq!(all.kvs.len() as i64, all.count);
+    assert!(all.kvs.is_sorted_by(|one, other| one.key < other.key));
+    let (large, small) = all.kvs.split_at(values.into());
+    assert!(small.iter().all(|kv| kv.key == kv.value));
+    assert!((0..values).all(|number| large[usize::from(number)].value == large_value(number)));
+    let limited = RangeRequest {
+        limit: 5,
+        ..get("*")
+    };
+    let some = port.ok(limited).await;
+    assert!(some.more && some.count == all.count && some.kvs == all.kvs[..5]);
+
+    let descending = RangeRequest {
+        sort_order: SortOrder::Descend.into(),
+        ..get("*")
+    };
+    port.refuses(descending, EXHAUSTED, "64 MiB").await;
+    let in_txn = txn([Request::RequestRange(get("*"))]);
+    port.refuses(in_txn, EXHAUSTED, "64 MiB").await;
+    let with_values = DeleteRangeRequest {
+        prev_kv: true,
+        ..delete("*")
+    };
+    port.refuses(with_values, EXHAUSTED, "64 MiB").await;
+    let ten = txn([Request::RequestDeleteRange(delete("large/0*"))]);
+    port.refuses(ten, INVALID, TOO_LARGE).await;
+    let json = post(cluster, "kv/range", r#"{"key":"AA==","range_end":"AA=="}"#);
+    assert!(json.status == 429 && json.body.contains("16 MiB"));
+    assert_eq!(port.count("*").await, all.count);
+}
+
+async fn fragments(port: &Port) {
+    let request = |fragment| WatchCreateRequest {
+        prev_kv: true,
+        fragment,
+        ..watch("large/*", 0)
+    };
+    let mut whole = port.watch(request(false)).await;
+    let mut parts = port.watch(request(true)).await;
+    let one = |number| Request::RequestDeleteRange(delete(&format!("large/0{number}")));
+    port.ok(txn([2, 1, 0].map(one))).await;
+    let (whole, parts) = tokio::join!(whole.next(), async {
+        [parts.next().await, parts.next().await, parts.next().await]
+    });
+    assert!(!whole.fragment);
+    assert_eq!(
+        parts.each_ref().map(|part| part.fragment),
+        [true, true, false]
+    );
+    let events = parts.iter().flat_map(|part| &part.events);
+    assert!(events.eq(&whole.events));
+    let previous = whole.events.into_iter().filter_map(|event| event.prev_kv);
+    assert!(previous.map(|kv| kv.value).eq([2, 1, 0].map(large_value)));
+}
+
+/// Opens watches that are owed 20 GiB in all, and reads none of them.
+async fn stalled_watchers(cluster: &Cluster, port: &Port) {
+    let buffered = || cluster.gauge(1, "catena_etcd_buffered_bytes") as usize;
+    let resident = || memory_kib(cluster.pid(1), "VmRSS") as usize * 1024;
+    let before = resident();
+    let mut reader = port.watch(watch("live/*", 0)).await;
+    let connection = Port::of(cluster, 1).await;
+    let mut stalled = Vec::new();
+    for _ in 0..300 {
+        let stream = connection.stream(watch("large/*", 1)).await;
+        stalled.push(stream.expect("a stream"));
+    }
+    eventually("responses wait", async || buffered() > 64 * MIB).await;
+    // The large value needs memory that the stalled streams hold.
+    for value in [Bytes::new(), large_value(1), Bytes::new()] {
+        port.ok(put("live/k", value.clone())).await;
+        let event = reader.next().await.events.remove(0);
+        assert!(event.kv.is_some_and(|kv| kv.value == value));
+        assert!(buffered() <= (64 + 256) * MIB);
+        let grown = resident().saturating_sub(before) / MIB;
+        assert!(grown < 600, "the node has grown by {grown} MiB");
+    }
+    drop((stalled, connection, reader));
+    eventually("the memory is free", async || buffered() == 0).await;
+}
+
+async fn too_many_watches(cluster: &Cluster, port: &Port) {
+    let watches = || cluster.gauge(1, "catena_etcd_watches") as usize;
+    eventually("no watch is left", async || watches() == 0).await;
+    // The key and its end count as 124 more watches.
+    let heavy = watch(&"k".repeat(31_800), 0);
+    let mut stream = port.watch(heavy.clone()).await;
+    for count in 2..=801 {
+        stream.send(RequestUnion::CreateRequest(heavy.clone()));
+        let reason = stream.next().await.cancel_reason;
+        assert_eq!(reason.contains("too many requests"), count == 801);
+    }
+    assert_eq!(watches(), 100_000);
+    drop(stream);
+    eventually("the watches are gone", async || watches() == 0).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn large_responses_arrive_intact_and_take_bounded_memory() {
+    const VALUES: u8 = 66;
+    let cluster = Cluster::start(&["--nodes", "1"]);
+    let port = Port::of(&cluster, 1).await;
+    for number in 0..VALUES {
+        port.ok(put(&format!("large/{number:02}"), large_value(number)))
+            .await;
+    }
+    port.fill("small/", 3000, 0).await;
+    large_ranges(&cluster, &port, VALUES).await;
+    fragments(&port).await;
+    stalled_watchers(&cluster, &port).await;
+    too_many_watches(&cluster, &port).await;
+}

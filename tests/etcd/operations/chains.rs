@@ -1,0 +1,106 @@
+//! Changes and outages of the namespace's chain.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use catena_proto::internal::VERSION_MARGIN;
+use tonic::Code;
+
+use super::{Seen, assert_lease_lives, assert_writable};
+use crate::harness::Cluster;
+use crate::port::{Port, revision, revision_of};
+use crate::requests::{get, grant, put, put_leased, watch};
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_recovered_shard_is_refused_until_its_versions_are_raised() {
+    let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "2"]);
+    cluster.wait_healthy();
+    let port = Port::of(&cluster, 1).await;
+    let seen = Seen::write(&port).await;
+    let mut open = port.watch(watch("*", 0)).await;
+    cluster.kill(2);
+    cluster.json(&["chain", "recover", "1", "1", "--yes"]);
+    open.assert_interrupted().await;
+    let advice = "run `catena chain raise-versions 1`";
+    port.once_refused(get("*"), advice).await;
+    port.refuses(put("new", "1"), Code::FailedPrecondition, advice)
+        .await;
+
+    cluster.json(&["chain", "raise-versions", "1"]);
+    cluster.restart(2);
+    for node in cluster.node_ids() {
+        let port = Port::of(&cluster, node).await;
+        let all = port.ok(get("*")).await;
+        assert_eq!(all.kvs, seen.kvs);
+        assert!(revision(all.header) > VERSION_MARGIN.cast_signed());
+        port.assert_compacted(seen.last).await;
+        assert_lease_lives(&port).await;
+    }
+    assert_writable(&port).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow"]
+async fn a_watch_misses_nothing_while_its_shard_is_split_and_moved() {
+    let cluster = Cluster::start(&["--masters", "1", "--nodes", "3", "--replicas", "2"]);
+    cluster.wait_healthy();
+    let (head, tail) = (cluster.with_role(1, "head"), cluster.with_role(1, "tail"));
+    let spare = 6 - head - tail;
+    let writer = Port::of(&cluster, tail).await;
+    let mut watches = Port::of(&cluster, head).await.watch(watch("n", 0)).await;
+    let mut written = vec![writer.put("n", "").await];
+    let is_done = Arc::new(AtomicBool::new(false));
+    let is_stopped = Arc::clone(&is_done);
+    let writing = tokio::spawn(async move {
+        while !is_stopped.load(Ordering::Relaxed) {
+            written.push(writer.put("n", "").await);
+        }
+        written.push(writer.put("n", "").await);
+        written
+    });
+
+    let inside = cluster.run(&["chain", "split", "1", "--at", "etcd/default/k/m", "--yes"]);
+    let why = "within `etcd/default/`, which etcd clients need in one shard";
+    assert!(inside.stderr.contains(why), "{inside:?}");
+    let change = |args: &[&str]| {
+        let args = [&["chain"][..], args, &["--yes", "--wait-timeout", "60s"]].concat();
+        cluster.run(&args).ended(0);
+    };
+    change(&["move", "1", &head.to_string(), &spare.to_string()]);
+    // A shard that is being balanced cannot be split.
+    cluster.run(&["controller", "pause", "placement"]).ended(0);
+    change(&["split", "1", "--at", "etcd/default/"]);
+    change(&["split", "2", "--at", "etcd/default0"]);
+
+    is_done.store(true, Ordering::Relaxed);
+    let written = writing.await.expect("every write succeeds");
+    let last = *written.last().expect("a write");
+    let events = watches.events_until(last).await;
+    assert_eq!(Vec::from_iter(events.iter().map(revision_of)), written);
+    let read = Port::of(&cluster, spare).await.ok(get("n")).await;
+    assert_eq!(read.kvs[0].version, written.len() as i64);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn history_and_leases_survive_a_restart_of_all_nodes_without_masters() {
+    let mut cluster = Cluster::start(&["--masters", "1"]);
+    cluster.wait_healthy();
+    let port = Port::of(&cluster, 1).await;
+    let seen = Seen::write(&port).await;
+    cluster.kill_master(1);
+    port.ok(grant(8, 2)).await;
+    port.ok(put_leased("short", 8)).await;
+    cluster.kill_all();
+    for node in cluster.node_ids() {
+        cluster.restart(node);
+    }
+    for node in cluster.node_ids() {
+        let port = Port::of(&cluster, node).await;
+        seen.assert_history(&port).await;
+        assert_lease_lives(&port).await;
+        assert!(assert_writable(&port).await > seen.last);
+    }
+    Port::of(&cluster, 2).await.wait_gone("short").await;
+}

@@ -1,0 +1,140 @@
+//! Restores and imports under listeners that are running (K10).
+
+use catena_daemon::clock::wall_ms;
+use catena_testkit::{eventually_some, wait_until};
+
+use super::{Seen, assert_lease_lives, assert_writable};
+use crate::harness::{Cluster, run};
+use crate::port::{COMPACTED, Port, revision};
+use crate::requests::{compact, delete, get, get_at, grant, put_leased, watch};
+
+/// A cluster with a backup.
+struct Source {
+    cluster: Cluster,
+    store: String,
+    _dir: tempfile::TempDir,
+}
+
+impl Source {
+    fn start() -> Self {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let store = dir.path().display().to_string();
+        let backup = ["--backup-store", &store, "--backup-interval", "200ms"];
+        let flags = [&["--masters", "1", "--nodes", "2"], &backup[..]].concat();
+        Self {
+            cluster: Cluster::start(&flags),
+            store,
+            _dir: dir,
+        }
+    }
+
+    /// Returns a time after all earlier writes, once it can be restored.
+    fn restorable_time(&self) -> String {
+        let mut found = None;
+        let now = wall_ms();
+        wait_until("the backup is current", || {
+            let listed = run(&["backup", "list", &self.store, "--output", "json"]);
+            let line = listed.lines().pop().unwrap_or_default();
+            let windows = line["restorable"].as_array().into_iter().flatten();
+            found = windows.filter_map(|window| window["to_ms"].as_u64()).max();
+            found > Some(now)
+        });
+        found.expect("a time").to_string()
+    }
+
+    fn restore(&self, target: &Cluster, time: &str, flags: &[&str]) {
+        let command = ["backup", "restore", &self.store, "--to", time];
+        target.run(&[&command[..], flags].concat()).ended(0);
+    }
+}
+
+/// Checks each listener after a full restore, and returns a new revision. `lost` is the highest
+/// revision that any client has seen.
+async fn assert_restored(cluster: &Cluster, seen: &Seen, lost: i64) -> i64 {
+    for node in cluster.node_ids() {
+        let port = Port::of(cluster, node).await;
+        let mut all = port.once_served(get("*")).await;
+        all.kvs.retain(|kv| kv.key != "short");
+        assert_eq!(all.kvs, seen.kvs);
+        assert!(revision(all.header) > lost);
+        for old in [seen.first, seen.last, lost] {
+            port.assert_compacted(old).await;
+        }
+        assert_lease_lives(&port).await;
+    }
+    let port = Port::of(cluster, 1).await;
+    port.wait_gone("short").await;
+    assert_writable(&port).await
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_restore_keeps_keys_and_leases_and_repeats_no_revision() {
+    let source = Source::start();
+    let old = Port::of(&source.cluster, 1).await;
+    let seen = Seen::write(&old).await;
+    old.ok(grant(8, 3)).await;
+    old.ok(put_leased("short", 8)).await;
+    let time = source.restorable_time();
+    let lost = old.put("lost", "1").await;
+
+    let new = Cluster::start(&["--masters", "1", "--nodes", "2"]);
+    let mut early = Port::of(&new, 2).await.watch(watch("*", 0)).await;
+    source.restore(&new, &time, &[]);
+    early.assert_interrupted().await;
+    assert!(assert_restored(&new, &seen, lost).await > lost);
+    drop(new);
+
+    let lost = old.put("lost", "2").await;
+    source.cluster.run(&["del", "--all", "--yes"]).ended(0);
+    source.restore(&source.cluster, &time, &[]);
+    assert!(assert_restored(&source.cluster, &seen, lost).await > lost);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn keys_that_are_put_back_or_imported_get_new_revisions() {
+    let source = Source::start();
+    let port = Port::of(&source.cluster, 1).await;
+    let seen = Seen::write(&port).await;
+    let time = source.restorable_time();
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let file = dir.path().join("export.jsonl").display().to_string();
+    source.cluster.run(&["export", &file]).ended(0);
+
+    // The compaction makes the restore put old values back as well.
+    let deleted = revision(port.ok(delete("*")).await.header);
+    port.ok(compact(deleted)).await;
+    let mut open = port.watch(watch("*", 0)).await;
+    source.restore(&source.cluster, &time, &["--prefix", "etcd/default/"]);
+    open.assert_interrupted().await;
+    for node in source.cluster.node_ids() {
+        let port = Port::of(&source.cluster, node).await;
+        port.once_refused(get_at("*", deleted), COMPACTED).await;
+        port.assert_compacted(deleted).await;
+        let all = port.ok(get("*")).await;
+        assert_eq!(Seen::contents(&all.kvs), Seen::contents(&seen.kvs));
+        assert!(all.kvs.iter().all(|kv| kv.mod_revision > deleted));
+        assert_lease_lives(&port).await;
+    }
+    let written = assert_writable(&port).await;
+    port.ok(compact(written)).await;
+    assert_eq!(port.count("*").await, 4);
+
+    let new = Cluster::start(&["--nodes", "1"]);
+    let port = Port::of(&new, 1).await;
+    new.run(&["import", &file]).ended(0);
+    let all = eventually_some("the import is served", async || {
+        port.call(get("*")).await.ok().filter(|all| all.count > 0)
+    })
+    .await;
+    assert_eq!(Seen::contents(&all.kvs), Seen::contents(&seen.kvs));
+    port.assert_compacted(1).await;
+    assert_lease_lives(&port).await;
+    // The imported rows must not be taken for the history of later revisions.
+    let written = assert_writable(&port).await;
+    let replaced = port.put("replaced", "6").await;
+    assert_eq!(port.ok(get_at("replaced", written)).await.kvs[0].value, "2");
+    port.ok(compact(replaced)).await;
+    assert_eq!(port.count("*").await, 4);
+}

@@ -1,0 +1,121 @@
+//! Writes that exceed one revision, or that compete with others (K5, K7, K12).
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+
+use catena_etcd::internal::wire::request_op::Request;
+use catena_etcd::internal::wire::{LeaseRevokeRequest, PutRequest};
+use futures::future::join_all;
+use tonic::Code;
+
+use crate::harness::Cluster;
+use crate::port::{Port, revision, revision_of};
+use crate::requests::{delete, get, grant, put, time_to_live, txn, watch};
+
+/// Runs `work` while four writers put new keys with a prefix. Returns their number with the result.
+async fn under_writers<T>(port: &Port, prefix: &str, work: impl Future<Output = T>) -> (T, i64) {
+    let (is_done, count) = (Cell::new(false), Cell::new(0));
+    let write = async || {
+        while !is_done.get() {
+            let number = count.replace(count.get() + 1);
+            port.put(&format!("{prefix}{number}"), "").await;
+        }
+    };
+    let work = async {
+        let result = work.await;
+        is_done.set(true);
+        result
+    };
+    let (_, result) = tokio::join!(join_all((0..4).map(|_| write())), work);
+    (result, count.get())
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_large_deletion_takes_several_revisions_but_not_in_a_transaction() {
+    const KEYS: i64 = 25_000;
+    let cluster = Cluster::start(&["--nodes", "2", "--replicas", "1"]);
+    let (port, other) = (Port::of(&cluster, 1).await, Port::of(&cluster, 2).await);
+    port.fill("big/", KEYS as usize, 0).await;
+    let both = txn([
+        Request::RequestPut(put("marker", "1")),
+        Request::RequestDeleteRange(delete("big/*")),
+    ]);
+    let too_large = "etcdserver: request is too large";
+    port.refuses(both, Code::InvalidArgument, too_large).await;
+    assert_eq!(other.count("*").await, KEYS);
+
+    let mut watches = other.watch(watch("big/*", 0)).await;
+    let (done, written) = under_writers(&other, "small/", port.ok(delete("big/*"))).await;
+    assert_eq!(done.deleted, KEYS);
+    assert_eq!(other.count("*").await, written);
+    let events = watches.events_until(revision(done.header)).await;
+    let keys = events.iter().filter_map(|event| event.kv.as_ref());
+    let expected = (0..KEYS).map(|number| format!("big/{number:05}"));
+    assert!(keys.map(|kv| kv.key.clone()).eq(expected));
+    assert!(BTreeSet::from_iter(events.iter().map(revision_of)).len() >= 3);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_lease_with_many_keys_has_ended_only_once_all_are_gone() {
+    const KEYS: usize = 20_000;
+    let cluster = Cluster::start(&["--nodes", "2", "--replicas", "1"]);
+    let (port, other) = (Port::of(&cluster, 1).await, Port::of(&cluster, 2).await);
+    port.ok(grant(1, 3600)).await;
+    port.fill("k/", KEYS, 1).await;
+    assert_eq!(other.ok(time_to_live(1)).await.keys.len(), KEYS);
+
+    // This put names no lease, so it either finds the key or does not.
+    let update = PutRequest {
+        ignore_lease: true,
+        ..put("k/19999", "1")
+    };
+    let updating = async {
+        let error = loop {
+            // On a slow machine, the deletion of the keys outlasts a write's time limit.
+            if let Err(error) = other.call(update.clone()).await
+                && error.0 != Code::Unavailable
+            {
+                break error;
+            }
+        };
+        assert_eq!(error.1, "etcdserver: key not found");
+        assert_eq!(other.count("*").await, 0);
+    };
+    let revoking = async {
+        port.ok(LeaseRevokeRequest { id: 1 }).await;
+        assert_eq!(port.count("*").await, 0);
+    };
+    tokio::join!(updating, revoking);
+    assert_eq!(other.ok(time_to_live(1)).await.ttl, -1);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn contended_writes_all_take_effect_exactly_once() {
+    let cluster = Cluster::start(&[]);
+    let mut ports = Vec::new();
+    for node in cluster.node_ids() {
+        ports.push(Port::of(&cluster, node).await);
+    }
+    let writers = ports.iter().cycle().take(100);
+    let written = join_all(writers.map(|port| port.put("hot", ""))).await;
+    assert_eq!(BTreeSet::from_iter(&written).len(), 100);
+    assert_eq!(ports[0].ok(get("hot")).await.kvs[0].version, 100);
+
+    let delete_often = async |node: u64| {
+        let mut deleted = 0;
+        for round in 0.. {
+            deleted += ports[node as usize - 1].ok(delete("new/*")).await.deleted;
+            if round >= 10 && cluster.gauge(node, "catena_etcd_gates_total") > 0.0 {
+                break;
+            }
+            assert!(round < 1000, "no deletion has needed the gate");
+        }
+        deleted
+    };
+    let deleting = async { tokio::join!(delete_often(1), delete_often(2)) };
+    let ((first, second), written) = under_writers(&ports[2], "new/", deleting).await;
+    assert_eq!(first + second + ports[0].count("new/*").await, written);
+}
