@@ -201,6 +201,24 @@ async fn large_ranges(cluster: &Cluster, port: &Port, values: u8) {
     assert_eq!(port.count("*").await, all.count);
 }
 
+/// A replaced value counts with its own size, not with that of the key's current one.
+async fn old_values(port: &Port) {
+    let written = revision(port.ok(put("old", large_value(0))).await.header);
+    port.ok(delete("old")).await;
+    let reads = (0..100).map(|_| Request::RequestRange(get_at("old", written)));
+    port.refuses(txn(reads), EXHAUSTED, "64 MiB").await;
+}
+
+/// Sends more than the budget of requests on one connection. Those that wait must not block it.
+async fn large_requests(port: &Port) {
+    let unused = Request::RequestPut(put("unused", large_value(0)));
+    let request = TxnRequest {
+        failure: txn([unused]).success,
+        ..TxnRequest::default()
+    };
+    futures::future::join_all((0..100).map(|_| port.ok(request.clone()))).await;
+}
+
 async fn fragments(port: &Port) {
     let request = |fragment| WatchCreateRequest {
         prev_kv: true,
@@ -279,6 +297,8 @@ async fn large_responses_arrive_intact_and_take_bounded_memory() {
     }
     port.fill("small/", 3000, 0).await;
     large_ranges(&cluster, &port, VALUES).await;
+    old_values(&port).await;
+    large_requests(&port).await;
     fragments(&port).await;
     stalled_watchers(&cluster, &port).await;
     too_many_watches(&cluster, &port).await;

@@ -1,6 +1,6 @@
 //! End-to-end tests of the listener for etcd clients, on clusters of real processes.
 //!
-//! `cargo test --workspace --test etcd api::` runs one module.
+//! `cargo test --workspace --test etcd bounds::` runs one module.
 
 #![allow(
     clippy::disallowed_methods,

@@ -82,3 +82,25 @@ async fn a_foreign_write_ends_all_watches_and_a_foreign_row_is_named() {
     }
     assert_writable(&first).await;
 }
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn no_key_outlives_a_missing_lease_and_no_watch_a_deleted_namespace() {
+    let cluster = Cluster::start(&["--nodes", "1"]);
+    let port = Port::of(&cluster, 1).await;
+    Seen::write(&port).await;
+    // What a backup puts back for a key whose lease has ended: version 1, lease 9.
+    cluster.json(&["put", "etcd/default/k/orphan", "\x10\x01\x18\x09"]);
+    port.once_refused(get_at("*", 2), COMPACTED).await;
+    port.wait_gone("orphan").await;
+    assert_eq!(port.count("leased").await, 1);
+
+    let last = port.put("k", "1").await;
+    cluster
+        .run(&["del", "--prefix", "etcd/default/", "--yes"])
+        .ended(0);
+    port.wait_gone("*").await;
+    let mut resumed = port.watch(watch("*", last + 1)).await;
+    port.put("k", "2").await;
+    assert!(resumed.next().await.compact_revision > last);
+}

@@ -9,14 +9,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use catena_client::{Batch, Client, ScanRow};
+use catena_client::{Batch, Client, Expect, ScanRow, Swap};
 use catena_proto::internal::VERSION_MARGIN;
 use catena_proto::range::printable;
+use futures::{StreamExt, TryStreamExt};
 use tokio::time::{Instant, sleep};
 
 use super::{End, Feed, parse};
 use crate::error::Error;
 use crate::index::{FIRST_REVISION, Index, Key, LIVE};
+use crate::limits::LEASE_TTL_MIN;
 use crate::namespace::Namespace;
 use crate::rows::{Compaction, Name, Rows, decode_value, scan_of};
 use crate::store::{StateRow, Store, foreign_row, reset, revision_of};
@@ -27,6 +29,8 @@ const QUIET: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Consecutive failures of a scan after which the load starts again.
 const SCAN_FAILURES_MAX: u32 = 6;
+/// Leases whose rows are checked at a time.
+const LEASES_AT_ONCE: usize = 256;
 
 struct Loader<'a> {
     client: &'a Client,
@@ -73,6 +77,9 @@ pub(crate) async fn load(
         && (is_stale || summary.anchor.is_none())
     {
         loader.beside_feed(sleep(QUIET)).await?;
+        if is_stale {
+            loader.end_missing_leases().await?;
+        }
         let resetting = reset(client, loader.rows, loader.feed.recovered, known);
         match loader.beside_feed(resetting).await? {
             Err(Error::NoSpace) if !is_stale => is_unanchored = true,
@@ -212,6 +219,23 @@ impl Loader<'_> {
             let (values, bytes) = (totals.records, totals.stored_bytes);
             tracing::info!(values, bytes, "loading the etcd namespace");
         }
+        Ok(())
+    }
+
+    /// Ends the leases that keys name but that have no row, as when a key is put back from a backup.
+    /// Such keys would never expire. Each lease gets a row without a timer (K12).
+    async fn end_missing_leases(&mut self) -> Result<(), End> {
+        let (client, rows) = (self.client, self.rows);
+        let create = |id| async move {
+            let ttl = LEASE_TTL_MIN.to_string();
+            let created = client.compare_and_swap(rows.lease(id), Expect::Absent, ttl);
+            let is_missing = matches!(created.await?, Swap::Swapped(_));
+            Ok::<_, End>(is_missing.then_some(id))
+        };
+        let creating = futures::stream::iter(self.index.leases()).map(create);
+        let creating = creating.buffer_unordered(LEASES_AT_ONCE).try_collect();
+        let missing: Vec<Option<i64>> = self.beside_feed(creating).await??;
+        self.ended_leases.extend(missing.into_iter().flatten());
         Ok(())
     }
 

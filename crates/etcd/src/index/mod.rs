@@ -131,6 +131,13 @@ impl Index {
         keys.filter_map(|(_, key)| Some((key, self.keys.get(key)?.live()?)))
     }
 
+    /// Returns the leases that have keys.
+    pub(crate) fn leases(&self) -> Vec<i64> {
+        let mut leases = Vec::from_iter(self.attached.iter().map(|(id, _)| *id));
+        leases.dedup();
+        leases
+    }
+
     /// Returns the changes after a revision, which must be at least [`Self::purged`].
     pub(crate) fn changes_after(&self, revision: i64) -> impl Iterator<Item = &Change> {
         let first = self
