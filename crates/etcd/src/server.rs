@@ -173,6 +173,7 @@ impl Server {
                     let end = tokio::select! {
                         end = feed.follow(&store) => end,
                         () = upkeep::run(&store) => End::Failed(Error::Stopped),
+                        () = store.count_silence() => End::Failed(Error::Stopped),
                     };
                     self.enter(Phase::Loading);
                     let index = store.close();

@@ -112,7 +112,7 @@ pub(super) async fn dispatch(
         is_json: input.is_json(),
         requires_leader: head.requires_leader,
     };
-    if call.requires_leader && !call.store.is_fed() {
+    if call.requires_leader && call.store.is_leaderless() {
         return Err(Error::NoLeader);
     }
     let reply = match method {

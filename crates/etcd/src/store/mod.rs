@@ -10,14 +10,15 @@ mod state;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use catena_client::{Batch, BatchOutcome, Client, Seq};
 use catena_proto::ids::Epoch;
 use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, Semaphore, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::changes::{Changes, Commit, Footprint};
 pub(crate) use self::gate::Gate;
@@ -53,6 +54,8 @@ pub(crate) struct Store {
     /// The highest revision that this listener has seen, which the index may not have reached.
     newest: AtomicI64,
     fed_at: Mutex<Instant>,
+    /// Seconds since `fed_at` in which this process ran.
+    silent_seconds: AtomicU64,
     pub(crate) recent: Mutex<Recent>,
     value_reads: Semaphore,
     pub(crate) selections: Semaphore,
@@ -107,6 +110,7 @@ impl Store {
             newest: AtomicI64::new(index.revision()),
             index: RwLock::new(Some(index)),
             fed_at: Mutex::new(Instant::now()),
+            silent_seconds: AtomicU64::new(0),
             recent: Mutex::default(),
             value_reads: Semaphore::new(VALUE_READS_MAX),
             selections: Semaphore::new(SELECTIONS_MAX),
@@ -169,11 +173,26 @@ impl Store {
 
     pub(crate) fn mark_fed(&self) {
         *self.fed_at.lock() = Instant::now();
+        self.silent_seconds.store(0, Ordering::Relaxed);
     }
 
     /// Returns true if the feed has recently confirmed that it is current.
     pub(crate) fn is_fed(&self) -> bool {
         self.fed_at.lock().elapsed() < FEED_SILENCE_MAX
+    }
+
+    /// Returns true if calls that require a leader must fail (K9). Their clients then give up, so a
+    /// pause of this process does not count: the feed has had no chance to catch up.
+    pub(crate) fn is_leaderless(&self) -> bool {
+        self.silent_seconds.load(Ordering::Relaxed) >= FEED_SILENCE_MAX.as_secs() && !self.is_fed()
+    }
+
+    /// Counts the seconds for [`Self::is_leaderless`]. It never returns.
+    pub(crate) async fn count_silence(&self) {
+        loop {
+            sleep(Duration::from_secs(1)).await;
+            self.silent_seconds.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// Returns true if the index has no room for more keys.

@@ -133,7 +133,7 @@ impl Stream {
 
     /// Ends the stream if the listener is not current, and the watches that have lost their grant.
     fn check(&mut self) -> Result<()> {
-        if self.call.requires_leader && !self.call.store.is_fed() {
+        if self.call.requires_leader && self.call.store.is_leaderless() {
             return Err(Error::NoLeader);
         }
         let version = self.call.grants_version();
