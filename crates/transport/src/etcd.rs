@@ -24,6 +24,7 @@ use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
 use tonic::transport::server::Connected;
 
+use crate::authority::AnyAuthority;
 use crate::connection::{Connection, ConnectionInfo};
 use crate::handshake::{Handshakes, TLS_FIRST_BYTE};
 use crate::http2::{Http2Settings, Responding, serve_with_window};
@@ -182,7 +183,7 @@ impl EtcdPort {
         };
         let window_bytes = Some(limits.connection_window_bytes);
         Box::pin(serve_with_window(
-            connection,
+            AnyAuthority::new(connection),
             settings,
             window_bytes,
             call,

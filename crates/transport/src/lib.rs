@@ -16,6 +16,7 @@
 )]
 
 mod admission;
+mod authority;
 mod connection;
 mod delegate;
 mod dial;
