@@ -15,6 +15,7 @@ mod harness;
 
 mod access;
 mod bounds;
+mod clients;
 mod differential;
 mod operations;
 mod port;

@@ -468,7 +468,11 @@ impl Cluster {
         let processes = self.ready.nodes.iter().chain(&self.ready.masters);
         for process in processes.filter(|_| self.is_kept) {
             let addrs = [&process.addr, &process.http].map(|addr| addr.parse().ok());
-            for addr in addrs.into_iter().chain([process.resp]).flatten() {
+            for addr in addrs
+                .into_iter()
+                .chain([process.resp, process.etcd])
+                .flatten()
+            {
                 ports::claim(addr);
             }
         }

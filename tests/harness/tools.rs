@@ -64,6 +64,27 @@ pub(crate) fn grpcurl() -> Option<PathBuf> {
     found
 }
 
+/// Returns a program of the requirement `etcd`, `kubernetes` or `coredns`: the installed one, or
+/// the one in `PATH`.
+#[track_caller]
+pub(crate) fn program(requirement: &str, name: &str) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let own = tools_dir().join(requirement).join("bin");
+    let dirs = std::iter::once(own).chain(std::env::split_paths(&path));
+    let found = dirs.map(|dir| dir.join(name)).find(|file| file.is_file());
+    if found.is_none() {
+        let why = format!("{name} is missing: run .ci/install-clients {requirement}");
+        skip(requirement, &why);
+    }
+    found
+}
+
+/// Returns the directory that has Patroni's packages in `python`, and PostgreSQL in `bin`.
+#[track_caller]
+pub(crate) fn patroni() -> Option<PathBuf> {
+    installed("patroni", "patroni")
+}
+
 fn tools_dir() -> PathBuf {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent();
     target.expect("the target directory").join("ci-tools")

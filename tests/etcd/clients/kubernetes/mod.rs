@@ -1,0 +1,188 @@
+//! The control plane of Kubernetes, over mutual TLS as a user who is not an admin.
+
+mod control_plane;
+
+use serde_json::{Value, json};
+
+use self::control_plane::{ControlPlane, Programs};
+use super::{add_user_as_in_the_guide, healthy_member, retry_until};
+use crate::harness::Cluster;
+
+const CONFIG_MAPS: &str = "/api/v1/namespaces/shop/configmaps";
+const WIDGETS: &str = "/apis/example.test/v1/namespaces/shop/widgets";
+
+#[test]
+#[ignore = "slow"]
+fn kubernetes_outlasts_the_head_a_listener_and_all_masters() {
+    let Some(programs) = Programs::find() else {
+        return;
+    };
+    let mut cluster = Cluster::start_with_masters(&["--secure"]);
+    add_user_as_in_the_guide(&cluster);
+    let kube = ControlPlane::start(programs, &cluster);
+    kube.run("create namespace shop");
+    let old_page = page_across_a_deletion(&kube, "healthy");
+    refuse_a_stale_update(&kube, "healthy");
+    let before_widgets = define_widgets(&kube);
+    kube.run("create deployment web --image=none --replicas=2");
+    kube.wait_count("replicasets", 1);
+    kube.wait_count("pods", 2);
+    check_no_storage_errors(&kube);
+
+    // Every node is a member of the chain, and has a third of the API server's calls and watches.
+    for (role, pods) in [("head", 3), ("middle", 4)] {
+        let node = healthy_member(&cluster, role);
+        cluster.kill(node);
+        keep_working(&kube, role, pods);
+        cluster.restart(node);
+    }
+    healthy_member(&cluster, "head");
+    for master in 1..=3 {
+        cluster.kill_master(master);
+    }
+    keep_working(&kube, "masters", 5);
+
+    let watched = kube.run(&format!(
+        "get --raw {WIDGETS}?watch=true&timeoutSeconds=1&resourceVersion={before_widgets}"
+    ));
+    let events = watched.lines().map(|line| {
+        let event: Value = serde_json::from_str(line).expect("an event");
+        json!([event["type"], event["object"]["metadata"]["name"]])
+    });
+    let expected = ["head", "middle", "masters"].map(|name| json!(["ADDED", name]));
+    assert_eq!(Vec::from_iter(events), expected);
+
+    expire_an_event(&kube);
+    retry_until("the revision of a page is compacted", || {
+        let page = kube.kubectl(&old_page, &Value::Null);
+        page.stderr.contains("(Expired)")
+    });
+    kube.run("delete namespace shop --timeout=60s");
+    for resource in [
+        "pods",
+        "replicasets",
+        "deployments",
+        "configmaps",
+        "widgets",
+    ] {
+        assert_eq!(kube.run(&format!("get {resource} --output name")), "");
+    }
+    kube.wait_ready();
+}
+
+/// Checks the API server and its controllers just after a fault.
+fn keep_working(kube: &ControlPlane, fault: &str, pods: usize) {
+    let metadata = json!({"name": fault});
+    kube.create(&json!({"apiVersion": "example.test/v1", "kind": "Widget", "metadata": metadata}));
+    kube.run(&format!("scale deployment web --replicas={pods}"));
+    kube.wait_count("pods", pods);
+    page_across_a_deletion(kube, fault);
+    refuse_a_stale_update(kube, fault);
+}
+
+fn names(list: &Value) -> Vec<&str> {
+    let items = list["items"].as_array().into_iter().flatten();
+    Vec::from_iter(items.filter_map(|item| item["metadata"]["name"].as_str()))
+}
+
+/// Reads two pages of one list, and returns the command for the second.
+fn page_across_a_deletion(kube: &ControlPlane, label: &str) -> String {
+    let all = ["a", "b", "c", "d"].map(|suffix| format!("{label}-{suffix}"));
+    let items = all.each_ref().map(|name| {
+        let metadata = json!({"name": name, "labels": {"group": label}});
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata})
+    });
+    let items = json!({"apiVersion": "v1", "kind": "List", "items": items});
+    let create = "create --validate=false --filename -";
+    kube.kubectl(create, &items).ended(0);
+    let list = format!("get --raw {CONFIG_MAPS}?labelSelector=group={label}");
+    let first = kube.json(&format!("{list}&limit=2"));
+    assert_eq!(names(&first), all[..2]);
+
+    kube.run(&format!("delete configmap {} --wait=false", all[2]));
+    let token = first["metadata"]["continue"].as_str().expect("a next page");
+    let second = format!("{list}&limit=2&continue={token}");
+    assert_eq!(names(&kube.json(&second)), all[2..]);
+    assert_eq!(names(&kube.json(&list)), [&all[0], &all[1], &all[3]]);
+    second
+}
+
+fn refuse_a_stale_update(kube: &ControlPlane, label: &str) {
+    let mut object = kube.json(&format!("get --raw {CONFIG_MAPS}/{label}-a"));
+    let replace = "replace --validate=false --filename -";
+    object["data"] = json!({"writer": "first"});
+    kube.kubectl(replace, &object).ended(0);
+    object["data"] = json!({"writer": "second"});
+    let stale = kube.kubectl(replace, &object).ended(1);
+    assert!(stale.stderr.contains("(Conflict)"), "{stale:?}");
+}
+
+/// Adds a custom resource, and returns the resource version of its empty list.
+fn define_widgets(kube: &ControlPlane) -> String {
+    kube.create(&json!({
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": "widgets.example.test"},
+        "spec": {
+            "group": "example.test",
+            "scope": "Namespaced",
+            "names": {"plural": "widgets", "kind": "Widget"},
+            "versions": [{
+                "name": "v1",
+                "served": true,
+                "storage": true,
+                "schema": {"openAPIV3Schema": {"type": "object"}},
+            }],
+        },
+    }));
+    kube.wait_count("widgets", 0);
+    let list = kube.json(&format!("get --raw {WIDGETS}"));
+    let version = list["metadata"]["resourceVersion"].as_str();
+    version.expect("a resource version").to_owned()
+}
+
+fn expire_an_event(kube: &ControlPlane) {
+    let event = json!({
+        "apiVersion": "v1",
+        "kind": "Event",
+        "metadata": {"name": "note"},
+        "involvedObject": {"namespace": "shop"},
+    });
+    retry_until("an event is listed before it expires", || {
+        kube.create(&event);
+        kube.run("get events --output name").contains("event/note")
+    });
+    kube.wait_count("events", 0);
+}
+
+/// Checks that no call of the API server has failed, and that progress requests have let its watch
+/// cache serve every consistent list.
+fn check_no_storage_errors(kube: &ControlPlane) {
+    let log = kube.api_server.log();
+    let signs = [
+        "etcd-client",
+        "etcdserver:",
+        "catena:",
+        "rpc error",
+        "watch chan error",
+        "Too large resource version",
+        "RequestWatchProgress",
+    ];
+    let is_error = |line: &&str| signs.iter().any(|sign| line.contains(sign));
+    // The API server cancels calls whose own client has left.
+    let lines = log
+        .lines()
+        .filter(|line| !line.contains("context canceled"));
+    assert_eq!(Vec::from_iter(lines.filter(is_error)), [""; 0]);
+
+    let metrics = kube.run("get --raw /metrics");
+    let samples = |name| Vec::from_iter(metrics.lines().filter(|line| line.starts_with(name)));
+    assert_eq!(samples("etcd_request_errors_total"), [""; 0]);
+    let reads = samples("apiserver_watch_cache_consistent_read_total");
+    let is_served =
+        |line: &&str| line.contains(r#"fallback="false""#) && line.contains(r#"success="true""#);
+    assert!(
+        !reads.is_empty() && reads.iter().all(is_served),
+        "{reads:#?}"
+    );
+}
