@@ -10,7 +10,6 @@ mod watches;
 
 use std::fmt::Debug;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use catena_etcd::internal::wire::{
@@ -18,14 +17,14 @@ use catena_etcd::internal::wire::{
     RangeRequest, ResponseHeader,
 };
 use catena_proto::rng::Rng;
-use catena_testkit::{ports, require};
+use catena_testkit::{ports};
 
 use self::generate::{Generator, deletes_own_put};
 use self::revisions::Revisions;
 use self::watches::{History, Streams};
 use crate::credentials::Credentials;
-use crate::harness::Cluster;
 use crate::harness::daemon::Daemon;
+use crate::harness::{Cluster, tools};
 use crate::port::{Failure, Port, Unary, revision};
 use crate::requests::{get, grant, watch};
 
@@ -46,13 +45,7 @@ struct Etcd {
 
 impl Etcd {
     async fn start() -> Option<Self> {
-        let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent()?;
-        let programs = [target.join("ci-tools/etcd/bin/etcd"), "etcd".into()];
-        let runs = |path: &PathBuf| Command::new(path).arg("--version").output().is_ok();
-        let Some(program) = programs.into_iter().find(runs) else {
-            require::skip("etcd", "run .ci/run tools");
-            return None;
-        };
+        let program = tools::program("etcd", "etcd")?;
         let dir = tempfile::tempdir().expect("a temporary directory");
         let addr = ports::free();
         let [client, peer] = [addr, ports::free()].map(|addr| format!("http://{addr}"));
