@@ -242,6 +242,70 @@ fn redis_clients_and_paused_lock_holders_stay_correct_through_failovers() {
     }
 }
 
+#[test]
+#[ignore = "slow"]
+fn etcd_clients_stay_correct_through_kills_and_splits() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let history = dir.path().join("history.jsonl").display().to_string();
+    let flags = "--seed 3 --faults kill,split --workload etcd --history".split(' ');
+    let flags: Vec<&str> = flags.chain([history.as_str()]).collect();
+    let (stderr, summary) = live_with("--seconds 15 --nodes 3", &flags);
+    assert!(stderr.contains("kill: node"), "{stderr}");
+    assert!(summary["faults"]["split"].as_u64() > Some(0), "{summary:#}");
+
+    // A kind of call that always failed, or a listener that never served, would be correct too.
+    let text = std::fs::read_to_string(&history).expect("the history file exists");
+    let (mut served, mut watched) = (BTreeSet::new(), BTreeSet::new());
+    let (mut lease_actions, mut messages) = (BTreeSet::new(), BTreeSet::new());
+    for line in text.lines() {
+        let event: Value = serde_json::from_str(line).expect("a line is JSON");
+        let [txn, lease, watch] = ["txn", "lease", "watch"].map(|kind| &event["record"][kind]);
+        let has_succeeded = |record: &Value| !record["call"]["outcome"]["ok"].is_null();
+        if has_succeeded(txn) {
+            served.extend(txn["call"]["node"].as_u64());
+        }
+        if has_succeeded(lease) {
+            lease_actions.insert(lease["action"].to_string());
+        }
+        if let Some(message) = watch["message"].as_object() {
+            messages.extend(message.keys().cloned());
+            watched.extend(
+                watch["node"]
+                    .as_u64()
+                    .filter(|_| message.contains_key("events")),
+            );
+        }
+    }
+    assert_eq!((served.len(), watched.len()), (3, 3));
+    assert_eq!(lease_actions.len(), 4, "{lease_actions:?}");
+    assert!(messages.contains("progress"), "{messages:?}");
+    assert!(text.contains(r#""outcome":"compacted""#));
+}
+
+#[test]
+#[ignore = "slow"]
+fn each_mutant_of_the_etcd_listener_is_caught() {
+    let dir = tempfile::tempdir().expect("a directory");
+    for (mutant, violation) in [
+        ("no-wait", "a response is stale"),
+        ("no-history", "a read is refused without a compaction"),
+        ("early-progress", "a progress mark is ahead of its events"),
+        ("no-timer", "a put succeeded on an ended lease"),
+    ] {
+        let line = "jepsen live --workload etcd --faults none --seconds 3 --nodes 3 --masters 1 \
+                    --seed 1 --history";
+        let ended = harness::catena()
+            .args(line.split(' '))
+            .arg(dir.path().join("history.jsonl"))
+            .env("CATENA_TESTING_ETCD_MUTANT", mutant)
+            .output()
+            .expect("the process is running");
+        let stdout = String::from_utf8_lossy(&ended.stdout);
+        assert_eq!(ended.status.code(), Some(1), "{mutant}: {ended:?}");
+        assert!(stdout.contains(violation), "{mutant}: {stdout}");
+    }
+}
+
 /// Five phases of the run that `docs/internals/testing.md` describes, on the smallest disks.
 #[test]
 #[ignore = "slow"]
@@ -276,6 +340,7 @@ fn flags_that_do_not_fit_the_kind_of_run_are_refused_by_name() {
         ("--workload ageing --secure", "--secure"),
         ("--secure=migrate --faults kill", "--faults"),
         ("--secure=migrate --without masters", "--without"),
+        ("--secure=migrate --workload etcd", "--workload etcd"),
         ("--workload resp-bank --secure", "plaintext"),
         ("--phases queue", "--workload ageing"),
     ] {

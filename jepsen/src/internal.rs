@@ -1,6 +1,7 @@
 //! Items that other crates of the workspace need. They may change in any release.
 
 pub use crate::live::copies::Copies;
+pub use crate::live::testbed::member::etcd_address;
 
 /// The model of the recoveries after a split.
 pub mod recovery {

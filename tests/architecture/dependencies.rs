@@ -97,6 +97,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
             "catena-master",
             "catena-chainnode",
             "catena-client",
+            "catena-etcd",
         ],
     ),
     (

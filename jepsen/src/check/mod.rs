@@ -13,11 +13,13 @@
 //! | linearizability search | `search`, with `lineage`, `timeline`, `pruning` and `visited` |
 //! | counterexamples | `shrink`, `violation_text` |
 //! | checks without a search | [`page`] (snapshots), [`bank`] (atomicity), [`watch`], [`pipeline`], [`lock`], [`exactly_once`] |
+//! | the histories of etcd clients, which have their own records | `etcd` |
 //! | results | [`report`], [`property`] |
 //! | all checks by name | [`specification`] |
 //!
 //! The search sees a batch as one operation per key, and a scan as one read per key.
 
+pub(crate) mod etcd;
 mod fixed_map;
 pub(crate) mod format;
 pub mod history;

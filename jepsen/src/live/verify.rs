@@ -8,10 +8,11 @@ use std::io;
 use std::path::Path;
 
 use super::load::Workload;
+use crate::check::etcd::history::Record;
 use crate::check::model::Model;
 use crate::check::report::Verdict;
 use crate::check::specification::{CheckResult, Specification};
-use crate::check::{Limits, Options, parse};
+use crate::check::{Limits, Options, etcd, parse};
 
 /// Memory limit of one search, which shares the machine with the cluster under test.
 const SEARCH_BYTES_MAX: usize = 512 << 20;
@@ -48,6 +49,7 @@ impl Workload {
             Self::Scan => &[KEYS, Specification::Scan],
             Self::Watch => &[KEYS, Specification::Watch],
             Self::Bank => &[KEYS, Specification::Scan, Specification::Bank],
+            Self::Etcd => &[],
         }
     }
 }
@@ -59,6 +61,7 @@ impl Workload {
 pub fn check_history(history: &Path, workloads: &[Workload]) -> io::Result<WorkloadResults> {
     let text = std::fs::read_to_string(history)?;
     let parsed = parse::parse(&text, None).map_err(io::Error::other)?;
+    let etcd_records = Record::parse_all(&text).map_err(io::Error::other)?;
     drop(text);
     let options = Options {
         limits: Limits {
@@ -69,6 +72,10 @@ pub fn check_history(history: &Path, workloads: &[Workload]) -> io::Result<Workl
     };
     let mut results = WorkloadResults::new();
     for workload in workloads {
+        if *workload == Workload::Etcd {
+            results.insert(*workload, check_etcd(&etcd_records));
+            continue;
+        }
         let part = parsed.with_prefix(workload.prefix().as_bytes());
         let mut result = WorkloadResult {
             verdict: Verdict::Linearizable,
@@ -87,6 +94,21 @@ pub fn check_history(history: &Path, workloads: &[Workload]) -> io::Result<Workl
         results.insert(*workload, result);
     }
     Ok(results)
+}
+
+fn check_etcd(records: &[Record]) -> WorkloadResult {
+    let findings = etcd::check(records);
+    let texts = findings.texts();
+    WorkloadResult {
+        verdict: match (texts.len(), findings.operations) {
+            (0, 0) => Verdict::Undecided,
+            (0, _) => Verdict::Linearizable,
+            _ => Verdict::NotLinearizable,
+        },
+        operations: findings.operations,
+        keys: findings.keys,
+        texts,
+    }
 }
 
 impl WorkloadResult {

@@ -194,7 +194,8 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineError> {
         .map_err(|error| LineError::Syntax(format!("{error}; write one JSON object per line")))?;
     let fields = Fields(&event);
     let kind = fields.text("type")?;
-    if kind == "note" {
+    // `check::etcd` reads its own lines.
+    if kind == "note" || kind == "etcd" {
         return Ok(());
     }
     let process = Process::new(

@@ -12,11 +12,13 @@
 //! | `recorder` | writes the history file in event order |
 //! | `register`, `counter`, `append`, `scan`, `bank`, `ttl`, `watch`, `lock` | the workloads |
 //! | `resp` | the workloads of Redis clients |
+//! | `etcd` | the workload of etcd clients |
 //! | `ledger` | the versions that retired keys must keep until the end of the run |
 
 mod append;
 mod bank;
 mod counter;
+pub(crate) mod etcd;
 mod keys;
 pub mod ledger;
 mod lock;
@@ -65,6 +67,8 @@ pub enum Workload {
     RespBank,
     /// Redis clients' pipelines on keys of two shards.
     RespPipeline,
+    /// etcd clients' transactions, watches and leases.
+    Etcd,
 }
 
 impl Workload {
@@ -90,7 +94,8 @@ impl Workload {
 
     /// Returns every workload that has a name.
     pub(crate) fn named() -> impl Iterator<Item = Self> {
-        Self::ALL.into_iter().chain([Self::Lock]).chain(Self::RESP)
+        let others = [Self::Lock, Self::Etcd];
+        Self::ALL.into_iter().chain(others).chain(Self::RESP)
     }
 
     /// Returns true for a workload of Redis clients.
@@ -116,6 +121,8 @@ impl Workload {
                     .into(),
             ),
             Self::RespPipeline => Some(used.clone()),
+            // A namespace is never divided; see `etcd::cut_at`.
+            Self::Etcd => None,
             _ => used
                 .get(..segment_end + "0001".len())
                 .map(Bytes::copy_from_slice),
@@ -146,6 +153,7 @@ impl Workload {
             Self::RespCounter => "resp-counter",
             Self::RespBank => "resp-bank",
             Self::RespPipeline => "resp-pipeline",
+            Self::Etcd => "etcd",
         }
     }
 }

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
+use super::etcd::{self, Compactions};
 use super::keys::Keys;
 use super::ledger::Ledger;
 use super::recorder::Recorder;
@@ -55,6 +56,8 @@ pub struct Segment {
     clients: JoinSet<()>,
     /// The watchers, which end after the final write.
     watchers: JoinSet<()>,
+    /// The etcd clients, which choose their own keys.
+    etcd: Option<etcd::Clients>,
     /// The client for the final writes and reads.
     finalizer: Worker,
 }
@@ -65,13 +68,15 @@ impl Segment {
     /// # Errors
     /// The history file cannot be created.
     pub fn begin(spec: &SegmentSpec, timeline: Arc<Timeline>) -> io::Result<Self> {
-        Self::begin_with(Credentials::default(), Arc::default(), spec, timeline)
+        let (replies, compactions) = (Arc::default(), Arc::default());
+        Self::begin_with(Credentials::default(), replies, compactions, spec, timeline)
     }
 
     /// Starts the segment's clients, which follow changes of `credentials`.
     pub(crate) fn begin_with(
         credentials: Credentials,
         replies: Arc<Mutex<ReplyStats>>,
+        compactions: Arc<Compactions>,
         spec: &SegmentSpec,
         timeline: Arc<Timeline>,
     ) -> io::Result<Self> {
@@ -112,6 +117,7 @@ impl Segment {
                 Workload::Watch => (watch::ACTIVE_KEYS, watch::USES_MAX),
                 Workload::Lock => (lock::ACTIVE_KEYS, lock::USES_MAX),
                 Workload::RespPipeline => (resp::pipeline::ACTIVE_KEYS, resp::pipeline::USES_MAX),
+                Workload::Etcd => continue,
             };
             let prefix = format!("{}{:05}/", workload.prefix(), spec.number);
             let keys = Arc::new(Keys::new(prefix, slots, uses_max));
@@ -134,6 +140,7 @@ impl Segment {
                     Workload::RespPipeline => {
                         clients.spawn(resp::pipeline::run(worker, keys, client == 0))
                     }
+                    Workload::Etcd => continue,
                 };
             }
             if *workload == Workload::Watch {
@@ -141,11 +148,14 @@ impl Segment {
             }
             all_keys.push((*workload, keys));
         }
+        let etcd = (spec.workloads.contains(&Workload::Etcd))
+            .then(|| etcd::Clients::begin(Arc::clone(&shared), compactions, spec));
         Ok(Self {
             number: spec.number,
             keys: all_keys,
             clients,
             watchers,
+            etcd,
             finalizer: worker(None),
             shared,
         })
@@ -216,7 +226,11 @@ impl Segment {
                         self.read_last(key, ledger, false).await;
                     }
                 }
+                Workload::Etcd => {}
             }
+        }
+        if let Some(etcd) = self.etcd {
+            etcd.end().await?;
         }
         self.shared.recorder.finish()
     }

@@ -18,7 +18,7 @@ use catena_proto::wire;
 use super::chain_health::ChainHealth;
 use super::executor::{MASTERS_TIMEOUT, POLL_INTERVAL, error_text};
 use super::{Fault, FaultContext};
-use crate::live::load::Workload;
+use crate::live::load::{Workload, etcd};
 use crate::live::testbed::{Member, Testbed};
 
 /// Number of a workload's last rows among which a cut is drawn: about as many as it uses at a time.
@@ -98,5 +98,7 @@ async fn cuts(testbed: &Testbed, rng: &mut Rng) -> Result<Vec<Bytes>, Error> {
         }
         cuts.extend(used.and_then(|key| workload.cut_near(&key)));
     }
+    let revision = client.get(etcd::REVISION_ROW).await?;
+    cuts.extend(revision.map(|row| etcd::cut_at(row.version.get(), rng)));
     Ok(cuts)
 }

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
+use super::load::etcd::Compactions;
 use super::load::ledger::Ledger;
 use super::load::segment::{Segment, SegmentSpec};
 use super::load::{ReplyStats, Workload};
@@ -94,6 +95,7 @@ struct Run<'a> {
     timeline: Arc<Timeline>,
     ledger: Arc<Mutex<Ledger>>,
     replies: Arc<Mutex<ReplyStats>>,
+    compactions: Arc<Compactions>,
     /// The running checks of finished segments.
     checks: JoinSet<Result<SegmentResults, RunError>>,
     segments: u64,
@@ -156,6 +158,7 @@ pub async fn run_with(
         timeline: Arc::clone(&timeline),
         ledger: Arc::default(),
         replies: Arc::default(),
+        compactions: Arc::default(),
         checks: JoinSet::new(),
         segments: 0,
         results: WorkloadResults::new(),
@@ -382,7 +385,8 @@ impl Run<'_> {
         };
         let credentials = self.context.lab.credentials().clone();
         let (replies, timeline) = (Arc::clone(&self.replies), Arc::clone(&self.timeline));
-        let segment = Segment::begin_with(credentials, replies, &spec, timeline)
+        let compactions = Arc::clone(&self.compactions);
+        let segment = Segment::begin_with(credentials, replies, compactions, &spec, timeline)
             .map_err(|why| failed(history, why))?;
         segment.note(&format!(
             "seed {}, segment {}; {} processes and their clients",

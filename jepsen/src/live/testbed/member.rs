@@ -79,11 +79,19 @@ const GRPC: u16 = 7401;
 const HTTP: u16 = 7402;
 /// The port of a node's listener for Redis clients.
 const RESP: u16 = 7403;
+/// The port of a node's listener for etcd clients.
+const ETCD: u16 = 7404;
 
 /// Returns the address for Redis clients of the node with the gRPC address `grpc`.
 #[must_use]
 pub const fn resp_address(grpc: SocketAddr) -> SocketAddr {
     SocketAddr::new(grpc.ip(), RESP)
+}
+
+/// Returns the address for etcd clients of the node with the gRPC address `grpc`.
+#[must_use]
+pub const fn etcd_address(grpc: SocketAddr) -> SocketAddr {
+    SocketAddr::new(grpc.ip(), ETCD)
 }
 
 /// Assigns each member an address: on its own host if `isolated`, or else on loopback.

@@ -32,7 +32,7 @@
 mod clock;
 mod credentials;
 mod hosts;
-mod member;
+pub(crate) mod member;
 mod net_faults;
 mod process;
 mod relay;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use catena_jepsen::internal::Copies;
+use catena_jepsen::internal::{Copies, etcd_address};
 use catena_jepsen::live::load::Workload;
 use catena_jepsen::live::secure::Secured;
 use catena_jepsen::live::testbed::{self, Launch, Member, Testbed};
@@ -13,9 +13,8 @@ use crate::cli::output::note;
 use crate::dev::layout::{BootstrapEntry, ClusterFile, Layout, NodeEntry};
 use crate::dev::{bring_up, commands, randomness, store};
 
-/// The boundary between the cluster's two shards, whose chains share nodes. The `append`, `bank`
-/// and `counter` workloads use the first shard, and all others the second. A workload may add
-/// a boundary.
+/// The boundary between the cluster's two shards, whose chains share nodes. A workload uses the
+/// first if its prefix sorts before this key, and may add a boundary.
 const SPLIT_KEY: &str = "m";
 /// Time that a new cluster may take to start serving.
 const BRING_UP_TIMEOUT: Duration = Duration::from_secs(90);
@@ -33,13 +32,13 @@ pub(super) struct Setup<'a> {
 pub(super) fn describe(args: &LiveArgs, testbed: &Testbed) -> Result<ClusterFile, Failure> {
     let entry = |member: Member, id: u64| {
         let addresses = testbed.address(member);
-        let has_listener = args.has_resp() && matches!(member, Member::Node(_));
+        let is_node = matches!(member, Member::Node(_));
         NodeEntry {
             id,
             addr: addresses.grpc,
             http: addresses.http,
-            resp: has_listener.then(|| testbed::resp_address(addresses.grpc)),
-            etcd: None,
+            resp: (is_node && args.has_resp()).then(|| testbed::resp_address(addresses.grpc)),
+            etcd: (is_node && args.has_etcd()).then(|| etcd_address(addresses.grpc)),
             zone: String::new(),
         }
     };

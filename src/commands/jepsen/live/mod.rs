@@ -56,6 +56,7 @@ Examples:
   catena jepsen live --seed 7 --dir run7                 # repeat seed 7; keep data and logs
   catena jepsen live --without masters,store --faults kill,power-cut,rolling-restart
   catena jepsen live --workload resp,lock                # Redis clients, and paused lock holders
+  catena jepsen live --workload etcd                     # etcd's transactions, watches and leases
   catena jepsen live --workload copies --seconds 1200    # exports, snapshot scans and restores
   catena jepsen live --secure                            # with TLS, users and CA rotations
   catena jepsen live --secure=migrate --seconds 1        # from plaintext, with no failed write
@@ -82,9 +83,9 @@ pub(crate) struct LiveArgs {
     /// List the faults, and whether this machine supports each
     #[arg(long)]
     list_faults: bool,
-    /// Comma-separated client workloads: the default ones; `lock`; `resp-register`, `resp-counter`,
-    /// `resp-bank` and `resp-pipeline`, or `resp` for these four; `copies`; or `ageing`, which runs
-    /// alone [default: register, counter, append, scan, bank, ttl, watch]
+    /// Comma-separated client workloads: the default ones; `lock`; `etcd`; `resp-register`,
+    /// `resp-counter`, `resp-bank` and `resp-pipeline`, or `resp` for these four; `copies`; or
+    /// `ageing`, which runs alone [default: register, counter, append, scan, bank, ttl, watch]
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = workload)]
     workload: Option<Vec<WorkloadArg>>,
     /// Clients per workload, each with one operation in flight
@@ -147,6 +148,10 @@ impl LiveArgs {
 
     fn has_resp(&self) -> bool {
         self.recorded_workloads().into_iter().any(Workload::is_resp)
+    }
+
+    fn has_etcd(&self) -> bool {
+        self.recorded_workloads().contains(&Workload::Etcd)
     }
 
     fn replicas(&self) -> usize {

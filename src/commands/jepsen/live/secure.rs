@@ -27,6 +27,8 @@ pub(super) fn check_flags(args: &LiveArgs) -> Result<(), Failure> {
         ("--faults", has_faults),
         ("--without", !args.without.is_empty()),
         ("--nodes 1", args.nodes == 1),
+        // A call fails when its listener restarts.
+        ("--workload etcd", args.has_etcd()),
     ];
     match flags.into_iter().find(|(_, given)| *given) {
         Some((flag, _)) if args.secure == Some(Mode::Migrate) => Err(Failure::usage(
