@@ -288,7 +288,7 @@ fn each_mutant_of_the_etcd_listener_is_caught() {
     let dir = tempfile::tempdir().expect("a directory");
     for (mutant, violation) in [
         ("no-wait", "a response is stale"),
-        ("no-history", "a read is refused without a compaction"),
+        ("no-history", "an event has a wrong previous value"),
         ("early-progress", "a progress mark is ahead of its events"),
         ("no-timer", "a put succeeded on an ended lease"),
     ] {

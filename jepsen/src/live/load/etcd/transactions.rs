@@ -17,11 +17,18 @@ pub(super) async fn run(mut client: Client) {
     let mut seen = BTreeMap::new();
     while client.should_continue(PAUSE_MS_MAX).await {
         let txn = draw_txn(&client.shared, &seen, &mut client.rng);
-        if let Outcome::Ok(response) = client.txn(txn).await {
-            for reply in response.replies {
-                if let Reply::Range { kvs, .. } = reply {
-                    seen.extend(kvs.into_iter().map(|kv| (kv.key.clone(), kv)));
-                }
+        let is_done = matches!(client.txn(txn).await, Outcome::Ok(_));
+        // No pause, so that the listener's index may still lack the transaction.
+        if is_done && client.rng.one_in(2) {
+            let read = Op::Range {
+                span: client.shared.keys_with("k"),
+                revision: 0,
+                limit: 0,
+            };
+            if let Outcome::Ok(mut response) = client.op(read).await
+                && let Some(Reply::Range { kvs, .. }) = response.replies.pop()
+            {
+                seen = kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
             }
         }
     }

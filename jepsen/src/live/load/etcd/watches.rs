@@ -135,6 +135,9 @@ async fn stream(client: &mut Client, watches: &mut [Watch]) -> Result<(), Status
         watch.is_created = false;
         send(RequestUnion::CreateRequest(watch.request(watch_id)));
     }
+    let request_progress = || send(RequestUnion::ProgressRequest(wire::WatchProgressRequest {}));
+    // The watches are furthest behind now.
+    request_progress();
     let mut request = tonic::Request::new(ReceiverStream::new(receiver));
     if client.rng.one_in(2) {
         (request.metadata_mut()).insert("hasleader", MetadataValue::from_static("true"));
@@ -152,7 +155,7 @@ async fn stream(client: &mut Client, watches: &mut [Watch]) -> Result<(), Status
         && !watches.iter().all(|watch| watch.is_compacted)
     {
         if Instant::now() >= progress_at {
-            send(RequestUnion::ProgressRequest(wire::WatchProgressRequest {}));
+            request_progress();
             let pause = Duration::from_millis(client.rng.below(PROGRESS_PAUSE_MS_MAX));
             progress_at = Instant::now() + pause;
         }
