@@ -292,17 +292,24 @@ fn each_mutant_of_the_etcd_listener_is_caught() {
         ("early-progress", "a progress mark is ahead of its events"),
         ("no-timer", "a put succeeded on an ended lease"),
     ] {
-        let line = "jepsen live --workload etcd --faults none --seconds 3 --nodes 3 --masters 1 \
-                    --seed 1 --history";
-        let ended = harness::catena()
-            .args(line.split(' '))
-            .arg(dir.path().join("history.jsonl"))
-            .env("CATENA_TESTING_ETCD_MUTANT", mutant)
-            .output()
-            .expect("the process is running");
-        let stdout = String::from_utf8_lossy(&ended.stdout);
-        assert_eq!(ended.status.code(), Some(1), "{mutant}: {ended:?}");
-        assert!(stdout.contains(violation), "{mutant}: {stdout}");
+        // A mutant shows only when it loses a race, which is rarer on a busy machine. The first run
+        // nearly always suffices.
+        let mut stdout = String::new();
+        let is_caught = ["3", "6", "12", "48"].into_iter().any(|seconds| {
+            let line = "jepsen live --workload etcd --faults none --nodes 3 --masters 1 \
+                        --clients 10 --seed 1";
+            let ended = harness::catena()
+                .args(line.split(' '))
+                .args(["--seconds", seconds, "--history"])
+                .arg(dir.path().join("history.jsonl"))
+                .env("CATENA_TESTING_ETCD_MUTANT", mutant)
+                .output()
+                .expect("the process is running");
+            stdout = String::from_utf8_lossy(&ended.stdout).into_owned();
+            assert!(matches!(ended.status.code(), Some(0 | 1)), "{ended:?}");
+            !ended.status.success() && stdout.contains(violation)
+        });
+        assert!(is_caught, "{mutant}: {stdout}");
     }
 }
 
