@@ -17,10 +17,11 @@ ETCD_RETRY_S = 0.25
 
 
 class Host:
-    """The processes of one machine, with the member last. Peers reach it through `relay`."""
+    """The processes of one machine, with the member last. Peers reach it at `peer`."""
 
-    def __init__(self, scope: Scope, number: int) -> None:
+    def __init__(self, scope: Scope, number: int, is_relayed: bool = True) -> None:
         self.number, self.client, self.relay = number, free_address(), Relay(scope)
+        self.peer = self.relay.address if is_relayed else self.relay.target
         self.processes: list[Process] = []
 
 
@@ -31,7 +32,7 @@ class Catena(Cluster):
         self.masters = [free_address() for _ in hosts]
         self.env["CATENA_ENDPOINTS"] = ",".join(self.masters)
         for host, address in zip(hosts, self.masters, strict=True):
-            relayed = {"listen": host.relay.target, "advertise": host.relay.address}
+            relayed = {"listen": host.relay.target, "advertise": host.peer}
             master = self.serve("master", host.number, listen=address, bootstrap=True)
             node = self.serve("node", host.number, resp_listen=host.client, **relayed)
             host.processes = [master, node]
@@ -74,10 +75,10 @@ class Etcd(Scope):
                 name=f"m{host.number}",
                 data_dir=self.dir / f"member-{host.number}",
                 listen_peer_urls=f"http://{host.relay.target}",
-                initial_advertise_peer_urls=f"http://{host.relay.address}",
+                initial_advertise_peer_urls=f"http://{host.peer}",
                 listen_client_urls=f"http://{host.client}",
                 advertise_client_urls=f"http://{host.client}",
-                initial_cluster=",".join(f"m{it.number}=http://{it.relay.address}" for it in hosts),
+                initial_cluster=",".join(f"m{it.number}=http://{it.peer}" for it in hosts),
             )
             host.processes = [self.spawn(self.binary, *options)]
         self.processes[0].wait_until(

@@ -126,6 +126,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
         "bench",
         &["catena-platform", "catena-proto", "catena-client"],
     ),
+    ("catena-etcd-load", "bench/etcd", &["catena-etcd"]),
     ("catena-gateway", "examples/gateway", &["catena-client"]),
     (
         "catena",

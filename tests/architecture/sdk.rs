@@ -43,7 +43,7 @@ fn only_the_root_package_has_a_binary() {
         let names = entries.map(|entry| entry.expect("an entry").file_name());
         names.map(move |name| format!("{parent}{}", name.to_string_lossy()))
     };
-    for dir in list("").chain(list("crates/")) {
+    for dir in list("").chain(list("crates/")).chain(list("bench/")) {
         let path = format!("{dir}/Cargo.toml");
         let has = |file: &str| repository::root().join(&dir).join(file).exists();
         if !dir.starts_with('.') && has("Cargo.toml") {
