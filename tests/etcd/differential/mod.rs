@@ -17,7 +17,7 @@ use catena_etcd::internal::wire::{
     RangeRequest, ResponseHeader,
 };
 use catena_proto::rng::Rng;
-use catena_testkit::{ports};
+use catena_testkit::ports;
 
 use self::generate::{Generator, deletes_own_put};
 use self::revisions::Revisions;
