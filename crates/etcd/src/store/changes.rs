@@ -152,6 +152,8 @@ impl<'a> Changes<'a> {
     /// after that has ended.
     pub(crate) async fn commit(self, gate: Option<&mut Gate<'_>>) -> Result<Commit> {
         let (store, rows) = (self.store, self.store.rows());
+        let required = store.lead.lock().required_revision();
+        store.wait_for(required).await?;
         let mut batch = self.batch;
         let gate_condition = batch.conditions().count();
         let has_changes = self.footprint.keys > 0;
@@ -172,6 +174,7 @@ impl<'a> Changes<'a> {
             Outcome::Written(position) => {
                 if has_changes {
                     store.newest.fetch_max(position, Ordering::Relaxed);
+                    store.lead.lock().record(position, self.footprint.bytes);
                     gate.into_iter().for_each(Gate::mark_released);
                 }
                 Ok(Commit::Done(position))

@@ -4,6 +4,7 @@
 
 mod changes;
 mod gate;
+mod lead;
 mod read;
 mod recent;
 mod state;
@@ -22,6 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::changes::{Changes, Commit, Footprint};
 pub(crate) use self::gate::Gate;
+use self::lead::Lead;
 pub(crate) use self::read::{Entry, foreign_row};
 use self::recent::Recent;
 pub(crate) use self::state::{StateRow, reset};
@@ -54,6 +56,7 @@ pub(crate) struct Store {
     /// The highest revision that this listener has seen, which the index may not have reached.
     newest: AtomicI64,
     fed_at: Mutex<Instant>,
+    lead: Mutex<Lead>,
     /// Seconds since `fed_at` in which this process ran.
     silent_seconds: AtomicU64,
     pub(crate) recent: Mutex<Recent>,
@@ -110,6 +113,7 @@ impl Store {
             newest: AtomicI64::new(index.revision()),
             index: RwLock::new(Some(index)),
             fed_at: Mutex::new(Instant::now()),
+            lead: Mutex::default(),
             silent_seconds: AtomicU64::new(0),
             recent: Mutex::default(),
             value_reads: Semaphore::new(VALUE_READS_MAX),
