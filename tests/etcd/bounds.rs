@@ -135,6 +135,10 @@ fn malformed_json(cluster: &Cluster) {
         ("kv/put", r#"{"key": 5}"#),
         ("kv/put", r#"{"key": "YQ=="} {}"#),
         ("kv/put", r#"{"key": "YQ==", "lease": "1e99"}"#),
+        (
+            "kv/txn",
+            r#"{"compare": [{"key": "YQ==", "result": "not_equal"}]}"#,
+        ),
         ("kv/put", &deep_unknown),
         ("kv/txn", &deep),
     ] {
@@ -144,6 +148,12 @@ fn malformed_json(cluster: &Cluster) {
         assert!(response.body.len() < 1000);
     }
     for (path, body, part) in [
+        (
+            "kv/range",
+            r#"{"key": "aw\r\n==", "unknown": 1}"#,
+            r#""count":"1""#,
+        ),
+        ("election/leader", "{}", "elections of a client library"),
         ("watch", "nonsense", "not the JSON"),
         ("lease/keepalive", r#"{"ID": "#, "ends within a message"),
     ] {

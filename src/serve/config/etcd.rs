@@ -23,7 +23,7 @@ pub(super) struct EtcdFlags {
     etcd_listen: Option<String>,
     /// Address in etcd's list of members [default: the host of --advertise, with the port of
     /// --etcd-listen]
-    #[arg(long, env = "CATENA_ETCD_ADVERTISE", value_name = "ADDR", value_parser = address::parse)]
+    #[arg(long, env = "CATENA_ETCD_ADVERTISE", value_name = "ADDR", value_parser = dialable)]
     etcd_advertise: Option<String>,
     /// Name under which the keys of etcd clients are stored; nodes with the same name are one etcd
     /// cluster [default: default]
@@ -51,6 +51,19 @@ pub(crate) struct EtcdStartup {
     pub(crate) is_optional: bool,
 }
 
+fn dialable(text: &str) -> Result<String, String> {
+    let address = address::parse(text)?;
+    let is_wildcard = address
+        .parse::<SocketAddr>()
+        .is_ok_and(|addr| addr.ip().is_unspecified());
+    if is_wildcard || address.ends_with(":0") {
+        return Err(format!(
+            "no client can dial `{address}`: give the host and port that they use"
+        ));
+    }
+    Ok(address)
+}
+
 fn history(text: &str) -> Result<Duration, String> {
     if text.trim() == "0" {
         return Ok(Duration::ZERO);
@@ -69,12 +82,7 @@ impl EtcdFlags {
     pub(super) fn resolve(self, file: &mut NodeFile) -> Result<Option<EtcdStartup>, Failure> {
         let listen = listen_key("etcd_listen", self.etcd_listen, file.etcd_listen.take())?;
         let advertise = file.etcd_advertise.take();
-        let advertise = key(
-            "etcd_advertise",
-            self.etcd_advertise,
-            advertise,
-            address::parse,
-        )?;
+        let advertise = key("etcd_advertise", self.etcd_advertise, advertise, dialable)?;
         let namespace = file.etcd_namespace.take();
         let namespace = key(
             "etcd_namespace",

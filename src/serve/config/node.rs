@@ -263,6 +263,7 @@ mod tests {
             "resp_listen = '0.0.0.0:7000'",
             "etcd_listen = 2379",
             "etcd_listen = '0.0.0.0:7000'",
+            "etcd_advertise = '0.0.0.0:2379'",
             "etcd_namespace = 'a/b'",
             "etcd_history = '1 fortnight'",
             "etcd_history = '10ms'",

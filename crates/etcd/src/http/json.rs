@@ -6,10 +6,8 @@ use bytes::{Buf, Bytes};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use prost::Message;
-use prost_reflect::{
-    DescriptorPool, DeserializeOptions, DynamicMessage, MethodDescriptor, SerializeOptions,
-};
-use serde_json::json;
+use prost_reflect::{DescriptorPool, DynamicMessage, Kind, MethodDescriptor, SerializeOptions};
+use serde_json::{Value, json};
 use tonic::Code;
 use tonic::codegen::http::StatusCode;
 
@@ -18,6 +16,9 @@ use crate::budget::{Budget, Chunk};
 use crate::error::{Error, Result};
 use crate::limits::{FRAME_BYTES, TXN_PARTS_MAX};
 use crate::wire::{DESCRIPTORS, PREFIX_BYTES};
+
+/// Maximum values in a request, which is enough for every field of the largest transaction.
+const VALUES_MAX: usize = 16 * TXN_PARTS_MAX;
 
 static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).unwrap_or_default());
@@ -52,21 +53,35 @@ async fn convert<T: Send + 'static>(
     converted.map_err(|error| Error::Internal(error.to_string()))?
 }
 
-/// Converts a request to Protocol Buffers. Unknown fields are ignored, as in etcd.
+/// Removes what etcd ignores: unknown fields, and line breaks in base64. The library's option for
+/// unknown fields would also ignore an unknown name of an enum, and so change a comparison.
+fn clean(value: &mut Value, kind: &Kind) {
+    match (value, kind) {
+        (Value::Array(items), _) => items.iter_mut().for_each(|item| clean(item, kind)),
+        (Value::String(text), Kind::Bytes) => text.retain(|char| !matches!(char, '\r' | '\n')),
+        (Value::Object(fields), Kind::Message(message)) => fields.retain(|name, value| {
+            let field = message.get_field_by_name(name);
+            let field = field.or_else(|| message.get_field_by_json_name(name));
+            field.map(|field| clean(value, &field.kind())).is_some()
+        }),
+        _ => {}
+    }
+}
+
+/// Converts a request to Protocol Buffers.
 pub(super) async fn parse(route: &'static Route, text: Vec<u8>) -> Result<Bytes> {
     if text.trim_ascii().is_empty() {
         return Ok(Bytes::new());
     }
     convert(text.len(), move || {
-        // An operation is two objects.
-        if text.iter().filter(|byte| **byte == b'{').count() > 2 * TXN_PARTS_MAX + 1 {
+        let values = text.iter().filter(|byte| matches!(byte, b'{' | b','));
+        if values.count() > VALUES_MAX {
             return Err(Error::TooManyOps);
         }
-        let options = DeserializeOptions::new().deny_unknown_fields(false);
-        let mut reader = serde_json::Deserializer::from_slice(&text);
         let input = descriptor(route)?.input();
-        let message = DynamicMessage::deserialize_with_options(input, &mut reader, &options);
-        let message = message.and_then(|message| reader.end().map(|()| message));
+        let mut request = serde_json::from_slice(&text).map_err(|error| malformed(&error))?;
+        clean(&mut request, &Kind::Message(input.clone()));
+        let message = DynamicMessage::deserialize(input, request);
         Ok(message
             .map_err(|error| malformed(&error))?
             .encode_to_vec()

@@ -75,7 +75,6 @@ const ADVICE: &[(&str, &str)] = &[
         "member",
         "use `catena add-host` and `catena node` to change the members",
     ),
-    ("leader", "use `catena chain` to change the head of a chain"),
     (
         "hash",
         "nodes compare their replicas by themselves: see `catena status`",
@@ -97,6 +96,7 @@ const ADVICE: &[(&str, &str)] = &[
         "election",
         "use `catena lock`, or the elections of a client library, which need only `KV`",
     ),
+    ("leader", "use `catena chain` to change the head of a chain"),
     ("rangestream", "use `Range`, or `catena scan`"),
     ("metrics", "the node's `http` address has the metrics"),
 ];

@@ -138,7 +138,11 @@ async fn other(server: Server, parts: http::request::Parts) -> Response<Body> {
         }
         "/health" => {
             let is_ok = is_healthy(&server, is_local).await;
-            let reason = if is_ok { "" } else { "RAFT NO LEADER" };
+            let reason = match server.serving() {
+                _ if is_ok => "",
+                Some(_) => "RAFT NO LEADER",
+                None => "the namespace is being loaded, or is refused: see the node's log",
+            };
             text(
                 is_ok,
                 JSON,
