@@ -304,10 +304,8 @@ async fn stall(cluster: &Cluster) -> (Vec<u64>, Vec<u64>) {
         written.push(put.expect("the write succeeds").version.get());
     }
     wait_until("the node cancels the watch", || {
-        cluster
-            .http_get(1, "/metrics")
-            .body
-            .contains("catena_watches 0")
+        // The one watch that remains is the feed of the node's etcd listener.
+        cluster.gauge(1, "catena_etcd_ready") == 1.0 && cluster.gauge(1, "catena_watches") == 1.0
     });
     let mut seen = Vec::new();
     let refusal = loop {
