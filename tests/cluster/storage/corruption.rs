@@ -272,6 +272,8 @@ fn a_node_with_a_corrupt_table_rebuilds_its_state_without_a_supervisor() {
         let status = cluster.node_status(id);
         status.is_some_and(|status| status.replicas[0].applied_seq > 5 * KEYS as u64)
     });
+    // A flush during the writes could end a table near the row, and its last block is read at startup.
+    cluster.run(&["node", "compact", &id.to_string()]).ended(0);
     cluster.stop_node(id);
     let tables = std::fs::read_dir(cluster.node(id).dir.join("state/lsm")).expect("a state");
     let mut corrupted = 0;
