@@ -3,6 +3,8 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
+use catena_etcd::internal::wire::LeaseKeepAliveRequest;
+use catena_etcd::internal::wire::lease_client::LeaseClient;
 use catena_etcd::internal::wire::request_op::Request;
 use catena_etcd::internal::wire::{LeaseRevokeRequest, PutRequest};
 use futures::future::join_all;
@@ -10,7 +12,7 @@ use tonic::Code;
 
 use crate::harness::Cluster;
 use crate::port::{Port, revision, revision_of};
-use crate::requests::{delete, get, grant, put, time_to_live, txn, watch};
+use crate::requests::{delete, get, grant, put, put_leased, time_to_live, txn, watch};
 
 /// Runs `work` while four writers put new keys with a prefix. Returns their number with the result.
 async fn under_writers<T>(port: &Port, prefix: &str, work: impl Future<Output = T>) -> (T, i64) {
@@ -118,4 +120,29 @@ async fn contended_writes_all_take_effect_exactly_once() {
     let deleting = async { tokio::join!(delete_often(1), delete_often(2)) };
     let ((first, second), written) = under_writers(&ports[2], "new/", deleting).await;
     assert_eq!(first + second + ports[0].count("new/*").await, written);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_lease_that_cannot_be_deleted_yet_delays_no_other_renewal() {
+    let cluster = Cluster::start(&["--nodes", "1"]);
+    let port = Port::of(&cluster, 1).await;
+    for id in [1, 2] {
+        port.ok(grant(id, 3600)).await;
+    }
+    port.ok(put_leased("held", 1)).await;
+    // The first lease has ended, and a gate keeps its key from being deleted.
+    cluster.json(&["put", "etcd/default/gate", "closed"]);
+    cluster.json(&["del", "etcd/default/l/0000000000000001/timer"]);
+    let requests = futures::stream::iter([1, 2].map(|id| LeaseKeepAliveRequest { id }));
+    let mut client = LeaseClient::new(port.0.clone());
+    let responses = client.lease_keep_alive(requests).await;
+    let mut responses = responses.expect("a stream").into_inner();
+    let first = responses.message().await.expect("no error");
+    assert_eq!(
+        first.map(|renewed| (renewed.id, renewed.ttl)),
+        Some((2, 3600))
+    );
+    cluster.json(&["del", "etcd/default/gate"]);
+    port.wait_gone("held").await;
 }
