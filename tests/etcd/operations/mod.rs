@@ -4,6 +4,7 @@
 mod chains;
 mod disk;
 mod namespaces;
+mod pressure;
 mod restores;
 mod writes;
 

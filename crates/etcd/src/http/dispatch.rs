@@ -21,7 +21,7 @@ use crate::server::Server;
 use crate::wire::{AuthenticateRequest, AuthenticateResponse};
 use crate::{cluster, kv, lease, watch};
 
-/// What the headers and the connection say about a call.
+/// The caller and the options of a call, from its headers and its connection.
 pub(super) struct Head {
     method: Method,
     who: Who,

@@ -16,7 +16,7 @@ use crate::wire::{PutRequest, RangeRequest, RequestOp, TxnRequest, span};
 /// The nesting of messages at which decoding fails anyway.
 const DEPTH_MAX: usize = 100;
 
-/// What a transaction may do, on any of its paths.
+/// The possible effects of a transaction, on any of its paths.
 #[derive(Debug, Default)]
 pub(super) struct Reach<'a> {
     /// The single keys that it puts or deletes.

@@ -34,7 +34,7 @@ const REQUESTS_AT_ONCE: usize = 128;
 /// Interval at which an idle stream checks its caller and the feed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a watch has asked for.
+/// The options in the request of a watch.
 #[derive(Clone, Copy, Debug)]
 struct Wants {
     puts: bool,

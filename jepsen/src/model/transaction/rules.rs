@@ -221,7 +221,7 @@ impl Rules {
                 _ => None,
             })?;
         let held = state.head(reader.head);
-        // T11: a read that is routed again starts anew.
+        // T11: a read that is routed again starts over.
         if held.keys() & keys != keys && !self.is(Mutation::ReadSurvivesSplit) {
             return Some(());
         }
