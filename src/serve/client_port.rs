@@ -36,7 +36,7 @@ pub(super) const ETCD: ClientPort = ClientPort {
 pub(super) struct ClientPort {
     key: &'static str,
     product: &'static str,
-    /// What a caller without credentials can do.
+    /// The actions that are open to a caller without credentials.
     exposure: &'static str,
 }
 

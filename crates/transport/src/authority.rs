@@ -94,7 +94,7 @@ impl Frames {
     }
 }
 
-/// What the next byte of a header block is (RFC 7541, sections 5 and 6).
+/// The meaning of the next byte of a header block (RFC 7541, sections 5 and 6).
 #[derive(Clone, Copy, Default)]
 enum Field {
     #[default]

@@ -16,7 +16,7 @@ struct Streams {
     renewing: Daemon,
     /// Writes through another node.
     other: Etcdctl,
-    /// What the watch must have printed.
+    /// The output that the watch must have printed.
     events: String,
 }
 

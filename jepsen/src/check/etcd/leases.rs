@@ -28,7 +28,7 @@ struct Lease {
     overdue: BTreeSet<u64>,
 }
 
-/// What the clients know about each lease.
+/// The clients' knowledge of each lease.
 #[derive(Debug, Default)]
 pub(super) struct Leases(BTreeMap<i64, Lease>);
 

@@ -69,7 +69,7 @@ pub(super) enum Record {
     Split,
 }
 
-/// What the records of a shard add up to (T10).
+/// The state that a shard's records produce (T10).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Tables {
     pub(super) keys: Keys,
