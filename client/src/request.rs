@@ -132,7 +132,8 @@ impl ScanRange {
     }
 
     /// Reads all rows of each shard from one point-in-time snapshot. Different shards have
-    /// different snapshots. It cannot be combined with [`ScanRange::reversed`].
+    /// different snapshots; [`Client::scan_consistent`](crate::Client::scan_consistent) reads one
+    /// for all. It cannot be combined with [`ScanRange::reversed`].
     ///
     /// If a snapshot is lost, the scan returns [`Cause::Interrupted`](crate::Cause::Interrupted).
     /// Discard the rows of the shard that the last row came from: continuing the scan restarts that

@@ -470,7 +470,11 @@ fn intersect(a: &KeyRange, b: &KeyRange) -> KeyRange {
 
 /// Checks that a page is sorted and within the remaining range. Otherwise rows could be silently
 /// lost or duplicated.
-fn check_order(page: &ScanPage, remaining: &KeyRange, reverse: bool) -> Result<(), AttemptError> {
+pub(crate) fn check_order(
+    page: &ScanPage,
+    remaining: &KeyRange,
+    reverse: bool,
+) -> Result<(), AttemptError> {
     let rising = |pair: &[catena_proto::call::ScanRow]| pair[0].key < pair[1].key;
     let falling = |pair: &[catena_proto::call::ScanRow]| pair[0].key > pair[1].key;
     let ordered = match reverse {
@@ -490,6 +494,6 @@ fn check_order(page: &ScanPage, remaining: &KeyRange, reverse: bool) -> Result<(
 }
 
 /// Returns the error for an invalid page. The scan retries from its current position.
-fn invalid_page(what: &str) -> AttemptError {
+pub(crate) fn invalid_page(what: &str) -> AttemptError {
     AttemptError::Refused(Box::new(Refusal::new(Reason::Interrupted, what)))
 }

@@ -187,6 +187,7 @@ impl From<ScanCall> for wire::ScanRequest {
             stale: call.stale.map(wire::Stale::from),
             keys_only: call.keys_only,
             one_moment: call.one_moment,
+            consistent: false,
         }
     }
 }
@@ -267,6 +268,7 @@ impl From<ScanPage> for wire::ScanResponse {
                 .collect(),
             shard_id: page.shard.get(),
             as_asked: true,
+            consistent: false,
             applied_seq: page.freshness.applied.get(),
             lag_ms: page.freshness.lag_ms,
         }

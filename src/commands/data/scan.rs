@@ -1,6 +1,6 @@
 //! `catena scan`: prints rows in key order, page by page, so that memory use is bounded.
 
-use catena_client::ScanRange;
+use catena_client::{ScanRange, ScanRow};
 use serde::Serialize;
 
 use super::range::KeyRangeArgs;
@@ -26,6 +26,9 @@ pub(crate) struct Args {
     /// Omit the values
     #[arg(long)]
     keys_only: bool,
+    /// Read one consistent snapshot of the range, which may have up to 64 shards
+    #[arg(long, conflicts_with = "reverse")]
+    snapshot: bool,
     #[command(flatten)]
     reading: ReadArgs,
     #[command(flatten)]
@@ -60,29 +63,39 @@ impl Args {
 /// Prints the rows as JSON lines, or as tab-separated key, value and version.
 pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let range = args.range()?;
-    let mut scan = connect(global).await?.scan(range);
-    loop {
-        let page = scan.next_page().await;
-        let page = page.map_err(|error| Failure::read("scan", &error))?;
-        let Some(rows) = page else { break };
-        for row in rows {
-            if output.is_json() {
-                output.json(&RowLine {
-                    key: JsonBytes::from(&row.key[..]),
-                    value: (!args.keys_only).then(|| JsonBytes::from(&row.value[..])),
-                    version: row.version.get(),
-                    ttl_ms: millis(row.ttl),
-                    age: row.freshness.map(StalenessLine::from),
-                })?;
-            } else if args.keys_only {
-                output.line(args.encoding.show(&row.key).as_bytes())?;
-            } else {
-                let (key, value) = (args.encoding.show(&row.key), args.encoding.show(&row.value));
-                output.line(format!("{key}\t{value}\t{}", row.version).as_bytes())?;
-            }
+    let client = connect(global).await?;
+    let failed = |error| Failure::read("scan", &error);
+    if args.snapshot {
+        let mut scan = client.scan_consistent(range);
+        while let Some(rows) = scan.next_page().await.map_err(failed)? {
+            print_page(&args, rows, output)?;
         }
-        // Let the consumer see each page as soon as it arrives.
-        output.flush()?;
+    } else {
+        let mut scan = client.scan(range);
+        while let Some(rows) = scan.next_page().await.map_err(failed)? {
+            print_page(&args, rows, output)?;
+        }
     }
     Ok(())
+}
+
+fn print_page(args: &Args, rows: Vec<ScanRow>, output: &mut Output) -> Result<(), Failure> {
+    for row in rows {
+        if output.is_json() {
+            output.json(&RowLine {
+                key: JsonBytes::from(&row.key[..]),
+                value: (!args.keys_only).then(|| JsonBytes::from(&row.value[..])),
+                version: row.version.get(),
+                ttl_ms: millis(row.ttl),
+                age: row.freshness.map(StalenessLine::from),
+            })?;
+        } else if args.keys_only {
+            output.line(args.encoding.show(&row.key).as_bytes())?;
+        } else {
+            let (key, value) = (args.encoding.show(&row.key), args.encoding.show(&row.value));
+            output.line(format!("{key}\t{value}\t{}", row.version).as_bytes())?;
+        }
+    }
+    // Let the consumer see each page as soon as it arrives.
+    output.flush()
 }

@@ -15,7 +15,7 @@ const ROWS: usize = 120;
 const VALUE_BYTES: usize = 128 << 10;
 
 fn start_export(cluster: &Cluster) -> Child {
-    let mut export = cluster.command(&["export", "-", "--timeout", "60s"]);
+    let mut export = cluster.command(&["export", "-", "--per-shard", "--timeout", "60s"]);
     let export = export.stdout(Stdio::piped()).stderr(Stdio::piped());
     export.spawn().unwrap()
 }

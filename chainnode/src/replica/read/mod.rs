@@ -2,5 +2,6 @@
 
 pub(super) mod point;
 pub(super) mod scan_page;
+mod unchanged;
 pub(super) mod watch;
 pub(super) mod watch_gap;

@@ -109,6 +109,7 @@ pub(super) fn serve_grpc(
     let restore = wire::restore_server::RestoreServer::new(kv.clone())
         .max_decoding_message_size(limits::UNARY_BYTES_MAX);
     let audit = wire::audit_server::AuditServer::new(kv.clone());
+    let snapshots = wire::snapshots_server::SnapshotsServer::new(kv.clone());
     let kv = SmallCalls(Arc::new(kv));
     let links = ChainService::new(
         parts.peer_context(),
@@ -160,6 +161,7 @@ pub(super) fn serve_grpc(
         .add_service(admission.guard(audit, Callers::Clients))
         .add_service(health.grpc_service())
         .add_service(admission.guard(chain, Callers::Peers))
+        .add_service(admission.guard(snapshots, Callers::Peers))
         .add_service(admission.guard(access, Callers::Peers))
         .add_service(admission.guard(maintenance, Callers::Operators))
         .add_service(admission.guard(admin, Callers::Operators));

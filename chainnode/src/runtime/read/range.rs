@@ -10,6 +10,7 @@ use catena_proto::ids::Seq;
 use catena_proto::time::Mono;
 
 use super::ReadPath;
+use super::locks::LockWaits;
 use super::point::{at_least, holds, missing_base};
 use crate::engine::View;
 use crate::replica::{
@@ -26,13 +27,27 @@ const SNAPSHOT_ATTEMPTS_MAX: usize = 16;
 
 /// Deleted keys after which a page ends, so that a scan frees its thread every few milliseconds
 /// and stops when its client has gone.
-const PAGE_TOMBSTONES_MAX: usize = 16 << 10;
+pub(super) const PAGE_TOMBSTONES_MAX: usize = 16 << 10;
 
 /// The committed state of a range at one point in time.
-struct Snapshot<'a> {
-    view: ReadView,
+pub(super) struct Snapshot {
+    pub(super) view: ReadView,
     overlay: Vec<(Bytes, KeyState)>,
-    engine: Box<dyn View + 'a>,
+    /// The first key in scan order that a transaction has locked. No linearizable page may cover it
+    /// (T12).
+    pub(super) locked: Option<Bytes>,
+}
+
+/// A view of the engine, and the snapshots that it completes.
+type Snapshots<'a> = (Box<dyn View + 'a>, Vec<Snapshot>);
+
+/// The grounds on which a page may be read.
+#[derive(Clone, Copy)]
+enum Admission {
+    /// The view that admitted a linearizable read.
+    Lease(ReadView),
+    /// The bound in positions of this shard, and the position that the client has named.
+    Stale(StaleBound, Seq),
 }
 
 /// Returns the first key of `range` that the replica's config in force excludes (rule P2).
@@ -72,90 +87,77 @@ impl ReadPath {
         }
     }
 
-    /// Takes a snapshot. Blocks.
+    /// Takes a snapshot of each range, with one view of the engine. Blocks. Returns `None` if the
+    /// state changes too fast.
     ///
     /// The engine's view is taken outside the replica's lock: it may wait for a write to the disk,
     /// and the driver would wait with it. So the position is read first, and the overlay must
     /// still reach back to it afterwards.
-    fn snapshot(&self, shard: &Shard, range: &KeyRange) -> Result<Snapshot<'_>, Refusal> {
-        for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
-            let (before, outside) = {
-                let replica = shard.replica.read();
-                (replica.read_view(), first_outside(&replica, range))
-            };
-            // The range changes only with the epoch, which is checked again below.
-            self.check_inside(shard, outside)?;
-            let engine = self
-                .storage
-                .engine
-                .view()
-                .map_err(|e| self.on_engine_error(&e))?;
-            let (view, overlay) = {
-                let replica = shard.replica.read();
-                let covers = replica.overlay_covers(before.applied);
-                (
-                    replica.read_view(),
-                    covers.then(|| replica.overlay_range(range)),
-                )
-            };
-            self.check_still_synced(shard, &before)?;
-            if let Some(overlay) = overlay {
-                return Ok(Snapshot {
-                    view,
-                    overlay,
-                    engine,
-                });
+    pub(super) fn snapshot(
+        &self,
+        ranges: &[(&Shard, &KeyRange)],
+        reverse: bool,
+    ) -> Result<Option<Snapshots<'_>>, Refusal> {
+        'attempts: for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
+            let mut views = Vec::with_capacity(ranges.len());
+            for (shard, range) in ranges {
+                let (before, outside) = {
+                    let replica = shard.replica.read();
+                    (replica.read_view(), first_outside(&replica, range))
+                };
+                // The range changes only with the epoch, which is checked again below.
+                self.check_inside(shard, outside)?;
+                views.push(before);
             }
+            let engine = self.storage.engine.view();
+            let engine = engine.map_err(|e| self.on_engine_error(&e))?;
+            let mut snapshots = Vec::with_capacity(ranges.len());
+            for ((shard, range), before) in ranges.iter().zip(&views) {
+                let snapshot = {
+                    let replica = shard.replica.read();
+                    replica.overlay_covers(before.applied).then(|| Snapshot {
+                        view: replica.read_view(),
+                        overlay: replica.overlay_range(range),
+                        locked: replica.page_obstacle(range, reverse).cloned(),
+                    })
+                };
+                self.check_still_synced(shard, before)?;
+                let Some(snapshot) = snapshot else {
+                    continue 'attempts;
+                };
+                snapshots.push(snapshot);
+            }
+            return Ok(Some((engine, snapshots)));
         }
-        let why = "cannot take a snapshot because the state changes too fast; try another member";
-        Err(Refusal::new(Reason::NotReady, why))
+        Ok(None)
     }
 
-    /// Passes all pages of a snapshot of `range` to `emit`, until that returns false. Blocks, and
-    /// holds an engine view throughout. `admitted` is from [`Self::wait_for_pending`].
-    pub(crate) fn scan_snapshot(
+    /// Reads the first page of `rest`, which is the unread part of a snapshot. Returns the page and
+    /// the part after it. Blocks.
+    pub(super) fn snapshot_page(
         &self,
-        shard: &Shard,
-        admitted: &ReadView,
-        range: &KeyRange,
+        engine: &dyn View,
+        Snapshot { view, overlay, .. }: &mut Snapshot,
+        rest: &KeyRange,
         limit: PageLimit,
-        mut emit: impl FnMut(ReadPage) -> bool,
-    ) -> Result<(), Refusal> {
-        shard.mark_read();
-        shard.meter.on_read(&range.start);
-        let Snapshot {
-            view,
-            mut overlay,
-            engine,
-        } = self.snapshot(shard, range)?;
-        // R2: all later reads come from this snapshot, and the lease is still valid after it was
-        // taken.
-        self.verify(shard, admitted)?;
-        let mut rest = range.clone();
-        loop {
-            let page = engine.page_step(
-                &rest,
-                rows_to_read(limit, &overlay),
-                false,
-                PAGE_TOMBSTONES_MAX,
-            );
-            let page = page.map_err(|e| self.on_engine_error(&e))?;
-            let covered = page.resume.as_ref().map_or(overlay.len(), |last| {
-                overlay.partition_point(|(key, _)| key <= last)
-            });
-            let covered = overlay[..covered].to_vec();
-            let rows = page.rows.into_iter();
-            let rows = rows.map(|(key, row)| (key, row.into_row(view.log_time)));
-            let page = merge_through(rows.collect(), page.resume, covered, limit, false);
-            let page = page.map_err(|why| missing_base(&why))?;
-            let resume = page.resume.clone();
-            if !emit(page) {
-                return Ok(());
-            }
-            let Some(last) = resume else { return Ok(()) };
-            overlay.drain(..overlay.partition_point(|(key, _)| *key <= last));
-            rest.start = key_after(&last);
-        }
+    ) -> Result<(ReadPage, Option<KeyRange>), Refusal> {
+        let to_read = rows_to_read(limit, overlay);
+        let page = engine.page_step(rest, to_read, false, PAGE_TOMBSTONES_MAX);
+        let page = page.map_err(|e| self.on_engine_error(&e))?;
+        let covered = page.resume.as_ref().map_or(overlay.len(), |last| {
+            overlay.partition_point(|(key, _)| key <= last)
+        });
+        let covered = overlay[..covered].to_vec();
+        let rows = page.rows.into_iter();
+        let rows = rows.map(|(key, row)| (key, row.into_row(view.log_time)));
+        let page = merge_through(rows.collect(), page.resume, covered, limit, false);
+        let page = page.map_err(|why| missing_base(&why))?;
+        let rest = page.resume.as_ref().map(|last| {
+            overlay.drain(..overlay.partition_point(|(key, _)| key <= last));
+            let (start, end) = (key_after(last), rest.end.clone());
+            KeyRange { start, end }
+        });
+        Ok((page, rest))
     }
 
     /// Reads a page of a scan in the read pool.
@@ -168,42 +170,87 @@ impl ReadPath {
         range: &KeyRange,
         limit: PageLimit,
         reverse: bool,
-        mut stale: Option<StaleBound>,
+        stale: Option<StaleBound>,
         deadline: Mono,
     ) -> Result<(ReadPage, Freshness), Refusal> {
         self.metrics.reads.inc();
         shard.mark_read();
         shard.meter.on_read(&range.start);
-        let (mut admitted, seen) = (None, stale.map_or(Seq::ZERO, |bound| bound.seen));
-        match stale {
-            Some(bound) => stale = Some(self.wait_for_seen(shard, bound, deadline).await?),
-            None => admitted = Some(self.wait_for_pending(shard, range, deadline).await?),
-        }
-        let (shard, range) = (Arc::clone(shard), range.clone());
-        let read = move |reads: &Self| {
-            let Snapshot {
-                view,
-                overlay,
-                engine,
-            } = reads.snapshot(&shard, &range)?;
-            let freshness = match stale {
-                Some(bound) => at_least(reads.admit_stale(&shard, &view, bound)?, seen),
-                None => Freshness::default(),
-            };
-            let to_read = rows_to_read(limit, &overlay);
-            let page = engine.page_step(&range, to_read, reverse, PAGE_TOMBSTONES_MAX);
-            drop(engine);
-            let page = page.map_err(|e| reads.on_engine_error(&e))?;
-            if let Some(admitted) = admitted {
-                reads.verify(&shard, &admitted)?;
-            }
-            let rows = page.rows.into_iter();
-            let rows = rows.map(|(key, row)| (key, row.into_row(view.log_time)));
-            let page = merge_through(rows.collect(), page.resume, overlay, limit, reverse);
-            Ok((page.map_err(|why| missing_base(&why))?, freshness))
-        };
         // A scan streams past its call's deadline for as long as its client reads.
-        let deadline = deadline.max(clock::now().plus(TIMEOUT_DEFAULT));
-        self.in_pool(Lane::Scan, deadline, read).await
+        let late = deadline.max(clock::now().plus(TIMEOUT_DEFAULT));
+        let mut waits = LockWaits::default();
+        loop {
+            let admission = match stale {
+                Some(asked) => {
+                    let here = self.wait_for_seen(shard, range, asked, deadline).await?;
+                    Admission::Stale(here, asked.seen)
+                }
+                None => Admission::Lease(self.wait_for_pending(shard, range, deadline).await?),
+            };
+            let (of, keys) = (Arc::clone(shard), range.clone());
+            let read = move |reads: &Self| reads.read_page(&of, &keys, limit, reverse, admission);
+            match self.in_pool(Lane::Scan, late, read).await? {
+                Ok(page) => return Ok(page),
+                Err(covered) => {
+                    self.outwait_locks(shard, &covered, &mut waits, late)
+                        .await?
+                }
+            }
+        }
+    }
+
+    /// Makes one try at a page. Blocks. If a key of a linearizable page is locked, returns the range
+    /// that the page would cover.
+    fn read_page(
+        &self,
+        shard: &Shard,
+        range: &KeyRange,
+        limit: PageLimit,
+        reverse: bool,
+        admission: Admission,
+    ) -> Result<Result<(ReadPage, Freshness), KeyRange>, Refusal> {
+        let mut is_still_locked = false;
+        if let Admission::Stale(bound, _) = admission {
+            is_still_locked = shard
+                .replica
+                .read()
+                .locked_key(range, bound.seen, false)
+                .is_some();
+        }
+        let taken = self.snapshot(&[(shard, range)], reverse)?;
+        let Some((engine, snapshot)) = taken.and_then(|(engine, mut of)| Some((engine, of.pop()?)))
+        else {
+            let why =
+                "cannot take a snapshot because the state changes too fast; try another member";
+            return Err(Refusal::new(Reason::NotReady, why));
+        };
+        let Snapshot {
+            view,
+            overlay,
+            locked,
+        } = snapshot;
+        let freshness = match admission {
+            Admission::Stale(bound, seen) => {
+                let locks = [is_still_locked, locked.is_some()];
+                at_least(self.admit_stale(shard, &view, bound, locks)?, seen)
+            }
+            Admission::Lease(_) => Freshness::default(),
+        };
+        let to_read = rows_to_read(limit, &overlay);
+        let page = engine.page_step(range, to_read, reverse, PAGE_TOMBSTONES_MAX);
+        drop(engine);
+        let page = page.map_err(|e| self.on_engine_error(&e))?;
+        let rows = page.rows.into_iter();
+        let rows = rows.map(|(key, row)| (key, row.into_row(view.log_time)));
+        let page = merge_through(rows.collect(), page.resume, overlay, limit, reverse);
+        let page = page.map_err(|why| missing_base(&why))?;
+        if let Admission::Lease(admitted) = admission {
+            self.verify(shard, &admitted)?;
+            let covered = locked.map(|key| (key, page.covered(range.clone(), reverse)));
+            if let Some((_, covered)) = covered.filter(|(key, covered)| covered.contains(key)) {
+                return Ok(Err(covered));
+            }
+        }
+        Ok(Ok((page, freshness)))
     }
 }

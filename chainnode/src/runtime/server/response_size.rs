@@ -289,6 +289,7 @@ mod tests {
             }],
             shard_id: max,
             as_asked: true,
+            consistent: true,
             applied_seq: max,
             lag_ms: max,
         };

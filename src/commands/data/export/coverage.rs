@@ -9,7 +9,7 @@ use crate::cli::output::printable;
 
 /// The number of times that one shard may restart. A rolling restart can take its snapshot away
 /// once for each member; more losses than this would probably go on forever.
-const RESTARTS_MAX: u32 = 10;
+pub(super) const RESTARTS_MAX: u32 = 10;
 
 /// The reason why an export cannot be completed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

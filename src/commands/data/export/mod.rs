@@ -1,29 +1,30 @@
-//! `catena export`: writes keys to a file or stdout, with a point-in-time snapshot of each shard.
+//! `catena export`: writes keys to a file or stdout, from one snapshot or from one for each shard.
 
 mod coverage;
 
 use std::path::PathBuf;
 
-use catena_client::{Cause, Error, Scan};
+use catena_client::{Cause, Client, Error, Scan, ScanRange};
 use indicatif::ProgressBar;
 use serde::Serialize;
 
-use self::coverage::{Coverage, Incomplete};
+use self::coverage::{Coverage, Incomplete, RESTARTS_MAX};
 use super::dump::{Destination, ExportWriter, Exported};
 use super::range::KeyRangeArgs;
 use super::{Encoding, connect};
 use crate::cli::Global;
 use crate::cli::arguments;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::output::{Output, format_keys, note};
+use crate::cli::output::{Output, format_keys, note, warn};
 
 /// Arguments of `catena export`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Each shard is exported from a point-in-time snapshot while writes continue; different shards are
-read at different times. The format is JSON lines, as in `catena scan --output json`, with a header
-and a checksum. `catena import` loads it into any cluster. When writing to stdout, each shard is
-buffered in $TMPDIR until it is complete. Exit status 0 means that every shard is complete.
+The range is exported from one consistent snapshot while writes continue. With more than 64 shards,
+or before the cluster is upgraded to 0.4, each shard has its own snapshot, and a warning says so. The
+format is JSON lines, as in `catena scan --output json`, with a header and a checksum. `catena
+import` loads it into any cluster. When writing to stdout, each snapshot is buffered in $TMPDIR
+until it is complete. Exit status 0 means that every shard is complete.
 
 Examples:
   catena export /srv/backup/users.jsonl --prefix user/
@@ -35,6 +36,9 @@ pub(crate) struct Args {
     file: PathBuf,
     #[command(flatten)]
     range: KeyRangeArgs,
+    /// Take a snapshot of each shard in turn, so that a node failure repeats only one shard
+    #[arg(long)]
+    per_shard: bool,
     #[command(flatten)]
     encoding: Encoding,
 }
@@ -44,21 +48,31 @@ struct ResultLine {
     file: String,
     rows: u64,
     bytes: u64,
+    /// True if all rows are from one snapshot, and false if each shard had its own.
+    consistent: bool,
 }
 
 /// Runs `catena export`.
 pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
-    let range = args.range.range(args.encoding)?.snapshot();
+    let range = args.range.range(args.encoding)?;
     let file = args.file.display().to_string();
     let what = format!("export {file}");
     let destination = Destination::open(&args.file, &what)?;
     let client = connect(global).await?;
     let mut writer = destination.begin(client.cluster(), false)?;
-    let (coverage, bar) = (Coverage::of(&range), ProgressBar::new_spinner());
-    let scan = client.scan(range);
-    let copied = copy(scan, coverage, &mut writer, &what, &bar, output).await;
+    let bar = ProgressBar::new_spinner();
+    let copied = async {
+        let consistent = !args.per_shard
+            && copy_consistent(&client, &range, &mut writer, &what, &bar, output).await?;
+        if !consistent {
+            let (coverage, scan) = (Coverage::of(&range), client.scan(range.snapshot()));
+            copy_shards(scan, coverage, &mut writer, &what, &bar, output).await?;
+        }
+        Ok::<_, Failure>(consistent)
+    };
+    let copied = copied.await;
     bar.finish_and_clear();
-    copied?;
+    let consistent = copied?;
     let Exported { rows, bytes } = writer.finish(output)?;
     if file == "-" {
         if !output.is_json() {
@@ -67,13 +81,61 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         return Ok(());
     }
     if output.is_json() {
-        return output.json(&ResultLine { file, rows, bytes });
+        return output.json(&ResultLine {
+            file,
+            rows,
+            bytes,
+            consistent,
+        });
     }
     output.line(format!("{file}: {}, {bytes} bytes", format_keys(rows)).as_bytes())
 }
 
+/// Writes one snapshot of `range`, and starts again if that is lost. Returns false, with no row
+/// written, if the cluster cannot take one.
+async fn copy_consistent(
+    client: &Client,
+    range: &ScanRange,
+    writer: &mut ExportWriter,
+    what: &str,
+    bar: &ProgressBar,
+    output: &mut Output,
+) -> Result<bool, Failure> {
+    writer.keep(output)?;
+    let (mut scan, mut restarts) = (client.scan_consistent(range.clone()), 0);
+    loop {
+        match scan.next_page().await {
+            Ok(None) => return Ok(true),
+            Ok(Some(rows)) => {
+                for row in rows {
+                    writer.row(&row.key, &row.value, row.version.get(), row.ttl)?;
+                }
+                bar.set_message(format_keys(writer.rows()));
+                bar.tick();
+            }
+            Err(Error::Failed(Cause::CrossShard(why))) => {
+                let message = format!("{what}: each shard is read from its own snapshot: {why}");
+                warn(&message, output.is_json());
+                writer.discard()?;
+                return Ok(false);
+            }
+            Err(Error::Failed(Cause::Interrupted(_))) if restarts < RESTARTS_MAX => {
+                writer.discard()?;
+                (scan, restarts) = (client.scan_consistent(range.clone()), restarts + 1);
+            }
+            Err(error @ Error::Failed(Cause::Interrupted(_))) => {
+                return Err(Failure {
+                    help: "check the nodes with `catena status`, or use --per-shard".to_owned(),
+                    ..Failure::read(what, &error)
+                });
+            }
+            Err(error) => return Err(Failure::read(what, &error)),
+        }
+    }
+}
+
 /// Writes the rows of `scan`. Succeeds only if they cover the requested range exactly once.
-async fn copy(
+async fn copy_shards(
     mut scan: Scan,
     mut coverage: Coverage,
     writer: &mut ExportWriter,

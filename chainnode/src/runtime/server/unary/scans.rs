@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::batch::{Batch, Change, ChangeOp};
-use catena_proto::call::{
-    BatchCall, DeleteRangeCall, Freshness, Header, ScanCall, ScanPage, ScanRow,
-};
+use catena_proto::call::{DeleteRangeCall, Freshness, Header, ScanCall, ScanPage, ScanRow};
 use catena_proto::config::{ChainConfig, KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{Seq, ShardId};
+use catena_proto::internal::transaction::TransactionCall;
 use catena_proto::level::Level;
+use catena_proto::op::Row;
 use catena_proto::time::Mono;
 use catena_proto::{limits, wire};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use prost::Message;
 use tokio::sync::mpsc::error::SendTimeoutError;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
@@ -27,7 +27,8 @@ use super::requester::Requester;
 use super::reroute::SplitWait;
 use crate::engine::PageLimit;
 use crate::replica::ReadPage;
-use crate::runtime::base::limits::SCAN_PAGES_MAX;
+use crate::runtime::base::clock;
+use crate::runtime::base::limits::{SCAN_PAGES_MAX, TIMEOUT_DEFAULT};
 use crate::runtime::server::budget::Charge;
 use crate::runtime::state::audit::Stage;
 use crate::runtime::state::topology::Shard;
@@ -37,7 +38,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// The response stream of a scan. If the scan fails, its last item is the error.
 pub(crate) type Pages = BoxStream<'static, Result<wire::ScanResponse, Status>>;
-type PageSender = mpsc::Sender<wire::ScanResponse>;
+pub(super) type PageSender = mpsc::Sender<wire::ScanResponse>;
 
 /// Sends a page to the client. Returns false if the client has disconnected.
 ///
@@ -95,6 +96,35 @@ impl Default for ScanPermits {
     }
 }
 
+/// Returns the limits of a page of a scan that has `rows` rows left.
+pub(super) fn page_limit(rows: u64) -> PageLimit {
+    let rows = usize::try_from(rows).unwrap_or(usize::MAX);
+    PageLimit {
+        rows: rows.min(limits::SCAN_PAGE_ROWS_MAX),
+        bytes: limits::SCAN_PAGE_BYTES_MAX,
+    }
+}
+
+pub(super) fn page_message(
+    shard: ShardId,
+    rows: Vec<(Bytes, Row)>,
+    keys_only: bool,
+    freshness: Freshness,
+) -> wire::ScanResponse {
+    let rows = rows.into_iter().map(|(key, mut row)| {
+        if keys_only {
+            row.value = Bytes::new();
+        }
+        ScanRow { key, row }
+    });
+    let page = ScanPage {
+        shard,
+        rows: rows.collect(),
+        freshness,
+    };
+    page.into()
+}
+
 /// The remainder of a scan within one chain.
 struct ShardScan {
     range: KeyRange,
@@ -104,14 +134,6 @@ struct ShardScan {
 }
 
 impl ShardScan {
-    fn limit(&self) -> PageLimit {
-        let rows = usize::try_from(self.rows).unwrap_or(usize::MAX);
-        PageLimit {
-            rows: rows.min(limits::SCAN_PAGE_ROWS_MAX),
-            bytes: limits::SCAN_PAGE_BYTES_MAX,
-        }
-    }
-
     /// Advances past a page. Returns the message for its rows, if any, and whether more remains.
     fn take(
         &mut self,
@@ -119,24 +141,11 @@ impl ShardScan {
         chain: &ChainConfig,
         (page, freshness): (ReadPage, Freshness),
     ) -> (Option<wire::ScanResponse>, bool) {
-        let most = usize::try_from(self.rows).unwrap_or(usize::MAX);
-        let rows = page.rows.into_iter().take(most).map(|(key, mut row)| {
-            if call.keys_only {
-                row.value = Bytes::new();
-            }
-            ScanRow { key, row }
-        });
-        let rows: Vec<ScanRow> = rows.collect();
+        let mut rows = page.rows;
+        rows.truncate(usize::try_from(self.rows).unwrap_or(usize::MAX));
         self.rows -= rows.len() as u64;
-        let shard = chain.shard;
-        let message = (!rows.is_empty()).then(|| {
-            let page = ScanPage {
-                shard,
-                rows,
-                freshness,
-            };
-            page.into()
-        });
+        let message =
+            (!rows.is_empty()).then(|| page_message(chain.shard, rows, call.keys_only, freshness));
         self.fresh &= message.is_none();
         let resume = page.resume.filter(|_| self.rows > 0);
         if let Some(last) = &resume {
@@ -198,8 +207,15 @@ fn after_deleting(deleted: u64, error: Status) -> Status {
 }
 
 impl KvService {
-    /// Starts a scan on a task that reads a bounded number of pages ahead.
     pub(crate) fn begin_scan(&self, call: ScanCall, by: &Requester) -> Result<Pages, Status> {
+        self.spawn_scan(|pages| self.clone().scan_all(call, by.clone(), pages))
+    }
+
+    /// Starts a scan on a task that reads a bounded number of pages ahead.
+    pub(super) fn spawn_scan<F>(&self, scan: impl FnOnce(PageSender) -> F) -> Result<Pages, Status>
+    where
+        F: Future<Output = Result<(), Status>> + Send + 'static,
+    {
         let Ok(permit) = Arc::clone(&self.ctx.scan_permits.scans).try_acquire_owned() else {
             let most = limits::SCANS_PER_NODE_MAX;
             let why = format!("{most} scans are in progress on this node; retry later");
@@ -208,7 +224,7 @@ impl KvService {
         let (pages, stream) = mpsc::channel(SCAN_PAGES_MAX);
         // The error has its own channel, so that it is delivered even if the page channel is full.
         let (final_status, end) = oneshot::channel();
-        let scan = self.clone().scan_all(call, by.clone(), pages);
+        let scan = scan(pages);
         tokio::spawn(async move {
             // The client may have disconnected.
             let _ = final_status.send(scan.await);
@@ -230,6 +246,15 @@ impl KvService {
             page
         };
         pages.map_ok(relabel).boxed()
+    }
+
+    pub(super) fn snapshot_permit(&self) -> Result<Arc<OwnedSemaphorePermit>, Refusal> {
+        let permit = Arc::clone(&self.ctx.scan_permits.snapshots).try_acquire_owned();
+        permit.map(Arc::new).map_err(|_| {
+            let most = limits::SNAPSHOT_SCANS_PER_NODE_MAX;
+            let why = format!("{most} snapshot scans are in progress on this node; retry later");
+            self.overloaded(why)
+        })
     }
 
     fn overloaded(&self, why: String) -> Refusal {
@@ -255,7 +280,7 @@ impl KvService {
                 .await;
         }
         loop {
-            let (range, limit) = (&rest.range, rest.limit());
+            let (range, limit) = (&rest.range, page_limit(rest.rows));
             let read =
                 self.ctx
                     .reads
@@ -283,8 +308,7 @@ impl KvService {
         }
     }
 
-    /// Scans a snapshot of one chain, on a thread that holds an engine view until the last page is
-    /// sent.
+    /// Scans a snapshot of one chain. Returns false if the client has disconnected.
     async fn scan_chain_snapshot(
         &self,
         call: &ScanCall,
@@ -294,46 +318,29 @@ impl KvService {
         deadline: Mono,
         pages: &PageSender,
     ) -> Result<bool, Refusal> {
-        let Ok(permit) = Arc::clone(&self.ctx.scan_permits.snapshots).try_acquire_owned() else {
-            let most = limits::SNAPSHOT_SCANS_PER_NODE_MAX;
-            let why = format!("{most} snapshot scans are in progress on this node; retry later");
-            return Err(self.overloaded(why));
+        let permit = self.snapshot_permit()?;
+        let (range, limit) = ((shard, rest.range.clone()), page_limit(rest.rows));
+        // A scan streams past its call's deadline for as long as its client reads.
+        let deadline = deadline.max(clock::now().plus(TIMEOUT_DEFAULT));
+        let mut snapshot = tokio::select! {
+            held = self.ctx.reads.hold(range, limit, &permit, deadline) => held?,
+            () = pages.closed() => return Ok(false),
         };
-        let admitted = self
-            .ctx
-            .reads
-            .wait_for_pending(&shard, &rest.range, deadline)
-            .await?;
-        let (ctx, pages) = (Arc::clone(&self.ctx), pages.clone());
-        let (call, chain) = (call.clone(), chain.clone());
-        let mut left = ShardScan {
-            range: rest.range.clone(),
-            ..*rest
-        };
-        let handle = tokio::runtime::Handle::current();
-        let read = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            let limit = left.limit();
-            let mut sent = Ok(true);
-            let range = left.range.clone();
-            let done = ctx
-                .reads
-                .scan_snapshot(&shard, &admitted, &range, limit, |page| {
-                    let (message, more) = left.take(&call, &chain, (page, Freshness::default()));
-                    if let Some(message) = message {
-                        // There are few snapshot scans, and a refusal would restart this one.
-                        let charge = ctx.responses.charge(message.encoded_len());
-                        sent = handle.block_on(send_page(&pages, message, charge));
-                    }
-                    more && matches!(sent, Ok(true))
-                });
-            (done.and(sent), left)
-        });
-        let Ok((done, left)) = read.await else {
-            return Err(Refusal::new(Reason::NotReady, "the node is stopping"));
-        };
-        *rest = left;
-        done
+        while !pages.is_closed() {
+            let page = snapshot.next_page().await?;
+            let (message, more) = rest.take(call, chain, (page, Freshness::default()));
+            if let Some(message) = message {
+                // There are few snapshot scans, and a refusal would restart this one.
+                let charge = self.ctx.responses.charge(message.encoded_len());
+                if !send_page(pages, message, charge).await? {
+                    break;
+                }
+            }
+            if !more {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     async fn scan_all(
@@ -474,14 +481,15 @@ impl KvService {
                     ..Batch::default()
                 };
                 let request = None;
-                let removal = BatchCall {
+                // A plain batch would keep the shard from being split automatically.
+                let removal = TransactionCall {
                     header,
                     request,
-                    batch,
+                    transaction: batch.into(),
                 };
                 // Before each write, because the caller may disconnect while it waits.
                 self.record_range_delete(&operation, deleted, Stage::Running);
-                let written = self.write_batch(removal, by).await;
+                let written = self.write_transaction(&removal, by).await;
                 let is_split =
                     |why: &Status| Refusal::from_status(why).reason == Reason::CrossShard;
                 if rows.len() > 1 && written.as_ref().is_err_and(is_split) {

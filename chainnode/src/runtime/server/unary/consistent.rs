@@ -1,0 +1,320 @@
+//! Consistent scans: one snapshot of a range across shards, without logged locks.
+//!
+//! The serving nodes first take their snapshots, and then confirm that those are still current. So
+//! all were current at the time between the two passes. Pauses only make that likely; the result
+//! must not depend on them. See "Consistent scans" in `docs/internals/transactions.md`.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use catena_proto::call::ScanCall;
+use catena_proto::config::KeyRange;
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::level::Level;
+use catena_proto::time::Mono;
+use catena_proto::wire;
+use futures::future::try_join_all;
+use prost::Message;
+use tonic::Status;
+
+use super::kv::{KvService, invalid};
+use super::requester::Requester;
+use super::scans::{PageSender, Pages, send_page};
+use super::snapshots::LocalPart;
+use crate::runtime::base::clock;
+use crate::runtime::server::forward::snapshots::RemotePart;
+use crate::runtime::state::routes::Subrange;
+
+/// Maximum shards of a consistent scan. It pauses them one by one, and the first pause must outlast
+/// that.
+pub(super) const SHARDS_MAX: usize = 64;
+/// Maximum attempts of one scan. With their backoff, they outlast a failover.
+const ATTEMPTS_MAX: u32 = 64;
+/// Time for which an attempt waits for pending writes and locks, before it tries other members.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The delay after the first failed attempt. It grows by as much with each one.
+const BACKOFF_STEP: Duration = Duration::from_millis(5);
+
+/// The snapshot of the ranges that one node serves.
+enum Part {
+    Local(LocalPart),
+    Remote(Box<RemotePart>),
+}
+
+/// The reason why an attempt has failed.
+enum Setback {
+    /// A write or a lock was in the way.
+    Busy,
+    /// A serving node has failed or refused.
+    Node(NodeId, Status),
+    /// The scan cannot be repeated.
+    Final(Status),
+}
+
+/// The failed attempts of one scan, by the node that has caused them.
+type Failures = BTreeMap<NodeId, u32>;
+
+/// Selects a node for each subrange from its `candidates`: one that has failed least, then `me`,
+/// and then one that serves many subranges.
+fn select_nodes(
+    candidates: &[Vec<NodeId>],
+    me: NodeId,
+    failures: &Failures,
+) -> Option<Vec<NodeId>> {
+    let mut shards = BTreeMap::<NodeId, usize>::new();
+    for node in candidates.iter().flatten() {
+        *shards.entry(*node).or_default() += 1;
+    }
+    let mut selected = Vec::with_capacity(candidates.len());
+    for members in candidates {
+        let node = members.iter().copied().min_by_key(|node| {
+            let is_new = !selected.contains(node);
+            let count = Reverse(shards.get(node));
+            (failures.get(node), *node != me, is_new, count)
+        });
+        selected.push(node?);
+    }
+    Some(selected)
+}
+
+impl KvService {
+    /// Starts a consistent scan. The caller has checked the grants for its whole range.
+    pub(super) fn begin_consistent_scan(
+        &self,
+        call: ScanCall,
+        by: &Requester,
+    ) -> Result<Pages, Status> {
+        if call.reverse || call.stale.is_some() {
+            return Err(invalid(
+                "`consistent` cannot be combined with `reverse` or `stale`",
+            ));
+        }
+        let (service, by) = (self.clone(), by.clone());
+        self.spawn_scan(|pages| async move {
+            tokio::select! {
+                scanned = service.scan_consistently(&call, &by, &pages) => scanned,
+                () = pages.closed() => Ok(()),
+            }
+        })
+    }
+
+    async fn scan_consistently(
+        &self,
+        call: &ScanCall,
+        by: &Requester,
+        pages: &PageSender,
+    ) -> Result<(), Status> {
+        let (mut failures, mut pauses, mut attempts) = (Failures::new(), false, 0);
+        loop {
+            let subranges = self.snapshot_subranges(&call.range, by).await?;
+            let attempt = async {
+                let nodes = self.serving_nodes(&subranges, &failures)?;
+                let parts = self.take_parts(call, &subranges, &nodes, pauses, by.deadline);
+                self.send_parts(call, parts.await?, &nodes, pages).await
+            };
+            let Err(setback) = attempt.await else {
+                return Ok(());
+            };
+            // A quiet range needs no pause, and an unavailable shard must not stall the others.
+            pauses = matches!(setback, Setback::Busy);
+            let status = match setback {
+                Setback::Final(status) => return Err(status),
+                Setback::Busy => {
+                    let why = "the range kept changing while its snapshot was taken; retry, or \
+                               scan fewer shards";
+                    Refusal::new(Reason::Deadline, why).to_status()
+                }
+                Setback::Node(node, status) if self.may_retry(&status) => {
+                    *failures.entry(node).or_default() += 1;
+                    status
+                }
+                Setback::Node(_, status) => return Err(status),
+            };
+            attempts += 1;
+            let backoff = BACKOFF_STEP * attempts;
+            if attempts == ATTEMPTS_MAX || clock::until(by.deadline) <= backoff {
+                return Err(status);
+            }
+            tokio::time::sleep(backoff).await;
+        }
+    }
+
+    /// Returns true if another attempt may avoid a node's refusal, and learns its route.
+    fn may_retry(&self, status: &Status) -> bool {
+        let refusal = Refusal::from_status(status);
+        if let Some(chain) = &refusal.chain
+            && !self.ctx.topology.learn(chain)
+        {
+            self.ctx.topology.learn_newer(chain);
+        }
+        matches!(
+            refusal.reason,
+            Reason::WrongChain
+                | Reason::NotReady
+                | Reason::Interrupted
+                | Reason::Deadline
+                | Reason::Overloaded
+        )
+    }
+
+    /// Divides `range` among its chains, if one snapshot can cover them.
+    async fn snapshot_subranges(
+        &self,
+        range: &KeyRange,
+        by: &Requester,
+    ) -> Result<Vec<Subrange>, Refusal> {
+        if range.is_empty() {
+            return Ok(Vec::new());
+        }
+        let subranges = self.subranges(range, by).await?;
+        let (count, level) = (subranges.len(), self.ctx.topology.config().level);
+        let why = if count > SHARDS_MAX {
+            format!("a consistent scan covers at most {SHARDS_MAX}; scan a smaller range")
+        } else if count > 1 && level < Level::RELEASE_0_4 {
+            "a consistent scan of several needs protocol level 4; finish the upgrade".to_owned()
+        } else {
+            return Ok(subranges);
+        };
+        let why = format!("the range has {count} shards, and {why}");
+        Err(Refusal::new(Reason::CrossShard, why))
+    }
+
+    fn serving_nodes(
+        &self,
+        subranges: &[Subrange],
+        failures: &Failures,
+    ) -> Result<Vec<NodeId>, Setback> {
+        let members = |part: &Subrange| part.chain.members.iter().rev().map(|m| m.node).collect();
+        let candidates: Vec<_> = subranges.iter().map(members).collect();
+        select_nodes(&candidates, self.ctx.identity.node, failures).ok_or_else(|| {
+            let why = "a shard of the range has no member; see `catena status`";
+            Setback::Final(Refusal::new(Reason::NotReady, why).to_status())
+        })
+    }
+
+    /// Makes one attempt at a snapshot of `subranges`, each at its entry of `nodes`.
+    async fn take_parts(
+        &self,
+        call: &ScanCall,
+        subranges: &[Subrange],
+        nodes: &[NodeId],
+        pauses: bool,
+        deadline: Mono,
+    ) -> Result<BTreeMap<NodeId, Part>, Setback> {
+        let mut paused = Vec::new();
+        for subrange in subranges.iter().filter(|_| pauses) {
+            paused.push(self.ctx.reads.pause(subrange.range.clone(), deadline).await);
+        }
+        let mut ranges = BTreeMap::<NodeId, Vec<(ShardId, KeyRange)>>::new();
+        for (Subrange { chain, range }, node) in subranges.iter().zip(nodes) {
+            (ranges.entry(*node).or_default()).push((chain.shard, range.clone()));
+        }
+        let deadline = deadline.min(clock::now().plus(ATTEMPT_TIMEOUT));
+        let takes = ranges.into_iter().map(|(node, ranges)| async move {
+            let part = if node == self.ctx.identity.node {
+                let part = self.take_part(call, ranges, deadline).await;
+                part.map(|part| part.map(Part::Local)).map_err(Status::from)
+            } else {
+                let part = self.forwarder.take_part(node, call, ranges, deadline).await;
+                part.map(|part| part.map(Box::new).map(Part::Remote))
+            };
+            let part = part.map_err(|status| Setback::Node(node, status))?;
+            part.map(|part| (node, part)).ok_or(Setback::Busy)
+        });
+        let mut parts = try_join_all(takes.collect::<Vec<_>>()).await?;
+        // The snapshot of one shard is linearizable by itself.
+        if subranges.len() > 1 {
+            let mut checks = Vec::new();
+            for (node, part) in &mut parts {
+                checks.push(self.validate(*node, part));
+            }
+            try_join_all(checks).await?;
+        }
+        drop(paused);
+        Ok(parts.into_iter().collect())
+    }
+
+    async fn validate(&self, node: NodeId, part: &mut Part) -> Result<(), Setback> {
+        let is_current = match part {
+            Part::Local(part) => (self.ctx.reads.is_current(&part.snapshot)).map_err(Status::from),
+            Part::Remote(part) => part.is_current().await,
+        };
+        let is_current = is_current.map_err(|status| Setback::Node(node, status))?;
+        is_current.then_some(()).ok_or(Setback::Busy)
+    }
+
+    /// Sends the rows in key order. `nodes` has the serving node of each subrange.
+    async fn send_parts(
+        &self,
+        call: &ScanCall,
+        mut parts: BTreeMap<NodeId, Part>,
+        nodes: &[NodeId],
+        pages: &PageSender,
+    ) -> Result<(), Setback> {
+        let (mut left, mut has_sent) = (call.limit.unwrap_or(u64::MAX), false);
+        for (no, node) in nodes.iter().enumerate() {
+            let mut has_more = true;
+            while let Some(part) = parts.get_mut(node).filter(|_| has_more && left > 0) {
+                let read = match part {
+                    Part::Local(part) => part.read().await,
+                    Part::Remote(part) => part.read().await,
+                };
+                let mut page;
+                (page, has_more) = read.map_err(|status| match has_sent {
+                    true => Setback::Final(status),
+                    false => Setback::Node(*node, status),
+                })?;
+                (page.rows).truncate(usize::try_from(left).unwrap_or(usize::MAX));
+                left -= page.rows.len() as u64;
+                if !page.rows.is_empty() {
+                    has_sent = true;
+                    self.send_consistent(page, pages).await?;
+                }
+            }
+            if !nodes[no + 1..].contains(node) {
+                parts.remove(node);
+            }
+        }
+        if has_sent {
+            return Ok(());
+        }
+        // Without a page, the client could not distinguish this node from one of an older release.
+        (self.send_consistent(wire::ScanResponse::default(), pages)).await
+    }
+
+    async fn send_consistent(
+        &self,
+        mut page: wire::ScanResponse,
+        pages: &PageSender,
+    ) -> Result<(), Setback> {
+        (page.consistent, page.as_asked) = (true, true);
+        // There are few snapshot scans, and a refusal would restart this one.
+        let charge = self.ctx.responses.charge(page.encoded_len());
+        // If the client has disconnected, the scan is dropped at its next wait.
+        let sent = send_page(pages, page, charge).await;
+        sent.map(drop).map_err(|slow| {
+            let message = "the client stopped reading, and the snapshot was released; scan again";
+            Setback::Final(Refusal::new(slow.reason, message).to_status())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn few_nodes_serve_a_scan_and_failed_ones_come_last() {
+        let select = |me: u64, failed: &[u64]| {
+            let candidates = [[1, 2], [3, 2], [4, 3]].map(|ids| ids.map(NodeId::new).to_vec());
+            let failures = failed.iter().map(|id| (NodeId::new(*id), 1)).collect();
+            let nodes = select_nodes(&candidates, NodeId::new(me), &failures).unwrap();
+            nodes.into_iter().map(NodeId::get).collect::<Vec<_>>()
+        };
+        assert_eq!(select(9, &[]), [2, 2, 3]);
+        assert_eq!(select(4, &[]), [2, 2, 4]);
+        assert_eq!(select(2, &[2]), [1, 3, 3]);
+    }
+}

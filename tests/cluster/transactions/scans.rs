@@ -1,0 +1,201 @@
+//! Scans and exports while transactions move amounts between shards.
+
+#![allow(
+    clippy::unwrap_used,
+    reason = "the scenarios are parts of tests, so they lack `#[test]`"
+)]
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use catena_client::{Batch, Cause, Client, Options, ScanRange, ScanRow};
+use catena_proto::level::Level;
+use catena_testkit::{WAIT_TIMEOUT, wait_until};
+use futures::TryStreamExt;
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+use tokio::task::JoinHandle;
+
+use crate::harness::Cluster;
+
+/// Two accounts in each of the shards that `h` and `p` divide. Their sum is always 0.
+const ACCOUNTS: [&str; 6] = ["a", "b", "i", "j", "q", "r"];
+
+fn start(nodes: &str, replicas: &str, split_keys: &str) -> (Cluster, Runtime, Client) {
+    let flags =
+        format!("--masters 1 --nodes {nodes} --replicas {replicas} --split-keys {split_keys}");
+    let cluster = Cluster::start(&flags.split(' ').collect::<Vec<_>>());
+    cluster.wait_healthy();
+    wait_until("the cluster is at the newest level", || {
+        (cluster.status()).is_some_and(|status| status["level"] == json!(Level::NEWEST))
+    });
+    cluster.run(&["controller", "pause", "placement"]).ended(0);
+    let options = Options {
+        timeout: WAIT_TIMEOUT,
+        ..Options::default()
+    };
+    let runtime = Runtime::new().unwrap();
+    let client = runtime.block_on(Client::connect(cluster.ready().endpoints.clone(), options));
+    (cluster, runtime, client.unwrap())
+}
+
+/// Writers that keep some accounts locked at nearly all times.
+struct Transfers {
+    count: Arc<AtomicU64>,
+    stop: Arc<AtomicBool>,
+    writers: Vec<JoinHandle<()>>,
+}
+
+impl Transfers {
+    fn start(runtime: &Runtime, client: &Client) -> Self {
+        for account in ACCOUNTS {
+            runtime.block_on(client.put(account, "0")).unwrap();
+        }
+        let (count, stop) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
+        let writers = [("a", "i"), ("j", "q"), ("r", "b"), ("a", "r")].map(|(from, to)| {
+            let (client, count, stop) = (client.clone(), Arc::clone(&count), Arc::clone(&stop));
+            runtime.spawn(async move {
+                while !stop.load(Ordering::Relaxed) {
+                    let transfer = Batch::new().increment(from, -1).increment(to, 1);
+                    client.batch(transfer).await.unwrap();
+                    count.fetch_add(1, Ordering::Relaxed);
+                }
+            })
+        });
+        let writers = writers.into();
+        Self {
+            count,
+            stop,
+            writers,
+        }
+    }
+
+    /// Checks snapshots while the writers make progress.
+    fn check_sums(&self, runtime: &Runtime, client: &Client) {
+        let (first, mut scans) = (self.count.load(Ordering::Relaxed), 0);
+        while scans < 20 || self.count.load(Ordering::Relaxed) < first + 50 {
+            assert!(!self.writers.iter().any(JoinHandle::is_finished));
+            let acknowledged = self.count.load(Ordering::Relaxed);
+            let rows = runtime.block_on(consistent(client, ScanRange::all()));
+            let amounts = rows.iter().map(|row| str::from_utf8(&row.value).unwrap());
+            let amounts: Vec<i64> = amounts.map(|text| text.parse().unwrap()).collect();
+            assert_eq!((amounts.len(), amounts.iter().sum()), (6, 0), "{rows:?}");
+            // Each transfer takes one from `a` or `j`, or gives one to `b`.
+            let transfers = amounts[1] - amounts[0] - amounts[3];
+            assert!(transfers >= i64::try_from(acknowledged).unwrap());
+            scans += 1;
+        }
+    }
+
+    fn finish(self, runtime: &Runtime) {
+        self.stop.store(true, Ordering::Relaxed);
+        for writer in self.writers {
+            runtime.block_on(writer).unwrap();
+        }
+    }
+}
+
+async fn consistent(client: &Client, range: ScanRange) -> Vec<ScanRow> {
+    let rows = client.scan_consistent(range).into_stream();
+    rows.try_collect().await.unwrap()
+}
+
+/// Checks the accounts in the JSON lines of a command.
+fn check_printed_sum(cluster: &Cluster, command: &[&str]) {
+    let lines = cluster.run(command).ended(0).lines();
+    let amount = |line: &Value| line["value"].as_str()?.parse::<i64>().ok();
+    let amounts: Vec<_> = lines.iter().filter_map(amount).collect();
+    assert_eq!((amounts.len(), amounts.iter().sum()), (6, 0), "{lines:?}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn scans_see_no_partial_transfer_across_a_split_and_without_masters() {
+    // With one replica, other nodes serve most of a scan.
+    for replicas in ["1", "3"] {
+        let (mut cluster, runtime, client) = start("3", replicas, "h,p");
+        let transfers = Transfers::start(&runtime, &client);
+        transfers.check_sums(&runtime, &client);
+        for range in [ScanRange::all(), ScanRange::all().snapshot()] {
+            for _ in 0..5 {
+                let rows = client.scan(range.clone()).into_stream();
+                let rows: Vec<_> = runtime.block_on(rows.try_collect()).unwrap();
+                assert_eq!(rows.len(), ACCOUNTS.len());
+            }
+        }
+        let first = ScanRange::all().limited(3).keys_only();
+        let rows = runtime.block_on(consistent(&client, first));
+        let rows: Vec<_> = rows
+            .iter()
+            .map(|row| (&row.key[..], row.value.len()))
+            .collect();
+        assert_eq!(rows, [(&b"a"[..], 0), (b"b", 0), (b"i", 0)]);
+        let between = ScanRange::between("c", Some("i".into()));
+        assert_eq!(runtime.block_on(consistent(&client, between)), []);
+
+        std::thread::scope(|scope| {
+            let split = scope.spawn(|| cluster.run(&["chain", "split", "2", "--at", "j"]).ended(0));
+            while !split.is_finished() {
+                transfers.check_sums(&runtime, &client);
+            }
+        });
+        cluster.kill_master(1);
+        transfers.check_sums(&runtime, &client);
+        check_printed_sum(&cluster, &["export", "-"]);
+        check_printed_sum(&cluster, &["scan", "--snapshot", "--output", "json"]);
+        transfers.finish(&runtime);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_lost_snapshot_ends_its_scan() {
+    let (mut cluster, runtime, client) = start("2", "1", "m");
+    let [first, second] = [1, 2].map(|shard| cluster.with_role(shard, "solo"));
+    assert_ne!(first, second);
+    // The first shard exceeds all buffers, so that the second one waits for its turn.
+    let keys = (0..120).map(|no| format!("a{no:03}")).chain(["z".into()]);
+    for key in keys {
+        runtime
+            .block_on(client.put(key, vec![0; 256 << 10]))
+            .unwrap();
+    }
+    let mut scan = client.scan_consistent(ScanRange::all());
+    runtime.block_on(scan.next()).unwrap().unwrap();
+    cluster.kill(second);
+    cluster.restart(second);
+    let lost = loop {
+        match runtime.block_on(scan.next()) {
+            Ok(row) => assert_ne!(row.unwrap().key, "z"),
+            Err(error) => break error,
+        }
+    };
+    assert!(matches!(lost.cause(), Cause::Interrupted(_)), "{lost}");
+    assert!(runtime.block_on(scan.next()).is_err());
+    let again = consistent(&client, ScanRange::all().keys_only());
+    assert_eq!(runtime.block_on(again).len(), 121);
+}
+
+#[test]
+#[ignore = "slow"]
+fn beyond_64_shards_a_scan_is_refused_and_an_export_falls_back() {
+    let split_keys: Vec<_> = (1..=64).map(|no| format!("k{no:02}")).collect();
+    let (cluster, runtime, client) = start("1", "1", &split_keys.join(","));
+    for key in ["a", "k63", "z"] {
+        runtime.block_on(client.put(key, "1")).unwrap();
+    }
+    let mut scan = client.scan_consistent(ScanRange::all());
+    let refused = runtime.block_on(scan.next()).unwrap_err();
+    assert!(matches!(refused.cause(), Cause::CrossShard(_)), "{refused}");
+
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("export").display().to_string();
+    let export = |flags: &[&str]| {
+        let done = cluster.run(&[&["export", &file, "--output", "json"], flags].concat());
+        let (warns, result) = (done.stderr.contains("at most 64"), done.ended(0).json());
+        json!([result["rows"], result["consistent"], warns])
+    };
+    assert_eq!(export(&["--to", "k64"]), json!([2, true, false]));
+    assert_eq!(export(&[]), json!([3, false, true]));
+    assert_eq!(export(&["--per-shard"]), json!([3, false, false]));
+}
