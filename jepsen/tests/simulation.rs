@@ -104,6 +104,29 @@ fn seeds_with_masters_pass() {
     );
 }
 
+fn assert_passes_with_transactions(seeds: Range<u64>, config_source: ConfigSource, steps: u64) {
+    let setup = Setup {
+        faults: Faults::only(Fault::ALL.iter().copied()),
+        ..setup(config_source, steps)
+    };
+    let summary = assert_passes(seeds, &setup);
+    let commands = summary.faults[&Fault::Transactions];
+    assert!(commands > 10 * summary.seeds, "{}", summary.to_text());
+}
+
+#[test]
+fn the_first_seeds_pass_with_transactions() {
+    assert_passes_with_transactions(0..8, ConfigSource::Alone, 1_200);
+    assert_passes_with_transactions(0..4, ConfigSource::Masters, 1_200);
+}
+
+#[test]
+#[ignore = "slow"]
+fn seeds_with_transactions_pass() {
+    assert_passes_with_transactions(8..88, ConfigSource::Alone, 2_000);
+    assert_passes_with_transactions(4..34, ConfigSource::Masters, 1_200);
+}
+
 #[test]
 #[ignore = "slow"]
 fn only_the_selected_faults_are_injected() {

@@ -5,6 +5,7 @@
 //! - `sizes`: measurements and estimates of key ranges;
 //! - `expiry_index`: searches for expired rows;
 //! - `split`: the child's state, and the handover of expiry entries;
+//! - `transactions`: open records across splits, wipes and restarts;
 //! - `crash`: recovery after a kill, and detection of corruption.
 //!
 //! Random histories, with restarts and power cuts, are in `jepsen/tests/engine_model`.
@@ -24,6 +25,7 @@ mod fixtures;
 mod pages;
 mod sizes;
 mod split;
+mod transactions;
 mod views;
 
 /// Runs each test on each engine: `fjall::pages::…`, `sled::pages::…`, `memory::pages::…`.
@@ -56,6 +58,7 @@ conforms! {
         both_halves_can_split_again_during_a_handover,
         a_wipe_of_one_half_leaves_the_other_its_keys,
         a_crash_keeps_all_of_a_split_or_none_and_the_handover_resumes;
+    transactions: a_split_copies_open_records_a_wipe_removes_them_and_a_restart_keeps_them;
     views: #[ignore = "slow"] a_view_does_not_change,
         #[ignore = "slow"] rows_and_progress_are_from_one_snapshot;
     crash: #[ignore = "slow"] a_killed_process_keeps_a_prefix,

@@ -34,6 +34,9 @@ const ROUND_MS: u64 = 100;
 /// session.
 const WRITE_WITHIN_MS: u64 = 1_000;
 
+/// The time for all transactions to end in a healthy cluster: a request waits for at most 30 s.
+const SETTLED_WITHIN_MS: u64 = 35_000;
+
 /// The time for nodes to find restored masters and report their configs.
 const REPORTED_WITHIN_MS: u64 = 10_000;
 
@@ -259,6 +262,9 @@ fn check(cluster: &mut Cluster) -> Checked {
     for shard in &shards {
         check_shard(cluster, *shard, serves)?;
     }
+    if cluster.has_transactions() {
+        finish_transactions(cluster, &shards)?;
+    }
     for shard in &shards {
         write_with_new_client(cluster, *shard)?;
     }
@@ -309,6 +315,33 @@ pub(super) fn serves(cluster: &Cluster) -> ShardCheck {
         }
     }
     Ok(())
+}
+
+/// Checks that all transactions end, and that a new one over all shards completes.
+fn finish_transactions(cluster: &mut Cluster, shards: &[ShardId]) -> Checked {
+    for n in Vec::from_iter(cluster.nodes.keys().copied()) {
+        play(cluster, &format!("routes {n} follow"))?;
+    }
+    for _ in 0..SETTLED_WITHIN_MS / POLL_MS {
+        if cluster.unsettled().is_none() {
+            break;
+        }
+        play(cluster, &format!("run {POLL_MS}"))?;
+    }
+    play(cluster, "settled")?;
+    let put = |shard: &ShardId| {
+        let start = cluster.at(*shard, |world| world.range().start);
+        format!("put {}_all x", String::from_utf8_lossy(&start))
+    };
+    let puts = Vec::from_iter(shards.iter().map(put)).join(" + ");
+    let head = shards
+        .first()
+        .and_then(|home| cluster.at(*home, |world| config_source::head(world)));
+    let (head, request) = (head.unwrap_or(1), cluster.next_request());
+    play(cluster, &format!("at {head} transaction {puts}"))?;
+    play(cluster, &format!("run {WRITE_WITHIN_MS}"))?;
+    play(cluster, &format!("completed {request}"))?;
+    play(cluster, "settled")
 }
 
 /// Checks that a client without routes finds the chain and writes to it.

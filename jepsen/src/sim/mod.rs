@@ -19,6 +19,7 @@
 //! | `cluster` | the script interpreter: nodes, clients and masters |
 //! | `trace`, `failure` | a run as a script, replay and shrinking; failure reports |
 //! | `clients`, `workload` | writers, readers, watchers and their history; their requests |
+//! | `transactor` | transactions across shards |
 //! | `config_source` | the scripted config source |
 //! | `masters` | the control plane: command log, leaders, subscriptions, snapshot store |
 //! | `faults` | fault injection |
@@ -41,6 +42,7 @@ mod random_run;
 mod schedules;
 mod summary;
 mod trace;
+mod transactor;
 mod workload;
 
 pub use self::failure::Failure;

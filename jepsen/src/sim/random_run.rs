@@ -22,6 +22,7 @@ use super::healing;
 use super::loader::Loader;
 use super::mutants::AnyMutant;
 use super::trace::Trace;
+use super::transactor::Transactor;
 use super::workload::Workload;
 
 /// The maximum number of steps for which a reconfiguration counts as in progress.
@@ -121,6 +122,7 @@ struct Sim {
     intruder: Option<Intruder>,
     loader: Option<Loader>,
     splitter: Option<Splitter>,
+    transactor: Option<Transactor>,
     disaster: Option<Disaster>,
     rates: Rates,
     /// The fault kinds drawn for this run.
@@ -225,6 +227,7 @@ impl Sim {
             intruder: Intruder::draw(seed, &faults),
             loader: Loader::draw(seed, &faults),
             splitter: Splitter::draw(seed, &faults),
+            transactor: Transactor::draw(seed, &faults),
             disaster: Disaster::draw(seed, &faults)
                 .filter(|_| config_source == ConfigSource::Alone),
             rates,
@@ -269,6 +272,7 @@ impl Sim {
                 self.inject_fault(Fault::LoadedRows, vec![request])?;
             }
             self.split()?;
+            self.transact()?;
         }
         self.play("end".to_owned())?;
         let faults = self.faults.clone();
@@ -288,6 +292,15 @@ impl Sim {
             self.change_steps_left = 1 + self.rng.below(CHANGE_STEPS_MAX);
         }
         self.inject_fault(Fault::ShardSplit, vec![split])
+    }
+
+    /// Occasionally sends a transaction, or reads its keys.
+    fn transact(&mut self) -> Result<(), RuleViolation> {
+        let transactor = self.transactor.as_mut();
+        match transactor.and_then(|transactor| transactor.command(&mut self.world)) {
+            Some(command) => self.inject_fault(Fault::Transactions, vec![command]),
+            None => Ok(()),
+        }
     }
 
     /// Occasionally moves a watcher to a random node, in whatever state that node is.

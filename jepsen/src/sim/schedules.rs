@@ -158,6 +158,40 @@ pub const SCHEDULES: &[Schedule] = &[
         "promises-to-silent-member",
         "a chain heals"
     ),
+    schedule!(AnyShardIsHome, "any-shard-is-home", "T1, T2"),
+    schedule!(ActiveSurvivesSplit, "active-survives-split", "T6"),
+    schedule!(RetryRunsAgain, "retry-runs-again", "exactly once"),
+    schedule!(ReadsNotLocked, "reads-not-locked", "a transaction sees"),
+    schedule!(RangeNotLocked, "range-not-locked", "a transaction sees"),
+    schedule!(RangeIgnoresLog, "range-ignores-log", "a transaction sees"),
+    schedule!(PrepareResent, "prepare-resent", "liveness: a transaction"),
+    schedule!(UnorderedWaits, "unordered-waits", "liveness: a transaction"),
+    schedule!(WriteIgnoresLock, "write-ignores-lock", "T5"),
+    schedule!(ExpiryIgnoresLock, "expiry-ignores-lock", "T5"),
+    schedule!(DecideAfterEpochChange, "decide-after-epoch-change", "T6"),
+    schedule!(
+        ReadOnlySkipsDecision,
+        "read-only-skips-decision",
+        "a transaction sees"
+    ),
+    schedule!(AckWithoutCommit, "ack-without-commit", "T9"),
+    schedule!(ActiveReportedAborted, "active-reported-aborted", "T6"),
+    schedule!(StatusBeforeCommit, "status-before-commit", "T7"),
+    schedule!(ForgetBeforeCovered, "forget-before-covered", "T9"),
+    schedule!(
+        DecisionNotResumed,
+        "decision-not-resumed",
+        "liveness: no lock"
+    ),
+    schedule!(SplitLosesLocks, "split-loses-locks", "T9"),
+    schedule!(TransferLosesLocks, "transfer-loses-locks", "T5"),
+    schedule!(ReadIgnoresLock, "read-ignores-lock", "T11"),
+    schedule!(
+        ReadTrustsUncommittedRelease,
+        "read-trusts-uncommitted-release",
+        "T11"
+    ),
+    schedule!(PageIgnoresLock, "page-ignores-lock", "T11, T12"),
     schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",

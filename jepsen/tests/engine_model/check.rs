@@ -90,6 +90,8 @@ pub(crate) fn entire_view(view: &dyn View, state: &State) -> Checked {
         equal("the session list", &ok(sessions)?, &state.sessions(shard))?;
         let owners = ok(view.session_owners(shard.id()))?;
         equal("the owner list", &owners, state.session_owners(shard))?;
+        let open = ok(view.transactions(shard.id()))?;
+        equal("the open records", &open, &state.transactions(shard))?;
     }
     for reverse in [false, true] {
         page(view, state, &KeyRange::all(), UNLIMITED, reverse)?;

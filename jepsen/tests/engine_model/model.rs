@@ -10,6 +10,7 @@ use catena_chainnode::engine::{
 use catena_proto::access::SessionOwner;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq, SessionId, ShardId};
+use catena_proto::internal::transaction::OpenRecord;
 
 /// All shards of the test. Their boundaries are the multiples of [`SHARD_WIDTH`] in a key's first
 /// byte.
@@ -60,6 +61,7 @@ struct ShardState {
     progress: Progress,
     sessions: BTreeMap<SessionId, StoredSession>,
     owners: BTreeMap<SessionId, SessionOwner>,
+    transactions: BTreeMap<Seq, Bytes>,
 }
 
 impl ShardState {
@@ -83,6 +85,10 @@ impl ShardState {
             SessionRowChange::Owner(session, owner) => {
                 self.owners.insert(*session, *owner);
             }
+            SessionRowChange::Transaction(seq, Some(bytes)) => {
+                self.transactions.insert(*seq, bytes.clone());
+            }
+            SessionRowChange::Transaction(seq, None) => drop(self.transactions.remove(seq)),
             SessionRowChange::Closed(session) => {
                 self.sessions.remove(session);
                 self.owners.remove(session);
@@ -135,6 +141,12 @@ impl State {
 
     pub(crate) fn session_owners(&self, shard: Shard) -> &BTreeMap<SessionId, SessionOwner> {
         &self.shards[usize::from(shard.0)].owners
+    }
+
+    pub(crate) fn transactions(&self, shard: Shard) -> Vec<OpenRecord> {
+        let open = self.shards[usize::from(shard.0)].transactions.clone();
+        let record = |(seq, bytes)| OpenRecord { seq, bytes };
+        open.into_iter().map(record).collect()
     }
 
     /// Returns the rows of a range in key order. Bounds in the wrong order give no rows.

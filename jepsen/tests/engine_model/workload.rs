@@ -13,7 +13,12 @@ use catena_chainnode::engine::{
 };
 use catena_proto::access::SessionOwner;
 use catena_proto::config::KeyRange;
-use catena_proto::ids::{LogTime, RequestNo, Seq, SessionId, SlotNo};
+use catena_proto::ids::{
+    Epoch, Incarnation, LogTime, Origin, RequestNo, Seq, SessionId, ShardId, SlotNo,
+};
+use catena_proto::internal::transaction::{
+    AttemptId, Branch, Decision, LogPosition, TransactionRecord,
+};
 use catena_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use catena_proto::op::Outcome;
 use catena_proto::rng::Rng;
@@ -372,12 +377,34 @@ fn value(bytes: usize, rng: &mut Rng) -> Bytes {
     VALUES.slice(start..start + bytes)
 }
 
+/// Returns the encoding of a decision that is unique to `no`.
+fn decision(no: u64) -> Bytes {
+    let (shard, seq) = (ShardId::new(1), Seq::new(no));
+    let origin = Origin {
+        epoch: Epoch::new(1),
+        incarnation: Incarnation::new(1),
+    };
+    let decision = Decision {
+        attempt: AttemptId { no, shard, origin },
+        home: Bytes::from_static(b"a"),
+        branch: Branch::Changes,
+        parts: vec![(KeyRange::all(), LogPosition { shard, seq })],
+    };
+    TransactionRecord::Decision(decision).encode()
+}
+
 fn session_change(seq: u64, rng: &mut Rng) -> SessionRowChange {
-    let session = SessionId::new(rng.choose(&[1, 2, 255, 256, u64::MAX]));
+    // The highest ID is reserved for the open records of transactions.
+    let session = SessionId::new(rng.choose(&[1, 2, 255, 256, u64::MAX - 1]));
     match rng.within(0..5) {
         0 => SessionRowChange::Closed(session),
         1 if seq.is_multiple_of(2) => {
             SessionRowChange::Owner(session, SessionOwner::from_bytes([seq as u8; 16]))
+        }
+        // The positions repeat, so that records are closed too.
+        2 if !seq.is_multiple_of(3) => {
+            let bytes = seq.is_multiple_of(2).then(|| decision(seq));
+            SessionRowChange::Transaction(Seq::new(1 + seq % 5 * 255), bytes)
         }
         1 | 2 => SessionRowChange::Used(session, LogTime::new(seq)),
         _ => SessionRowChange::Slot(SlotRow {

@@ -41,7 +41,7 @@ pub(crate) struct SimArgs {
     /// Steps per run before all faults are healed
     #[arg(long, value_name = "N", default_value_t = 3_000)]
     steps: u64,
-    /// Comma-separated fault kinds, or `all` or `none`
+    /// Comma-separated fault kinds, or `all` or `none`; `all,transactions` adds transactions across shards
     #[arg(long, value_name = "LIST", default_value = "all")]
     faults: Faults,
     /// Enable this deliberate bug, to check that it is detected; needs a build with the `mutants`

@@ -2,6 +2,7 @@
 //! space for it.
 
 use catena_proto::batch::ChangeOp;
+use catena_proto::internal::transaction::Transaction;
 use catena_proto::message::Shortage;
 use catena_proto::op::{Command, WriteOp};
 
@@ -30,16 +31,27 @@ impl World {
     }
 
     /// Checks the head's immediate response to a request that is not a retry.
-    pub(in crate::sim) fn check_admission(&mut self, request: u64, shortages: &[Shortage]) {
+    pub(in crate::sim) fn check_admission(
+        &mut self,
+        head: u64,
+        request: u64,
+        shortages: &[Shortage],
+    ) {
         let writes_value = match self.requests.get(&request) {
             Some(Command::Write { op, .. }) => !matches!(op, WriteOp::Delete),
-            Some(Command::Batch(batch)) => [&batch.changes, &batch.otherwise]
-                .into_iter()
-                .flatten()
-                .any(|change| !matches!(change.op, ChangeOp::Delete)),
+            Some(Command::Batch(batch) | Command::Transaction(Transaction { batch, .. })) => {
+                [&batch.changes, &batch.otherwise]
+                    .into_iter()
+                    .flatten()
+                    .any(|change| !matches!(change.op, ChangeOp::Delete))
+            }
             Some(Command::LoadRows(_)) => true,
             _ => false,
         };
+        // A request that waits for a lock or for other shards is admitted later.
+        let replica = self.nodes.get(&head).and_then(|node| node.replica.as_ref());
+        let status = replica.map(|replica| replica.transaction_status(self.clock(head)));
+        let may_wait = status.is_some_and(|status| status.attempts + status.waiters > 0);
         let response = self.replies.iter().rev().find(|(to, _)| *to == request);
         let refusal = response.and_then(|(_, result)| result.as_ref().err());
         let is_right = match refusal {
@@ -50,7 +62,7 @@ impl World {
                 shortages.iter().any(|s| s.node == *node && s.log_full)
             }
             Some(_) => true,
-            None => shortages.iter().all(|s| !s.log_full && !writes_value),
+            None => may_wait || shortages.iter().all(|s| !s.log_full && !writes_value),
         };
         if !is_right {
             let what = format!("request #{request} got {refusal:?} with shortages {shortages:?}");

@@ -8,3 +8,4 @@ pub(super) mod outputs;
 pub(super) mod reads;
 pub(super) mod restores;
 pub(super) mod splits;
+pub(super) mod transactions;

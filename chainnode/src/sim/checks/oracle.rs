@@ -9,6 +9,7 @@ use bytes::Bytes;
 use catena_proto::access::SessionOwner;
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, NodeId, Seq, SessionId};
+use catena_proto::internal::transaction::TransactionRecord;
 use catena_proto::op::{Outcome, RequestId};
 use catena_proto::record::{Group, NewValue, Record};
 use catena_proto::time::Mono;
@@ -45,11 +46,16 @@ pub(in crate::sim) struct Committed {
     epoch: Epoch,
 }
 
+/// The position that a record closes, and its meaning for a transaction.
+pub(in crate::sim) type Payload = (Option<Seq>, TransactionRecord);
+
 /// Checks the safety rules for one shard's replicas and clients.
 #[derive(Clone, Debug, Default)]
 pub struct Oracle {
     /// The committed record at each position.
     pub(in crate::sim) committed: BTreeMap<Seq, Committed>,
+    /// The committed records that the checks across shards have not seen yet.
+    pub(in crate::sim) new_records: Vec<(Seq, Option<Payload>)>,
     /// The value and version of each key after each record that changed it.
     values: BTreeMap<(Bytes, Seq), Option<(Bytes, Seq)>>,
     /// The position at which each request was executed, to check exactly-once.
@@ -78,6 +84,13 @@ pub struct Oracle {
     pub(in crate::sim) restarted_at: Seq,
     violations: Vec<Violation>,
     seen: BTreeSet<&'static str>,
+}
+
+fn payload_at(groups: &[Group], seq: Seq) -> Option<Payload> {
+    let group = groups.iter().find(|group| group.last >= seq)?;
+    let payload = group.views().find(|view| view.seq == seq)?.transaction()?;
+    let record = TransactionRecord::decode(Bytes::copy_from_slice(payload.bytes));
+    Some((payload.closes, record.ok()?))
 }
 
 impl Oracle {
@@ -153,6 +166,7 @@ impl Oracle {
             self.check_halves(seq, &record);
             self.on_expirations(seq, &record);
             self.note_values(seq, &record);
+            self.new_records.push((seq, payload_at(groups, seq)));
             let by = node;
             self.committed.insert(seq, Committed { record, by, epoch });
         }

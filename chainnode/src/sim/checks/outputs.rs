@@ -2,6 +2,7 @@
 
 use catena_proto::config::Member;
 use catena_proto::ids::{Epoch, NodeId};
+use catena_proto::internal::transaction::batch_of;
 use catena_proto::op::Command;
 
 use crate::replica::{Apply, Event, Outputs, Replica};
@@ -47,15 +48,18 @@ impl World {
                 Apply::Wipe | Apply::Page { .. } => {}
             }
         }
-        if self.has_splits() {
+        // A transaction's message follows a commit at once, so the oracle must not learn of it later.
+        if self.has_splits() || self.has_transactions() {
             self.check_splits(n, epoch, &out.handovers);
         }
+        self.check_new_records();
+        self.check_transaction_replies(&out.replies);
         let Some(node) = self.nodes.get(&n) else {
             return;
         };
         for reply in &out.replies {
             let command = self.requests.get(&reply.to.request);
-            if let (Some(Command::Batch(batch)), Ok(outcome)) = (command, &reply.result) {
+            if let (Some(batch), Ok(outcome)) = (command.and_then(batch_of), &reply.result) {
                 self.oracle.on_batch(batch, *outcome, &reply.found);
             }
             if let (Some(Command::LoadRows(rows)), Ok(outcome)) = (command, &reply.result) {

@@ -10,5 +10,6 @@ pub(super) mod recoveries;
 pub(super) mod requests;
 pub(super) mod shards;
 pub(super) mod splits;
+pub(super) mod transactions;
 pub(super) mod watches;
 pub(super) mod world;

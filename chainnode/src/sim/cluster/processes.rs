@@ -48,6 +48,7 @@ impl World {
         let kept = node.device.epoch_copy(shard);
         let mut recovered = log.recovered(found, shard, kept, state.progress.clone(), sessions);
         let is_held = recovered.meta.is_some() || recovered.has_history();
+        recovered.transactions = state.open_records();
         recovered.damage = damage.or(recovered.damage);
         if let Some(meta) = &recovered.meta {
             node.device.save_epoch_copy(shard, meta);
@@ -128,6 +129,8 @@ impl World {
             node.admitted = None;
             node.disk.crash();
         });
+        self.exchange.end_process(n);
+        self.waiting_reads.remove(&n);
         let node = self.node(n);
         node.is_up = false;
         node.batches.clear();

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
-use catena_proto::ids::{NodeId, Seq};
+use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
 use catena_proto::op::Row;
 use catena_proto::time::Mono;
 
 use super::world::World;
-use crate::replica::{KeyState, PageLimit, ReadPage, ReadView, Replica, merge};
+use crate::replica::{KeyState, PageLimit, ReadView, Replica, merge};
 
 /// A read that was admitted and has not responded yet.
 #[derive(Clone, Debug)]
@@ -19,6 +19,20 @@ pub(in crate::sim) struct Admitted {
     response: ReadResponse,
     /// The newest version acknowledged before the read began.
     min_version: Seq,
+    /// The moment at which the read began, for the checks across shards.
+    began: usize,
+}
+
+/// A point read that has not been admitted yet.
+#[derive(Clone, Debug)]
+pub(in crate::sim) struct WaitingRead {
+    shard: ShardId,
+    key: Bytes,
+    /// As in [`Admitted`].
+    min_version: Seq,
+    began: usize,
+    /// The position that its last try has to wait for, and the epoch of that try.
+    waits_for: Option<(Epoch, Seq)>,
 }
 
 /// The response to a linearizable read.
@@ -64,21 +78,77 @@ impl World {
     /// # Errors
     /// The reason for a refusal, or the position that the read waits for.
     pub fn admit(&mut self, n: u64, key: &[u8]) -> Result<(), String> {
+        let mut read = self.new_read(key);
+        self.try_read(n, &mut read)
+    }
+
+    fn new_read(&self, key: &[u8]) -> WaitingRead {
+        let key = Bytes::copy_from_slice(key);
+        WaitingRead {
+            shard: self.shard(),
+            min_version: self.oracle.min_version(&key),
+            began: self.ledger.now(),
+            key,
+            waits_for: None,
+        }
+    }
+
+    /// Begins a point read that keeps its place if it has to wait. See [`World::continue_read`].
+    pub(in crate::sim) fn await_read(
+        &mut self,
+        n: u64,
+        key: &[u8],
+    ) -> Result<ReadResponse, String> {
+        let read = self.new_read(key);
+        self.waiting_reads.insert(n, read);
+        self.continue_read(n)
+    }
+
+    /// Tries a node's waiting read again, and completes it if it need not wait any more.
+    pub(in crate::sim) fn continue_read(&mut self, n: u64) -> Result<ReadResponse, String> {
+        let mut read = self.waiting_reads.remove(&n).ok_or("no read waits")?;
+        self.within(read.shard, |world| {
+            let tried = world.try_read(n, &mut read);
+            if read.waits_for.is_some() {
+                world.waiting_reads.insert(n, read);
+            }
+            tried.and_then(|()| world.finish_read(n))
+        })
+    }
+
+    /// Returns true if a read at node `n` waits for a commit or a lock.
+    #[must_use]
+    pub fn has_waiting_read(&self, n: u64) -> bool {
+        self.waiting_reads.contains_key(&n)
+    }
+
+    /// Admits a read. One that has waited in this epoch waits for nothing newer (T11).
+    fn try_read(&mut self, n: u64, read: &mut WaitingRead) -> Result<(), String> {
+        let waited = read.waits_for.take();
         let (replica, now) = self.reader(n)?;
         let view = replica.read_view();
         view.admit(now)
             .map_err(|refusal| format!("refused: {refusal}"))?;
-        let key = key_in_range(replica, key)?;
-        let row = match replica.key_state(&key) {
-            KeyState::WaitFor(seq) => return Err(format!("waits until {seq} is committed")),
-            state => self.row(n, &key, state)?,
+        let key = key_in_range(replica, &read.key)?;
+        let epoch = replica.chain().map_or(Epoch::ZERO, |chain| chain.epoch);
+        let state = match waited.filter(|(since, _)| *since == epoch) {
+            Some((_, seq)) if replica.is_settled(&key, seq) => replica.committed_state(&key),
+            Some((_, seq)) => KeyState::WaitFor(seq),
+            None => replica.key_state(&key),
         };
-        let min_version = self.oracle.min_version(&key);
-        let response = ReadResponse::Row { key, row };
+        if let KeyState::WaitFor(seq) = state {
+            read.waits_for = Some((epoch, seq));
+            return Err(match replica.is_locked(&key, seq) {
+                true => "waits for a lock".to_owned(),
+                false => format!("waits until {seq} is committed"),
+            });
+        }
+        let row = self.row(n, &key, state)?;
         self.node(n).admitted = Some(Admitted {
             view,
-            response,
-            min_version,
+            response: ReadResponse::Row { key, row },
+            min_version: read.min_version,
+            began: read.began,
         });
         Ok(())
     }
@@ -134,7 +204,11 @@ impl World {
             reverse,
         );
         let page = page.map_err(|why| why.to_string())?;
-        let range = covered(range, &page, reverse);
+        let range = page.covered(range, reverse);
+        if let Some(key) = replica.page_obstacle(&range, reverse) {
+            return Err(format!("waits for the lock on {}", key.escape_ascii()));
+        }
+        let began = self.ledger.now();
         let min_version = self.oracle.min_version_in(&range);
         let rows = page.rows;
         let response = ReadResponse::Page { range, rows };
@@ -142,6 +216,7 @@ impl World {
             view,
             response,
             min_version,
+            began,
         });
         Ok(())
     }
@@ -207,6 +282,7 @@ impl World {
                 self.oracle.on_page(id, range, rows, read.min_version)
             }
         }
+        self.check_decisions_shown(read.began, &read.response);
         self.answers.push(read.response.clone());
         Ok(read.response)
     }
@@ -250,22 +326,5 @@ fn intersect(requested: KeyRange, shard: KeyRange) -> KeyRange {
             (Some(requested), Some(shard)) => Some(requested.min(shard)),
             (requested, shard) => requested.or(shard),
         },
-    }
-}
-
-/// Returns the part of a range that a page covers completely.
-fn covered(range: KeyRange, page: &ReadPage, reverse: bool) -> KeyRange {
-    let Some(last) = page.resume.clone() else {
-        return range;
-    };
-    if reverse {
-        return KeyRange {
-            start: last,
-            ..range
-        };
-    }
-    KeyRange {
-        end: Some([&last[..], &[0]].concat().into()),
-        ..range
     }
 }

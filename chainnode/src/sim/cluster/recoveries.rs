@@ -31,6 +31,7 @@ impl World {
         let rows = self.rows_held(n, &range);
         self.oracle.restart(epoch, &range, rows);
         self.has_lost_writes = true;
+        self.ledger.is_void = true;
         self.recover(n)
     }
 
@@ -91,6 +92,7 @@ impl World {
         {
             split.is_committed = false;
         }
+        self.ledger.is_void = true;
         self.forget_splits(|known| known != child);
         let epoch = Epoch::new(newest.get() + EPOCHS_SKIPPED);
         self.record_config(ChainConfig { epoch, ..before });

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use catena_proto::access::SessionOwner;
-use catena_proto::message::StateRow;
 use catena_proto::op::{Command, RequestId};
 use catena_proto::time::Mono;
 
@@ -53,16 +52,7 @@ impl World {
         let number = self.requests_made;
         let prior = self.nodes.get(&n).and_then(|node| {
             let replica = node.replica.as_ref()?;
-            let read = |key: &Bytes| -> Result<_, Refusal> {
-                let state = &node.disk.state;
-                let row = state.rows.get(key);
-                Ok(row.map(|(value, version)| StateRow {
-                    key: key.clone(),
-                    value: value.clone(),
-                    version: *version,
-                    expires: state.lives.get(key).copied(),
-                }))
-            };
+            let read = |key: &Bytes| Ok::<_, Refusal>(node.disk.state.row(key));
             let prior =
                 PrereadRows::read(&command, replica.applied(), replica.full_value_max(), read);
             // Without preread rows, the head refuses with `ReadAgain`.
@@ -73,6 +63,9 @@ impl World {
         let shortages = self
             .settled_shortages(n)
             .filter(|_| !head.is_some_and(is_retry));
+        if let Command::Transaction(transaction) = &command {
+            self.ledger.on_request(number, id, transaction);
+        }
         self.requests.insert(number, command.clone());
         if let Some(caller) = caller {
             let session = match command {
@@ -95,7 +88,7 @@ impl World {
         };
         self.step(n, Input::Submissions(vec![Submission { request, caller }]));
         if let Some(shortages) = shortages {
-            self.check_admission(number, &shortages);
+            self.check_admission(n, number, &shortages);
         }
         number
     }

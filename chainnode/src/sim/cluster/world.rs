@@ -11,15 +11,17 @@ use catena_proto::time::Mono;
 
 use super::host::NodeHost;
 use super::owners::Claim;
-use super::reads::{Admitted, ReadResponse};
+use super::reads::{Admitted, ReadResponse, WaitingRead};
 use super::shards::InactiveShard;
 use super::splits::Split;
+use super::transactions::Exchange;
 use crate::control::restore_fence::RestoreFence;
 use crate::replica::{
     Apply, Event, Host, Input, Mutant, Outputs, Refusal, Replica, ReplicaSettings, SessionLimits,
     Timer,
 };
 use crate::sim::checks::oracle::Oracle;
+use crate::sim::checks::transactions::Ledger;
 use crate::sim::disk::log_device::LogDevice;
 use crate::sim::disk::replica::Disk;
 use crate::sim::disk::restore::Backup;
@@ -115,6 +117,11 @@ pub struct World {
     pub(in crate::sim) lost_shards: BTreeSet<ShardId>,
     /// True once a recovery may have discarded acknowledged writes.
     pub(in crate::sim) has_lost_writes: bool,
+    /// The safety checker across shards.
+    pub(in crate::sim) ledger: Ledger,
+    pub(in crate::sim) exchange: Exchange,
+    /// The read of each node that waits for a commit or a lock.
+    pub(in crate::sim) waiting_reads: BTreeMap<u64, WaitingRead>,
 }
 
 impl World {
@@ -214,29 +221,34 @@ impl World {
         self.handle_outputs(n, out);
     }
 
+    /// Returns the start of the selected shard's lines in the transcript. After a split, several
+    /// chains on the same nodes take the same steps.
+    fn shard_prefix(&self) -> String {
+        match self.has_splits() {
+            true => format!("s{}: ", self.shard()),
+            false => String::new(),
+        }
+    }
+
+    /// Puts a message on the link from node `n`, unless it cannot reach node `to`.
+    pub(in crate::sim) fn send(&mut self, n: u64, to: u64, message: Message) {
+        if !self.quiet {
+            let (of, text) = (self.shard_prefix(), transcript::message(&message));
+            self.log(&format!("  {of}{n}->{to} {text}"));
+        }
+        if self.is_up(to) && !self.partitioned.contains(&(n, to)) {
+            self.links.entry((n, to)).or_default().push_back(message);
+        }
+    }
+
     pub(in crate::sim) fn handle_outputs(&mut self, n: u64, out: Outputs) {
         self.check_outputs(n, &out);
         self.check_owners(n, &out.replies);
-        // After a split, several chains on the same nodes take the same steps.
-        let of = match self.has_splits() {
-            true => format!("s{}: ", self.shard()),
-            false => String::new(),
-        };
+        let of = self.shard_prefix();
         for send in out.send {
-            let to = send.to.get();
-            if !self.quiet {
-                self.log(&format!(
-                    "  {of}{n}->{to} {}",
-                    transcript::message(&send.message)
-                ));
-            }
-            if self.is_up(to) && !self.partitioned.contains(&(n, to)) {
-                self.links
-                    .entry((n, to))
-                    .or_default()
-                    .push_back(send.message);
-            }
+            self.send(n, send.to.get(), send.message);
         }
+        let responses = self.serve_transactions(n, out.transactions);
         for event in out.events {
             if matches!(event, Event::InSync { .. }) {
                 self.node(n).disk.is_restored = false;
@@ -303,6 +315,9 @@ impl World {
                 },
             );
         }
+        if !responses.is_empty() {
+            self.step(n, Input::Transactions(responses));
+        }
     }
 
     /// Pauses a process, as SIGSTOP does. Time continues.
@@ -344,8 +359,14 @@ impl World {
         else {
             return false;
         };
-        let from = NodeId::new(from);
-        self.step_in(message.shard, to, Input::Message { from, message });
+        let shard = message.shard;
+        let input = if from == to && matches!(message.body, Body::Transaction(_)) {
+            self.own_messages(to, message)
+        } else {
+            let from = NodeId::new(from);
+            Input::Message { from, message }
+        };
+        self.step_in(shard, to, input);
         true
     }
 

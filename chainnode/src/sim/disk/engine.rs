@@ -34,7 +34,7 @@ impl World {
                 inputs.into_iter().for_each(|input| world.step(n, input));
             });
         }
-        any
+        self.run_late_reads(n) || any
     }
 
     fn apply_batch(&mut self, n: u64, batch: Apply) {
@@ -56,11 +56,8 @@ impl World {
             Apply::Split { record, child, .. } => {
                 let disk = &mut self.node(n).disk;
                 disk.apply_groups(&[record], Seq::ZERO, |_| true);
-                let (sessions, progress) =
-                    (disk.state.sessions.clone(), disk.state.progress.clone());
-                self.within(child, |world| {
-                    world.node(n).disk.inherit(sessions, progress)
-                });
+                let parent = disk.state.clone();
+                self.within(child, |world| world.node(n).disk.inherit(parent));
             }
             Apply::Wipe => {
                 let range = self.range_to_wipe(n);
@@ -69,11 +66,12 @@ impl World {
             Apply::Page {
                 rows,
                 sessions,
+                transactions,
                 progress,
                 page_no,
             } => {
                 let disk = &mut self.node(n).disk;
-                disk.apply_chunk(rows, sessions, *progress, page_no);
+                disk.apply_chunk(rows, sessions, transactions, *progress, page_no);
             }
         }
     }

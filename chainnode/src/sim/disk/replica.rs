@@ -3,10 +3,11 @@
 //! The log itself is the production one ([`super::log_device`]). This module tracks what it must
 //! contain, and checks every restart against that. The state is a model of the engine.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use catena_proto::config::KeyRange;
-use catena_proto::ids::{DiskId, Epoch, Seq, SessionId};
+use catena_proto::ids::{DiskId, Epoch, Seq};
+use catena_proto::internal::transaction::OpenRecord;
 use catena_proto::message::{SessionState, StateRow};
 use catena_proto::record::{Group, Record};
 
@@ -83,27 +84,30 @@ impl Disk {
                 record.effects.retain(|effect| is_own(&effect.key));
                 self.state.record(seq, record, merge_until);
             }
+            for record in group.views() {
+                if let Some(payload) = record.transaction() {
+                    self.state.transaction(record.seq, payload);
+                }
+            }
             self.state.progress.applied = group.last;
             self.state.progress.applied_origin = Some(group.origin);
         }
         (self.has_applied, self.is_idle) = (true, false);
     }
 
-    /// Takes over the parent's sessions and progress at a split record (P4).
-    pub(in crate::sim) fn inherit(
-        &mut self,
-        sessions: BTreeMap<SessionId, SessionState>,
-        progress: StateProgress,
-    ) {
-        (self.state.sessions, self.state.progress) = (sessions, progress);
+    /// Takes over all of the parent's state but the rows, at a split record (P4, T10).
+    pub(in crate::sim) fn inherit(&mut self, parent: State) {
+        (self.state.sessions, self.state.progress) = (parent.sessions, parent.progress);
+        self.state.transactions = parent.transactions;
         (self.has_applied, self.is_idle) = (true, false);
     }
 
-    /// Removes the replica's sessions and progress, and the rows in `range`.
+    /// Removes the replica's sessions, open records and progress, and the rows in `range`.
     pub(in crate::sim) fn wipe(&mut self, range: &KeyRange) {
         self.state.rows.retain(|key, _| !range.contains(key));
         self.state.lives.retain(|key, _| !range.contains(key));
         self.state.sessions.clear();
+        self.state.transactions.clear();
         self.state.progress = StateProgress::default();
         (self.wiped, self.is_idle) = (true, false);
     }
@@ -113,6 +117,7 @@ impl Disk {
         &mut self,
         rows: Vec<StateRow>,
         sessions: Option<Vec<SessionState>>,
+        transactions: Vec<OpenRecord>,
         progress: StateProgress,
         chunk_no: u64,
     ) {
@@ -123,6 +128,8 @@ impl Disk {
         if let Some(sessions) = sessions {
             self.state.sessions = sessions.into_iter().map(|s| (s.session, s)).collect();
         }
+        let open = transactions.into_iter().map(|open| (open.seq, open.bytes));
+        self.state.transactions.extend(open);
         self.state.progress = progress;
         self.chunks.push(chunk_no);
         (self.has_applied, self.is_idle) = (true, false);
@@ -177,6 +184,7 @@ impl Disk {
         self.state
             .rows
             .retain(|key, (_, version)| *version <= to || !range.contains(key));
+        self.state.transactions.retain(|seq, _| *seq <= to);
         self.state.progress.applied = self.expected_log.end();
         self.state.progress.applied_origin = self.expected_log.last_origin();
         self.flushed = self.state.clone();

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq, SessionId};
+use catena_proto::internal::transaction::{OpenRecord, TransactionPayload};
 use catena_proto::message::{SessionState, SlotState, StatePage, StateRow};
 use catena_proto::record::{Effect, Header, NewValue, ORIGIN_NONE, Record, SessionChange};
 
@@ -20,6 +21,8 @@ pub struct State {
     pub lives: BTreeMap<Bytes, LogTime>,
     /// Sessions by id.
     pub sessions: BTreeMap<SessionId, SessionState>,
+    /// The open prepares and decisions, by position.
+    pub transactions: BTreeMap<Seq, Bytes>,
     /// The applied position, and the progress of any state transfer.
     pub progress: StateProgress,
 }
@@ -87,6 +90,31 @@ impl State {
         self.progress.log_time = record.at;
     }
 
+    /// Opens or closes the record of a transaction.
+    pub(in crate::sim) fn transaction(&mut self, seq: Seq, payload: TransactionPayload<'_>) {
+        match payload.closes {
+            Some(opened) => self.transactions.remove(&opened),
+            None => (self.transactions).insert(seq, Bytes::copy_from_slice(payload.bytes)),
+        };
+    }
+
+    pub(in crate::sim) fn open_records(&self) -> Vec<OpenRecord> {
+        let records = self.transactions.clone().into_iter();
+        records
+            .map(|(seq, bytes)| OpenRecord { seq, bytes })
+            .collect()
+    }
+
+    pub(in crate::sim) fn row(&self, key: &Bytes) -> Option<StateRow> {
+        let (value, version) = self.rows.get(key)?;
+        Some(StateRow {
+            key: key.clone(),
+            value: value.clone(),
+            version: *version,
+            expires: self.lives.get(key).copied(),
+        })
+    }
+
     /// Writes or removes a row.
     pub(in crate::sim) fn set(
         &mut self,
@@ -111,14 +139,9 @@ pub(in crate::sim) fn page(state: &State, range: &KeyRange, read: &ChunkRead) ->
     let after = read.after.clone();
     let mut rows: Vec<StateRow> = state
         .rows
-        .iter()
-        .filter(|(key, _)| range.contains(key) && after.as_ref().is_none_or(|a| *key > a))
-        .map(|(key, (value, version))| StateRow {
-            key: key.clone(),
-            value: value.clone(),
-            version: *version,
-            expires: state.lives.get(key).copied(),
-        })
+        .keys()
+        .filter(|key| range.contains(key) && after.as_ref().is_none_or(|a| *key > a))
+        .filter_map(|key| state.row(key))
         .collect();
     let last = rows.len() <= 2;
     rows.truncate(2);
@@ -132,6 +155,11 @@ pub(in crate::sim) fn page(state: &State, range: &KeyRange, read: &ChunkRead) ->
         last,
         sessions: if read.page_no == 0 {
             state.sessions.values().cloned().collect()
+        } else {
+            Vec::new()
+        },
+        transactions: if read.page_no == 0 {
+            state.open_records()
         } else {
             Vec::new()
         },

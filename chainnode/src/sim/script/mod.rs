@@ -19,6 +19,10 @@
 //! | `at 1 put k v [@session/slot/no]` | submits a request: `put del incr append cas open close` |
 //! | `at 1 open by=alice` | submits any request as a user instead of anonymously (E2) |
 //! | `at 1 batch put a v + incr n 1 + …` | submits an atomic batch (see below) |
+//! | `at 1 transaction put a v + range c..f + …` | submits a batch that may span shards |
+//! | `routes 1 keep\|pin\|follow` | keeps a node's routes until it asks for one; for good; not at all |
+//! | `rows 1 late\|prompt` | reads the rows of transactions at the next `apply`; at once |
+//! | `completed 3`, `settled` | requires an outcome of transaction #3; that no lock or decision remains |
 //! | `at 1 raise FLOOR` | raises the shard's versions (V1) |
 //! | `at 1 load a v VERSION [TTL_MS] + …` | loads rows with their versions (V2) |
 //! | `deliver 1->2 [N\|all]` | delivers messages |
@@ -44,6 +48,7 @@
 //! | `stabilize`, `run MS` | delivers, syncs and applies until idle; `run` also advances time |
 //! | `admit 2 k`, `answer 2`, `read 2 k` | begins a read; finishes it; does both |
 //! | `admit 2 a..f [ROWS] [reverse]`, `read 2 a..f …` | the same for a page of a scan |
+//! | `await 2 k`, `continue 2` | runs a read that may wait for a commit or a lock; tries it again |
 //! | `stale 2 k` | runs a stale read |
 //! | `watch 2 SEQ [KEY]` | prints the changes that a watch of the shard or of a key gets after SEQ |
 //! | `status` | prints a status table |
@@ -52,17 +57,19 @@
 //! | `s2 config 1,2` | runs a command on another shard; requests and reads are routed by key |
 //!
 //! A batch also takes `if a VERSION|absent|present`, `live a v MS` (a put with a TTL), `ttl a MS`,
-//! `append a v` and `read a`. Changes after `else` are applied if a condition fails.
+//! `append a v` and `read a`. Changes after `else` are applied if a condition fails. In a
+//! transaction, `range c..f` requires that the range has only keys that an `if` names.
 
 pub(super) mod request_syntax;
 pub(super) mod transcript;
 
 use bytes::Bytes;
-use catena_proto::config::{ChainPhase, KeyRange};
+use catena_proto::config::ChainPhase;
 use catena_proto::ids::{Epoch, Seq, ShardId};
+use catena_proto::op::Command;
 use catena_wal::Fault;
 
-use self::request_syntax::parse_request;
+use self::request_syntax::{parse_range, parse_request};
 use super::checks::oracle::Violation;
 use super::cluster::owners::split_caller;
 use super::cluster::reads::{ReadResponse, StaleReadResponse};
@@ -150,6 +157,7 @@ pub fn execute(world: &mut World, command: &str) -> Result<(), ScriptError> {
                 .or_else(|| clients(world, &words))
                 .or_else(|| world.play_session_limits(&words))
                 .or_else(|| world.play_level(&words))
+                .or_else(|| world.play_transactions(&words))
         })
     });
     world.collect_violations();
@@ -181,9 +189,15 @@ pub fn address<'a>(world: &World, command: &'a str) -> Option<(ShardId, Vec<&'a 
             ..,
         ]
         | ["at", n, "batch", _, key, ..]
-        | ["admit" | "read" | "stale", n, key, ..] => {
+        | ["admit" | "read" | "stale" | "await", n, key, ..] => {
             world.shard_at(number(n).unwrap_or(0), key.as_bytes())
         }
+        ["at", n, "transaction", ..] => match parse_request(split_caller(&words[2..]).0) {
+            Some((_, Command::Transaction(transaction))) => {
+                world.shard_at(number(n).unwrap_or(0), &transaction.home_key())
+            }
+            _ => FIRST,
+        },
         ["answer", n] => {
             let reading = world.shards_with_pending_read(number(n).unwrap_or(0));
             reading.first().copied().unwrap_or(FIRST)
@@ -428,6 +442,14 @@ fn clients(world: &mut World, words: &[&str]) -> Option<()> {
                 Err(why) => world.log(&format!("  {why}")),
             }
         }
+        ["await", n, key] => {
+            let response = world.await_read(number(n)?, key.as_bytes());
+            show_read(world, response);
+        }
+        ["continue", n] => {
+            let response = world.continue_read(number(n)?);
+            show_read(world, response);
+        }
         ["stale", n, key] => {
             let line = match world.read_stale(number(n)?, key.as_bytes()) {
                 Ok(StaleReadResponse { row, seq, lag }) => {
@@ -452,14 +474,8 @@ fn clients(world: &mut World, words: &[&str]) -> Option<()> {
 /// Admits a read of `k`, or a scan of `a..f [ROWS] [reverse]`.
 fn admit(world: &mut World, n: u64, what: &[&str]) -> Option<Result<(), String>> {
     let (key, rest) = what.split_first()?;
-    let Some((start, end)) = key.split_once("..") else {
+    let Some(range) = parse_range(key) else {
         return rest.is_empty().then(|| world.admit(n, key.as_bytes()));
-    };
-    let bytes = |word: &str| Bytes::copy_from_slice(word.as_bytes());
-    let end = Some(bytes(end)).filter(|end| !end.is_empty());
-    let range = KeyRange {
-        start: bytes(start),
-        end,
     };
     let (rows, reverse) = match rest {
         [] => (usize::MAX, false),
@@ -478,7 +494,12 @@ fn format_value(row: Option<&(Bytes, Seq)>) -> String {
 }
 
 fn finish_read(world: &mut World, n: u64) {
-    let line = match world.finish_read(n) {
+    let response = world.finish_read(n);
+    show_read(world, response);
+}
+
+fn show_read(world: &mut World, response: Result<ReadResponse, String>) {
+    let line = match response {
         Ok(ReadResponse::Row { row, .. }) => format_value(row.as_ref()),
         Ok(ReadResponse::Page { rows, .. }) if rows.is_empty() => "no rows".to_owned(),
         Ok(ReadResponse::Page { rows, .. }) => {

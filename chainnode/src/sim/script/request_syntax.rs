@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
+use catena_proto::config::KeyRange;
 use catena_proto::ids::{RequestNo, Seq, SessionId, SlotNo};
+use catena_proto::internal::transaction::Transaction;
 use catena_proto::op::{Command, Expect, RequestId, WriteOp};
 use catena_proto::restore::RestoredRow;
 
@@ -31,7 +33,13 @@ pub fn parse_request(words: &[&str]) -> Option<(Option<RequestId>, Command)> {
     };
     let bytes = |word: &str| Bytes::copy_from_slice(word.as_bytes());
     let (key, op) = match words {
-        ["batch", ops @ ..] => return Some((id, Command::Batch(parse_batch(ops)?))),
+        ["batch", ops @ ..] => {
+            let Transaction { batch, ranges } = parse_transaction(ops)?;
+            return ranges.is_empty().then_some((id, Command::Batch(batch)));
+        }
+        ["transaction", ops @ ..] => {
+            return Some((id, Command::Transaction(parse_transaction(ops)?)));
+        }
         ["raise", floor] => return Some((id, Command::RaiseVersions(Seq::new(number(floor)?)))),
         ["load", rows @ ..] => return Some((id, Command::LoadRows(parse_rows(rows)?))),
         ["open"] => return Some((id, Command::OpenSession)),
@@ -105,10 +113,20 @@ fn parse_rows(words: &[&str]) -> Option<Vec<RestoredRow>> {
     rows.is_sorted_by(|a, b| a.key < b.key).then_some(rows)
 }
 
-fn parse_batch(words: &[&str]) -> Option<Batch> {
+/// Parses `a..f`. An empty end means no bound.
+pub(super) fn parse_range(word: &str) -> Option<KeyRange> {
+    let (start, end) = word.split_once("..")?;
+    Some(KeyRange {
+        start: start.to_owned().into(),
+        end: (!end.is_empty()).then(|| end.to_owned().into()),
+    })
+}
+
+fn parse_transaction(words: &[&str]) -> Option<Transaction> {
     let bytes = |word: &str| Bytes::copy_from_slice(word.as_bytes());
     let ttl = |ms: &str| Some(Some(Duration::from_millis(number(ms)?)));
     let mut batch = Batch::default();
+    let mut ranges = Vec::new();
     let mut otherwise = false;
     for words in words.split(|word| *word == "+") {
         let (key, op) = match words {
@@ -120,6 +138,10 @@ fn parse_batch(words: &[&str]) -> Option<Batch> {
                 };
                 let key = bytes(key);
                 batch.conditions.push(Condition { key, expect });
+                continue;
+            }
+            ["range", range] => {
+                ranges.push(parse_range(range).filter(|range| !range.is_empty())?);
                 continue;
             }
             ["else"] => {
@@ -157,5 +179,6 @@ fn parse_batch(words: &[&str]) -> Option<Batch> {
         };
         changes.push(Change { key, op });
     }
-    Some(batch)
+    let ranges = ranges.into();
+    Some(Transaction { batch, ranges })
 }

@@ -1,5 +1,6 @@
 //! Formats messages and events for a transcript.
 
+use catena_proto::internal::transaction::{TransactionBody, Verdict, Vote};
 use catena_proto::message::{Body, Message, Round};
 
 use crate::replica::Event;
@@ -66,9 +67,37 @@ pub(in crate::sim) fn message(message: &Message) -> String {
             p.applied
         ),
         Body::Unlink { link } => format!("Unlink link={}.{}", link.incarnation, link.no),
+        Body::Transaction(sent) => {
+            return format!("s{} {}", message.shard, transaction(&sent.body));
+        }
         Body::Fork { at, .. } => format!("Fork after {at}"),
     };
     format!("e{} {body}", message.epoch)
+}
+
+fn transaction(body: &TransactionBody) -> String {
+    match body {
+        TransactionBody::Prepare(prepare) => {
+            let waits = prepare.age.map_or("", |_| " may wait");
+            format!(
+                "Prepare {} part={}{waits}",
+                prepare.attempt, prepare.part_no
+            )
+        }
+        TransactionBody::Vote { attempt, vote, .. } => match vote {
+            Vote::Prepared(prepared) => {
+                format!("Vote {attempt} prepared={}", prepared.position.seq)
+            }
+            other => format!("Vote {attempt} {other:?}"),
+        },
+        TransactionBody::Resolve { attempt, verdict } => match verdict {
+            Verdict::Aborted => format!("Resolve {attempt} aborted"),
+            Verdict::Committed { branch, .. } => format!("Resolve {attempt} {branch:?}"),
+        },
+        TransactionBody::Resolved { attempt, .. } => format!("Resolved {attempt}"),
+        TransactionBody::Query { attempt, .. } => format!("Query {attempt}"),
+        other => format!("{other:?}"),
+    }
 }
 
 pub(in crate::sim) fn event(event: &Event) -> String {

@@ -117,16 +117,20 @@ catena_proto::named! {
         HungHostDisk = "hung-host-disk",
         /// The same for a silent member while the leader's disk is slow.
         SlowMasterDisk = "slow-master-disk",
+        /// Clients send transactions across shards, and nodes use outdated routes. Not part of `all`.
+        Transactions = "transactions",
     }
 }
 
-/// The set of fault kinds that a run may use. The default is all kinds.
+/// The set of fault kinds that a run may use. The default is all kinds but
+/// [`Fault::Transactions`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Faults(BTreeSet<Fault>);
 
 impl Default for Faults {
     fn default() -> Self {
-        Self(Fault::ALL.iter().copied().collect())
+        let kinds = Fault::ALL.iter().copied();
+        Self::only(kinds.filter(|kind| *kind != Fault::Transactions))
     }
 }
 
@@ -145,15 +149,21 @@ impl Faults {
         self.0.retain(keep);
     }
 
-    /// Formats the set as a `--faults` argument; empty if the set has all kinds.
+    /// Formats the set as a `--faults` argument; empty for the default.
     pub(in crate::sim) fn argument(&self) -> String {
-        if self.0.len() == Fault::ALL.len() {
-            return String::new();
-        }
-        let names: Vec<&str> = self.0.iter().map(|kind| kind.name()).collect();
-        match names.is_empty() {
-            true => " --faults none".to_owned(),
-            false => format!(" --faults {}", names.join(",")),
+        let all = Self::default().0;
+        let names = match self.0.is_superset(&all) {
+            true => Vec::from_iter(
+                ["all"]
+                    .into_iter()
+                    .chain(self.0.difference(&all).map(|kind| kind.name())),
+            ),
+            false => self.0.iter().map(|kind| kind.name()).collect(),
+        };
+        match names[..] {
+            ["all"] => String::new(),
+            [] => " --faults none".to_owned(),
+            _ => format!(" --faults {}", names.join(",")),
         }
     }
 }
@@ -162,15 +172,15 @@ impl std::str::FromStr for Faults {
     type Err = catena_proto::named::UnknownName;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match text {
-            "all" => Ok(Self::default()),
-            "none" => Ok(Self::only([])),
-            _ => text
-                .split(',')
-                .map(str::parse)
-                .collect::<Result<_, _>>()
-                .map(Self),
+        let mut kinds = BTreeSet::new();
+        for name in text.split(',') {
+            match name {
+                "all" => kinds.extend(Self::default().0),
+                "none" => {}
+                name => kinds.extend([name.parse::<Fault>()?]),
+            }
         }
+        Ok(Self(kinds))
     }
 }
 
@@ -185,6 +195,9 @@ mod tests {
         assert_eq!("loss,crash".parse(), Ok(some));
         assert_eq!(Faults::default().argument(), "");
         assert_eq!("none".parse(), Ok(Faults::only([])));
+        let most = Faults::only(Fault::ALL.iter().copied());
+        assert_eq!(most.argument(), " --faults all,transactions");
+        assert_eq!("all,transactions".parse(), Ok(most));
         assert!("los".parse::<Faults>().is_err());
     }
 }

@@ -1,0 +1,72 @@
+//! The open records of transactions, which an engine stores with a shard's sessions.
+
+use bytes::Bytes;
+use catena_chainnode::engine::{Batch, Engine, EngineKind, SessionRowChange};
+use catena_proto::ids::{Epoch, Incarnation, Origin, Seq, ShardId};
+use catena_proto::internal::transaction::{
+    AttemptId, Branch, Decision, LogPosition, OpenRecord, TransactionRecord,
+};
+
+use crate::fixtures::{SHARD, batch, has_disk, new_engine, progress, range, try_open};
+
+const CHILD: ShardId = ShardId::new(2);
+
+fn decision(no: u64) -> OpenRecord {
+    let (shard, seq) = (SHARD, Seq::new(no));
+    let origin = Origin {
+        epoch: Epoch::new(1),
+        incarnation: Incarnation::new(1),
+    };
+    let record = TransactionRecord::Decision(Decision {
+        attempt: AttemptId { no, shard, origin },
+        home: Bytes::from_static(b"a"),
+        branch: Branch::Changes,
+        parts: vec![(range(b"a", None), LogPosition { shard, seq })],
+    });
+    let bytes = record.encode();
+    OpenRecord { seq, bytes }
+}
+
+/// Returns the batch at `seq` that opens and closes the records at these positions.
+fn changes(seq: u64, opened: &[u64], closed: &[u64]) -> Batch {
+    let opened = opened.iter().map(|no| (*no, Some(decision(*no).bytes)));
+    let all = opened.chain(closed.iter().map(|no| (*no, None)));
+    let change = |(no, bytes)| SessionRowChange::Transaction(Seq::new(no), bytes);
+    Batch {
+        sessions: all.map(change).collect(),
+        ..batch(Vec::new(), seq)
+    }
+}
+
+fn assert_open(engine: &dyn Engine, shard: ShardId, positions: &[u64]) {
+    let view = engine.view().expect("a view");
+    let expected = Vec::from_iter(positions.iter().copied().map(decision));
+    assert_eq!(view.transactions(shard).expect("records"), expected);
+    assert_eq!(view.sessions(shard).expect("sessions"), []);
+}
+
+pub(crate) fn a_split_copies_open_records_a_wipe_removes_them_and_a_restart_keeps_them(
+    kind: EngineKind,
+) {
+    let (dir, engine) = new_engine(kind);
+    let first = changes(256, &[1, 2, 256], &[]);
+    engine.apply(SHARD, first).expect("a batch");
+    let (last, upper) = (changes(300, &[299], &[2]), range(b"m", None));
+    engine.split(SHARD, last, CHILD, &upper).expect("a split");
+    assert_open(&*engine, CHILD, &[1, 256, 299]);
+
+    let resolve = changes(301, &[], &[1]);
+    engine.apply(CHILD, resolve).expect("a batch");
+    assert_open(&*engine, SHARD, &[1, 256, 299]);
+    let lower = range(b"", Some(b"m"));
+    engine.wipe(SHARD, &lower, progress(0)).expect("a wipe");
+
+    let mut engine = engine;
+    if has_disk(kind) {
+        engine.flush().expect("a flush");
+        drop(engine);
+        engine = try_open(kind, dir.path()).expect("the engine opens");
+    }
+    assert_open(&*engine, SHARD, &[]);
+    assert_open(&*engine, CHILD, &[256, 299]);
+}
