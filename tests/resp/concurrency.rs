@@ -17,7 +17,7 @@ fn total(cluster: &Cluster, metric: &str) -> f64 {
 }
 
 /// Runs `background` again and again on node 1, until `foreground` has returned.
-fn beside(
+pub(crate) fn beside(
     cluster: &Cluster,
     background: impl Fn(&mut Connection) + Sync,
     foreground: impl FnOnce(),
@@ -180,7 +180,7 @@ fn exec_fails_if_its_connection_saw_a_watched_key_come_and_go() {
 }
 
 #[test]
-fn only_commands_without_atomicity_span_shards() {
+fn only_reads_and_deletes_that_exceed_a_batch_run_in_parts() {
     let cluster = Cluster::start_with_resp_split(1, &["resp/0/m"]);
     let mut connection = Connection::open(cluster.resp_addr(1));
     connection.send_raw(b"SET a 1\nSET z 2\nINCR a\nMGET z nothing a\n");
@@ -188,23 +188,8 @@ fn only_commands_without_atomicity_span_shards() {
     let replies = [(); 4].map(|()| connection.read());
     assert_eq!(
         replies,
-        [Value::ok(), Value::ok(), Value::Integer(2), values.clone()]
+        [Value::ok(), Value::ok(), Value::Integer(2), values]
     );
-
-    let script = "redis.call('del', 'a') return redis.call('get', 'z')";
-    connection
-        .call(&["EVAL", script, "0"])
-        .expect_error("CROSSSLOT");
-    for line in ["MSET a 0 z 0", "RENAME a z", "MSETNX a 0 z 0"] {
-        connection.run(line).expect_error("CROSSSLOT");
-    }
-    connection.send_raw(b"SET b 1\nMULTI\nGET a\nGET z\nEXEC\nINCR b\n");
-    let replies = [(); 6].map(|()| connection.read());
-    assert!(
-        replies[4].is_error("CROSSSLOT") && replies[5] == Value::Integer(2),
-        "{replies:?}"
-    );
-    assert_eq!(connection.run("MGET z nothing a"), values);
 
     let keys = Vec::from_iter((0..31_000).map(|no| format!("k{no}")));
     let mset = |keys: &[String]| format!("MSET {} v", keys.join(" v "));

@@ -18,4 +18,5 @@ mod interop;
 mod introspection;
 mod listener;
 mod sequencer;
+mod shards;
 mod wire;

@@ -65,8 +65,9 @@ fn redis_commands_follow_splits() {
         let done: Option<(i64,)> = transaction.query_async(&mut watching).await.unwrap();
         assert_eq!(done, Some((2,)), "a split changes no version");
 
-        let refused = idle.mset::<_, _, ()>(&[("b", 2), ("y", 3)]).await;
-        assert_eq!(refused.unwrap_err().code(), Some("CROSSSLOT"));
+        let () = idle.mset(&[("b", 2), ("y", 3)]).await.unwrap();
+        let values: Vec<i64> = watching.mget(&["b", "y"]).await.unwrap();
+        assert_eq!(values, [2, 3]);
         let rest = cmd("SCAN").arg(cursor).query_async(&mut idle).await;
         let (cursor, keys): (u64, Vec<String>) = rest.unwrap();
         assert_eq!((cursor, keys.concat()), (0, "chpyz".to_owned()));

@@ -42,7 +42,7 @@ pub(crate) enum Keys {
     First,
     FirstTwo,
     Second,
-    /// All arguments. The command may be split between shards, and its replies joined.
+    /// All arguments. The command may be split into parts, and its replies joined.
     All,
     /// Every other argument.
     Pairs,
@@ -129,7 +129,7 @@ impl Spec {
 
 impl Keys {
     /// Returns the positions of the keys in a command of `words` words.
-    pub(crate) fn positions(self, words: usize) -> impl Iterator<Item = usize> {
+    pub(crate) fn positions(self, words: usize) -> impl Iterator<Item = usize> + Clone {
         let (range, step) = match self {
             Self::None => (0..0, 1),
             Self::First => (1..2, 1),
@@ -182,7 +182,7 @@ impl Call {
         &self.args
     }
 
-    pub(crate) fn rows(&self) -> impl Iterator<Item = &Bytes> {
+    pub(crate) fn rows(&self) -> impl Iterator<Item = &Bytes> + Clone {
         let positions = self.spec.keys.positions(self.args.len());
         positions.map(|position| &self.args[position])
     }

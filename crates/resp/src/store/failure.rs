@@ -13,6 +13,7 @@ use crate::stats::Counters;
 pub(super) enum Failure {
     Sdk(Error),
     TooLarge,
+    /// The rows are in several shards, which this group or this cluster cannot combine.
     CrossShard,
     /// The memory budget lacks room for this many bytes.
     NoMemory(usize),
@@ -111,7 +112,8 @@ impl Failure {
                 REPLY_BYTES_MAX >> 20
             ),
             Self::CrossShard => "CROSSSLOT Keys in request don't belong to the same shard, so \
-                nothing was changed: `catena chain list` shows the boundaries"
+                nothing was changed: finish the cluster's upgrade, which enables transactions \
+                across shards"
                 .into(),
             Self::NoMemory(_) => unavailable("this node has no memory for more large values"),
             Self::Contended => unavailable(&format!(

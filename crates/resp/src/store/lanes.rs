@@ -201,9 +201,11 @@ impl Executor {
     /// Executes the first of `units`, together with the waiting commands for the same rows.
     pub(super) async fn run_in_lane(&self, mut units: Vec<Unit>) -> Done {
         let count = units.len();
-        let row = units.first().and_then(Unit::first_row);
-        let row = row.filter(|_| units.iter().all(Unit::is_overwrite));
-        let shard = row.and_then(|row| Some(self.store.locate(row)?.shard));
+        // A unit that spans shards stays out of the shared lanes, which it could hold up.
+        let is_overwrite = units.iter().all(Unit::is_overwrite);
+        let shards = is_overwrite.then(|| self.store.shards_named_by(&units));
+        let shards = shards.filter(|shards| shards.len() == 1);
+        let shard = shards.and_then(|shards| shards.into_keys().next());
         let (lane, claims) = match self.store.0.lanes.admit(&mut units, shard) {
             Admission::First(lane, claims) => (lane, claims),
             Admission::Queued(done) => {

@@ -1,7 +1,9 @@
 //! Reading the rows of a transaction, within the memory budget.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
-use catena_client::{Batch, Client, Location, Seq, Value};
+use catena_client::{Batch, Client, Seq, ShardId, Value};
 use catena_proto::internal::batch_overhead_bytes;
 use catena_proto::limits::VALUE_BYTES_MAX;
 use futures::StreamExt;
@@ -22,8 +24,8 @@ pub(super) struct Loader<'a> {
     client: &'a Client,
     pub(super) rows: Rows,
     charge: Charge,
-    /// The shard of the first row, and a version that it had committed before the first read.
-    start: Option<(Location, Seq)>,
+    /// For the shards of the first rows, a version that each had committed before the first read.
+    start: BTreeMap<ShardId, Seq>,
 }
 
 impl<'a> Loader<'a> {
@@ -33,13 +35,13 @@ impl<'a> Loader<'a> {
             client,
             rows: Rows::default(),
             charge: Charge::new(&executor.resources.budget),
-            start: None,
+            start: BTreeMap::new(),
         }
     }
 
     /// Forgets all rows.
     pub(super) fn clear(&mut self) {
-        (self.rows, self.start) = (Rows::default(), None);
+        (self.rows, self.start) = (Rows::default(), BTreeMap::new());
         self.charge.set(0);
     }
 
@@ -80,32 +82,37 @@ impl<'a> Loader<'a> {
             let moment = self.rows.next_moment();
             return self.insert(keys.swap_remove(0), value, moment, None);
         }
-        let at = keys.first().and_then(|key| client.locate(key));
+        let shards = self.store.shards_of(keys.iter());
         if self.rows.is_empty() {
-            self.start = at.map(|at| (at, self.store.committed(at)));
+            let committed = shards
+                .values()
+                .map(|at| (at.shard, self.store.committed(*at)));
+            self.start = committed.collect();
         }
         let get = |key: Bytes| async move { (client.get(key.clone()).await, key) };
         let reads = futures::stream::iter(keys).map(get);
-        let (mut reads, mut newest) = (reads.buffer_unordered(CONCURRENT_READS_MAX), Seq::ZERO);
+        let mut reads = reads.buffer_unordered(CONCURRENT_READS_MAX);
+        let mut newest = BTreeMap::<ShardId, Seq>::new();
         while self.rows.bytes() <= bytes_max
             && let Some((value, key)) = reads.next().await
         {
             let value = value?;
-            let version_in = |at: Location| {
-                let value = value.as_ref().filter(|value| value.shard == at.shard);
-                value.map(|value| value.version)
-            };
-            newest = newest.max(at.and_then(version_in).unwrap_or_default());
-            let moment = match self.start {
-                Some((at, committed)) if version_in(at).is_some_and(|it| it <= committed) => {
-                    Moment::Start
-                }
-                _ => self.rows.next_moment(),
+            let mut was_current = false;
+            if let Some(Value { shard, version, .. }) = &value {
+                let newest = newest.entry(*shard).or_default();
+                *newest = (*version).max(*newest);
+                was_current = self.start.get(shard).is_some_and(|start| version <= start);
+            }
+            let moment = match was_current {
+                true => Moment::Start,
+                false => self.rows.next_moment(),
             };
             self.insert(key, value, moment, None)?;
         }
-        if let Some(at) = at {
-            self.store.note_committed(at, newest);
+        for (shard, version) in newest {
+            if let Some(at) = shards.get(&shard) {
+                self.store.note_committed(*at, version);
+            }
         }
         Ok(())
     }
@@ -124,8 +131,8 @@ impl<'a> Loader<'a> {
             .max(1)
     }
 
-    /// Reads rows of one shard at its head, where TTLs are exact. Each batch is a snapshot, and
-    /// costs a commit. A row stays as it was if the response was lost.
+    /// Reads rows at their heads, where TTLs are exact. Each batch is a snapshot, and costs a
+    /// commit. A row stays as it was if the response was lost.
     pub(super) async fn load_from_head(&mut self, mut keys: &[Bytes]) -> Result<(), Failure> {
         while !keys.is_empty() {
             let (part, rest) = keys.split_at(self.count_for_head(keys));

@@ -17,6 +17,7 @@ mod ranges;
 mod reservation;
 mod scripts;
 mod sequencer;
+mod shards;
 mod split;
 mod workers;
 
@@ -216,7 +217,7 @@ impl Executor {
         done.replies
     }
 
-    /// Returns the number of leading units that fit one commit of one shard.
+    /// Returns the number of leading units that fit one commit, and start in one shard.
     fn count_together(&self, units: &VecDeque<Unit>) -> usize {
         if units.len() == 1 {
             return 1;

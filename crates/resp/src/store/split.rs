@@ -1,10 +1,11 @@
-//! `MGET`, `EXISTS`, `TOUCH`, `DEL` and `UNLINK` with keys that do not fit one transaction. They run
-//! in parts, each of which is atomic.
+//! `MGET`, `EXISTS`, `TOUCH`, `DEL` and `UNLINK` with keys that do not fit one transaction, as those
+//! of several shards do not before protocol level 4. They run in parts, each of which is atomic.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use catena_client::{Cause, Error};
+use catena_proto::internal::transaction::SHARDS_MAX;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
@@ -24,13 +25,9 @@ fn keys_max(call: &Call) -> usize {
 impl Executor {
     /// Returns true if the command may be split, and is known not to fit one transaction.
     pub(super) fn must_split(&self, call: &Call) -> bool {
-        let shard = |row: Option<&Bytes>| Some(self.store.locate(row?)?.shard);
         let keys = call.args().len() - 1;
-        call.can_be_split()
-            && (keys > keys_max(call)
-                || shard(call.rows().min())
-                    .zip(shard(call.rows().max()))
-                    .is_some_and(|(first, last)| first != last))
+        let has_too_many_shards = || self.store.shards_of(call.rows()).len() > SHARDS_MAX;
+        call.can_be_split() && (keys > keys_max(call) || keys > SHARDS_MAX && has_too_many_shards())
     }
 
     /// Runs a command in parts. A part that is still too large is split again.

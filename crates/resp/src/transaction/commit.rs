@@ -39,7 +39,7 @@ impl Commit {
         self.conditions.len() + self.changes.len()
     }
 
-    pub(crate) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Bytes> + Clone {
         let read = self.conditions.iter().map(|condition| &condition.key);
         read.chain(self.changes.iter().map(|change| &change.key))
     }

@@ -3,7 +3,7 @@
 use std::mem::take;
 
 use bytes::Bytes;
-use catena_client::{Batch, BatchOutcome, Cause, Error};
+use catena_client::{Batch, BatchOutcome, Cause, Error, Seq};
 use catena_proto::batch::{Change, ChangeOp, Condition};
 use futures::future::join;
 
@@ -12,21 +12,30 @@ use crate::limits::{GROUP_BYTES_MAX, GROUP_OPS_MAX};
 use crate::reply::Reply;
 use crate::store::failure::Failure;
 use crate::store::now_us;
+use crate::store::shards::Shards;
 use crate::transaction::{Forecast, Run, Unit};
 
 /// Conflicts after which a group keeps its ticket until its batch has committed.
 const CONFLICTS_BEFORE_HOLDING: u32 = 2;
 
 impl Transaction<'_> {
-    /// Commits a run. Returns `None` after a conflict.
-    pub(super) async fn commit(&mut self, run: Run) -> Result<Option<Vec<Reply>>, Failure> {
+    /// Commits a run whose rows are in `shards`. Returns `None` after a conflict.
+    pub(super) async fn commit(
+        &mut self,
+        run: Run,
+        shards: &Shards,
+    ) -> Result<Option<Vec<Reply>>, Failure> {
         match self.counter(&run) {
             Some((row, amounts)) => self.increment(row, &amounts).await,
-            None => self.send_batch(run).await,
+            None => self.send_batch(run, shards).await,
         }
     }
 
-    async fn send_batch(&mut self, run: Run) -> Result<Option<Vec<Reply>>, Failure> {
+    async fn send_batch(
+        &mut self,
+        run: Run,
+        shards: &Shards,
+    ) -> Result<Option<Vec<Reply>>, Failure> {
         let Run {
             replies,
             mut commit,
@@ -47,7 +56,6 @@ impl Transaction<'_> {
             );
         }
         let batch = reads.iter().cloned().fold(Batch::new(), Batch::read);
-        let at = commit.keys().next().and_then(|row| self.client.locate(row));
         let sent_ms = now_us() / 1000;
         if let Some(ticket) = &mut self.ticket
             && !commit.changes.is_empty()
@@ -55,10 +63,12 @@ impl Transaction<'_> {
             ticket.forecast = Forecast::of(&commit, &self.loader.rows, &ticket.row);
         }
         // A group that keeps losing keeps its ticket, so that its retries need no separate read.
+        // So does one that spans shards, because the next batch would overtake its prepares.
         let ticket = self
             .ticket
-            .take_if(|_| self.conflicts < CONFLICTS_BEFORE_HOLDING);
+            .take_if(|_| self.conflicts < CONFLICTS_BEFORE_HOLDING && shards.len() <= 1);
         let conditioned = Vec::from_iter(commit.conditions.iter().map(|it| it.key.clone()));
+        let ends = [commit.keys().min().cloned(), commit.keys().max().cloned()];
         let batch = fill(
             batch,
             take(&mut commit.conditions),
@@ -86,15 +96,30 @@ impl Transaction<'_> {
                 .insert_from_head(&reads, response.rows.unwrap_or_default(), sent_ms)?;
             return Ok(None);
         };
+        if written.version == Seq::ZERO {
+            // The batch spanned shards. Only a read reveals the versions of its rows.
+            if shards.len() <= 1 {
+                self.learn_routes(ends);
+            }
+            return Ok(Some(replies));
+        }
         self.next.assumed = commit.assumed_rows(written.version);
         let store = &self.executor.store;
         for (row, deadline) in commit.deadlines {
             store.0.deadlines.insert(&row, written.version, deadline);
         }
-        if let Some(at) = at.filter(|at| at.shard == written.shard) {
-            store.note_committed(at, written.version);
+        if let Some(at) = shards.get(&written.shard) {
+            store.note_committed(*at, written.version);
         }
         Ok(Some(replies))
+    }
+
+    /// Makes the client learn of a split by reading rows, so that later groups avoid spanning it.
+    fn learn_routes(&self, rows: [Option<Bytes>; 2]) {
+        for row in rows.into_iter().flatten() {
+            let client = self.client.clone();
+            tokio::spawn(async move { drop(client.get(row).await) });
+        }
     }
 
     /// Returns the row and the amounts if a contended group only counts one live key up, or down.

@@ -23,7 +23,7 @@ use crate::limits::{GROUP_OPS_MAX, RETRY_TIMEOUT, UNIT_OPS_MAX};
 use crate::lua::Aborted;
 use crate::memory::Charge;
 use crate::reply::Reply;
-use crate::transaction::{self, Commit, Needs, Rows, Run, Unit, Void, Wrote};
+use crate::transaction::{self, Needs, Rows, Run, Unit, Void, Wrote};
 
 /// Conflicts after which a group with several keys is halved, so that a busy key stops holding up
 /// the commands of other keys.
@@ -113,7 +113,7 @@ impl Executor {
         let mut transaction = Transaction {
             executor: self,
             client,
-            count: units.len(),
+            count: self.store.count_in_same_shards(units),
             units,
             loader: Loader::new(self, client),
             since,
@@ -270,9 +270,14 @@ impl Transaction<'_> {
         };
         self.count = run.replies.len();
         self.loader.charge(run.bytes)?;
-        self.check_one_shard(&run.commit)?;
         if run.commit.changes.is_empty() && run.commit.is_snapshot {
             return Ok(Some(run.replies));
+        }
+        let store = &self.executor.store;
+        let shards = store.shards_of(run.commit.keys());
+        // A script has discovered rows of another shard.
+        if !store.may_share_commit(&self.units[..self.count], &shards) {
+            return Err(Failure::CrossShard);
         }
         // A batch of conditions confirms a forecast without keeping the ticket for a commit.
         if run.commit.changes.is_empty() && !self.loader.rows.has_predicted() {
@@ -295,11 +300,10 @@ impl Transaction<'_> {
             Box::pin(self.give_way(seen)).await;
             return Ok(None);
         }
-        let store = &self.executor.store;
         let _permit = store.admit(run.commit.ops()).await?;
         self.wrote = std::mem::take(&mut run.wrote);
         let (deletes_expired, began) = (run.commit.expired > 0, Instant::now());
-        let result = limited(self.deadline, Error::Unknown, self.commit(run)).await;
+        let result = limited(self.deadline, Error::Unknown, self.commit(run, &shards)).await;
         match result {
             Ok(Some(_)) => {
                 self.executor.resources.counters.commits.increment();
@@ -372,23 +376,6 @@ impl Transaction<'_> {
         let run = move || transaction::run(&units, &rows, now_us(), None);
         let lost = |_| Error::Failed(Cause::Internal("the command's task ended".into()));
         Ok(tokio::task::spawn_blocking(run).await.map_err(lost)?)
-    }
-
-    /// Refuses keys of several shards here, because a transaction that only reads may need no batch.
-    fn check_one_shard(&self, commit: &Commit) -> Result<(), Failure> {
-        let mut rows = Vec::from_iter(commit.keys());
-        for unit in &self.units[..self.count] {
-            unit.visit_rows(&mut |row, _| rows.push(row));
-        }
-        let (first, last) = (rows.iter().min(), rows.iter().max());
-        if first == last {
-            return Ok(());
-        }
-        let shard = |row: Option<&&Bytes>| Some(self.client.locate(row?)?.shard);
-        match (shard(first), shard(last)) {
-            (Some(first), Some(last)) if first != last => Err(Failure::CrossShard),
-            _ => Ok(()),
-        }
     }
 
     fn note_conflict(&mut self) {

@@ -1,0 +1,57 @@
+//! The shards of rows and units, by the routes that the client knows.
+//!
+//! They decide which units share a commit. An outdated route costs time, but never atomicity.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use catena_client::{Location, ShardId};
+
+use super::Store;
+use crate::transaction::Unit;
+
+pub(super) type Shards = BTreeMap<ShardId, Location>;
+
+impl Store {
+    /// Returns the shards of the rows whose routes are known.
+    pub(super) fn shards_of<'a>(&self, rows: impl Iterator<Item = &'a Bytes> + Clone) -> Shards {
+        let locate = |row: &Bytes| self.locate(row).map(|at| (at.shard, at));
+        let first = rows.clone().min().and_then(locate);
+        match first.filter(|_| first == rows.clone().max().and_then(locate)) {
+            Some(only) => Shards::from([only]),
+            None => rows.filter_map(locate).collect(),
+        }
+    }
+
+    /// Returns the shards of the rows that the units name.
+    pub(super) fn shards_named_by(&self, units: &[Unit]) -> Shards {
+        let mut rows = Vec::new();
+        for unit in units {
+            unit.visit_rows(&mut |row, _| rows.push(row));
+        }
+        self.shards_of(rows.into_iter())
+    }
+
+    /// Returns the number of leading units that name the same shards, or none.
+    pub(super) fn count_in_same_shards(&self, units: &[Unit]) -> usize {
+        if units.len() == 1 || self.shards_named_by(units).len() <= 1 {
+            return units.len();
+        }
+        let mut group = None;
+        let is_same = |unit: &&[Unit]| {
+            let shards = self.shards_named_by(unit);
+            shards.is_empty() || *group.get_or_insert_with(|| shards.clone()) == shards
+        };
+        units.chunks(1).take_while(is_same).count()
+    }
+
+    /// Returns true if a commit in `shards` makes no unit depend on a shard because of another unit.
+    pub(super) fn may_share_commit(&self, units: &[Unit], shards: &Shards) -> bool {
+        let needs_all = |unit: &[Unit]| {
+            let named = self.shards_named_by(unit);
+            let needs_no_row = unit[0].is_point_read() && unit[0].first_row().is_none();
+            needs_no_row || shards.keys().all(|shard| named.contains_key(shard))
+        };
+        units.len() == 1 || shards.len() <= 1 || units.chunks(1).all(needs_all)
+    }
+}
