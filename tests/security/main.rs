@@ -23,4 +23,5 @@ mod resp;
 mod revocation;
 mod routes;
 mod tools;
+mod transactions;
 mod unauthenticated;

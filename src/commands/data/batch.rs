@@ -4,7 +4,7 @@
 use std::io::Read;
 use std::time::Duration;
 
-use catena_client::{Batch, BatchOutcome, Cause, Expect, Previous, Seq};
+use catena_client::{Batch, BatchOutcome, Cause, Expect, KeyRange, Previous, Seq};
 use catena_input::{limits, text};
 use catena_proto::limits::LARGE_BATCH_OPS_MAX;
 use serde::Serialize;
@@ -21,6 +21,7 @@ use crate::cli::output::{Output, printable};
 #[command(after_help = "\
 Each line of stdin is one operation:
   {\"op\":\"expect\",\"key\":\"a\",\"version\":7}   condition; or \"value\":\"x\", \"absent\":true, \"present\":true
+  {\"op\":\"no_other_keys\",\"prefix\":\"a\"}     condition: it has only keys that an expect names; or \"from\", \"to\"
   {\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}      optionally with \"ttl\":\"30s\" or \"ttl_ms\":30000
   {\"op\":\"del\",\"key\":\"b\"}
   {\"op\":\"incr\",\"key\":\"n\",\"by\":-5}
@@ -30,20 +31,24 @@ Each line of stdin is one operation:
   {\"op\":\"else\"}                           the changes after it apply if a condition fails
 
 A line may also be an array, such as [\"put\",\"a\",\"1\"]. Write a binary key or value as
-{\"base64\":\"…\"}. All keys must be in one shard, and each key may be changed only once. The input is
-limited to 48 MiB and 30000 operations.
+{\"base64\":\"…\"}. Each key may be changed only once. The input is limited to 48 MiB and 30000
+operations. A batch that spans shards or has no_other_keys is atomic too, but its keys get no
+single version: JSON output has version 0.
 
 Examples:
-  printf '%s\\n' '{\"op\":\"expect\",\"key\":\"a\",\"present\":true}' '{\"op\":\"incr\",\"key\":\"b\"}' | catena batch")]
+  printf '%s\\n' '{\"op\":\"expect\",\"key\":\"a\",\"present\":true}' '{\"op\":\"incr\",\"key\":\"b\"}' | catena batch
+  printf '%s\\n' '[\"incr\",\"alice\",-30]' '[\"incr\",\"zoe\",30]' | catena batch
+  printf '%s\\n' '{\"op\":\"no_other_keys\",\"prefix\":\"job/\"}' '[\"put\",\"job/1\",\"x\"]' | catena batch")]
 pub(crate) struct Args {}
 
 #[derive(Serialize)]
 struct ResultLine {
-    /// The version of the write; absent if a condition failed and nothing was written.
+    /// The version of the write, or 0 if it has no single one; absent if a condition failed and
+    /// nothing was written.
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<u64>,
     shard: u64,
-    /// The index of the first condition that failed.
+    /// The index of a condition that failed, among those of the input.
     #[serde(skip_serializing_if = "Option::is_none")]
     failed_condition: Option<usize>,
     /// The results of the `get` operations, in order; `null` for a missing key.
@@ -51,24 +56,61 @@ struct ResultLine {
     rows: Option<Vec<PreviousLine>>,
 }
 
-/// Adds the operation in the JSON object `line` to the batch. `is_else` is true once an `else` has
-/// been read.
-fn add(batch: Batch, mut line: Object, is_else: &mut bool) -> Result<Batch, String> {
+/// A condition of the input, for reporting its failure.
+#[derive(Debug)]
+struct Condition {
+    /// Its position among the conditions of the input.
+    index: usize,
+    /// `None` for a range.
+    expect: Option<Expect>,
+    expected: String,
+}
+
+/// The properties of the lines so far that a [`Batch`] does not reveal.
+#[derive(Default)]
+struct Parsed {
+    is_else: bool,
+    conditions: Vec<Condition>,
+}
+
+impl Parsed {
+    fn add_condition(&mut self, expect: Option<Expect>, expected: String) {
+        self.conditions.push(Condition {
+            index: self.conditions.len(),
+            expect,
+            expected,
+        });
+    }
+}
+
+/// Adds the operation in the JSON object `line` to the batch.
+fn add(batch: Batch, mut line: Object, parsed: &mut Parsed) -> Result<Batch, String> {
     if let Some(name) = line.unknown() {
         return Err(format!("unknown field `{name}`"));
     }
     let op = line.text("op")?.ok_or("`op` is missing")?;
     let op = op.trim().to_lowercase();
     let batch = match op.as_str() {
-        "expect" if *is_else => {
+        "expect" | "no_other_keys" if parsed.is_else => {
             return Err("conditions must come before `else`".into());
         }
-        "else" if *is_else => return Err("a batch can have only one `else`".into()),
+        "else" if parsed.is_else => return Err("a batch can have only one `else`".into()),
         "else" => {
-            *is_else = true;
+            parsed.is_else = true;
             batch.otherwise()
         }
-        "expect" => batch.expect(line.required_bytes("key")?, condition(&mut line)?),
+        "expect" => {
+            let (key, expect) = (line.required_bytes("key")?, condition(&mut line)?);
+            let expected = describe_condition(&expect, Encoding { hex: false });
+            let expected = format!("{expected} for {}", printable(&key));
+            parsed.add_condition(Some(expect.clone()), expected);
+            batch.expect(key, expect)
+        }
+        "no_other_keys" => {
+            let (range, place) = range(&mut line)?;
+            parsed.add_condition(None, format!("no other keys {place}"));
+            batch.if_no_other_keys(range)
+        }
         "put" => {
             let (key, value) = (line.required_bytes("key")?, line.required_bytes("value")?);
             match ttl(&mut line)? {
@@ -94,7 +136,8 @@ fn add(batch: Batch, mut line: Object, is_else: &mut bool) -> Result<Batch, Stri
         "get" => batch.read(line.required_bytes("key")?),
         _ => {
             return Err(format!(
-                "`op` is `{op:.64}`; it must be expect, put, del, incr, append, ttl, get or else"
+                "`op` is `{op:.64}`; it must be expect, no_other_keys, put, del, incr, append, \
+                 ttl, get or else"
             ));
         }
     };
@@ -128,6 +171,34 @@ fn condition(line: &mut Object) -> Result<Expect, String> {
     }
 }
 
+/// Returns the range of a `no_other_keys`, and its description.
+fn range(line: &mut Object) -> Result<(KeyRange, String), String> {
+    match (
+        line.bytes("prefix")?,
+        line.bytes("from")?,
+        line.bytes("to")?,
+    ) {
+        (Some(prefix), None, None) => {
+            let place = format!("with the prefix {}", printable(&prefix));
+            Ok((KeyRange::prefix(prefix), place))
+        }
+        (Some(_), ..) | (None, None, None) => {
+            Err("`no_other_keys` needs either `prefix`, or `from`, `to` or both".into())
+        }
+        (None, from, end) => {
+            let start = from.unwrap_or_default();
+            let [from, to] = [Some(&start).filter(|start| !start.is_empty()), end.as_ref()];
+            let from = from.map_or("the start".into(), |key| printable(key));
+            let to = to.map_or("the end".into(), |key| printable(key));
+            let range = KeyRange { start, end };
+            match range.is_empty() {
+                true => Err("`to` is exclusive, and must be greater than `from`".into()),
+                false => Ok((range, format!("from {from} to {to}"))),
+            }
+        }
+    }
+}
+
 /// Empties the lines that are blank but not to JSON, such as one with a no-break space.
 fn without_blanks(text: String) -> String {
     let is_blank = |line: &str| !line.is_empty() && line.trim().is_empty();
@@ -139,16 +210,15 @@ fn without_blanks(text: String) -> String {
     lines.collect()
 }
 
-/// Parses the batch from `input`, where a JSON object may span lines. Also returns each condition
-/// with its description, for error messages.
-fn read(input: impl Read) -> Result<(Batch, Vec<(Expect, String)>), Failure> {
+/// Parses the batch from `input`, where a JSON object may span lines. Also returns the conditions
+/// in the order in which the batch numbers them.
+fn read(input: impl Read) -> Result<(Batch, Vec<Condition>), Failure> {
     const HELP: &str = "nothing was written; `catena batch --help` shows the format and the limits";
     let text = text::read(input, limits::BATCH);
     let text = text.map_err(|why| Failure::usage("reading the batch", why.to_string(), HELP))?;
     let text = without_blanks(text);
     let mut batch = Batch::new();
-    let mut conditions = Vec::new();
-    let mut is_else = false;
+    let mut parsed = Parsed::default();
     let mut objects = serde_json::Deserializer::from_str(&text).into_iter::<Operation>();
     for count in 0.. {
         let end_of_previous = objects.byte_offset();
@@ -158,7 +228,7 @@ fn read(input: impl Read) -> Result<(Batch, Vec<(Expect, String)>), Failure> {
             let line = text[..start].matches('\n').count() + 1;
             Failure::usage(format!("line {line} of the batch"), why, HELP)
         };
-        if count - usize::from(is_else) > LARGE_BATCH_OPS_MAX {
+        if count - usize::from(parsed.is_else) > LARGE_BATCH_OPS_MAX {
             let why =
                 format!("it has more than {LARGE_BATCH_OPS_MAX} conditions, changes and reads");
             let code = catena_client::Error::Failed(Cause::Invalid(String::new())).code();
@@ -171,12 +241,10 @@ fn read(input: impl Read) -> Result<(Batch, Vec<(Expect, String)>), Failure> {
             ));
         }
         let Operation(object) = object.map_err(|why| invalid_line(describe(&why)))?;
-        batch = add(batch, object, &mut is_else).map_err(invalid_line)?;
-        if let Some((key, expect)) = batch.conditions().nth(conditions.len()) {
-            let expected = describe_condition(expect, Encoding { hex: false });
-            conditions.push((expect.clone(), format!("{expected} for {}", printable(key))));
-        }
+        batch = add(batch, object, &mut parsed).map_err(invalid_line)?;
     }
+    let mut conditions = parsed.conditions;
+    conditions.sort_by_key(|condition| condition.expect.is_none());
     Ok((batch, conditions))
 }
 
@@ -212,7 +280,7 @@ pub(super) async fn run(_: &Args, global: &Global, output: &mut Output) -> Resul
     let line = ResultLine {
         version: version.map(Seq::get),
         shard: shard.get(),
-        failed_condition: failed,
+        failed_condition: failed.map(|failed| conditions.get(failed).map_or(failed, |c| c.index)),
         rows,
     };
     if line.version.is_some() || line.rows.is_some() {
@@ -221,12 +289,23 @@ pub(super) async fn run(_: &Args, global: &Global, output: &mut Output) -> Resul
     match response.done {
         BatchOutcome::Mismatch {
             condition, actual, ..
-        } => {
-            let unknown = (Expect::Present, String::new());
-            let (expect, expected) = conditions.get(condition).unwrap_or(&unknown);
-            Err(condition_failed("batch".into(), expect, expected, actual))
-        }
+        } => Err(mismatch(conditions.get(condition), actual)),
         BatchOutcome::Written(_) | BatchOutcome::Otherwise { .. } => Ok(()),
+    }
+}
+
+/// Returns the failure for a condition that was not met.
+fn mismatch(condition: Option<&Condition>, actual: Option<Seq>) -> Failure {
+    let expected = condition.map_or("", |condition| &condition.expected);
+    match condition.and_then(|condition| condition.expect.as_ref()) {
+        Some(expect) => condition_failed("batch".into(), expect, expected, actual),
+        None => Failure::new(
+            Exit::ConditionFailed,
+            "condition_failed",
+            "batch",
+            format!("expected {expected}, found one; nothing was changed"),
+            "scan the range again, then retry with an `expect` for each of its keys",
+        ),
     }
 }
 
@@ -257,7 +336,11 @@ fn print_result(line: &ResultLine, done: &str, output: &mut Output) -> Result<()
         Some(_) => "a condition failed; else branch written",
         None => done,
     };
-    output.line(format!("{outcome}: version {version}, shard {}", line.shard).as_bytes())
+    let position = match version {
+        0 => "no single version, since the batch spans shards or has a range".into(),
+        _ => format!("version {version}, shard {}", line.shard),
+    };
+    output.line(format!("{outcome}: {position}").as_bytes())
 }
 
 #[cfg(test)]
@@ -294,6 +377,24 @@ mod tests {
             .otherwise()
             .delete("a");
         assert_eq!(parsed(text).expect("valid input"), expected);
+    }
+
+    #[test]
+    fn ranges_are_numbered_after_keys_and_keep_their_input_positions() {
+        let lines = [
+            r#"{"op":"no_other_keys","prefix":"a/"}"#,
+            r#"{"op":"expect","key":"a/1","present":true}"#,
+            r#"["no_other_keys","x"]"#,
+        ];
+        let (batch, conditions) = read(lines.join("\n").as_bytes()).expect("valid input");
+        let (start, end) = ("x".into(), None);
+        let expected = Batch::new()
+            .expect("a/1", Expect::Present)
+            .if_no_other_keys(KeyRange::prefix("a/".into()))
+            .if_no_other_keys(KeyRange { start, end });
+        assert_eq!(batch, expected);
+        let indexes = Vec::from_iter(conditions.iter().map(|condition| condition.index));
+        assert_eq!(indexes, [1, 0, 2]);
     }
 
     /// Catena 0.2 accepted these lines.
@@ -417,6 +518,9 @@ mod tests {
             r#"{"op":"del","key":"a","value":"1"}"#,
             r#"{"op":"del","key":"a","key":"b"}"#,
             r#"{"op":"incr","key":"a","by":null}"#,
+            r#"{"op":"no_other_keys"}"#,
+            r#"{"op":"no_other_keys","prefix":"a","to":"b"}"#,
+            r#"{"op":"no_other_keys","from":"b","to":"a"}"#,
         ] {
             let failure = parsed(&format!("\n{bad}")).expect_err(bad);
             assert_eq!(

@@ -103,7 +103,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         encoding: Encoding,
     },
-    /// Apply several operations to one shard atomically; exits with status 4 if a condition fails
+    /// Apply several operations atomically; exits with status 4 if a condition fails
     Batch(batch::Args),
     /// List keys and values in key order
     #[command(

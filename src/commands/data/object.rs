@@ -35,6 +35,8 @@ const NAMES: [&str; 17] = [
     "rows",
     "crc32",
 ];
+/// The further fields of an operation of a batch. An import skips them like any unknown field.
+const RANGE_NAMES: [&str; 3] = ["prefix", "from", "to"];
 /// The fields by which a row or a response of etcd is recognized.
 const ETCD_NAMES: [&str; 3] = ["create_revision", "mod_revision", "kvs"];
 const ARRAY_ADVICE: &str = "write one object per line, not an array; `jq -c '.[]'` converts it";
@@ -202,11 +204,12 @@ pub(super) fn describe(error: &serde_json::Error) -> String {
 
 impl<'de> Deserialize<'de> for Object {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(ObjectVisitor)
+        deserializer.deserialize_any(ObjectVisitor(&[]))
     }
 }
 
-struct ObjectVisitor;
+/// Reads the fields of [`NAMES`], and these further ones.
+struct ObjectVisitor(&'static [&'static str]);
 
 impl<'de> Visitor<'de> for ObjectVisitor {
     type Value = Object;
@@ -222,7 +225,7 @@ impl<'de> Visitor<'de> for ObjectVisitor {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Object, A::Error> {
         let mut object = Object::default();
         while let Some(written) = map.next_key::<String>()? {
-            let mut names = NAMES.into_iter();
+            let mut names = NAMES.iter().chain(self.0).copied();
             let Some(name) = names.find(|name| name.eq_ignore_ascii_case(&written)) else {
                 map.next_value::<IgnoredAny>()?;
                 object.has_etcd_fields |= ETCD_NAMES.contains(&written.as_str());
@@ -248,6 +251,7 @@ pub(super) struct Operation(pub(super) Object);
 fn positions(op: &str) -> Option<&'static [&'static str]> {
     Some(match op {
         "expect" => &["key", "version", "value", "absent", "present"],
+        "no_other_keys" => &["from", "to"],
         "put" => &["key", "value", "ttl"],
         "del" | "delete" | "get" => &["key"],
         "incr" => &["key", "by"],
@@ -270,7 +274,7 @@ impl<'de> Visitor<'de> for OperationVisitor {
     type Value = Object;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        ObjectVisitor.expecting(f)
+        ObjectVisitor(&[]).expecting(f)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<Object, A::Error> {
@@ -299,7 +303,7 @@ impl<'de> Visitor<'de> for OperationVisitor {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Object, A::Error> {
-        ObjectVisitor.visit_map(map)
+        ObjectVisitor(&RANGE_NAMES).visit_map(map)
     }
 }
 

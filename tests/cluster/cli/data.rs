@@ -112,11 +112,26 @@ fn batches(cluster: &Cluster) {
 
     // The shards are split at the key "8".
     let put = |key| json!({"op": "put", "key": key, "value": "v"});
-    let error = batch(&[put("0 in one"), put("a in another")])
-        .ended(1)
-        .error();
-    assert_eq!(error["code"], "cross_shard");
-    cluster.run(&["get", "0 in one"]).ended(3);
+    let keys = ["0 in one", "a in another"];
+    assert_eq!(batch(&keys.map(put)).ended(0).json()["version"], 0);
+    for key in keys {
+        assert_eq!(cluster.json(&["get", key])["value"], "v");
+    }
+    let mut cleanup = vec![json!({"op": "no_other_keys", "prefix": "0 in"})];
+    cleanup.extend(keys.map(|key| json!({"op": "del", "key": key})));
+    let error = batch(&cleanup).ended(4).error();
+    let message = error["message"].as_str().expect("a message");
+    assert!(
+        message.contains("no other keys with the prefix"),
+        "{message}"
+    );
+    cleanup.push(json!({"op": "expect", "key": keys[0], "present": true}));
+    let text: String = cleanup.iter().map(|line| format!("{line}\n")).collect();
+    let done = finish(&mut cluster.command(&["batch"]), text.as_bytes()).ended(0);
+    assert!(done.stdout.starts_with(b"written: no single version"));
+    for key in keys {
+        cluster.run(&["get", key]).ended(3);
+    }
     batch(&[put("twice"), put("twice")]).ended(1);
     batch(&[json!({"op": "frob"})]).ended(2);
 }

@@ -174,7 +174,7 @@ fn sessions_ttls_and_positions_continue_in_both_halves() {
         assert!(kv.get(get).await.unwrap().get_ref().found);
 
         let straddling = Batch::new().put("a/x", "").put("z/x", "");
-        let refused = batcher.batch(straddling).await;
+        let refused = batcher.batch(straddling.within_one_shard()).await;
         assert!(
             matches!(refused, Err(Error::Failed(Cause::CrossShard(_)))),
             "{refused:?}"

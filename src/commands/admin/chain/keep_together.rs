@@ -11,7 +11,7 @@ use crate::commands::admin::cluster;
 use crate::commands::data::Encoding;
 
 pub(super) const HELP: &str = "\
-A batch is atomic within one shard. Declare the prefixes whose keys your batches combine, and no
+A batch is fastest within one shard. Declare the prefixes whose keys your batches combine, and no
 automatic split separates them; a manual split warns. `*` stands for one path segment, and each
 value of it is a group of its own. The default pattern, resp/*/, keeps each Redis database whole.
 The pattern etcd/*/, for the namespaces of etcd clients, is built in and not listed.

@@ -89,7 +89,11 @@ pub(super) async fn put_back(job: &Job<'_>, batch: &[RestoredRow]) -> Result<Tal
             Found::Absent | Found::Different => wanted.push(row),
         }
     }
-    let mut writes: Vec<_> = wanted.chunks(ROWS_PER_WRITE_MAX).rev().collect();
+    // The rows are independent, so no write pays for spanning shards.
+    let locate = |row: &RestoredRow| job.client.locate(&row.key);
+    let shards = wanted.chunk_by(|row, next| locate(row) == locate(next));
+    let mut writes = Vec::from_iter(shards.flat_map(|rows| rows.chunks(ROWS_PER_WRITE_MAX)));
+    writes.reverse();
     while let Some(rows) = writes.pop() {
         let outcome = job.client.batch(write(rows, job.args.overwrite)).await;
         match outcome.map(|response| response.done) {
@@ -98,7 +102,7 @@ pub(super) async fn put_back(job: &Job<'_>, batch: &[RestoredRow]) -> Result<Tal
             Err(error) if rows.len() == 1 || !matches!(error.cause(), Cause::CrossShard(_)) => {
                 return Err(error);
             }
-            // A client has written one of the keys, or they are in two shards.
+            // A client has written one of the keys, or an older cluster has split their shard.
             _ => {
                 let (first, second) = rows.split_at(rows.len() / 2);
                 writes.extend([second, first]);
