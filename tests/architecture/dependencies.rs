@@ -126,7 +126,11 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
         "bench",
         &["catena-platform", "catena-proto", "catena-client"],
     ),
-    ("catena-etcd-load", "bench/etcd", &["catena-etcd"]),
+    (
+        "catena-etcd-load",
+        "bench/etcd",
+        &["catena-client", "catena-etcd"],
+    ),
     ("catena-gateway", "examples/gateway", &["catena-client"]),
     (
         "catena",

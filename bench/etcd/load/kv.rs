@@ -14,6 +14,7 @@ use futures::future::try_join_all;
 
 use crate::grpc::Connection;
 use crate::meter::Meter;
+use crate::random::Random;
 use crate::{Args, Load, Result};
 
 pub(crate) const PUT: &str = "/etcdserverpb.KV/Put";
@@ -22,30 +23,12 @@ const TXN: &str = "/etcdserverpb.KV/Txn";
 /// Puts per transaction of `fill`. With values of 10 KiB, a request stays below etcd's limit.
 const FILL_PUTS: usize = 64;
 
-/// A SplitMix64 generator, which is much cheaper than the system's.
-pub(crate) struct Random(u64);
-
 impl Random {
-    pub(crate) fn new() -> Result<Self> {
-        Ok(Self(getrandom::u64().map_err(|why| why.to_string())?))
-    }
-
-    const fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
     /// Returns a put of a new, incompressible value.
     pub(crate) fn put(&mut self, key: Bytes, value_bytes: usize) -> PutRequest {
-        let mut value = vec![0; value_bytes.next_multiple_of(8)];
-        for word in value.as_chunks_mut().0 {
-            *word = self.next().to_le_bytes();
-        }
         PutRequest {
             key,
-            value: Bytes::from(value).slice(..value_bytes),
+            value: self.value(value_bytes),
             ..PutRequest::default()
         }
     }

@@ -12,6 +12,7 @@
 mod grpc;
 mod kv;
 mod meter;
+mod random;
 mod watch;
 
 use std::io::Write;

@@ -69,6 +69,7 @@ impl Meter {
             "ops_per_s": latencies.len() as f64 / self.from.elapsed().as_secs_f64(),
             "p50_us": latencies.value_at_quantile(0.5),
             "p99_us": latencies.value_at_quantile(0.99),
+            "max_us": latencies.max(),
         }))
     }
 

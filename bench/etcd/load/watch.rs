@@ -10,8 +10,9 @@ use catena_etcd::internal::wire::{
 use tokio::sync::mpsc;
 
 use crate::grpc::{Connection, Responses};
-use crate::kv::{PUT, Random};
+use crate::kv::PUT;
 use crate::meter::Meter;
+use crate::random::Random;
 use crate::{Args, Result};
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
