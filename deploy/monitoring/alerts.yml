@@ -33,7 +33,7 @@ groups:
 
       # The alarms that are left out have their own alerts.
       - alert: CatenaNodeAlarm
-        expr: catena_open_alarms{alarm!~"DISK_LOW|DISK_FULL|BACKUP_STALE"} > 0
+        expr: catena_open_alarms{alarm!~"DISK_LOW|DISK_FULL|BACKUP_STALE|TRANSACTION_BLOCKED"} > 0
         for: 1m
         labels:
           severity: warning
@@ -132,6 +132,17 @@ groups:
             OVERLOADED, reduce the load or add nodes.
 
       # The duration of the other operations depends on how many keys they cover.
+      - alert: CatenaTransactionBlocked
+        expr: catena_transaction_oldest_lock_seconds > 10
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Keys on {{ $labels.instance }} have been locked for {{ $value | humanizeDuration }}.
+          action: >-
+            Run `catena status`, whose alarm TRANSACTION_BLOCKED names the chain that the locks wait
+            for. They are released when that chain serves writes again.
+
       - alert: CatenaRequestsSlow
         expr: >-
           histogram_quantile(0.99, sum by (cluster, instance, op, le) (rate(

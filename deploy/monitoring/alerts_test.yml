@@ -470,3 +470,20 @@ tests:
         eval_time: 5m
         exp_samples:
           - {labels: '{cluster="a"}', value: 1}
+
+  - name: CatenaTransactionBlocked
+    interval: 1m
+    input_series:
+      - series: catena_transaction_oldest_lock_seconds{instance="a"}
+        values: 0 30+60x8
+      - series: catena_transaction_oldest_lock_seconds{instance="b"}
+        values: 2x9
+    alert_rule_test:
+      - {alertname: CatenaTransactionBlocked, eval_time: 1m, exp_alerts: []}
+    promql_expr_test:
+      - expr: >-
+          count without (alertname, alertstate, severity)
+          (ALERTS{alertname="CatenaTransactionBlocked", alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{instance="a"}', value: 1}

@@ -110,6 +110,7 @@ pub const LEVELS: &[(Level, &[&str])] = &[
             "the epoch of a forced thaw in the cluster config, and `AdoptForcedThaw` in the masters' log",
             "backup checkpoints in place of segments, for records that only advance log time",
             "runs of forks in a replica's metadata",
+            "`MarkSingleShardBatches` in the masters' log, and its marks in their state",
             "batches of more than 1,024 operations",
             "`AdoptSplits` in the log of masters that are not frozen, for a recovery after a forced thaw",
         ],

@@ -3,6 +3,8 @@
 //! A size counts the stored rows: keys, values and about 24 bytes per row. Samples are user keys,
 //! so they go to the masters and to admins, but never into a status response or a metric.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use crate::ids::ShardId;
@@ -36,6 +38,11 @@ pub struct ShardLoad {
     /// Keys of the head's recent requests, with repeats. Empty unless the head chose the shard for
     /// this report.
     pub request_samples: Vec<Bytes>,
+    /// The time since the replica last received a batch that a split could make fail: one that may
+    /// not span shards, and whose keys are not in one keep-together group.
+    pub single_shard_batch_age: Option<Duration>,
+    /// On a head with an overdue lock, the home shard of that transaction.
+    pub blocking_shard: Option<ShardId>,
 }
 
 impl ShardLoad {

@@ -115,6 +115,7 @@ server_files! {
         shards: Scalar,
         split_keys: List,
         settings: SettingsKey,
+        scaling: Scalar,
     }
 }
 

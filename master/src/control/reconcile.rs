@@ -64,8 +64,9 @@ pub fn act(
         round.by = Controller::Placement;
         placement::run(&mut round);
     }
+    round.by = Controller::Scaling;
+    scaling::batch_marks::update(&mut round);
     if desired.is_scaling() {
-        round.by = Controller::Scaling;
         scaling::run(&mut round);
     }
     round.into_actions()

@@ -14,6 +14,9 @@ use serde::{Deserialize, Serialize};
 /// stands for the rest, which keeps a handshake small.
 const SPLIT_KEYS_CHARS_MAX: usize = 200;
 
+/// The one option that is absent while it is off, as on masters before 0.4.
+const SCALING: &str = "`scaling`";
+
 /// A master's bootstrap options as text, by the name of their config key. Part of the handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BootstrapOptions(BTreeMap<String, String>);
@@ -46,6 +49,15 @@ impl BootstrapOptions {
         })
     }
 
+    /// Adds the switch of automatic splitting.
+    pub(crate) fn with_scaling(self, is_on: bool) -> Self {
+        if is_on {
+            self.with(SCALING, true)
+        } else {
+            self
+        }
+    }
+
     fn with(mut self, name: &str, value: impl ToString) -> Self {
         self.0.insert(name.to_owned(), value.to_string());
         self
@@ -71,6 +83,12 @@ pub(crate) fn disagreement(all: &BTreeMap<MasterId, &BootstrapOptions>) -> Optio
     let mut differences = Vec::new();
     for (other, theirs) in all {
         let has_same_shards = ours.0.get("`shards`") == theirs.0.get("`shards`");
+        let [scales, other_scales] = [ours, theirs].map(|options| options.0.contains_key(SCALING));
+        if scales != other_scales {
+            differences.push(format!(
+                "{SCALING} is {scales} on master {first} but {other_scales} on master {other}"
+            ));
+        }
         for (name, value) in &ours.0 {
             // Another number of shards implies other split keys.
             let is_implied = name == "`split_keys`" && !has_same_shards;
@@ -130,6 +148,11 @@ mod tests {
                 create(&[], 0),
                 restore(3),
                 ": the start mode is --bootstrap on master 2 but --restore on master 3;",
+            ),
+            (
+                create(&[], 0),
+                create(&[], 0).with_scaling(true),
+                ": `scaling` is false on master 2 but true on master 3;",
             ),
             (restore(3), restore(5), "`masters` is 3 on master 2 but 5"),
         ] {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catena_daemon::essential;
+use catena_proto::level::Level;
 use catena_proto::report::NodeFrame;
 use catena_proto::time::Mono;
 use catena_snapshots::SnapshotStore;
@@ -24,7 +25,7 @@ use super::{Bootstrap, clock, snapshots};
 use crate::control::limits::STALL_EXCLUDED_AFTER;
 use crate::control::{self, Explanation, Target};
 use crate::leader::{self, StepInput, TICK};
-use crate::state::{Applied, Change, Command, Controller, MasterState};
+use crate::state::{Applied, Change, Command, Controller, MasterState, ScalingChange};
 
 /// The maximum number of additional inbox events handled before the next step.
 const EVENTS_PER_STEP_MAX: usize = 512;
@@ -240,6 +241,9 @@ impl TermState {
             is_proposing: self.proposing.is_some(),
         };
         let mut output = self.leader.step(input, &mut self.streams);
+        if bootstrap.is_some_and(|plan| plan.scaling) {
+            start_with_scaling(&mut output.commands);
+        }
         output.commands.retain(|command| {
             !matches!(command.change, Change::Thaw { .. }) || self.may_thaw(state, now)
         });
@@ -437,4 +441,25 @@ impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }
+}
+
+/// Adds the commands that turn on automatic splitting, if `commands` create the cluster. The masters
+/// have agreed on this option, so they all support level 4.
+fn start_with_scaling(commands: &mut Vec<Command>) {
+    let is_creation = |command: &&Command| matches!(command.change, Change::CreateCluster { .. });
+    let Some(creation) = commands.iter().find(is_creation).cloned() else {
+        return;
+    };
+    let level = Level::RELEASE_0_4;
+    let enable = Change::SetScaling(ScalingChange {
+        enabled: Some(true),
+        ..ScalingChange::default()
+    });
+    commands.extend(
+        [Change::RaiseLevel { level }, enable].map(|change| Command {
+            cause: "the masters were started with --bootstrap and --scaling".to_owned(),
+            change,
+            ..creation.clone()
+        }),
+    );
 }

@@ -136,6 +136,9 @@ pub struct Bootstrap {
     pub nodes: usize,
     /// The initial settings.
     pub settings: Settings,
+    /// True to start with automatic splitting on. The cluster then starts at level 4, since older
+    /// nodes do not report the batches that a split could make fail.
+    pub scaling: bool,
 }
 
 /// The reason why a master cannot start.
@@ -315,7 +318,8 @@ fn bootstrap_options(config: &MasterConfig) -> BootstrapOptions {
             new.replicas,
             new.nodes,
             &new.settings,
-        ),
+        )
+        .with_scaling(new.scaling),
     }
 }
 

@@ -264,6 +264,13 @@ pub enum Change {
     },
     /// Turns automatic splitting on or off, or changes its thresholds. Refused below level 3.
     SetScaling(ScalingChange),
+    /// Records when a shard last served a batch that a split could make fail. Needs level 4.
+    MarkSingleShardBatches {
+        /// The shard.
+        shard: ShardId,
+        /// The time of the batch; `None` removes the mark.
+        at: Option<WallMs>,
+    },
     /// Logs the start or end of a hold or alarm. Changes nothing else.
     Note {
         /// The subject of the event, such as `node 3`.

@@ -204,6 +204,7 @@ fn touched(change: &Change) -> Touched<'_> {
         | Change::UnwantMember { shard, .. }
         | Change::MoveMember { shard, .. }
         | Change::SplitShard { shard, .. }
+        | Change::MarkSingleShardBatches { shard, .. }
         | Change::OrderChain { shard, .. } => Touched::Shard(shard),
         Change::Note { .. }
         | Change::SnapshotStored(_)

@@ -267,6 +267,10 @@ impl MasterState {
                 self.switch_controller(command, name, *paused)
             }
             Change::SetScaling(change) => self.set_scaling(command, change),
+            Change::MarkSingleShardBatches { shard, at } => {
+                self.record_mut(*shard)?.single_shard_batch_at = *at;
+                Ok(Applied::Kept)
+            }
             Change::Note { subject, what } => Ok(self.note(command, subject, what)),
             Change::SnapshotStored(position) => self.snapshot_stored(*position),
             Change::Adopt { chains, nodes } => self.adopt(command, chains, nodes, &[]),

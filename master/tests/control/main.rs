@@ -18,6 +18,7 @@ mod rules;
 mod script;
 mod script_load;
 mod traffic;
+mod transactions;
 mod upgrade;
 mod world;
 

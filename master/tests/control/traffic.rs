@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, ClusterConfig, KeyRange};
-use catena_proto::ids::NodeId;
+use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::load::{NodeLoad, REQUEST_SAMPLES_MAX, SIZE_SAMPLES_MAX, ShardLoad};
 use catena_proto::rng::Rng;
 
@@ -58,6 +59,10 @@ pub(crate) struct Traffic {
     pub(crate) noise: f64,
     /// The size of each disk that is not huge.
     pub(crate) disks: BTreeMap<NodeId, u64>,
+    /// The time of the last batch that cannot span shards, which the heads report.
+    pub(crate) single_shard_batch_ms: Option<u64>,
+    /// A shard with an overdue lock, and the home of that transaction.
+    pub(crate) overdue_lock: Option<(ShardId, ShardId)>,
     pub(crate) rng: Rng,
     /// The numbers of the keys of each range, which are slow to find.
     ranges: Vec<(KeyRange, Range<u64>)>,
@@ -75,6 +80,8 @@ impl Default for Traffic {
             bytes: 0,
             noise: 0.0,
             disks: BTreeMap::new(),
+            single_shard_batch_ms: None,
+            overdue_lock: None,
             rng: Rng::new(1),
             ranges: Vec::new(),
         }
@@ -156,6 +163,10 @@ impl Traffic {
         if !is_head {
             return load;
         }
+        let age = |at_ms| Duration::from_millis(now_ms - at_ms);
+        load.single_shard_batch_age = self.single_shard_batch_ms.map(age);
+        let lock = self.overdue_lock.filter(|(shard, _)| *shard == chain.shard);
+        load.blocking_shard = lock.map(|(_, home)| home);
         load.writes_per_s = self.noisy(rate - reads, self.noise);
         if bytes > 0 {
             let parts = SIZE_SAMPLES_MAX as u64 + 1;

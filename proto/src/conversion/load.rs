@@ -1,5 +1,7 @@
 //! Conversion of the sizes, request rates and key samples of shards.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use super::{ParseError, bounded, counted, each, elements, invalid, key};
@@ -20,6 +22,9 @@ impl From<ShardLoad> for wire::ShardLoad {
             reads_per_s: load.reads_per_s,
             size_samples: load.size_samples,
             request_samples: load.request_samples,
+            single_shard_batch_age_ms: (load.single_shard_batch_age)
+                .map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+            blocking_shard_id: load.blocking_shard.map(ShardId::get),
         }
     }
 }
@@ -39,6 +44,8 @@ impl TryFrom<wire::ShardLoad> for ShardLoad {
             reads_per_s: from.reads_per_s,
             size_samples: samples("size_samples", from.size_samples, SIZE_SAMPLES_MAX)?,
             request_samples: samples("request_samples", requests, REQUEST_SAMPLES_MAX)?,
+            single_shard_batch_age: from.single_shard_batch_age_ms.map(Duration::from_millis),
+            blocking_shard: from.blocking_shard_id.map(ShardId::new),
         })
     }
 }

@@ -271,6 +271,10 @@ fn node_load() -> impl Strategy<Value = NodeLoad> {
             reads_per_s: numbers[3],
             size_samples: by_size,
             request_samples: requests,
+            single_shard_batch_age: numbers[1]
+                .checked_sub(numbers[2])
+                .map(Duration::from_millis),
+            blocking_shard: numbers[2].checked_sub(numbers[3]).map(ShardId::new),
         }
     });
     let shards = prop::collection::vec(shard, 0..3);

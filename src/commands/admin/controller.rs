@@ -22,7 +22,7 @@ Controllers:
   membership  removes failed or stale members, and adds members, also those that operators request
   placement   moves members for zones, load and drains, and removes members that are due to leave
   rollout     advances rollouts; automatic rollback works even while it is paused
-  scaling     splits shards, but only after `catena scaling enable`
+  scaling     splits shards, if `catena scaling status` shows it as on
 
 Manual removals still work. A pause survives a change of leader.
 

@@ -20,9 +20,9 @@ Examples:
     Status,
     /// Let the masters split shards that are too large or hot
     #[command(after_help = "\
-A batch is atomic only within a shard, so a split can make a working batch fail, and shards are
-never merged. First declare the prefixes that must stay together, with
-`catena chain keep-together`.
+Shards are never merged. A split can make the batches of clients before 0.4 fail, and gRPC batches
+without `across_shards`, so a shard that has served such batches in the last 8 days is not split.
+Declare the prefixes of their keys with `catena chain keep-together`.
 
 A hot shard is split only if a less busy node can take a part of it.
 
@@ -202,7 +202,7 @@ pub(crate) async fn run(
     policy.print(if dry_run { "would be" } else { "is" }, output)?;
     if enables {
         output.note_below(
-            "a batch cannot span shards: protect its prefix with `catena chain keep-together`",
+            "batches of clients before 0.4 cannot span shards: protect their prefixes with `catena chain keep-together`",
         )?;
     }
     Ok(())

@@ -14,13 +14,14 @@ use crate::cli::output::Output;
 The masters' leader answers from the same state that its controllers use.
 
 Examples:
+  catena why cluster      # blocked chains, and locks that wait for them
   catena why chain/1      # the chain of shard 1
   catena why node/3       # node 3
   catena why drain/3      # the drain of node 3
   catena why rollout      # the current settings rollout
   catena why scaling      # automatic splitting")]
 pub(crate) struct Args {
-    /// Subject to explain: chain/SHARD, node/NODE, drain/NODE, rollout or scaling
+    /// Subject to explain: cluster, chain/SHARD, node/NODE, drain/NODE, rollout or scaling
     target: String,
 }
 

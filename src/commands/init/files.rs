@@ -189,6 +189,7 @@ fn master_config(plan: &Plan, machine: &Machine, id: u64) -> String {
         Some(keys) => line("split_keys", Some(keys.clone())),
         None => format!("shards = {}\n", plan.shards),
     };
+    text += &format!("scaling = {}\n", plan.scaling);
     for setting in SETTINGS {
         let value = setting.of(&plan.settings);
         if value != setting.of(&Settings::default()) {

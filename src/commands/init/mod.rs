@@ -61,6 +61,9 @@ pub(crate) struct Args {
     /// Comma-separated shard boundaries in ascending order, instead of --shards
     #[arg(long, value_name = "KEYS", value_delimiter = ',')]
     split_keys: Option<Vec<String>>,
+    /// Leave automatic splitting off; `catena scaling enable` turns it on later
+    #[arg(long)]
+    no_scaling: bool,
     /// TOML file with the initial cluster settings
     #[arg(long, value_name = "FILE", value_parser = arguments::path())]
     settings: Option<PathBuf>,

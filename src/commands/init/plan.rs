@@ -57,6 +57,8 @@ pub(super) struct Plan {
     pub(super) shards: usize,
     /// The shard boundaries, unless they are evenly spaced.
     pub(super) split_keys: Option<Vec<String>>,
+    /// True if the cluster starts with automatic splitting on.
+    pub(super) scaling: bool,
     pub(super) settings: Settings,
     pub(super) backup_store: Option<String>,
     pub(super) snapshot_store: Option<String>,
@@ -88,6 +90,7 @@ impl Plan {
             replicas,
             shards: serve::split_keys(args.shards, args.split_keys.as_deref())?.len() + 1,
             split_keys: args.split_keys.clone(),
+            scaling: !args.no_scaling,
             settings: settings_file::read(args.settings.as_deref())?,
             backup_store: store("--backup-store", args.backup_store.as_deref())?,
             snapshot_store: store("--snapshot-store", args.snapshot_store.as_deref())?,

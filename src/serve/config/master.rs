@@ -69,6 +69,9 @@ pub(crate) struct MasterFlags {
     /// table of settings
     #[arg(long, value_name = "FILE")]
     settings: Option<PathBuf>,
+    /// With --bootstrap: start with automatic splitting on; all masters and nodes need 0.4 or later
+    #[arg(long)]
+    scaling: bool,
 }
 
 /// The resolved configuration of a master.
@@ -141,12 +144,12 @@ fn beginning(
     file: &mut MasterFile,
     warnings: &mut Vec<String>,
 ) -> Result<Option<StartMode>, Failure> {
+    let switch = |text: &str| {
+        text.to_lowercase()
+            .parse()
+            .map_err(|_| format!("`{text}` is not true or false"))
+    };
     if !flags.bootstrap && !flags.join && flags.restore.is_none() {
-        let switch = |text: &str| {
-            text.to_lowercase()
-                .parse()
-                .map_err(|_| format!("`{text}` is not true or false"))
-        };
         flags.bootstrap = key("bootstrap", None, file.bootstrap.take(), switch)? == Some(true);
         flags.join = key("join", None, file.join.take(), switch)? == Some(true);
         flags.restore = file.restore.take();
@@ -163,6 +166,15 @@ fn beginning(
             "add --bootstrap, or remove them",
         ));
     }
+    if flags.scaling && !flags.bootstrap {
+        let help = "add --bootstrap, or run `catena scaling enable` in an existing cluster";
+        return Err(bad_config(
+            "scaling",
+            "--scaling describes a new cluster",
+            help,
+        ));
+    }
+    flags.scaling |= key("scaling", None, file.scaling.take(), switch)? == Some(true);
     flags.replicas = key("replicas", flags.replicas, file.replicas.take(), count::<7>)?;
     flags.nodes = key("nodes", flags.nodes, file.nodes.take(), count::<10_000>)?;
     if flags.shards.is_none() && flags.split_keys.is_none() {
@@ -186,6 +198,7 @@ fn beginning(
                 replicas: usize::try_from(replicas).unwrap_or(usize::MAX),
                 nodes: usize::try_from(flags.nodes.unwrap_or(0)).unwrap_or(usize::MAX),
                 settings: initial_settings(settings.or(file.settings.take()), warnings)?,
+                scaling: flags.scaling,
             })))
         }
         (false, true, None) => Ok(Some(StartMode::Join)),

@@ -163,3 +163,20 @@ fn wiped_masters_with_bootstrap_in_their_files_create_no_second_cluster() {
     assert_eq!(site.run("get k --timeout 60s").text().trim(), "before");
     site.run("put k after --timeout 60s").ended(0);
 }
+
+#[test]
+fn a_new_cluster_starts_with_the_scaling_switch_that_init_writes() {
+    let mut site = Site::new(4);
+    let written = site.dir.path().join("written");
+    let init = ["init", "a", "b", "--plaintext", "--dir"];
+    harness::finish(harness::catena().args(init).arg(&written), b"").ended(0);
+    let config = std::fs::read_to_string(written.join("hosts/a/master.toml")).expect("a config");
+    let switch = config.lines().find(|line| line.starts_with("scaling"));
+    let layout = format!("{LAYOUT}{}\n", switch.expect("the key `scaling`"));
+    for id in [1, 2] {
+        site.start("master", id, &layout);
+        site.start("node", id, "");
+    }
+    site.wait_output("status", "chains 4/4 healthy");
+    site.wait_output("scaling status", "automatic splitting is on");
+}

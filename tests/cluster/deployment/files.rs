@@ -66,7 +66,7 @@ fn options_reach_the_config_files() {
     let scratch = tempfile::tempdir().expect("a directory");
     harness::write(scratch.path(), "s.toml", "lease_ms = '0.8s'");
     let line = "init a b --dir out --plaintext --zones x,y\"z --split-keys g,p\\q --settings s.toml \
-                --backup-store s3://b/data --snapshot-store /srv/snap";
+                --backup-store s3://b/data --snapshot-store /srv/snap --no-scaling";
     let printed = catena(scratch.path(), line).ended(0);
     assert!(printed.stderr.contains("warning: --plaintext"));
     let files = contents(&scratch.path().join("out"));
@@ -74,6 +74,7 @@ fn options_reach_the_config_files() {
     let (master, node) = (parse("hosts/a/master.toml"), parse("hosts/b/node.toml"));
     assert_eq!(master["split_keys"], serde_json::json!(["g", "p\\q"]));
     assert_eq!(master["settings"], serde_json::json!({ "lease_ms": 800 }));
+    assert_eq!(master["scaling"], false);
     assert_eq!(node["zone"], "y\"z");
     assert_eq!(node["backup_store"], "s3://b/data");
     for config in [master, node] {

@@ -79,6 +79,8 @@ fn the_printed_steps_lead_to_a_secured_cluster_that_survives_a_restart() {
     wait_until("the check succeeds", || {
         admin(&check.join("\n")).status == 0
     });
+    let scaling = admin("catena scaling status --output json").ended(0).json();
+    assert_eq!(scaling["enabled"], true);
     admin("catena put zebra striped --timeout 60s").ended(0);
     admin("unset CATENA_CERT_FILE CATENA_KEY_FILE; catena get greeting").ended(7);
     let plaintext = admin("unset CATENA_CA_FILE CATENA_CERT_FILE CATENA_KEY_FILE; catena status");

@@ -9,14 +9,16 @@ use catena_backup::ship::Shipper;
 use catena_daemon::metrics::{gauge_value as gauge, register_alarms, respond, text};
 use catena_proto::report::{DISK_FULL, DISK_LOW};
 use catena_security::Security;
+use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 
 use super::engine_metrics;
 use super::replica_metrics::ReplicaTotals;
+use super::transaction_metrics::{TransactionCounters, TransactionTotals};
 use crate::runtime::base::clock;
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::base::metrics::{Metrics, ShardLabel};
-use crate::runtime::control::alarms::{FENCED, node_alarms};
+use crate::runtime::control::alarms::{FENCED, OverdueLock, TRANSACTION_BLOCKED, node_alarms};
 use crate::runtime::server::watch::Watches;
 use crate::runtime::state::meter::Meter;
 use crate::runtime::state::replies::ReplyRouter;
@@ -45,7 +47,12 @@ pub(crate) struct MetricsContext {
 }
 
 /// Adds the open alarms to the registry of one scrape.
-fn sample_alarms(ctx: &MetricsContext, fenced_replicas: usize, registry: &mut Registry) {
+fn sample_alarms(
+    ctx: &MetricsContext,
+    fenced_replicas: usize,
+    blocked_heads: usize,
+    registry: &mut Registry,
+) {
     let alarms = node_alarms(
         &ctx.space,
         &ctx.security,
@@ -54,6 +61,7 @@ fn sample_alarms(ctx: &MetricsContext, fenced_replicas: usize, registry: &mut Re
     );
     let names = alarms.iter().map(|alarm| alarm.name);
     let names = names.chain(std::iter::repeat_n(FENCED, fenced_replicas));
+    let names = names.chain(std::iter::repeat_n(TRANSACTION_BLOCKED, blocked_heads));
     register_alarms(registry, &[DISK_LOW, DISK_FULL, FENCED], names);
 }
 
@@ -74,12 +82,14 @@ fn sample_meter(metrics: &Metrics, label: &ShardLabel, meter: &Meter) {
 }
 
 /// Samples the gauges and returns all metrics as text.
-fn render(ctx: &MetricsContext) -> String {
+fn render(ctx: &MetricsContext, counters: &mut TransactionCounters) -> String {
     let metrics = &ctx.metrics;
     let pending = ctx.storage.read_pool.pending();
     metrics.engine_reads_pending.set(gauge(pending));
     let shards: Vec<_> = ctx.topology.shards.read().values().cloned().collect();
     let mut totals = ReplicaTotals::default();
+    let mut transactions = TransactionTotals::default();
+    let (config, mut blocked_heads) = (ctx.topology.config(), 0);
     for shard in shards {
         let label = ShardLabel {
             shard: shard.id.get(),
@@ -91,6 +101,8 @@ fn render(ctx: &MetricsContext) -> String {
         }
         let status = replica.status(clock::now());
         totals.add(&status);
+        transactions.add(shard.id, &replica, clock::now());
+        blocked_heads += usize::from(OverdueLock::of(&replica, &config).is_some());
         metrics
             .last
             .get_or_create(&label)
@@ -147,7 +159,8 @@ fn render(ctx: &MetricsContext) -> String {
     metrics.master_connected.set(i64::from(connected));
     let mut registry = Registry::with_prefix("catena");
     totals.register(&mut registry);
-    sample_alarms(ctx, totals.fenced, &mut registry);
+    transactions.register(counters, &mut registry);
+    sample_alarms(ctx, totals.fenced, blocked_heads, &mut registry);
     engine_metrics::register(ctx.storage.engine.stats(), &mut registry);
     metrics.encode() + &text(&registry) + &text(&ctx.extra_metrics)
 }
@@ -155,8 +168,10 @@ fn render(ctx: &MetricsContext) -> String {
 /// Returns the route of `/metrics`.
 pub(crate) fn route(ctx: MetricsContext) -> Router {
     let ctx = Arc::new(ctx);
+    // Locked for a whole scrape, so that an older sample never follows a newer one.
+    let counters = Arc::new(Mutex::new(TransactionCounters::default()));
     let scrape = move |headers: HeaderMap| {
-        let page = render(&ctx);
+        let page = render(&ctx, &mut counters.lock());
         async move { respond(&headers, page).await }
     };
     Router::new().route("/metrics", axum::routing::get(scrape))

@@ -9,3 +9,4 @@ pub(crate) mod readiness;
 mod replica_metrics;
 pub(crate) mod service;
 mod shard_sample;
+mod transaction_metrics;

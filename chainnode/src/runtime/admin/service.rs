@@ -74,7 +74,12 @@ impl wire::admin_server::Admin for AdminService {
             &ctx.corruption,
         )
         .into_iter();
-        let others = others.map(|alarm| wire::Alarm {
+        let config = ctx.topology.config();
+        let locks = shards.iter().filter_map(|shard| {
+            let lock = alarms::OverdueLock::of(&shard.replica.read(), &config)?;
+            Some(lock.alarm(shard.id))
+        });
+        let others = others.chain(locks).map(|alarm| wire::Alarm {
             name: alarm.name.to_owned(),
             since_ms: alarm.since_ms,
             detail: alarm.detail,
@@ -87,7 +92,7 @@ impl wire::admin_server::Admin for AdminService {
             disk_id: Bytes::copy_from_slice(&ctx.identity.disk.to_bytes()),
             incarnation: ctx.identity.incarnation.get(),
             version: ctx.advertised.speaks.program.clone(),
-            config: Some((&*ctx.topology.config()).into()),
+            config: Some((&*config).into()),
             config_source: (*ctx.topology.config_source.lock()).to_owned(),
             replicas,
             alarms,

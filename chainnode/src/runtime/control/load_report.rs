@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use catena_proto::load::{NodeLoad, SAMPLED_SHARDS_MAX, ShardLoad};
 
+use super::alarms::OverdueLock;
 use crate::runtime::state::topology::{Topology, scope_of};
 use crate::runtime::storage::disk_space::SpaceState;
 
@@ -15,13 +16,15 @@ const ALWAYS_SAMPLED: usize = 6;
 pub(super) fn node_load(topology: &Topology, space: &SpaceState, no: u64) -> NodeLoad {
     let local: Vec<_> = topology.shards.read().values().cloned().collect();
     let (mut shards, mut meters, mut heads) = (Vec::new(), Vec::new(), Vec::new());
+    let config = topology.config();
     for shard in &local {
         let replica = shard.replica.read();
-        let Some(load) = shard.load(&replica) else {
+        let Some(mut load) = shard.load(&replica) else {
             continue;
         };
         if scope_of(&replica).is_some_and(|scope| scope.is_head) {
             heads.push(shards.len());
+            load.blocking_shard = OverdueLock::of(&replica, &config).map(|lock| lock.home);
         }
         shards.push(load);
         meters.push(&shard.meter);

@@ -5,18 +5,23 @@
 //! shard ever shows those of its parent.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::config::KeyRange;
+use catena_proto::batch::Batch;
+use catena_proto::config::{ClusterConfig, KeyRange};
 use catena_proto::ids::Seq;
+use catena_proto::internal::keep_together::is_one_group;
+use catena_proto::internal::transaction::{TransactionBody, batch_of};
 use catena_proto::load::{REQUEST_SAMPLES_MAX, SAMPLE_KEY_BYTES_MAX, ShardLoad};
 use catena_proto::op::Command;
 use catena_proto::rng;
 use catena_proto::time::Mono;
 use parking_lot::Mutex;
 
-use crate::replica::Input;
+use crate::replica::{Input, TransactionInput};
 
 /// The number of ticks over which a rate is averaged.
 const WINDOW_TICKS: usize = 4;
@@ -54,6 +59,10 @@ pub(crate) struct Meter {
     /// A request is sampled if the hash of its number has none of these bits.
     skip_mask: AtomicU64,
     window: Mutex<Window>,
+    /// True if a batch that a split could make fail has arrived since the last tick.
+    has_single_shard_batch: AtomicBool,
+    /// The last tick after such a batch. It outlasts the scope, so a former head still reports it.
+    single_shard_batch_at: Mutex<Option<Mono>>,
     pub(crate) size: Mutex<Option<Size>>,
 }
 
@@ -76,17 +85,65 @@ impl Window {
 }
 
 impl Meter {
-    /// Counts the write requests of a replica's input. A batch counts once, under its first key.
-    pub(crate) fn on_input(&self, input: &Input) {
-        let Input::Submissions(requests) = input else {
+    /// Counts the write requests and the prepares of a replica's input. A batch counts once, under
+    /// its first key.
+    pub(crate) fn on_input(&self, input: &Input, config: impl Fn() -> Arc<ClusterConfig>) {
+        match input {
+            Input::Submissions(requests) => {
+                let commands = requests
+                    .iter()
+                    .map(|submission| &submission.request.command);
+                self.count(&self.writes, commands.clone().map(sampled_key));
+                for command in commands {
+                    if let Command::Batch(batch) = command {
+                        self.on_single_shard_batch(batch, &config);
+                    }
+                }
+            }
+            Input::Transactions(inputs) => {
+                for input in inputs {
+                    if let TransactionInput::Message { message, .. } = input
+                        && let TransactionBody::Prepare(prepare) = &message.body
+                    {
+                        self.count(&self.writes, [first_key(&prepare.part.batch)].into_iter());
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Notes a batch that may not span shards, if an automatic split could separate its keys.
+    fn on_single_shard_batch(&self, batch: &Batch, config: impl Fn() -> Arc<ClusterConfig>) {
+        if self.has_single_shard_batch.load(Ordering::Relaxed) {
+            return;
+        }
+        let bounds = batch.keys().min().zip(batch.keys().max());
+        let Some((first, last)) = bounds.filter(|(first, last)| first != last) else {
             return;
         };
-        let keys = requests.iter().map(|it| match &it.request.command {
-            Command::Write { key, .. } => &key[..],
-            Command::Batch(batch) => batch.changes.first().map_or(&[][..], |first| &first.key),
-            _ => &[],
-        });
-        self.count(&self.writes, keys);
+        let config = config();
+        // Below level 4 there is no policy, and an older node may have dropped a client's flag.
+        let Some(policy) = &config.split_policy else {
+            return;
+        };
+        if is_one_group(&policy.keep_together, first, last) {
+            return;
+        }
+        let is_refused = (self.window.lock().scope.as_ref())
+            .is_some_and(|(range, _)| !range.contains(first) || !range.contains(last));
+        if !is_refused {
+            self.has_single_shard_batch.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// See [`ShardLoad::single_shard_batch_age`].
+    fn single_shard_batch_age(&self, now: Mono) -> Option<Duration> {
+        let at = self.single_shard_batch_at.lock();
+        match self.has_single_shard_batch.load(Ordering::Relaxed) {
+            true => Some(Duration::ZERO),
+            false => at.map(|at| now.since(at)),
+        }
     }
 
     /// Counts clients' reads. A page of a scan counts once, under its start key.
@@ -139,6 +196,9 @@ impl Meter {
     /// Advances the window; call it about once a second. A new scope starts an empty window.
     pub(crate) fn tick(&self, now: Mono, scope: Option<Scope<'_>>) {
         let mut window = self.window.lock();
+        if self.has_single_shard_batch.swap(false, Ordering::Relaxed) {
+            *self.single_shard_batch_at.lock() = Some(now);
+        }
         if !scope.is_some_and(|scope| window.is_of(scope)) {
             *window = Window {
                 scope: scope.map(|scope| (scope.range.clone(), scope.is_head)),
@@ -177,6 +237,7 @@ impl Meter {
             // Other members only refuse writes.
             writes_per_s: per_s(last.1 - first.1) * u64::from(scope.is_head),
             reads_per_s: per_s(last.2 - first.2),
+            single_shard_batch_age: self.single_shard_batch_age(last.0),
             ..ShardLoad::default()
         })
     }
@@ -193,8 +254,24 @@ impl Meter {
     }
 }
 
+fn sampled_key(command: &Command) -> &[u8] {
+    match command {
+        Command::Write { key, .. } => key,
+        _ => batch_of(command).map_or(&[], first_key),
+    }
+}
+
+/// Returns the first key that a batch changes, or else the first that it names.
+fn first_key(batch: &Batch) -> &[u8] {
+    let changed = batch.changes.first().map(|change| &change.key);
+    changed.or_else(|| batch.first_key()).map_or(&[], |key| key)
+}
+
 #[cfg(test)]
 mod tests {
+    use catena_proto::ids::ClusterId;
+    use catena_proto::split_policy::SplitPolicy;
+
     use super::*;
 
     fn meter_of(range: &KeyRange) -> Meter {
@@ -234,6 +311,57 @@ mod tests {
         assert_eq!(meter.load(head_of(&half)), None, "the rates are too old");
         assert_eq!(meter.load(head_of(&all)), None, "the size is too new");
         assert_eq!([400, 50].map(|it| second(it, &half)), [None, Some(50)]);
+    }
+
+    #[test]
+    fn only_a_batch_that_a_split_could_break_is_reported() {
+        let mut config = ClusterConfig::empty(ClusterId::new(1));
+        config.split_policy = Some(SplitPolicy {
+            keep_together: vec!["tenant/*/".into()],
+            paused: false,
+            enabled: true,
+            shard_bytes_max: 1 << 30,
+            hot_requests_per_s: 300,
+            hot_excess_percent: 15,
+        });
+        let config = Arc::new(config);
+        let range = KeyRange {
+            start: Bytes::new(),
+            end: Some("z".into()),
+        };
+        for (keys, is_reported) in [
+            (["b", "a"], true),
+            (["tenant/a/1", "tenant/ab/1"], true),
+            (["etcd/a/1", "etcd/b/1"], true),
+            (["a", "a"], false),
+            (["tenant/a/", "tenant/a/2"], false),
+            (["etcd/a/1", "etcd/a/2"], false),
+            (["a", "zz"], false),
+        ] {
+            let meter = meter_of(&range);
+            meter.tick(Mono::from_millis(0), Some(head_of(&range)));
+            let batch = Batch {
+                reads: keys.map(Bytes::from).into(),
+                ..Batch::default()
+            };
+            meter.on_single_shard_batch(&batch, || Arc::clone(&config));
+            let former_head = Scope {
+                range: &range,
+                is_head: false,
+            };
+            for now_ms in [1000, 4000] {
+                meter.tick(Mono::from_millis(now_ms), Some(former_head));
+            }
+            let age = meter
+                .load(former_head)
+                .expect("a load")
+                .single_shard_batch_age;
+            assert_eq!(
+                age,
+                is_reported.then_some(Duration::from_secs(3)),
+                "{keys:?}"
+            );
+        }
     }
 
     #[test]

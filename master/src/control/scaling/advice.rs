@@ -5,9 +5,11 @@
 
 use std::fmt;
 
+use catena_proto::level::Level;
 use catena_proto::load::SAMPLE_KEY_BYTES_MAX;
 use catena_proto::range::printable;
 
+use super::batch_marks::PROTECTED_DAYS;
 use super::{Finding, Obstacle};
 use crate::control::discrepancy::SplitReason;
 use crate::state::{MasterState, SCALING};
@@ -33,6 +35,10 @@ impl fmt::Display for Finding {
                 f.write_str(": its requests move through the keys, so one half would get them all")
             }
             Err(Obstacle::NoSamples) => f.write_str(": its head has sent no keys to split it at"),
+            Err(Obstacle::SingleShardBatches) => f.write_str(
+                ": it serves batches of clients that cannot span shards, which a split could make \
+                 fail",
+            ),
         }
     }
 }
@@ -53,6 +59,9 @@ impl Finding {
             Ok(_) if desired.scaling().enabled => {
                 format!("run `catena controller resume {SCALING}`, or {manual}")
             }
+            Ok(_) if (desired.config()).is_some_and(|config| config.level >= Level::RELEASE_0_4) => {
+                format!("turn on automatic splitting with `catena scaling enable`, or run {manual}")
+            }
             Ok(_) => format!(
                 "turn on automatic splitting with `catena scaling enable`, or run {manual}; a \
                  batch cannot span shards"
@@ -70,6 +79,11 @@ impl Finding {
                 "start the keys with something that varies, such as a hash".to_owned()
             }
             Err(Obstacle::NoSamples) => format!("if this lasts, run {manual}"),
+            Err(Obstacle::SingleShardBatches) => format!(
+                "upgrade those clients, set `across_shards` in their gRPC batches, or declare their \
+                 keys with `catena chain keep-together add PATTERN`; the shard is split \
+                 {PROTECTED_DAYS} days after the last such batch, or now with {manual}"
+            ),
         })
     }
 }

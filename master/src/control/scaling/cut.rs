@@ -31,6 +31,9 @@ pub enum Obstacle {
     SequentialKeys,
     /// The head has not sent enough samples.
     NoSamples,
+    /// The shard has recently served batches that may not span shards, and that a split could make
+    /// fail.
+    SingleShardBatches,
 }
 
 impl Obstacle {
@@ -42,6 +45,7 @@ impl Obstacle {
             Self::KeepTogether(_) => "keep-together",
             Self::SequentialKeys => "sequential-keys",
             Self::NoSamples => "no-samples",
+            Self::SingleShardBatches => "single-shard-batches",
         }
     }
 }

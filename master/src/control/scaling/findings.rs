@@ -10,6 +10,7 @@ use catena_proto::config::ChainConfig;
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::range::KeyRange;
 
+use super::batch_marks::is_marked;
 use super::cut::{self, Obstacle};
 use crate::control::balance::{Balance, MARGIN, member_nodes, member_work};
 use crate::control::discrepancy::{Measure, SplitReason};
@@ -48,10 +49,11 @@ pub(super) fn too_large(desired: &MasterState, observed: &Observed) -> Vec<Findi
     let found = large.filter_map(|(shard, weight)| {
         let history = loads.shard(*shard).filter(|it| it.is_measured())?;
         let (range, bytes) = (&config.chains.get(shard)?.range, weight.bytes as u64);
+        let cut = cut::by_size(&history.size_samples, range, desired.keep_together());
         let finding = Finding {
             shard: *shard,
             reason: SplitReason::TooLarge { bytes, bytes_max },
-            cut: cut::by_size(&history.size_samples, range, desired.keep_together()),
+            cut: unless_marked(cut, desired, *shard),
         };
         Some((bytes, finding))
     });
@@ -59,6 +61,18 @@ pub(super) fn too_large(desired: &MasterState, observed: &Observed) -> Vec<Findi
     found.sort_by_key(|(bytes, finding)| (finding.cut.is_err(), std::cmp::Reverse(*bytes)));
     found.truncate(FINDINGS_MAX);
     found.into_iter().map(|(_, finding)| finding).collect()
+}
+
+/// Returns `cut`, unless splitting `shard` could make a client's batches fail.
+fn unless_marked(
+    cut: Result<Bytes, Obstacle>,
+    desired: &MasterState,
+    shard: ShardId,
+) -> Result<Bytes, Obstacle> {
+    match cut {
+        Ok(_) if is_marked(desired, shard) => Err(Obstacle::SingleShardBatches),
+        other => other,
+    }
 }
 
 /// Returns the busiest settled shards that reach the request rate of the policy.
@@ -161,6 +175,7 @@ impl Planner<'_> {
         let share = self.share(member_work(history.weight, members.len()), excess.min(room));
         let groups = self.desired.keep_together();
         let cut = cut::by_requests(&history.request_samples, share, &chain.range, groups);
+        let cut = unless_marked(cut, self.desired, chain.shard);
         if let Ok(key) = &cut {
             let (weight, after) = self.move_of_a_half(chain, history, key)?;
             self.balance.shift(weight, &members, &after);

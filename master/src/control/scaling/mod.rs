@@ -1,10 +1,10 @@
-//! The scaling controller: splits shards that are too large or hot, once an operator has turned it
-//! on.
+//! The scaling controller: splits shards that are too large or hot, if it is turned on.
 //!
 //! It only splits, and placement moves the halves. Shards are never merged, so every doubt is
 //! resolved against a split. While the controller is off, the same findings become advice.
 
 mod advice;
+pub(super) mod batch_marks;
 mod cut;
 mod findings;
 

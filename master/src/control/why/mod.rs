@@ -5,7 +5,9 @@
 //! nothing. A new kind of target needs a variant of [`Target`] and a file here.
 
 mod chain;
+mod cluster;
 mod full_disk;
+mod locks;
 mod node;
 mod scaling;
 
@@ -42,6 +44,8 @@ pub enum Target {
     Rollout,
     /// Automatic splitting.
     Scaling,
+    /// The cluster as a whole.
+    Cluster,
 }
 
 impl fmt::Display for Target {
@@ -52,13 +56,16 @@ impl fmt::Display for Target {
             Self::Drain(node) => write!(f, "drain/{node}"),
             Self::Rollout => f.write_str("rollout"),
             Self::Scaling => f.write_str("scaling"),
+            Self::Cluster => f.write_str("cluster"),
         }
     }
 }
 
 /// The error for text that does not name a [`Target`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid target `{0}`: expected chain/SHARD, node/NODE, drain/NODE, rollout or scaling")]
+#[error(
+    "invalid target `{0}`: expected cluster, chain/SHARD, node/NODE, drain/NODE, rollout or scaling"
+)]
 pub struct ParseTargetError(String);
 
 impl FromStr for Target {
@@ -68,6 +75,7 @@ impl FromStr for Target {
         match text {
             "rollout" => return Ok(Self::Rollout),
             "scaling" => return Ok(Self::Scaling),
+            "cluster" => return Ok(Self::Cluster),
             _ => {}
         }
         let unknown = || ParseTargetError(text.to_owned());
@@ -131,6 +139,7 @@ pub fn explain(
     let mut explanation = match target {
         Target::Chain(shard) => {
             let mut explanation = chain::explain(&round, &budget, shard)?;
+            locks::add_overdue(&round, |about| about == shard, &mut explanation);
             scaling::add_findings(&round, |about| about == shard, &mut explanation);
             explanation
         }
@@ -138,6 +147,7 @@ pub fn explain(
         Target::Drain(node) => node::drain(&round, &budget, node)?,
         Target::Rollout => return None,
         Target::Scaling => scaling::explain(&round),
+        Target::Cluster => cluster::explain(&round),
     };
     let mut registered = round.config.nodes.keys();
     let unheard =

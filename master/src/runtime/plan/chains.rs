@@ -3,6 +3,7 @@
 
 use catena_proto::config::{ChainConfig, ConfigPosition, Member};
 use catena_proto::ids::{Epoch, NodeId, ShardId};
+use catena_proto::level::Level;
 use catena_proto::range::printable;
 use catena_proto::redirect::{change_refused, no_such};
 use catena_proto::time::Mono;
@@ -244,6 +245,14 @@ fn recovery(
             printable(&child.start)
         )
     }));
+    if state
+        .config()
+        .is_some_and(|config| config.level >= Level::RELEASE_0_4)
+    {
+        effects.push(format!(
+            "this can leave half of a transaction: its changes in other shards stay, even if those in shard {shard} are lost"
+        ));
+    }
     let with_cause = |change| ("an operator accepts data loss".to_owned(), change);
     Ok((changes.into_iter().map(with_cause).collect(), effects))
 }

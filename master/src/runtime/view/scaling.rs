@@ -39,7 +39,9 @@ fn finding(state: &MasterState, finding: &Finding) -> wire::ScalingFinding {
         obstacle: obstacle.map_or("", Obstacle::kind).to_owned(),
         key: match &finding.cut {
             Ok(key) | Err(Obstacle::SingleKey(key) | Obstacle::KeepTogether(key)) => key.clone(),
-            Err(Obstacle::SequentialKeys | Obstacle::NoSamples) => Bytes::new(),
+            Err(Obstacle::SequentialKeys | Obstacle::NoSamples | Obstacle::SingleShardBatches) => {
+                Bytes::new()
+            }
         },
         detail: finding.to_string(),
         to_do: finding.advice(state).unwrap_or_default(),

@@ -1,5 +1,5 @@
 //! Keep-together prefixes: groups of keys that no automatic split divides, so that batches within a
-//! group stay atomic.
+//! group stay in one shard.
 //!
 //! A *pattern* is a key prefix in which a path segment may be `*`, such as `tenant/*/`. Each prefix
 //! that matches it, such as `tenant/acme/`, is a *group*.
@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use catena_proto::internal::ETCD_NAMESPACES;
+use catena_proto::internal::keep_together::{SEPARATOR, WILDCARD, prefix_length};
 use catena_proto::range::{KeyRange, printable};
 use serde::{Deserialize, Serialize};
 
@@ -21,9 +22,6 @@ pub const PATTERN_BYTES_MAX: usize = 256;
 /// The pattern of every new or upgraded cluster. A Redis transaction or script is one batch, and may
 /// use any key of its database.
 pub const REDIS_DATABASES: &str = "resp/*/";
-
-const SEPARATOR: u8 = b'/';
-const WILDCARD: u8 = b'*';
 
 /// The patterns of the groups that must stay within one shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,18 +134,6 @@ pub fn shorten_cut(cut: Bytes, samples: &[Bytes], groups: &KeepTogether) -> Byte
         None => short,
         Some(_) => cut,
     }
-}
-
-/// Returns the length of the prefix of `key` that matches `pattern`, if there is one.
-fn prefix_length(pattern: &[u8], key: &[u8]) -> Option<usize> {
-    let mut rest = key;
-    for segment in pattern.split_inclusive(|byte| *byte == SEPARATOR) {
-        rest = match segment {
-            [WILDCARD, SEPARATOR] => &rest[rest.iter().position(|byte| *byte == SEPARATOR)? + 1..],
-            literal => rest.strip_prefix(literal)?,
-        };
-    }
-    Some(key.len() - rest.len())
 }
 
 fn check_pattern(pattern: &[u8]) -> Result<(), String> {

@@ -1,7 +1,7 @@
 //! The policy of automatic splitting: its switch and its thresholds.
 //!
-//! The switch is separate from the controller's pause. A split can make a working batch fail, so
-//! neither an upgrade nor `catena controller resume` may turn splitting on.
+//! The switch is separate from the controller's pause. A split can make an older client's batch
+//! fail, so neither an upgrade nor `catena controller resume` may turn splitting on.
 
 use std::ops::RangeInclusive;
 

@@ -6,7 +6,7 @@ use catena_proto::config::ChainConfig;
 use catena_proto::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::state::PendingSplit;
+use crate::state::{PendingSplit, WallMs};
 
 /// The masters' record of a shard. Its chain and learners are in the cluster config.
 ///
@@ -42,9 +42,18 @@ pub struct ShardRecord {
     /// member may have ceded the child's keys (P5).
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(in crate::state) ceded: BTreeSet<NodeId>,
+    /// The time of a recent batch that a split could make fail. Only at level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in crate::state) single_shard_batch_at: Option<WallMs>,
 }
 
 impl ShardRecord {
+    /// Returns the time of a recent batch that a split could make fail. The scaling controller
+    /// leaves a shard with this mark alone.
+    pub(crate) const fn single_shard_batch_at(&self) -> Option<WallMs> {
+        self.single_shard_batch_at
+    }
+
     /// Returns the members that are in sync in their current membership period (M2).
     #[must_use]
     pub const fn in_sync(&self) -> &BTreeSet<NodeId> {

@@ -153,6 +153,8 @@ impl MasterState {
         let record = ShardRecord {
             // The operator removed these nodes from the child's keys too.
             unwanted: self.record(shard)?.unwanted.clone(),
+            // Such batches may use the keys of either half.
+            single_shard_batch_at: self.record(shard)?.single_shard_batch_at,
             ..ShardRecord::default()
         };
         self.shards.insert(split.child, record);

@@ -81,6 +81,7 @@ Examples:
 Use this when every in-sync member is permanently lost, or when a replica is fenced. The chain
 continues with this node's data; writes that only other members had are lost. If no running node has
 any of the shard's data, the shard restarts empty. `catena why chain/SHARD` suggests the best node.
+This can leave half of a transaction across shards.
 The command shows what will be lost, and asks for confirmation.
 
 Examples:

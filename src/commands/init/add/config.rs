@@ -16,8 +16,9 @@ use crate::cert_dir::{CertDir, cluster_of, first_certificate, tls_file_keys};
 use crate::cli::exit::Failure;
 
 /// The keys that a new process does not inherit, besides those that it gets a value for.
-const NOT_INHERITED: [&str; 11] = [
+const NOT_INHERITED: [&str; 12] = [
     "bootstrap",
+    "scaling",
     "restore",
     "join",
     "replicas",
