@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catena_backup::Metadata;
-use catena_backup::ship::{LogReadError, ReplicaState, RowPage, Shipper, Source};
+use catena_backup::ship::{LogReadError, OpenRecords, ReplicaState, RowPage, Shipper, Source};
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
 use catena_proto::record::Group;
@@ -74,6 +74,19 @@ fn replica_state(replica: &Replica, forced_thaw: Epoch, is_current: bool) -> Opt
 }
 
 impl BackupSource {
+    /// Runs a read of the engine that returns `None` during a state transfer.
+    async fn read_engine<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Storage) -> Result<Option<T>, EngineError> + Send + 'static,
+    ) -> Result<T, String> {
+        let (storage, pool) = (Arc::clone(&self.storage), &self.storage.read_pool);
+        let found = pool.run_background(Lane::Repair, move || read(&storage));
+        let found = found.await.map_err(|why| why.to_string())?;
+        let found = found.inspect_err(|why| self.corruption.suspect(why));
+        let found = found.map_err(|why| why.to_string())?;
+        found.ok_or_else(|| "the replica is in a state transfer".to_owned())
+    }
+
     /// Returns true for the tail of a chain, and for a member whose successors are all silent:
     /// without masters, no other node would become the tail and upload the last commits.
     fn is_last_alive(&self, shard: &Shard, alive: &BTreeSet<NodeId>) -> bool {
@@ -177,22 +190,37 @@ impl Source for BackupSource {
         })
     }
 
+    fn read_open_records(
+        &self,
+        shard: ShardId,
+    ) -> BoxFuture<'_, Result<Option<OpenRecords>, String>> {
+        let read = move |storage: &Storage| read_open_records(storage, shard);
+        Box::pin(async move { self.read_engine(read).await.map(Some) })
+    }
+
     fn read_rows(
         &self,
         shard: ShardId,
         range: KeyRange,
         bytes_max: usize,
     ) -> BoxFuture<'_, Result<RowPage, String>> {
-        let storage = Arc::clone(&self.storage);
-        let read = move || read_page(&storage, shard, &range, bytes_max);
-        Box::pin(async move {
-            let page = self.storage.read_pool.run_background(Lane::Repair, read);
-            let page = page.await.map_err(|why| why.to_string())?;
-            let page = page.inspect_err(|why| self.corruption.suspect(why));
-            let page = page.map_err(|why| why.to_string())?;
-            page.ok_or_else(|| "the replica is in a state transfer".to_owned())
-        })
+        Box::pin(self.read_engine(move |storage| read_page(storage, shard, &range, bytes_max)))
     }
+}
+
+/// Reads the open transactions. Returns `None` unless they are as of the applied position.
+fn read_open_records(
+    storage: &Storage,
+    shard: ShardId,
+) -> Result<Option<OpenRecords>, EngineError> {
+    let wipes = storage.engine.wipes();
+    let view = storage.engine.view()?;
+    let (progress, records) = (view.progress(shard)?, view.transactions(shard)?);
+    let is_complete = progress.scan.is_none()
+        && progress.merge_until <= progress.applied
+        && storage.engine.wipes() == wipes;
+    let applied = progress.applied;
+    Ok(is_complete.then_some(OpenRecords { applied, records }))
 }
 
 /// Reads rows from one snapshot. Returns `None` unless they are all as of its applied position.

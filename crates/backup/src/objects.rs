@@ -11,7 +11,9 @@ use prost::Message;
 
 const MAGIC: &[u8; 7] = b"CATBKUP";
 /// The format version: the protocol level that introduced it.
-const FORMAT: u8 = 3;
+pub(crate) const FORMAT: u8 = 3;
+/// The format of a manifest with open transactions, which an older release would ignore.
+const FORMAT_TRANSACTIONS: u8 = 4;
 /// The magic bytes, the format version and the checksum.
 const HEADER_BYTES: usize = MAGIC.len() + 1 + 4;
 /// The size above which an object is not downloaded. The manifest of a 4 TiB shard comes close.
@@ -26,10 +28,10 @@ fn checksum(path: &str, payload: &[u8]) -> [u8; 4] {
 }
 
 /// Wraps `payload` in the envelope for `path`.
-pub(crate) fn seal(path: &str, payload: &[u8]) -> Bytes {
+pub(crate) fn seal(path: &str, format: u8, payload: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(HEADER_BYTES + payload.len());
     out.put_slice(MAGIC);
-    out.put_u8(FORMAT);
+    out.put_u8(format);
     out.put_slice(&checksum(path, payload));
     out.put_slice(payload);
     out.into()
@@ -41,9 +43,9 @@ pub(crate) fn open<M: Message + Default>(path: &str, bytes: &Bytes) -> Result<M,
         return Err("it does not start like a backup object".into());
     }
     let format = bytes[MAGIC.len()];
-    if format != FORMAT {
+    if !(FORMAT..=FORMAT_TRANSACTIONS).contains(&format) {
         return Err(format!(
-            "it has format {format}, and this release reads format {FORMAT}"
+            "it has format {format}, and this release reads formats {FORMAT} to {FORMAT_TRANSACTIONS}"
         ));
     }
     let payload = bytes.slice(HEADER_BYTES..);
@@ -186,6 +188,29 @@ pub(crate) struct Manifest {
     /// The end of the keys that the copy covers; `None` if it reaches the end of the key space.
     #[prost(bytes = "vec", optional, tag = "4")]
     pub(crate) end: Option<Vec<u8>>,
+    /// The open prepares and decisions at one position between the copy's floor and its ceiling.
+    #[prost(message, repeated, tag = "5")]
+    pub(crate) open: Vec<OpenTransaction>,
+}
+
+impl Manifest {
+    /// Returns the oldest format that can hold the manifest.
+    pub(crate) const fn format(&self) -> u8 {
+        if self.open.is_empty() {
+            FORMAT
+        } else {
+            FORMAT_TRANSACTIONS
+        }
+    }
+}
+
+/// A prepare or decision, encoded as in a node's log.
+#[derive(Clone, Message)]
+pub(crate) struct OpenTransaction {
+    #[prost(uint64, tag = "1")]
+    pub(crate) seq: u64,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(crate) record: Bytes,
 }
 
 /// A node's progress, replaced after every round. It shows how current the backup of an idle shard
@@ -335,7 +360,7 @@ mod tests {
             node: 2,
             ..Manifest::default()
         };
-        let sealed = seal("x", &manifest.encode_to_vec());
+        let sealed = seal("x", manifest.format(), &manifest.encode_to_vec());
         assert_eq!(open::<Manifest>("x", &sealed).expect("intact").node, 2);
         assert!(open::<Manifest>("y", &sealed).is_err());
         for at in 0..sealed.len() {

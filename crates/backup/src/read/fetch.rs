@@ -1,18 +1,20 @@
 //! Downloads and validates the objects of one shard.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use catena_proto::config::KeyRange;
-use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::internal::transaction::TransactionRecord;
 use catena_proto::record::Group;
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
 use prost::Message;
 
-use super::{Backup, unless_unavailable};
+use super::{Backup, ShardPlan, unless_unavailable};
 use crate::catalog::Catalog;
 use crate::lineage::Owners;
-use crate::names::{CopyName, PartName, SegmentName, ShardObject};
+use crate::names::{CopyName, PartName, SegmentName, ShardObject, list_offset};
 use crate::objects::{Manifest, Part, Segment};
 use crate::store::{BackupError, Listed};
 
@@ -27,6 +29,8 @@ pub(super) struct FullCopy {
     pub(super) parts: Vec<PartName>,
     pub(super) writer: NodeId,
     pub(super) previous: Option<CopyName>,
+    /// The open prepares and decisions at some position between the floor and the ceiling.
+    pub(super) open: BTreeMap<Seq, TransactionRecord>,
     end: Option<Vec<u8>>,
 }
 
@@ -93,6 +97,26 @@ impl Backup {
         })
     }
 
+    /// Returns the segments of `plan` with the records in (`after`, `last`].
+    pub(super) async fn list_log(
+        &self,
+        plan: &ShardPlan,
+        after: Seq,
+        last: Seq,
+    ) -> Result<Vec<Listed<SegmentName>>, BackupError> {
+        let (owners, mut catalog) = (&plan.owners, Catalog::default());
+        let (first, recovered) = (owners.of_copy(plan.copy), plan.copy.id.recovered);
+        for owner in owners.all().skip_while(|owner| *owner != first) {
+            let offset = Some(list_offset(recovered, after));
+            let mut listed = self.store.list_shard(owner, offset).await?;
+            listed.retain(|segment| owners.of_segment(segment.name) == owner);
+            catalog.segments.extend(listed);
+        }
+        let mut listed = catalog.run_from(recovered, after).segments;
+        listed.truncate(listed.partition_point(|segment| segment.name.last < last) + 1);
+        Ok(listed)
+    }
+
     /// Streams segments in order.
     pub(super) fn segments<'a>(
         &'a self,
@@ -121,12 +145,19 @@ impl Backup {
     ) -> Result<FullCopy, BackupError> {
         let path = copy.path(shard);
         let manifest: Manifest = self.get(&path).await?;
+        let mut open = BTreeMap::new();
+        for stored in manifest.open {
+            let record = TransactionRecord::decode(stored.record);
+            let record = record.map_err(|why| self.store.corrupt(&path, why))?;
+            open.insert(Seq::new(stored.seq), record);
+        }
         let parts = manifest.parts.iter().map(|name| PartName::parse(name));
         match parts.collect::<Option<Vec<_>>>() {
             Some(parts) if !parts.is_empty() => Ok(FullCopy {
                 parts,
                 writer: NodeId::new(manifest.node),
                 previous: CopyName::parse(&manifest.previous),
+                open,
                 end: manifest.end,
             }),
             _ => Err(self.store.corrupt(&path, "its list of parts is invalid")),
@@ -145,17 +176,21 @@ impl Backup {
         reads.buffered(LARGE_OBJECTS_AT_ONCE).boxed()
     }
 
-    /// Reads the parts of a copy that hold the keys of `range`. Returns its manifest with only those
-    /// parts, or every missing and corrupt object.
+    /// Reads the parts of a copy that hold the keys of `range`, if any. Returns its manifest with only
+    /// those parts, or every missing and corrupt object.
     pub(super) async fn check_copy(
         &self,
         shard: ShardId,
         copy: CopyName,
-        range: &KeyRange,
+        range: Option<&KeyRange>,
     ) -> Result<Result<FullCopy, Vec<BackupError>>, BackupError> {
         let mut manifest = match unless_unavailable(self.manifest(shard, copy).await)? {
             Ok(manifest) => manifest,
             Err(why) => return Ok(Err(vec![why])),
+        };
+        let Some(range) = range else {
+            manifest.parts.clear();
+            return Ok(Ok(manifest));
         };
         let skipped = self
             .parts_before(shard, &manifest.parts, &range.start)

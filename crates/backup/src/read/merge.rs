@@ -20,8 +20,7 @@ use tokio::task::JoinHandle;
 
 use super::sort::{Change, Sorted, Sorter, Window};
 use super::{Backup, ShardPlan};
-use crate::catalog::Catalog;
-use crate::names::{SegmentName, list_offset};
+use crate::names::SegmentName;
 use crate::store::{BackupError, Listed};
 
 /// Memory for sorting the log; the rest goes to temporary files.
@@ -105,7 +104,11 @@ fn stopped() -> BackupError {
 
 impl Merge {
     fn run(mut self) -> Result<(), BackupError> {
-        let (segments, mut range) = (self.list_segments()?, self.plan.range.clone());
+        let plan = &self.plan;
+        let segments = self
+            .backup
+            .list_log(plan, plan.copy.id.floor, plan.position);
+        let (segments, mut range) = (self.runtime.block_on(segments)?, plan.range.clone());
         let mut sorter = Sorter::new(SORT_BUFFER_BYTES);
         let filled =
             self.read_changes(&segments, &range, &mut |change| sorter.push(change).is_ok())?;
@@ -183,23 +186,6 @@ impl Merge {
         self.flush()
     }
 
-    /// Returns the segments from the copy's floor to the plan's position.
-    fn list_segments(&self) -> Result<Vec<Listed<SegmentName>>, BackupError> {
-        let (copy, end) = (self.plan.copy.id, self.plan.position);
-        let (owners, mut catalog) = (&self.plan.owners, Catalog::default());
-        let first = owners.of_copy(self.plan.copy);
-        for owner in owners.all().skip_while(|owner| *owner != first) {
-            let offset = Some(list_offset(copy.recovered, copy.floor));
-            let listed = self.backup.store.list_shard(owner, offset);
-            let listed = self.runtime.block_on(listed)?.into_iter();
-            let listed = listed.filter(|it| owners.of_segment(it.name) == owner);
-            catalog.segments.extend(listed);
-        }
-        let mut listed = catalog.run_from(copy.recovered, copy.floor).segments;
-        listed.truncate(listed.partition_point(|it| it.name.last < end) + 1);
-        Ok(listed)
-    }
-
     /// Passes the changes of the keys in `range` to `accept`. Returns false as soon as that does.
     fn read_changes(
         &self,
@@ -207,13 +193,22 @@ impl Merge {
         range: &KeyRange,
         accept: &mut dyn FnMut(Change) -> bool,
     ) -> Result<bool, BackupError> {
-        let (shard, end, mut position) =
-            (self.plan.shard, self.plan.position, self.plan.copy.id.floor);
+        let (end, mut position) = (self.plan.position, self.plan.copy.id.floor);
+        let decided = self.plan.decided.iter();
+        for (prepared, effect) in decided.filter(|(_, effect)| range.contains(&effect.key)) {
+            // The key is still locked at the end, so this is its last change, and in no part.
+            let last = Change {
+                seq: end.next().get(),
+                ..change(*prepared, effect.clone())
+            };
+            if !accept(last) {
+                return Ok(false);
+            }
+        }
         let mut segments = self.backup.segments(&self.plan.owners, listed);
         while position < end {
             let Some(segment) = self.runtime.block_on(segments.next()) else {
-                let why = format!("the log of shard {shard} after seq {position} has been deleted");
-                return Err(BackupError::NotCovered(why));
+                return Err(self.plan.deleted_after(position));
             };
             if self.out.is_closed() {
                 return Err(stopped());

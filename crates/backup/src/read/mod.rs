@@ -4,14 +4,17 @@
 //! objects are streamed, and the log is sorted in temporary files. Every request is retried; see
 //! [`BackupStore::for_reading`].
 
+mod cut;
 mod fetch;
 mod histories;
+mod ledger;
 mod merge;
 mod plan;
 mod rights;
 mod shard_plan;
 mod sort;
 mod summary;
+mod transactions;
 mod verify;
 
 use std::collections::BTreeMap;

@@ -5,14 +5,15 @@ use std::sync::Arc;
 
 use catena_proto::access::{AccessTable, Name};
 use catena_proto::config::{ClusterConfig, KeyRange};
-use catena_proto::ids::{Seq, ShardId};
+use catena_proto::ids::{Epoch, Seq, ShardId};
 use catena_proto::internal::VERSION_MARGIN;
 use catena_proto::settings::Settings;
 use catena_proto::split_policy::SplitPolicy;
 use futures::TryStreamExt;
 
+use super::cut::Cut;
 use super::histories::NO_LATER_THAW;
-use super::shard_plan::{Request, ShardPlan};
+use super::shard_plan::{Planned, Request, ShardPlan};
 use super::{Backup, dedup, rights};
 use crate::Metadata;
 use crate::internal::SHARDS_AT_ONCE;
@@ -27,6 +28,8 @@ pub struct Plan {
     pub problems: Vec<BackupError>,
     /// The problems of objects that the plan does without, because older ones make up for them.
     pub bypassed: Vec<BackupError>,
+    /// Doubts about a backup that shows no transaction across shards, in case it had any.
+    pub warnings: Vec<String>,
     /// The shards that can be restored, in key order.
     pub shards: Vec<ShardPlan>,
     /// The shards of which nothing can be restored.
@@ -60,7 +63,8 @@ impl Backup {
         self.plan_range(to_ms, &KeyRange::all()).await
     }
 
-    /// Like [`Self::plan`], for the keys in `range`. The data of other shards is not read.
+    /// Like [`Self::plan`], for the keys in `range`. It has all of a transaction's changes to those
+    /// keys, or none. Of other shards, only the logs are read, and only if that depends on them.
     ///
     /// # Errors
     /// As [`Self::plan`].
@@ -85,7 +89,7 @@ impl Backup {
         };
         let mut plan = Plan::without_shards(metadata, newest.clone(), knows_revocations);
         plan.problems = problems;
-        let request = &Request::new(to_ms, range, layout.forced_thaw);
+        let request = &Request::new(to_ms, Some(range), layout.forced_thaw);
         let plan_shard = |history: Arc<History>| async move {
             let planned = self.plan_shard(&history, request).await?;
             Ok((history.owners.shard, history.own.position_max(), planned))
@@ -102,21 +106,50 @@ impl Backup {
         .try_filter(|history| ready(history.range.overlap(range).is_some()))
         .map_ok(plan_shard)
         .try_buffered(SHARDS_AT_ONCE);
+        let mut cuts = Vec::new();
         while let Some((shard, position_max, planned)) = shards.try_next().await? {
             plan.position_max = plan.position_max.max(position_max);
             plan.problems.extend(planned.problems);
             plan.bypassed.extend(planned.bypassed);
             match planned.plan {
-                Some(shard) => plan.shards.push(shard),
+                Some((shard, ledger)) => cuts.push(Cut::new(shard, ledger, true)),
                 None => plan.omitted.push(shard),
             }
         }
+        // Shards that end in one log count as one, also if they do so only after the lowering.
+        cuts.dedup_by(|next, cut| cut.absorb(next));
+        let others = self.plan_outside(to_ms, range, &layout, until);
+        Box::pin(self.complete_transactions(&mut plan, cuts, range, others)).await?;
         plan.shards.dedup_by(|next, shard| shard.absorb(next));
         dedup(&mut plan.problems);
         dedup(&mut plan.bypassed);
         let margins = plan.position_max.get().div_ceil(VERSION_MARGIN) + 1;
         plan.version_floor = Seq::new(margins.saturating_mul(VERSION_MARGIN));
         Ok(plan)
+    }
+
+    /// Plans the logs of the shards that have no key of `range`.
+    async fn plan_outside(
+        &self,
+        to_ms: Option<u64>,
+        range: &KeyRange,
+        layout: &ClusterConfig,
+        until: Epoch,
+    ) -> Result<Vec<(ShardId, Planned)>, BackupError> {
+        if *range == KeyRange::all() {
+            return Ok(Vec::new());
+        }
+        let request = &Request::new(to_ms, None, layout.forced_thaw);
+        let plan_shard = |history: Arc<History>| async move {
+            let planned = self.plan_shard(&history, request).await?;
+            Ok((history.owners.shard, planned))
+        };
+        self.histories_until(layout, until)
+            .try_filter(|history| ready(history.range.overlap(range).is_none()))
+            .map_ok(plan_shard)
+            .try_buffered(SHARDS_AT_ONCE)
+            .try_collect()
+            .await
     }
 
     async fn metadata_at(
@@ -173,6 +206,7 @@ impl Plan {
         Self {
             problems: Vec::new(),
             bypassed: Vec::new(),
+            warnings: Vec::new(),
             shards: Vec::new(),
             omitted: Vec::new(),
             settings,

@@ -6,10 +6,12 @@ use std::sync::Arc;
 
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Epoch, LogTime, NodeId, Seq, ShardId};
+use catena_proto::record::Effect;
 use futures::StreamExt;
 use parking_lot::Mutex;
 
 use super::fetch::{FullCopy, LogSegment};
+use super::ledger::Ledger;
 use super::{Backup, unless_unavailable};
 use crate::catalog::{Catalog, LogRun, log_time_before};
 use crate::lineage::{History, Owners};
@@ -33,9 +35,20 @@ pub struct ShardPlan {
     pub(super) parts: Arc<[PartName]>,
     /// The log time at the restored time, if the log has any record after the copy's floor.
     pub(super) log_time: LogTime,
+    /// The effects of the decided transactions that are unresolved at `position`, each with the
+    /// position of its prepare.
+    pub(super) decided: Arc<[(Seq, Effect)]>,
 }
 
 impl ShardPlan {
+    /// Returns the error for a log that has become shorter since it was planned.
+    pub(super) fn deleted_after(&self, position: Seq) -> BackupError {
+        let shard = self.shard;
+        BackupError::NotCovered(format!(
+            "the log of shard {shard} after seq {position} has been deleted"
+        ))
+    }
+
     /// Returns the copy and the last record, each with the shard that wrote it.
     fn sources(&self) -> (ShardId, CopyName, ShardId, Seq) {
         let (copy, owners) = (self.copy, &self.owners);
@@ -59,7 +72,8 @@ impl ShardPlan {
 /// The time and the keys that a restore asks for.
 pub(super) struct Request<'a> {
     to_ms: Option<u64>,
-    range: &'a KeyRange,
+    /// `None` if only the logs are needed.
+    range: Option<&'a KeyRange>,
     /// The latest forced thaw before that time. Older objects do not show what it lost.
     forced_thaw: Epoch,
     /// The objects already read, by copy and its owner, so that the halves of a split need not read
@@ -78,7 +92,7 @@ struct Checked {
 }
 
 impl<'a> Request<'a> {
-    pub(super) fn new(to_ms: Option<u64>, range: &'a KeyRange, forced_thaw: Epoch) -> Self {
+    pub(super) fn new(to_ms: Option<u64>, range: Option<&'a KeyRange>, forced_thaw: Epoch) -> Self {
         Self {
             to_ms,
             range,
@@ -92,7 +106,7 @@ impl<'a> Request<'a> {
 #[derive(Default)]
 pub(super) struct Planned {
     /// `None` if nothing can be restored.
-    pub(super) plan: Option<ShardPlan>,
+    pub(super) plan: Option<(ShardPlan, Ledger)>,
     pub(super) problems: Vec<BackupError>,
     /// The problems of newer copies, which an older copy and its log make up for.
     pub(super) bypassed: Vec<BackupError>,
@@ -102,6 +116,7 @@ pub(super) struct Planned {
 #[derive(Clone)]
 struct Scan {
     plan: ShardPlan,
+    ledger: Ledger,
     /// True if the scan ended at a record that is later than the requested time.
     has_passed_target: bool,
     /// The unreadable segment that ended the scan.
@@ -111,8 +126,8 @@ struct Scan {
 }
 
 impl Scan {
-    /// Advances over the segment's records up to the time `to_ms`.
-    fn advance(&mut self, segment: &LogSegment, to_ms: Option<u64>) {
+    /// Advances over the segment's records up to the time `to_ms`. The error describes a corruption.
+    fn advance(&mut self, segment: &LogSegment, to_ms: Option<u64>) -> Result<(), String> {
         let plan = &mut self.plan;
         self.writer = segment.writer;
         for record in segment.groups.iter().flat_map(|group| group.views()) {
@@ -132,11 +147,13 @@ impl Scan {
                         log_time_before(record.header.at, stamp, to_ms).max(plan.log_time);
                 }
                 self.has_passed_target = true;
-                return;
+                return Ok(());
             }
+            self.ledger.push(&record)?;
             (plan.position, plan.log_time) = (record.seq, record.header.at);
         }
         plan.complete_ms = segment.name.complete_ms;
+        Ok(())
     }
 }
 
@@ -148,7 +165,7 @@ impl Backup {
         request: &Request<'_>,
     ) -> Result<Planned, BackupError> {
         let (catalog, to_ms) = (&history.catalog, request.to_ms);
-        let range = history.range.overlap(request.range);
+        let range = request.range.and_then(|range| history.range.overlap(range));
         let range = range.unwrap_or_else(|| history.range.clone());
         let (mut planned, mut newest) = (Planned::default(), None);
         for copy in catalog.bases_for(to_ms) {
@@ -179,13 +196,16 @@ impl Backup {
                     copy,
                     parts: manifest.parts.as_slice().into(),
                     log_time: LogTime::ZERO,
+                    decided: Arc::default(),
                 },
+                ledger: Ledger::new(manifest.open.clone()),
                 has_passed_target: false,
                 broken: None,
                 writer: manifest.writer,
             };
             let run = catalog.run_from(copy.id.recovered, copy.id.floor);
-            let scan = self.scan(start, &run, to_ms, &mut checked).await?;
+            let mut scan = self.scan(start, &run, to_ms, &mut checked).await?;
+            let ledger = std::mem::take(&mut scan.ledger);
             let is_usable = scan.has_passed_target || scan.plan.position >= copy.ceiling;
             let has_passed_target = scan.has_passed_target;
             let (plan, mut problems) = self.finish_scan(catalog, &run, scan, to_ms).await?;
@@ -202,7 +222,7 @@ impl Backup {
             }
             planned.problems.extend(problems);
             if is_usable {
-                planned.plan = Some(plan);
+                planned.plan = Some((plan, ledger));
                 return Ok(planned);
             }
             newest = newest.or(Some((copy.id.recovered, copy.ceiling)));
@@ -253,9 +273,10 @@ impl Backup {
         {
             match unless_unavailable(segment)? {
                 Ok(segment) => {
-                    scan.advance(&segment, to_ms);
-                    if scan.has_passed_target {
-                        let owner = owners.of_segment(segment.name);
+                    let owner = owners.of_segment(segment.name);
+                    if let Err(why) = scan.advance(&segment, to_ms) {
+                        scan.broken = Some(self.store.corrupt(&segment.name.path(owner), why));
+                    } else if scan.has_passed_target {
                         checked.scan = Some((scan.clone(), segment.name, owner));
                     }
                 }

@@ -114,7 +114,10 @@ impl Backup {
         };
         let mut writers = BTreeSet::new();
         for copy in &catalog.copies {
-            match self.check_copy(shard, *copy, &KeyRange::all()).await? {
+            match self
+                .check_copy(shard, *copy, Some(&KeyRange::all()))
+                .await?
+            {
                 Ok(manifest) => {
                     writers.insert(manifest.writer);
                     problems.extend(self.missing_copy(shard, catalog, manifest.previous).await?);

@@ -5,6 +5,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "runtime: rate limit")]
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,7 +17,7 @@ use super::log::LOST_SYNC;
 use super::{ReplicaState, Shipper};
 use crate::catalog::Retained;
 use crate::names::{CopyId, CopyName, PartName, SegmentName, ShardObject, list_offset};
-use crate::objects::{Manifest, Part};
+use crate::objects::{Manifest, OpenTransaction, Part};
 use crate::store::{BackupError, Listed};
 
 /// The wait for the replica to apply the records up to a copy's floor.
@@ -95,6 +96,7 @@ impl Shipper {
             let micros = bytes.saturating_mul(1_000_000) / self.options.bytes_per_s.max(1);
             tokio::time::sleep_until(began + Duration::from_micros(micros)).await;
         }
+        let (open_at, open) = self.read_open_records(shard, copy.id).await?;
         if self.state.lock().resets != resets {
             return Ok(());
         }
@@ -102,7 +104,7 @@ impl Shipper {
         let name = CopyName {
             id: copy.id,
             // A copy whose ceiling is before a split therefore has the keys of both halves.
-            ceiling: applied.fold(copy.end_since, Seq::max),
+            ceiling: applied.fold(copy.end_since.max(open_at), Seq::max),
             finished_ms: self.source.wall_ms(),
             bytes: copy.parts.iter().map(|part| part.bytes).sum(),
         };
@@ -110,6 +112,7 @@ impl Shipper {
         self.progress(shard, |it| {
             let manifest = Manifest {
                 parts,
+                open,
                 end: copy.end,
                 node: self.node.get(),
                 previous: it
@@ -121,6 +124,41 @@ impl Shipper {
             it.pending = it.continues(name.id).then_some((name, manifest));
         });
         self.finish_copy(shard).await
+    }
+
+    /// Returns the open transactions for a copy's manifest, and their position. Those that were
+    /// opened before the floor are in no segment that a restore reads.
+    async fn read_open_records(
+        &self,
+        shard: ShardId,
+        copy: CopyId,
+    ) -> Result<(Seq, Vec<OpenTransaction>), BackupError> {
+        let read = self.source.read_open_records(shard).await;
+        let Some(open) = read.map_err(BackupError::Local)? else {
+            return Ok((Seq::ZERO, Vec::new()));
+        };
+        self.check_snapshot(shard, copy, open.applied)?;
+        let records = open.records.into_iter().map(|record| OpenTransaction {
+            seq: record.seq.get(),
+            record: record.bytes,
+        });
+        Ok((open.applied, records.collect()))
+    }
+
+    /// Checks that a snapshot at `applied`, which has just been read, can be part of `copy`.
+    fn check_snapshot(
+        &self,
+        shard: ShardId,
+        copy: CopyId,
+        applied: Seq,
+    ) -> Result<(), BackupError> {
+        if self.source.replica(shard).map(|now| now.recovered) != Some(copy.recovered) {
+            return Err(BackupError::Local(LOST_SYNC.into()));
+        }
+        if applied < copy.floor {
+            return Err(BackupError::Local("the replica's state went back".into()));
+        }
+        Ok(())
     }
 
     /// Continues the newest unfinished copy if it is usable, and starts another otherwise.
@@ -188,12 +226,7 @@ impl Shipper {
             .source
             .read_rows(shard, rest, self.options.object_bytes);
         let page = read.await.map_err(BackupError::Local)?;
-        if self.source.replica(shard).map(|now| now.recovered) != Some(copy.id.recovered) {
-            return Err(BackupError::Local(LOST_SYNC.into()));
-        }
-        if page.applied < copy.id.floor {
-            return Err(BackupError::Local("the replica's state went back".into()));
-        }
+        self.check_snapshot(shard, copy.id, page.applied)?;
         let part = Part {
             rows: page.rows.into_iter().map(Into::into).collect(),
             is_last: !page.more,
@@ -226,8 +259,9 @@ impl Shipper {
         let Some((name, manifest)) = ready.flatten() else {
             return Ok(());
         };
-        self.put(&name.path(shard), manifest.encode_to_vec())
-            .await?;
+        let (path, payload) = (name.path(shard), manifest.encode_to_vec());
+        let bytes = self.store.put_as(&path, manifest.format(), payload).await?;
+        self.uploaded_bytes.fetch_add(bytes, Ordering::Relaxed);
         tracing::info!(
             shard = shard.get(),
             bytes = name.bytes,

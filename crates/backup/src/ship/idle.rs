@@ -33,6 +33,7 @@ fn extend(run: Option<Idle>, record: &RecordView<'_>, read_ms: u64) -> Option<Id
     let is_tick = matches!(header.outcome, Outcome::Deleted { .. })
         && header.request.is_none()
         && header.session == SessionChange::None
+        && record.transaction().is_none()
         && record.keys().next().is_none();
     let wall_ms = record.wall_ms().map_or(read_ms, |at| at.min(read_ms));
     let offset_ms = wall_ms.wrapping_sub(header.at.get()).cast_signed();

@@ -51,7 +51,7 @@ impl Shipper {
             }
             state.local.clone()
         };
-        let bytes = objects::seal(NAME, &local.encode_to_vec());
+        let bytes = objects::seal(NAME, objects::FORMAT, &local.encode_to_vec());
         match self.source.save_state(bytes.into()).await {
             Ok(()) => self.state.lock().local_saved = local,
             // A full or failing disk has an alarm of its own.

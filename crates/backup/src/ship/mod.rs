@@ -42,7 +42,7 @@ use tokio::time::Instant;
 use self::audit::AuditSchedule;
 use self::config::StoredConfig;
 use self::progress::Progress;
-pub use self::source::{LogReadError, ReplicaState, RowPage, Source};
+pub use self::source::{LogReadError, OpenRecords, ReplicaState, RowPage, Source};
 use self::standby::Standby;
 use self::status::Loss;
 pub use self::status::Stale;

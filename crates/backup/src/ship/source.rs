@@ -2,6 +2,7 @@
 
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Epoch, LogTime, Seq, ShardId};
+use catena_proto::internal::transaction::OpenRecord;
 use catena_proto::message::StateRow;
 use catena_proto::record::Group;
 use catena_proto::wire::RecordedOperation;
@@ -37,6 +38,15 @@ pub struct RowPage {
     pub rows: Vec<StateRow>,
     /// True if the range has more rows.
     pub more: bool,
+}
+
+/// The open prepares and decisions of a shard, from one snapshot.
+#[derive(Clone, Debug)]
+pub struct OpenRecords {
+    /// The position of the snapshot.
+    pub applied: Seq,
+    /// The records.
+    pub records: Vec<OpenRecord>,
 }
 
 /// A failure to read a replica's log.
@@ -95,6 +105,14 @@ pub trait Source: Send + Sync {
         after: Seq,
         to: Seq,
     ) -> BoxFuture<'_, Result<Vec<Group>, LogReadError>>;
+
+    /// Reads the open transactions; `None` if the source never has any. The error is a description.
+    fn read_open_records(
+        &self,
+        _shard: ShardId,
+    ) -> BoxFuture<'_, Result<Option<OpenRecords>, String>> {
+        Box::pin(async { Ok(None) })
+    }
 
     /// Reads about `bytes_max` bytes of rows from the start of `range`. The error is a description.
     fn read_rows(

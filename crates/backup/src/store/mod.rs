@@ -268,8 +268,18 @@ impl ClusterStore {
 
     /// Writes an encoded message atomically and durably. Returns the object's size.
     pub(crate) async fn put(&self, path: &str, payload: Vec<u8>) -> Result<u64, BackupError> {
+        self.put_as(path, objects::FORMAT, payload).await
+    }
+
+    /// Like [`Self::put`], for an object of the given format.
+    pub(crate) async fn put_as(
+        &self,
+        path: &str,
+        format: u8,
+        payload: Vec<u8>,
+    ) -> Result<u64, BackupError> {
         let path = self.locate(path);
-        let sealed = objects::seal(&path, &payload);
+        let sealed = objects::seal(&path, format, &payload);
         drop(payload);
         let bytes = sealed.len() as u64;
         let put: Operation<_> = Arc::new(move |store, _| {

@@ -10,6 +10,7 @@ mod idle;
 mod losses;
 mod ranges;
 mod splits;
+mod transactions;
 mod world;
 
 use std::path::{Path, PathBuf};

@@ -1,12 +1,14 @@
 //! A model of a shard and its descendants on two nodes, which records the rows at every time.
 
 mod node;
+mod transactions;
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, KeyRange, Member, NodeInfo};
 use catena_proto::ids::{ClusterId, ConfigVersion, DiskId, Epoch, LogTime, NodeId, Seq, ShardId};
+use catena_proto::internal::transaction::TransactionRecord;
 use catena_proto::level::Level;
 use catena_proto::message::StateRow;
 use catena_proto::op::Outcome;
@@ -18,6 +20,7 @@ use catena_proto::rng::Rng;
 use catena_proto::shared_map::SharedMap;
 
 pub(crate) use self::node::Node;
+pub(crate) use self::transactions::Transaction;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(7);
 pub(crate) const SHARD: ShardId = ShardId::new(1);
@@ -30,6 +33,8 @@ struct State {
     log_time: LogTime,
     /// The end of the shard's keys.
     end: Option<Bytes>,
+    /// The open prepares and decisions.
+    open: BTreeMap<Seq, TransactionRecord>,
 }
 
 /// A chain. A child starts as a clone of its parent, so that positions index its vectors too.
@@ -43,6 +48,8 @@ struct Shard {
     split_at: usize,
     /// The records up to this position are trimmed.
     log_start: usize,
+    /// The position after which the backup gets no records.
+    stalled_at: Option<usize>,
     recovered: Epoch,
     log: Vec<Group>,
     /// The state at each position, from 0.
@@ -309,12 +316,14 @@ impl World {
             rows: lower.rows.split_off(&at),
             end: lower.end.replace(at.clone()),
             log_time: lower.log_time,
+            open: lower.open.clone(),
         };
         let mut child = Shard {
             start: at,
             parent: Some(parent),
             created_at: shard.split_at,
             log_start: shard.split_at,
+            stalled_at: None,
             ..shard.clone()
         };
         shard.states.push(lower);
@@ -456,7 +465,8 @@ impl World {
             &self.shards[&id],
             if self.is_tail(id, node) { 0 } else { 2 },
         );
-        shard.log.len().saturating_sub(lag).max(shard.created_at)
+        let end = shard.stalled_at.unwrap_or(shard.log.len());
+        end.saturating_sub(lag).max(shard.created_at)
     }
 
     /// The state lags in node 1 only, so that a failover can move it back.

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use catena_backup::Metadata;
-use catena_backup::ship::{LogReadError, ReplicaState, RowPage, Source};
+use catena_backup::ship::{LogReadError, OpenRecords, ReplicaState, RowPage, Source};
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Seq, ShardId};
+use catena_proto::internal::transaction::OpenRecord;
 use catena_proto::message::StateRow;
 use catena_proto::record::Group;
 use futures::future::BoxFuture;
@@ -68,7 +69,7 @@ impl Source for Node {
             log_start: Seq::new(world.log_start(id, self.id) as u64),
             commit: Seq::new(commit as u64),
             applied: Seq::new(world.applied(id, self.id) as u64),
-            is_current: world.is_tail(id, self.id),
+            is_current: world.is_tail(id, self.id) && shard.stalled_at.is_none(),
         })
     }
 
@@ -88,6 +89,21 @@ impl Source for Node {
             Ok(world.shards[&id].log[after..to.min(after + 3)].to_vec())
         };
         Box::pin(async { read })
+    }
+
+    fn read_open_records(&self, id: ShardId) -> BoxFuture<'_, Result<Option<OpenRecords>, String>> {
+        let world = self.world.lock();
+        let applied = world.applied(id, self.id);
+        let open = world.shards[&id].states[applied].open.iter();
+        let records = open.map(|(seq, record)| OpenRecord {
+            seq: *seq,
+            bytes: record.encode(),
+        });
+        let open = OpenRecords {
+            applied: Seq::new(applied as u64),
+            records: records.collect(),
+        };
+        Box::pin(async { Ok(Some(open)) })
     }
 
     fn read_rows(
