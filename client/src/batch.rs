@@ -6,18 +6,23 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::batch::{self, Change, ChangeOp, Condition};
 use catena_proto::call::WriteResponse;
+use catena_proto::config::KeyRange;
 use catena_proto::ids::{Seq, ShardId};
-use catena_proto::op::{Expect, Outcome, Row};
+use catena_proto::internal::transaction::Transaction;
+use catena_proto::op::{Command, Expect, Outcome, Row};
 
 use crate::client::{unexpected, written};
 use crate::response::{Previous, Swap, Value, Written};
 use crate::{Cause, Client, Error};
 
-/// An atomic transaction within one shard: if all conditions hold, all changes are applied.
+/// A strictly serializable transaction: if all conditions hold, all changes are applied.
 ///
-/// Conditions and [reads](Batch::read) see the state before the changes. All keys must be in one
-/// shard, and each key may be changed once per branch. A batch has at most 30,000 conditions, changes
-/// and reads, and 8 MiB of keys and values. Run it with [`Client::batch`].
+/// Conditions and [reads](Batch::read) see the state before the changes. Each key may be changed
+/// once per branch. A batch has at most 30,000 conditions, changes and reads, and 8 MiB of keys and
+/// values, in at most 256 shards. Run it with [`Client::batch`].
+///
+/// If the batch spans shards or has a [range](Batch::if_no_other_keys), its result has version 0,
+/// because each shard numbers its own writes. Read a key to get its version.
 ///
 /// ```no_run
 /// # async fn example(client: catena_client::Client) -> Result<(), catena_client::Error> {
@@ -28,7 +33,7 @@ use crate::{Cause, Client, Error};
 ///     .increment("account/alice", -30)
 ///     .increment("account/bob", 30);
 /// match client.batch(transfer).await?.done {
-///     BatchOutcome::Written(done) => println!("both accounts have version {}", done.version),
+///     BatchOutcome::Written(_) => println!("transferred"),
 ///     BatchOutcome::Otherwise { .. } | BatchOutcome::Mismatch { .. } => println!("conflict"),
 /// }
 /// # Ok(()) }
@@ -38,6 +43,10 @@ pub struct Batch {
     pub(crate) inner: batch::Batch,
     /// True if further changes go to the `otherwise` branch.
     otherwise: bool,
+    /// The ranges of [`Batch::if_no_other_keys`].
+    ranges: Vec<KeyRange>,
+    /// True if keys of several shards are an error.
+    within_one_shard: bool,
 }
 
 /// The result of [`Client::batch`].
@@ -55,24 +64,25 @@ pub struct BatchResponse {
 /// The outcome of a batch's conditions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BatchOutcome {
-    /// All conditions held and all changes were applied. All written keys have this version.
+    /// All conditions held and all changes were applied. All written keys have this version, unless
+    /// it is 0; see [`Batch`].
     Written(Written),
     /// A condition failed, and the changes after [`Batch::otherwise`] were applied.
     Otherwise {
-        /// The new version of all written keys.
+        /// The new version of all written keys, or 0; see [`Batch`].
         written: Written,
-        /// The index of the first failed condition in [`Batch::conditions`].
+        /// The index of a failed condition in [`Batch::conditions`]; within one shard, the first.
         condition: usize,
         /// The version of that condition's key, or `None` if it does not exist.
         actual: Option<Seq>,
     },
     /// A condition failed and nothing was changed.
     Mismatch {
-        /// The index of the first failed condition in [`Batch::conditions`].
+        /// The index of a failed condition in [`Batch::conditions`]; within one shard, the first.
         condition: usize,
         /// The version of that condition's key, or `None` if it does not exist.
         actual: Option<Seq>,
-        /// The shard that evaluated the batch.
+        /// The shard that evaluated or coordinated the batch.
         shard: ShardId,
     },
 }
@@ -90,6 +100,26 @@ impl Batch {
     pub fn expect(mut self, key: impl Into<Bytes>, expect: Expect) -> Self {
         let key = key.into();
         self.inner.conditions.push(Condition { key, expect });
+        self
+    }
+
+    /// Adds the condition that `range` has no keys other than those that the batch's
+    /// [conditions](Batch::expect) name. With a version condition for each row of a scan, this
+    /// excludes phantoms.
+    ///
+    /// A batch has at most 64 ranges, and none may be empty. They are numbered after all
+    /// [`Batch::conditions`], in call order.
+    #[must_use]
+    pub fn if_no_other_keys(mut self, range: KeyRange) -> Self {
+        self.ranges.push(range);
+        self
+    }
+
+    /// Makes the batch fail with [`Cause::CrossShard`] if its keys are in several shards. Its
+    /// result then always has a version. It cannot have a [range](Batch::if_no_other_keys).
+    #[must_use]
+    pub fn within_one_shard(mut self) -> Self {
+        self.within_one_shard = true;
         self
     }
 
@@ -154,7 +184,8 @@ impl Batch {
         self.change(key, ChangeOp::SetTtl { ttl })
     }
 
-    /// Returns the conditions in the order that [`BatchOutcome::Mismatch`] indexes.
+    /// Returns the conditions on keys, in the order that [`BatchOutcome::Mismatch`] indexes. The
+    /// indexes of [ranges](Batch::if_no_other_keys) follow.
     pub fn conditions(&self) -> impl Iterator<Item = (&Bytes, &Expect)> {
         self.inner.conditions.iter().map(|c| (&c.key, &c.expect))
     }
@@ -173,6 +204,17 @@ impl Batch {
             .map(|change| &change.key)
     }
 
+    fn into_command(self) -> Result<Command, Error> {
+        let (batch, ranges) = (self.inner, self.ranges.into_boxed_slice());
+        match self.within_one_shard {
+            false => Ok(Command::Transaction(Transaction { batch, ranges })),
+            true if ranges.is_empty() => Ok(Command::Batch(batch)),
+            true => Err(Error::Failed(Cause::Invalid(
+                "a batch cannot have both within_one_shard and if_no_other_keys; remove one".into(),
+            ))),
+        }
+    }
+
     fn change(mut self, key: impl Into<Bytes>, op: ChangeOp) -> Self {
         let key = key.into();
         let changes = match self.otherwise {
@@ -189,14 +231,19 @@ impl Client {
     ///
     /// # Errors
     /// See [`Error`]. Nothing is changed after [`Cause::CrossShard`], or after the causes of
-    /// [`Client::increment`] and [`Client::append`].
+    /// [`Client::increment`] and [`Client::append`]. Keys of several shards are
+    /// [`Cause::CrossShard`] with [`Batch::within_one_shard`], and below protocol level 4.
     pub async fn batch(&self, batch: Batch) -> Result<BatchResponse, Error> {
         let has_else = !batch.inner.otherwise.is_empty();
+        let reads = batch.inner.reads.clone();
         let WriteResponse {
             shard,
             outcome,
             found,
-        } = self.shared().batch(batch.inner).await?;
+        } = self.shared().command(batch.into_command()?).await?;
+        let has_position = outcome
+            .version()
+            .is_some_and(|version| version != Seq::ZERO);
         let done = match outcome {
             // A node of catena 0.1 ignores the else branch and has changed nothing.
             Outcome::ConditionFailed { .. } if has_else => {
@@ -219,15 +266,37 @@ impl Client {
             },
             outcome => BatchOutcome::Written(written(shard, outcome)?),
         };
-        let value = |row: Row| Value {
+        let rows = match found {
+            Some(rows) => Some(self.located_rows(&reads, rows, shard, has_position).await),
+            None => None,
+        };
+        Ok(BatchResponse { done, rows })
+    }
+
+    /// Adds its shard to each row that a batch has read. The response names only the `home` shard,
+    /// which has all keys if the result has a position.
+    async fn located_rows(
+        &self,
+        keys: &[Bytes],
+        rows: Box<[Option<Row>]>,
+        home: ShardId,
+        has_position: bool,
+    ) -> Vec<Option<Value>> {
+        let shard_of = |key: &Bytes| self.locate(key).map(|location| location.shard);
+        if !has_position && keys.iter().any(|key| shard_of(key).is_none()) {
+            // The batch has completed, so a missing route must not make it fail.
+            drop(Box::pin(self.learn_all_routes()).await);
+        }
+        let value = |key: Option<&Bytes>, row: Row| Value {
             value: row.value,
             version: row.version,
             ttl: row.ttl,
-            shard,
+            shard: (key.filter(|_| !has_position).and_then(shard_of)).unwrap_or(home),
             freshness: None,
         };
-        let rows = found.map(|rows| rows.into_iter().map(|row| row.map(value)).collect());
-        Ok(BatchResponse { done, rows })
+        let rows = rows.into_iter().enumerate();
+        rows.map(|(index, row)| Some(value(keys.get(index), row?)))
+            .collect()
     }
 
     /// Sets a key's value, with an optional TTL, and returns the previous value.
@@ -241,7 +310,7 @@ impl Client {
         ttl: Option<Duration>,
     ) -> Result<(Written, Previous), Error> {
         let (key, value) = (key.into(), value.into());
-        let batch = Batch::new().read(key.clone());
+        let batch = Batch::new().within_one_shard().read(key.clone());
         let response = self.batch(batch.change(key, ChangeOp::Put { value, ttl }));
         response.await?.with_previous()
     }
@@ -253,7 +322,12 @@ impl Client {
     /// See [`Error`].
     pub async fn take(&self, key: impl Into<Bytes>) -> Result<(Written, Previous), Error> {
         let key = key.into();
-        let response = self.batch(Batch::new().read(key.clone()).delete(key));
+        let response = self.batch(
+            Batch::new()
+                .within_one_shard()
+                .read(key.clone())
+                .delete(key),
+        );
         response.await?.with_previous()
     }
 
@@ -272,7 +346,9 @@ impl Client {
         value: impl Into<Bytes>,
         ttl: Duration,
     ) -> Result<Written, Error> {
-        let batch = Batch::new().put_with_ttl(key, value, ttl);
+        let batch = Batch::new()
+            .within_one_shard()
+            .put_with_ttl(key, value, ttl);
         self.batch(batch).await?.written()
     }
 
@@ -289,7 +365,7 @@ impl Client {
         ttl: Duration,
     ) -> Result<Swap, Error> {
         let key = key.into();
-        let batch = Batch::new().expect(key.clone(), expect);
+        let batch = Batch::new().within_one_shard().expect(key.clone(), expect);
         let response = self.batch(batch.put_with_ttl(key, value, ttl)).await?;
         Ok(match response.done {
             BatchOutcome::Mismatch { actual, shard, .. } => Swap::Mismatch { actual, shard },
@@ -311,7 +387,9 @@ impl Client {
         ttl: Option<Duration>,
     ) -> Result<Option<Written>, Error> {
         let key = key.into();
-        let batch = Batch::new().expect(key.clone(), Expect::Present);
+        let batch = Batch::new()
+            .within_one_shard()
+            .expect(key.clone(), Expect::Present);
         let response = self.batch(batch.set_ttl(key, ttl)).await?;
         Ok(match response.done {
             BatchOutcome::Mismatch { .. } => None,

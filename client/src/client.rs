@@ -286,7 +286,9 @@ impl Client {
             let mut batches: Vec<_> = rows.chunks(BATCH_OPS_MAX).rev().collect();
             while let Some(rows) = batches.pop() {
                 let keys = rows.iter().map(|row| row.key.clone());
-                match self.batch(keys.fold(Batch::new(), Batch::delete)).await {
+                // Not `within_one_shard`, which would keep the shard from being split automatically.
+                let batch = keys.fold(Batch::new(), Batch::delete);
+                match self.batch(batch).await {
                     Err(error)
                         if rows.len() > 1 && matches!(error.cause(), Cause::CrossShard(_)) =>
                     {

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::limits::{PAUSE_MAX, PAUSE_MIN, READ_ATTEMPT_TIMEOUT, WRITE_ATTEMPT_TIMEOUT};
 use crate::node::Node;
 use crate::plan::budget::Budget;
+use crate::plan::contention::Contention;
 use crate::plan::refusals::{Reaction, Refusals};
 use crate::plan::retry::{AttemptError, Attempts, Kind, Next, RetryContext};
 use crate::plan::split;
@@ -31,6 +32,7 @@ pub(crate) struct ClientContext {
     pub(crate) refresher: Refresher,
     started: Instant,
     budget: Mutex<Budget>,
+    pub(crate) contention: Mutex<Contention>,
 }
 
 type Backoff = <ExponentialBuilder as BackoffBuilder>::Backoff;
@@ -120,6 +122,7 @@ impl Operation {
 impl ClientContext {
     pub(crate) fn new(topology: Topology, refresher: Refresher) -> Self {
         Self {
+            contention: Mutex::new(Contention::new(topology.env().options.timeout)),
             topology,
             refresher,
             started: Instant::now(),
@@ -155,6 +158,11 @@ impl ClientContext {
             needs_head: kind != Kind::Repeatable,
             retries: None,
         }
+    }
+
+    /// Returns the time since the client started.
+    pub(crate) fn uptime(&self) -> Duration {
+        self.started.elapsed()
     }
 
     /// Returns the milliseconds since the client started.
@@ -337,7 +345,7 @@ impl ClientContext {
 
     fn take_token(&self) -> Result<(), Duration> {
         let submitted = self.topology.submitted();
-        self.budget.lock().take(self.started.elapsed(), submitted)
+        self.budget.lock().take(self.uptime(), submitted)
     }
 }
 

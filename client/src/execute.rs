@@ -11,9 +11,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use catena_proto::batch::{Batch, BatchError};
 use catena_proto::call::{CallResponse, WriteResponse};
+use catena_proto::config::KeyRange;
 use catena_proto::conversion::frames::{CallBodyRef, Route};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::internal::transaction::{RANGES_MAX, Transaction, batch_of};
 use catena_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use catena_proto::op::{Command, Expect, Outcome, WriteOp};
 use futures::future::{BoxFuture, poll_fn};
@@ -117,13 +119,8 @@ impl ClientContext {
         self.command(Command::Write { key, op })
     }
 
-    /// Executes a batch.
-    pub(crate) fn batch(&self, batch: Batch) -> impl Future<Output = Result<WriteResponse, Error>> {
-        self.command(Command::Batch(batch))
-    }
-
     /// Executes a command at the head of its shard.
-    async fn command(&self, command: Command) -> Result<WriteResponse, Error> {
+    pub(crate) async fn command(&self, command: Command) -> Result<WriteResponse, Error> {
         let command = &command;
         let (key, weight) = check_command(command)?;
         let kind = match self.topology.env().options.sessions {
@@ -133,8 +130,9 @@ impl ClientContext {
         let mut op = self.begin(kind);
         let mut request_id: Option<RequestIdGuard> = None;
         // The rows that a batch reads may not fit in a pipe frame.
-        let reads = matches!(command, Command::Batch(batch) if !batch.reads.is_empty());
+        let reads = batch_of(command).is_some_and(|batch| !batch.reads.is_empty());
         let mut unary = reads || weight > PIPE_REQUEST_BYTES_MAX;
+        let follows = self.topology.unpositioned_count();
         loop {
             let chain = self.topology.chain_for(key);
             let node = chain.as_deref().and_then(|chain| self.writer(chain, &op));
@@ -171,8 +169,17 @@ impl ClientContext {
             };
             let failure = match result {
                 Ok(response) => {
-                    let version = response.outcome.version().unwrap_or(Seq::ZERO);
-                    self.observe(chain, response.shard, version);
+                    match (response.outcome.version(), command) {
+                        (Some(Seq::ZERO), Command::Transaction(transaction)) => {
+                            self.topology.observe_unpositioned(transaction);
+                        }
+                        (Some(version), _) if response.shard == chain.shard => {
+                            chain.sessions.observe_write(version, follows);
+                        }
+                        (version, _) => {
+                            self.observe(chain, response.shard, version.unwrap_or(Seq::ZERO));
+                        }
+                    }
                     return Ok(response);
                 }
                 Err(failure) => failure,
@@ -396,10 +403,7 @@ fn check_command(command: &Command) -> Result<(&Bytes, usize), Error> {
         }
         Command::Batch(batch) => {
             batch.check().map_err(invalid)?;
-            batch.keys().try_for_each(check_key)?;
-            for value in batch.values() {
-                check_value_len(value.len())?;
-            }
+            check_keys_and_values(batch)?;
             // The node checks that all keys are in one shard, because only it knows the range for
             // certain.
             let first = batch
@@ -410,6 +414,18 @@ fn check_command(command: &Command) -> Result<(&Bytes, usize), Error> {
                 batch.bytes() + (1 + batch.count()) * REQUEST_OVERHEAD_BYTES_MAX,
             ))
         }
+        Command::Transaction(transaction) => {
+            let Transaction { batch, ranges } = transaction;
+            transaction.check().map_err(invalid)?;
+            check_keys_and_values(batch)?;
+            check_ranges(ranges)?;
+            // This borrows the home key, because a copy would enlarge the future of every write.
+            let start = ranges.first().map(|range| &range.start);
+            let home = (batch.first_key().or(start)).ok_or_else(|| invalid(BatchError::Empty))?;
+            debug_assert_eq!(*home, transaction.home_key(), "rule T1");
+            let overhead = (1 + transaction.count()) * REQUEST_OVERHEAD_BYTES_MAX;
+            Ok((home, transaction.bytes() + overhead))
+        }
         Command::OpenSession | Command::CloseSession(_) => Err(Error::Failed(Cause::Internal(
             "a session command has no routing key".into(),
         ))),
@@ -417,6 +433,26 @@ fn check_command(command: &Command) -> Result<(&Bytes, usize), Error> {
             "a restore command is not a write".into(),
         ))),
     }
+}
+
+fn check_keys_and_values(batch: &Batch) -> Result<(), Error> {
+    batch.keys().try_for_each(check_key)?;
+    for value in batch.values() {
+        check_value_len(value.len())?;
+    }
+    Ok(())
+}
+
+fn check_ranges(ranges: &[KeyRange]) -> Result<(), Error> {
+    let why = if ranges.len() > RANGES_MAX {
+        let count = ranges.len();
+        format!("the batch has {count} conditions on ranges; at most {RANGES_MAX} are allowed")
+    } else if let Some(index) = ranges.iter().position(KeyRange::is_empty) {
+        format!("range {index} of the batch is empty; its end must be greater than its start")
+    } else {
+        return Ok(());
+    };
+    Err(Error::Failed(Cause::Invalid(why)))
 }
 
 fn check_key(key: &Bytes) -> Result<(), Error> {

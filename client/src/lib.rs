@@ -58,9 +58,9 @@
 //! | Read | [`Client::get`], [`Client::get_with`], [`Client::get_many`] |
 //! | Write | [`Client::put`], [`Client::delete`], [`Client::compare_and_swap`] |
 //! | Counters and appends | [`Client::increment`], [`Client::append`] |
-//! | Transactions within a shard | [`Batch`], [`Client::batch`] |
+//! | Transactions | [`Client::batch`], [`Client::transact`] |
 //! | Expiry | [`Client::put_with_ttl`], [`Client::set_ttl`] |
-//! | Ranges | [`Client::scan`], [`Client::delete_range`] |
+//! | Ranges | [`Client::scan`], [`Client::scan_consistent`], [`Client::delete_range`] |
 //! | Change streams | [`Client::watch`] |
 //! | Locks and leader election | [`Client::lock`], [`Client::election`] |
 //! | TLS and credentials | [`Client::builder`], [`Connector`], [`Error::security`] |
@@ -73,6 +73,7 @@ mod builder;
 mod client;
 mod compat;
 mod connector;
+mod consistent_scan;
 mod context;
 mod error;
 mod execute;
@@ -88,6 +89,7 @@ mod response;
 mod routing;
 mod scan;
 mod session;
+mod transaction;
 mod unary;
 mod watch;
 
@@ -108,10 +110,12 @@ pub use compat::root::*;
 #[doc(hidden)]
 pub use connector::{ByteStream, Transport};
 pub use connector::{Channel, Connector, ConnectorBuilder};
+pub use consistent_scan::ConsistentScan;
 pub use error::{Cause, Error, SecurityFailure};
 pub use lock::{Election, Holder, Leadership, Lock, LockLoss, LockRequest, Observer};
 pub use options::{Options, ReadFrom};
 pub use request::{Consistency, ScanRange};
 pub use response::{Counter, Deleted, Location, Previous, ScanRow, Swap, Value, Written};
 pub use scan::Scan;
+pub use transaction::Transaction;
 pub use watch::{Watch, WatchEvent, WatchRange};

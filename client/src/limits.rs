@@ -115,6 +115,21 @@ pub(crate) const RETRIES_PER_SECOND: u64 = 20;
 /// Capacity of the retry budget. It equals a connection's default capacity, so that all its
 /// requests can be retried at once after a failover.
 pub(crate) const RETRIES_SAVED_MAX: u64 = 4096;
+/// Time that a write must have left to wait for locks again. With less, the node's refusal could
+/// arrive after the timeout, which would make the outcome unknown.
+pub(crate) const LOCK_WAIT_RETRY_MIN: Duration = Duration::from_millis(200);
+/// Maximum number of rows of one scan in a transaction. Each becomes a condition of the commit.
+pub(crate) const TRANSACTION_SCAN_ROWS_MAX: usize = 10_000;
+/// Smallest contention window. Timers cannot measure less.
+pub(crate) const CONTENTION_WINDOW_MIN: Duration = Duration::from_millis(1);
+/// Largest contention window. A few hundred transactions on the same keys fit in it, one by one.
+pub(crate) const CONTENTION_WINDOW_MAX: Duration = Duration::from_millis(2500);
+/// Largest window after a single conflict, however slow the try was.
+pub(crate) const CONTENTION_SEED_MAX: Duration = Duration::from_millis(750);
+/// Age at which a transaction's retry delay is shortest, well before the default timeout.
+pub(crate) const CONTENTION_AGE_MAX: Duration = Duration::from_secs(2);
+/// Time without a conflict after which the window closes. It spans a few of the largest windows.
+pub(crate) const CONTENTION_MEMORY: Duration = Duration::from_secs(10);
 /// The TTL of a lock that sets none. A holder then survives an outage of 6 s, which is several
 /// failovers.
 pub(crate) const LOCK_TTL_DEFAULT: Duration = Duration::from_secs(10);

@@ -19,6 +19,10 @@ pub(crate) struct Sessions {
     plan: Mutex<SessionPlan>,
     /// The newest `seq` of the shard in any response to this client.
     seen: AtomicU64,
+    /// The number of the client's last result without a position that touched the shard.
+    unpositioned: AtomicU64,
+    /// The number of the last such result that `seen` is known to follow.
+    positioned: AtomicU64,
     /// One permit per slot. The semaphore is fair, so a writer in a tight loop cannot starve
     /// waiters.
     slots: Semaphore,
@@ -37,6 +41,8 @@ impl Default for Sessions {
                 RandomState::new().hash_one(0),
             )),
             seen: AtomicU64::default(),
+            unpositioned: AtomicU64::default(),
+            positioned: AtomicU64::default(),
             slots: Semaphore::new(SESSION_SLOTS_MAX.into()),
             opening: tokio::sync::Mutex::default(),
         }
@@ -91,6 +97,26 @@ impl Sessions {
         Seq::new(self.seen.load(Ordering::Relaxed))
     }
 
+    /// Records that the client's `number`th result without a position has touched the shard.
+    pub(crate) fn observe_unpositioned(&self, number: u64) {
+        self.unpositioned.fetch_max(number, Ordering::Relaxed);
+    }
+
+    /// Records a write at `seq` that began after `follows` results without a position. Their locks
+    /// precede it in the log, so a read that is bounded by `seq` sees their effects (rule T11).
+    pub(crate) fn observe_write(&self, seq: Seq, follows: u64) {
+        self.observe(seq);
+        if follows > self.positioned.load(Ordering::Relaxed) {
+            self.positioned.fetch_max(follows, Ordering::Release);
+        }
+    }
+
+    /// Returns a position that covers all that this client has seen in the shard, if it has one.
+    pub(crate) fn covering_position(&self) -> Option<Seq> {
+        let positioned = self.positioned.load(Ordering::Acquire);
+        (positioned >= self.unpositioned.load(Ordering::Relaxed)).then(|| self.seen())
+    }
+
     /// Returns the open session, if any.
     pub(crate) fn session(&self) -> Option<SessionId> {
         self.plan.lock().session()
@@ -126,6 +152,19 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
+
+    #[test]
+    fn only_a_later_write_covers_a_result_without_a_position() {
+        let sessions = Sessions::default();
+        sessions.observe_write(Seq::new(3), 0);
+        assert_eq!(sessions.covering_position(), Some(Seq::new(3)));
+        sessions.observe_unpositioned(1);
+        sessions.observe(Seq::new(4));
+        sessions.observe_write(Seq::new(5), 0);
+        assert_eq!(sessions.covering_position(), None);
+        sessions.observe_write(Seq::new(6), 1);
+        assert_eq!(sessions.covering_position(), Some(Seq::new(6)));
+    }
 
     #[test]
     fn slots_are_granted_in_fifo_order() {

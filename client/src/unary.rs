@@ -10,6 +10,7 @@ use catena_proto::call::{
 use catena_proto::conversion::write::UnaryWrite;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{SessionId, ShardId};
+use catena_proto::internal::transaction::TransactionCall;
 use catena_proto::op::{Command, Outcome, RequestId};
 use catena_proto::wire;
 use tokio::time::Instant;
@@ -94,6 +95,16 @@ impl ClientContext {
                     header,
                     request,
                     batch,
+                });
+                let response =
+                    unary_call(node, until, kv.batch(routed(timed(call, until), chain))).await?;
+                return outcome(response);
+            }
+            Command::Transaction(transaction) => {
+                let call = wire::BatchRequest::from(TransactionCall {
+                    header,
+                    request,
+                    transaction,
                 });
                 let response =
                     unary_call(node, until, kv.batch(routed(timed(call, until), chain))).await?;

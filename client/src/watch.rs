@@ -299,6 +299,11 @@ async fn parts(shared: &ClientContext, wanted: &WatchRange) -> Result<Vec<WatchP
                 let why = "some chains of the range are not known yet; try again";
                 (wanted.range.clone(), why.to_owned())
             }
+            Err(Unassigned::UnknownShard(shard))
+                if shared.topology.with_table(|table| table.is_dropped(shard)) =>
+            {
+                return Err(shard_dropped(shard));
+            }
             Err(Unassigned::UnknownShard(shard)) => {
                 let why = format!("no node knows shard {shard}, which the token names; try again");
                 (KeyRange::all(), why)
@@ -320,4 +325,11 @@ fn invalid(why: String) -> Error {
 
 fn runtime_gone() -> Error {
     Error::Failed(Cause::Internal("the client's runtime has shut down".into()))
+}
+
+/// Returns the error for a position in a shard whose keys another shard has taken over.
+fn shard_dropped(shard: ShardId) -> Error {
+    Error::Failed(Cause::OutOfRange(format!(
+        "shard {shard} no longer exists, and another shard has its keys"
+    )))
 }

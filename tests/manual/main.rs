@@ -17,4 +17,5 @@ mod grpc;
 mod metrics;
 mod python;
 mod settings;
+mod transactions;
 mod tutorial;

@@ -83,7 +83,8 @@ pub enum Cause {
         catena_proto::limits::VALUE_BYTES_MAX
     )]
     ValueTooLarge,
-    /// The keys of a batch belong to several shards. A batch is atomic only within one shard.
+    /// The keys of a batch belong to several shards, and the batch must stay
+    /// [within one](crate::Batch::within_one_shard) or the cluster is below protocol level 4.
     #[error("the keys are in several shards: {0}")]
     CrossShard(String),
     /// An endpoint belongs to a different cluster than this client.
@@ -259,8 +260,8 @@ impl Cause {
             Self::Overflow => "use a smaller increment, or reset the counter",
             Self::ValueTooLarge => "continue in another key",
             Self::CrossShard(_) => {
-                "keep keys that change together in one shard, or split the batch; \
-                 `catena chain list` shows the shard boundaries"
+                "keep keys that change together in one shard, or finish the upgrade to protocol \
+                 level 4; `catena chain list` shows the shard boundaries"
             }
             Self::ForeignCluster(_) => "use the endpoints of one cluster only",
             Self::ReadOnly(_) => {

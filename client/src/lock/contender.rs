@@ -132,6 +132,7 @@ impl Contender {
     async fn write_claim(&self) -> Result<Value, Error> {
         let (name, claim) = (&self.name, self.claim.encode());
         let batch = Batch::new()
+            .within_one_shard()
             .expect(name.clone(), Expect::Absent)
             .read(name.clone())
             .put_with_ttl(name.clone(), claim.clone(), self.ttl);
@@ -158,6 +159,7 @@ impl Contender {
         self.confirmation = Some(row.clone());
         // The version alone could belong to another client's write after `catena chain recover`.
         let batch = Batch::new()
+            .within_one_shard()
             .expect(name.clone(), Expect::Version(found.version))
             .expect(name.clone(), Expect::Value(found.value))
             .put_with_ttl(name.clone(), row.clone(), self.ttl);

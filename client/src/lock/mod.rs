@@ -60,7 +60,9 @@ fn pauses(client: &Client, max: Duration) -> impl FnMut() -> Duration + use<> {
 
 /// Deletes the row of a lock if its value is `row`, and returns true if it was.
 async fn remove(client: &Client, name: &Bytes, row: &Bytes) -> Result<bool, Error> {
-    let batch = Batch::new().expect(name.clone(), Expect::Value(row.clone()));
+    let batch = Batch::new()
+        .within_one_shard()
+        .expect(name.clone(), Expect::Value(row.clone()));
     let response = client.batch(batch.delete(name.clone())).await?;
     Ok(matches!(response.done, BatchOutcome::Written(_)))
 }

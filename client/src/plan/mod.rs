@@ -11,6 +11,7 @@
 //! - [`watch`]: watch positions and resume tokens.
 
 pub mod budget;
+pub(crate) mod contention;
 mod mutant;
 pub(crate) mod refusals;
 pub mod retry;

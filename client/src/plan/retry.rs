@@ -9,6 +9,7 @@ use std::time::Duration;
 use catena_proto::errors::{Reason, Refusal};
 
 use super::mutant::Mutant;
+use crate::limits::LOCK_WAIT_RETRY_MIN;
 use crate::{Cause, Error, SecurityFailure};
 
 #[doc(hidden)]
@@ -236,6 +237,9 @@ impl Attempts {
                 _ => Next::Reroute { after },
             },
             Reason::TooStale if self.count < at.candidates => reroute,
+            Reason::Deadline if self.is_last_lock_wait(failure, at) => {
+                Next::GiveUp(Verdict::Failed)
+            }
             Reason::Overloaded | Reason::SessionsExhausted | Reason::Deadline | Reason::TooSlow => {
                 Next::Retry { after }
             }
@@ -268,9 +272,20 @@ impl Attempts {
         }
     }
 
+    /// Returns true if a node has ended a write's wait just before the timeout, so that the write
+    /// has failed definitely. One more attempt would have too little time to keep it that way.
+    fn is_last_lock_wait(&self, failure: &AttemptError, at: &RetryContext) -> bool {
+        let needed = at.pause + LOCK_WAIT_RETRY_MIN.min(at.timeout / 4);
+        matches!(failure, AttemptError::Refused(refusal) if refusal.reason == Reason::Deadline)
+            && self.kind != Kind::Repeatable
+            && !self.uncertain
+            && at.elapsed.saturating_add(needed) >= at.timeout
+    }
+
     /// Returns the error of an operation that gives up after `failure`.
     pub fn error(&self, verdict: Verdict, failure: &AttemptError, at: &RetryContext) -> Error {
-        let late = at.elapsed.saturating_add(at.pause) >= at.timeout;
+        let late = at.elapsed.saturating_add(at.pause) >= at.timeout
+            || self.is_last_lock_wait(failure, at);
         let cause = cause(failure, verdict, late.then_some(at.timeout));
         match verdict {
             Verdict::Failed => Error::Failed(cause),
@@ -432,6 +447,22 @@ mod tests {
             ..CONTEXT
         };
         assert_eq!(attempts.decide(&hint, &late), Next::GiveUp(Verdict::Failed));
+    }
+
+    #[test]
+    fn wait_for_locks_is_repeated_only_while_its_refusal_can_arrive_in_time() {
+        let (waited, mut attempts) = (refused(Reason::Deadline), Attempts::new(Kind::Session));
+        let after = CONTEXT.pause;
+        assert_eq!(attempts.decide(&waited, &CONTEXT), Next::Retry { after });
+        let late = RetryContext {
+            elapsed: Duration::from_millis(4850),
+            ..CONTEXT
+        };
+        let next = attempts.decide(&waited, &late);
+        assert_eq!(next, Next::GiveUp(Verdict::Failed));
+        let (after, last) = (CONTEXT.timeout, Some("x".into()));
+        let error = attempts.error(Verdict::Failed, &waited, &late);
+        assert_eq!(error, Error::Failed(Cause::TimedOut { after, last }));
     }
 
     #[test]

@@ -2,10 +2,11 @@
 //!
 //! The table is filled from pages of routes and from `WRONG_CHAIN` errors, which any node may send
 //! and which may be out of date. Only a higher epoch replaces a route (rule C1), and a route is
-//! never dropped because a refresh failed.
+//! never dropped because a refresh failed. It is dropped when a newer route of another shard has
+//! all its keys, as after a merge of shards.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use catena_proto::config::{ChainConfig, KeyRange, NodeInfo};
 use catena_proto::ids::{NodeId, ShardId};
@@ -16,7 +17,7 @@ use catena_proto::limits::{NODES_MAX, SHARDS_MAX};
 pub struct Route {
     /// The newest known config.
     pub chain: ChainConfig,
-    /// The shard's index, assigned in order of discovery. It never changes.
+    /// The shard's index, assigned in order of discovery. A full table reuses dropped ones.
     pub place: usize,
 }
 
@@ -43,6 +44,10 @@ pub struct RouteTable {
     by_shard: BTreeMap<ShardId, usize>,
     /// Indexes into `routes`, ordered by start key.
     by_start: Vec<usize>,
+    /// The shards whose routes are dropped. Their epochs remain, so that a node which still sends
+    /// such a route cannot bring it back.
+    dropped: BTreeSet<ShardId>,
+    dropped_count: usize,
     nodes: BTreeMap<NodeId, NodeInfo>,
 }
 
@@ -57,6 +62,21 @@ impl RouteTable {
             let chain = |place: &usize| &self.routes[*place].chain;
             let mut by_start: Vec<usize> = (0..self.routes.len()).collect();
             by_start.sort_by_key(|place| (&chain(place).range.start, Reverse(chain(place).epoch)));
+            // The live routes that contain the start of the current one.
+            let mut around: Vec<&ChainConfig> = Vec::new();
+            by_start.retain(|place| {
+                let current = chain(place);
+                around.retain(|other| other.range.contains(&current.range.start));
+                let replaces = |other: &&ChainConfig| {
+                    other.supersedes(current) && covers(&other.range, &current.range)
+                };
+                if around.iter().any(replaces) {
+                    self.dropped_count += usize::from(self.dropped.insert(current.shard));
+                }
+                let is_live = !self.dropped.contains(&current.shard);
+                around.extend(is_live.then_some(current));
+                is_live
+            });
             // The child of a split that restored masters have lost must not hide its parent.
             by_start.dedup_by(|later, kept| chain(kept).supersedes(chain(later)));
             self.by_start = by_start;
@@ -67,7 +87,13 @@ impl RouteTable {
     fn learn_one(&mut self, chain: &ChainConfig) -> Learned {
         let Some(place) = self.by_shard.get(&chain.shard) else {
             if self.routes.len() >= SHARDS_MAX {
-                return Learned::Full;
+                let dropped = self.dropped.pop_first();
+                let Some(place) = dropped.and_then(|shard| self.by_shard.remove(&shard)) else {
+                    return Learned::Full;
+                };
+                self.by_shard.insert(chain.shard, place);
+                self.routes[place].chain = chain.clone();
+                return Learned::Newer;
             }
             let place = self.routes.len();
             self.by_shard.insert(chain.shard, place);
@@ -81,6 +107,7 @@ impl RouteTable {
         match chain.epoch.cmp(&held.epoch) {
             std::cmp::Ordering::Greater => {
                 *held = chain.clone();
+                self.dropped.remove(&chain.shard);
                 Learned::Newer
             }
             std::cmp::Ordering::Equal if chain == held => Learned::Same,
@@ -126,9 +153,20 @@ impl RouteTable {
             })
     }
 
-    /// Returns the route of a shard.
+    /// Returns the route of a shard, unless it was dropped.
     pub fn of_shard(&self, shard: ShardId) -> Option<&Route> {
-        self.routes.get(*self.by_shard.get(&shard)?)
+        let route = self.routes.get(*self.by_shard.get(&shard)?);
+        route.filter(|_| !self.is_dropped(shard))
+    }
+
+    /// Returns true if another shard has taken over all keys of `shard`.
+    pub(crate) fn is_dropped(&self, shard: ShardId) -> bool {
+        self.dropped.contains(&shard)
+    }
+
+    /// Returns the number of routes that were ever dropped.
+    pub(crate) const fn dropped_count(&self) -> usize {
+        self.dropped_count
     }
 
     /// Returns the keys that a route is used for: its range, up to the start of the next chain.
@@ -155,7 +193,7 @@ impl RouteTable {
             .map(|place| &self.routes[*place])
     }
 
-    /// Returns all routes, indexed by [`Route::place`].
+    /// Returns all routes, including dropped ones, indexed by [`Route::place`].
     pub fn routes(&self) -> &[Route] {
         &self.routes
     }
@@ -169,6 +207,11 @@ impl RouteTable {
     pub const fn nodes(&self) -> &BTreeMap<NodeId, NodeInfo> {
         &self.nodes
     }
+}
+
+/// Returns true if `outer` has all keys of `inner`.
+fn covers(outer: &KeyRange, inner: &KeyRange) -> bool {
+    outer.overlap(inner).as_ref() == Some(inner)
 }
 
 #[cfg(test)]
@@ -279,6 +322,21 @@ mod tests {
         assert_eq!(shard_after(chain(1, 1003, "", None)), Some(1));
         assert_eq!(shard_after(chain(1002, 1004, "m", None)), Some(1002));
         assert_eq!(shard_after(chain(1, 1004, "", Some("m"))), Some(1002));
+    }
+
+    #[test]
+    fn route_that_a_newer_shard_covers_is_dropped_for_good() {
+        let (mut table, merged) = (RouteTable::default(), chain(2, 3, "m", Some("t")));
+        table.learn([&chain(1, 3, "", Some("m")), &merged]);
+        table.learn(&[chain(3, 3, "t", None), chain(1, 4, "", Some("t"))]);
+        assert_eq!(shard_of(&table, "p"), Some(1));
+        assert_eq!(shard_of(&table, "x"), Some(3));
+        assert!(table.of_shard(merged.shard).is_none());
+        // Neither a later split nor an outdated node brings it back.
+        table.learn([&chain(1, 5, "", Some("g")), &merged]);
+        assert_eq!(shard_of(&table, "p"), None);
+        table.learn([&chain(4, 5, "g", Some("t"))]);
+        assert_eq!(shard_of(&table, "p"), Some(4));
     }
 
     proptest! {

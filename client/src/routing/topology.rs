@@ -11,6 +11,7 @@ use std::time::Duration;
 use catena_proto::call::StaleBound;
 use catena_proto::config::{ChainConfig, KeyRange, NodeInfo};
 use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
+use catena_proto::internal::transaction::Transaction;
 use catena_proto::limits::SHARDS_MAX;
 use parking_lot::RwLock;
 use tokio::time::Instant;
@@ -165,6 +166,8 @@ impl MemberState {
 pub(crate) struct Topology {
     env: Environment,
     map: RwLock<State>,
+    /// The number of results without a position so far: those of batches that spanned shards.
+    unpositioned_count: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -185,6 +188,7 @@ impl Topology {
         Self {
             env,
             map: RwLock::default(),
+            unpositioned_count: AtomicU64::default(),
         }
     }
 
@@ -237,7 +241,7 @@ impl Topology {
                 if !map.unrouted.is_empty() || map.is_outdated(chain) {
                     return None;
                 }
-                (None, chain.sessions.seen())
+                (None, chain.sessions.covering_position()?)
             }
             Consistency::AtLeast(seq) => (None, seq),
         };
@@ -249,9 +253,30 @@ impl Topology {
         let mut map = self.map.write();
         if let Some(chain) = map.handle(shard) {
             chain.sessions.observe(seq);
+        } else if map.table.is_dropped(shard) {
+            map.forget_positions(&self.unpositioned_count);
         } else if map.unrouted.len() < SHARDS_MAX {
             let seen = map.unrouted.entry(shard).or_default();
             *seen = seq.max(*seen);
+        }
+    }
+
+    /// Returns the number of results without a position so far.
+    pub(crate) fn unpositioned_count(&self) -> u64 {
+        self.unpositioned_count.load(Ordering::Relaxed)
+    }
+
+    /// Records that `transaction` has completed without a position in the shards that it touched.
+    pub(crate) fn observe_unpositioned(&self, transaction: &Transaction) {
+        let map = self.map.read();
+        let number = self.unpositioned_count.fetch_add(1, Ordering::Relaxed) + 1;
+        let routes = (transaction.batch.keys()).filter_map(|key| map.table.route_for(key));
+        let by_key = routes.filter_map(|route| map.chains.get(route.place));
+        let by_range = transaction.ranges.iter().flat_map(|range| {
+            (map.chains.iter()).filter(move |chain| chain.range.overlap(range).is_some())
+        });
+        for chain in by_key.chain(by_range) {
+            chain.sessions.observe_unpositioned(number);
         }
     }
 
@@ -259,6 +284,7 @@ impl Topology {
     pub(crate) fn learn(&self, chains: &[ChainConfig], nodes: &[NodeInfo]) -> bool {
         let mut map = self.map.write();
         let moved = map.learn_nodes(nodes, &self.env);
+        let dropped_before = map.table.dropped_count();
         let verdicts = map.table.learn(chains);
         let mut any_newer = false;
         for (chain, verdict) in chains.iter().zip(&verdicts) {
@@ -272,7 +298,10 @@ impl Topology {
             }
         }
         if any_newer || !moved.is_empty() {
-            map.rebuild(&moved);
+            map.rebuild(&moved, self.unpositioned_count());
+            if map.table.dropped_count() > dropped_before {
+                map.forget_positions(&self.unpositioned_count);
+            }
             drop(map);
             self.env.changed.send_modify(|count| *count += 1);
         }
@@ -315,7 +344,9 @@ impl Topology {
 
     /// Returns all chains.
     pub(crate) fn chains(&self) -> Vec<Arc<ChainHandle>> {
-        self.map.read().chains.clone()
+        let map = self.map.read();
+        let live = (map.chains.iter()).filter(|chain| !map.table.is_dropped(chain.shard));
+        live.cloned().collect()
     }
 
     /// Stops avoiding a member that has served a read.
@@ -333,7 +364,16 @@ impl State {
 
     fn is_outdated(&self, chain: &ChainHandle) -> bool {
         let current = self.handle(chain.shard);
-        current.is_some_and(|it| it.epoch != chain.epoch || it.range != chain.range)
+        current.is_none_or(|it| it.epoch != chain.epoch || it.range != chain.range)
+    }
+
+    /// Makes `seen` reads linearizable until the next write to their shard. The positions of a
+    /// dropped shard mean nothing in the one that has its keys now.
+    fn forget_positions(&self, unpositioned_count: &AtomicU64) {
+        let number = unpositioned_count.fetch_add(1, Ordering::Relaxed) + 1;
+        for chain in &self.chains {
+            chain.sessions.observe_unpositioned(number);
+        }
     }
 
     /// Merges node addresses, and returns the nodes whose address is new.
@@ -360,10 +400,10 @@ impl State {
     }
 
     /// Rebuilds the handles of chains whose epoch, range or member addresses changed.
-    fn rebuild(&mut self, moved: &[NodeId]) {
+    fn rebuild(&mut self, moved: &[NodeId], unpositioned_count: u64) {
         for route in self.table.routes() {
             let config = &route.chain;
-            let held = self.chains.get(route.place);
+            let held = (self.chains.get(route.place)).filter(|chain| chain.shard == config.shard);
             let range = self.table.range_of(route);
             let is_split = held.is_some_and(|chain| chain.range != range);
             if is_split {
@@ -395,6 +435,10 @@ impl State {
                 rotation: Rotation::default(),
                 least_backlog: LeastBacklog::default(),
             });
+            // Any earlier transaction may have touched the keys of a new route.
+            if held.is_none() {
+                chain.sessions.observe_unpositioned(unpositioned_count);
+            }
             if let Some(seen) = self.unrouted.remove(&config.shard) {
                 chain.sessions.observe(seen);
             }

@@ -14,7 +14,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use super::{Message, NO_POSITION};
+use super::{Message, NO_POSITION, shard_dropped};
 use crate::connector::Progress;
 use crate::context::{ClientContext, Operation, Target};
 use crate::plan::retry::{AttemptError, Kind};
@@ -105,6 +105,10 @@ impl ShardWatcher {
         loop {
             if let Some(parts) = self.rerouted(shared) {
                 return self.successors(parts, None);
+            }
+            let shard = self.cursor.shard();
+            if shared.topology.with_table(|table| table.is_dropped(shard)) {
+                return self.end(shard_dropped(shard)).await;
             }
             let AttemptEnd {
                 at,

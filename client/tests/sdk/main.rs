@@ -10,4 +10,5 @@ mod operations;
 mod security;
 mod snapshot_scans;
 mod splits;
+mod transactions;
 mod watches;

@@ -78,7 +78,8 @@ async fn batches_are_atomic_and_limited_to_one_shard() {
         shard: done.shard,
     };
     assert_eq!(again.map(|response| response.done), Ok(mismatch));
-    let across = client.batch(Batch::new().put("a", "1").put("z", "1")).await;
+    let across = Batch::new().within_one_shard().put("a", "1").put("z", "1");
+    let across = client.batch(across).await;
     assert!(matches!(across, Err(Error::Failed(Cause::CrossShard(_)))));
 
     // Too large for the pipe, so it uses a unary call in the same session.

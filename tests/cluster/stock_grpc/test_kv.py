@@ -300,6 +300,17 @@ def test_the_example_runs_on_every_node():
             run_example(f"ipv4:127.0.0.1:{refusing.getsockname()[1]},{node['addr']}")
 
 
+def test_the_transaction_example_spans_shards():
+    # The example does not retry, and the cluster may still be reaching its protocol level.
+    changes = [pb.BatchChange(key=key, delete=pb.BatchDelete()) for key in (b"alice", b"zoe")]
+    probe = pb.BatchRequest(batch=pb.Batch(changes=changes, across_shards=True))
+    while outsider.Batch.future(probe, timeout=60).exception():
+        pass
+    command = [sys.executable, "examples/python/transactions.py", NODES[OUTSIDER]["addr"]]
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=100)
+    assert ran.stdout == "moved: True False\nindexed: True False\n", ran.stderr
+
+
 class LossyProxy(grpc.GenericRpcHandler):
     """Relays calls to a node. After the first increment, kills the head and drops the response."""
 

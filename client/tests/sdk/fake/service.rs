@@ -9,6 +9,7 @@ use catena_proto::conversion::kv::cluster_id;
 use catena_proto::conversion::pipe;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::*;
+use catena_proto::internal::transaction::{Transaction, batch_of};
 use catena_proto::limits;
 use catena_proto::op::*;
 use catena_proto::watch::*;
@@ -121,8 +122,8 @@ impl Node {
         let mut world = self.world();
         world.nodes.entry(self.id).or_default().unary += 1;
         let shard = ShardId::new(1);
-        let found = match command {
-            Command::Batch(batch) if !batch.reads.is_empty() => {
+        let found = match batch_of(command) {
+            Some(batch) if !batch.reads.is_empty() => {
                 let rows = batch.reads.iter().map(|key| world.data.get(key).cloned());
                 Some(rows.collect())
             }
@@ -231,8 +232,14 @@ impl Kv for Node {
         &self,
         request: Request<wire::BatchRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
-        let call = BatchCall::try_from(request.into_inner()).map_err(Refusal::from)?;
-        self.unary_command(call.request, &Command::Batch(call.batch))
+        let request = request.into_inner();
+        let across_shards = (request.batch.as_ref()).is_some_and(|batch| batch.across_shards);
+        let call = BatchCall::try_from(request).map_err(Refusal::from)?;
+        let command = match across_shards {
+            true => Command::Transaction(Transaction::from(call.batch)),
+            false => Command::Batch(call.batch),
+        };
+        self.unary_command(call.request, &command)
     }
 
     async fn get_many(

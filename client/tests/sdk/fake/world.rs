@@ -9,6 +9,7 @@ use catena_proto::call::*;
 use catena_proto::config::*;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::*;
+use catena_proto::internal::transaction::batch_of;
 use catena_proto::op::*;
 use catena_proto::watch::{KeyChange, WatchChange};
 
@@ -41,6 +42,8 @@ pub struct NodeState {
     pub refused_calls: usize,
     pub frames: usize,
     pub reads: usize,
+    /// The number of those reads that need no lease.
+    pub stale_reads: usize,
     pub writes: usize,
     pub unary: usize,
     pub route_requests: usize,
@@ -150,7 +153,10 @@ impl World {
     pub fn call(&mut self, node: NodeId, call: &Call) -> Reply {
         let state = self.nodes.entry(node).or_default();
         match &call.body {
-            CallBody::Get { .. } => state.reads += 1,
+            CallBody::Get { stale, .. } => {
+                state.reads += 1;
+                state.stale_reads += usize::from(stale.is_some());
+            }
             CallBody::Command { .. } => state.writes += 1,
         }
         let fault = state
@@ -187,11 +193,7 @@ impl World {
                 command: Command::Write { key, .. },
                 ..
             } => Some(key),
-            CallBody::Command {
-                command: Command::Batch(batch),
-                ..
-            } => batch.first_key(),
-            CallBody::Command { .. } => None,
+            CallBody::Command { command, .. } => batch_of(command).and_then(Batch::first_key),
         };
         let held = self.chains_of(node).iter().find(|c| match key {
             Some(key) => c.range.contains(key),
@@ -210,10 +212,10 @@ impl World {
             return CallResponse::Refused(self.wrong_chain(chain));
         }
         match &call.body {
-            CallBody::Command {
-                command: Command::Batch(batch),
-                ..
-            } if !batch.keys().all(|key| chain.range.contains(key)) => {
+            CallBody::Command { command, .. }
+                if (self.is_old || matches!(command, Command::Batch(_)))
+                    && batch_of(command).is_some_and(|batch| self.spans_shards(batch)) =>
+            {
                 CallResponse::Refused(Refusal::new(Reason::CrossShard, "keys of two shards"))
             }
             CallBody::Get { key, .. } => self.read(key),
@@ -224,6 +226,11 @@ impl World {
                 self.command(*request, command)
             }
         }
+    }
+
+    fn spans_shards(&self, batch: &Batch) -> bool {
+        let has_all = |chain: &ChainConfig| batch.keys().all(|key| chain.range.contains(key));
+        !self.chains.iter().any(has_all)
     }
 
     pub fn wrong_chain(&self, chain: ChainConfig) -> Refusal {
@@ -279,6 +286,15 @@ impl World {
             }
             Command::Write { key, op } => self.change(key, op),
             Command::Batch(batch) => self.batch(batch),
+            Command::Transaction(transaction) => {
+                assert!(transaction.ranges.is_empty(), "the fake checks no ranges");
+                match self.batch(&transaction.batch) {
+                    Outcome::Written { .. } if self.spans_shards(&transaction.batch) => {
+                        Outcome::Written { version: Seq::ZERO }
+                    }
+                    outcome => outcome,
+                }
+            }
             Command::RaiseVersions(_) | Command::LoadRows(_) => {
                 unreachable!("the fake has no `Restore` service")
             }
@@ -291,9 +307,7 @@ impl World {
         {
             slots.insert(request.slot, (request.no, outcome));
         }
-        if matches!(command, Command::Batch(_))
-            && self.lose_batch_responses.pop_front() == Some(true)
-        {
+        if batch_of(command).is_some() && self.lose_batch_responses.pop_front() == Some(true) {
             return CallResponse::Refused(Refusal::interrupted("lost on purpose"));
         }
         CallResponse::Outcome(outcome)
