@@ -313,6 +313,50 @@ fn each_mutant_of_the_etcd_listener_is_caught() {
     }
 }
 
+#[test]
+#[ignore = "slow"]
+fn transactions_across_shards_stay_strictly_serializable_through_kills_and_splits() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let (history, exported) = (path("history.jsonl"), path("history.edn"));
+    let flags = "--seed 3 --faults kill,split --workload list-append,cross-shard-bank,phantoms";
+    let files = ["--history", &history, "--elle-history", &exported];
+    let flags: Vec<&str> = flags.split(' ').chain(files).collect();
+    let (stderr, summary) = live_with("--seconds 15 --nodes 3", &flags);
+    assert!(stderr.contains("kill: node"), "{stderr}");
+    assert!(summary["faults"]["split"].as_u64() > Some(0), "{summary:#}");
+    assert_eq!(summary["verdicts"].as_array().map(Vec::len), Some(3));
+
+    // A kind of request that always failed would be serializable too.
+    let text = std::fs::read_to_string(&history).expect("the history file exists");
+    let (mut in_flight, mut succeeded) = (BTreeMap::new(), BTreeSet::new());
+    for line in text.lines() {
+        let event: Value = serde_json::from_str(line).expect("a line is JSON");
+        let (process, record) = (event["process"].as_u64(), &event["record"]);
+        match event["type"].as_str() {
+            Some("invoke") => drop(in_flight.insert(process, event["method"].to_string())),
+            Some("ok") => drop(succeeded.insert(in_flight[&process].clone())),
+            Some("snapshot") => {
+                succeeded.insert(format!("{} {}", record["workload"], record["method"]));
+            }
+            _ => {}
+        }
+    }
+    assert_eq!(succeeded.len(), 6, "{succeeded:?}");
+
+    let check = |file: &str| catena(&["jepsen", "check", "--model", "list-append", file]);
+    assert_eq!((check(&history).0, check(&exported).0), (0, 0));
+    // The first list is not empty after the run.
+    let late_read = ["invoke", "ok"].map(|kind| {
+        let value = r#"[[:r "list-append/a/00001/0000" nil]]"#;
+        format!("{{:type :{kind} :process 1000000 :f :txn :value {value}}}\n")
+    });
+    let text = std::fs::read_to_string(&exported).expect("the export exists");
+    std::fs::write(&exported, text + &late_read.concat()).expect("written");
+    let (status, stdout, _) = check(&exported);
+    assert!(status == 1 && stdout.contains("stale read"), "{stdout}");
+}
+
 /// Five phases of the run that `docs/internals/testing.md` describes, on the smallest disks.
 #[test]
 #[ignore = "slow"]
@@ -349,6 +393,7 @@ fn flags_that_do_not_fit_the_kind_of_run_are_refused_by_name() {
         ("--secure=migrate --without masters", "--without"),
         ("--secure=migrate --workload etcd", "--workload etcd"),
         ("--workload resp-bank --secure", "plaintext"),
+        ("--elle-history h.edn", "list-append"),
         ("--phases queue", "--workload ageing"),
     ] {
         let line = format!("jepsen live {flags}");

@@ -11,6 +11,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use catena_proto::ids::Seq;
 
+use super::list_append::transactions::Transactions;
 use super::operation::{EventIndex, Op, Operation, Outcome, Process, Response};
 use super::workload::lock::{LockOp, LockOperation, LockResponse};
 use super::workload::scan::{CompletedScan, Row, Scan};
@@ -69,6 +70,7 @@ pub struct History {
     lock_operations: Vec<LockOperation>,
     /// The index in `lock_operations` of the operation that each process has in flight.
     open_locks: BTreeMap<Process, usize>,
+    pub(crate) transactions: Transactions,
 }
 
 /// A value that was written with a TTL.

@@ -14,6 +14,7 @@
 //! | counterexamples | `shrink`, `violation_text` |
 //! | checks without a search | [`page`] (snapshots), [`bank`] (atomicity), [`watch`], [`pipeline`], [`lock`], [`exactly_once`] |
 //! | the histories of etcd clients, which have their own records | `etcd` |
+//! | transactions across shards | `list_append` (strict serializability), `snapshots` (invariants) |
 //! | results | [`report`], [`property`] |
 //! | all checks by name | [`specification`] |
 //!
@@ -24,9 +25,11 @@ mod fixed_map;
 pub(crate) mod format;
 pub mod history;
 mod linearizability;
+pub(crate) mod list_append;
 pub mod operation;
 pub mod property;
 pub mod report;
+pub(crate) mod snapshots;
 pub mod specification;
 mod workload;
 

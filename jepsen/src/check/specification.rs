@@ -10,7 +10,7 @@ use super::linearizability::model::{Model, ModelError};
 use super::property::PropertyReport;
 use super::report::{Report, Verdict};
 use super::workload::{bank, lock, page, pipeline, watch};
-use super::{Options, check_history};
+use super::{Options, check_history, list_append};
 
 #[doc(hidden)]
 pub use crate::compat::check_specification::*;
@@ -30,6 +30,8 @@ pub enum Specification {
     Pipeline,
     /// A lock has one holder at a time, and its tokens rise.
     Lock,
+    /// Transactions that append to lists and read them are strictly serializable.
+    ListAppend,
 }
 
 /// The error for an unknown specification name.
@@ -48,7 +50,7 @@ pub enum CheckResult {
 
 impl Specification {
     /// All specifications, in the order of the documentation.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Keys(Model::Register),
         Self::Keys(Model::KvAppend),
         Self::Keys(Model::Counter),
@@ -58,6 +60,7 @@ impl Specification {
         Self::Bank,
         Self::Pipeline,
         Self::Lock,
+        Self::ListAppend,
     ];
 
     /// Returns the name used on the command line.
@@ -70,6 +73,7 @@ impl Specification {
             Self::Bank => "bank",
             Self::Pipeline => "pipeline",
             Self::Lock => "lock",
+            Self::ListAppend => "list-append",
         }
     }
 
@@ -91,6 +95,9 @@ impl Specification {
             Self::Bank => Ok(CheckResult::Property(bank::check(history))),
             Self::Pipeline => Ok(CheckResult::Property(pipeline::check(history))),
             Self::Lock => Ok(CheckResult::Property(lock::check(history))),
+            Self::ListAppend => Ok(CheckResult::Property(list_append::check(
+                &history.transactions,
+            ))),
         }
     }
 }

@@ -3,16 +3,18 @@
 
 #![allow(clippy::disallowed_methods, reason = "runtime: reads the history file")]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
 use super::load::Workload;
 use crate::check::etcd::history::Record;
 use crate::check::model::Model;
+use crate::check::property::PropertyReport;
 use crate::check::report::Verdict;
+use crate::check::snapshots::{self, Snapshot};
 use crate::check::specification::{CheckResult, Specification};
-use crate::check::{Limits, Options, etcd, parse};
+use crate::check::{Limits, Options, etcd, list_append, parse};
 
 /// Memory limit of one search, which shares the machine with the cluster under test.
 const SEARCH_BYTES_MAX: usize = 512 << 20;
@@ -38,7 +40,8 @@ pub struct WorkloadResult {
 pub type WorkloadResults = BTreeMap<Workload, WorkloadResult>;
 
 impl Workload {
-    /// Returns the specifications that the workload's history must satisfy.
+    /// Returns the specifications that the workload's history must satisfy, unless it has a
+    /// checker of its own.
     const fn specifications(self) -> &'static [Specification] {
         const KEYS: Specification = Specification::Keys(Model::Catena);
         match self {
@@ -49,7 +52,7 @@ impl Workload {
             Self::Scan => &[KEYS, Specification::Scan],
             Self::Watch => &[KEYS, Specification::Watch],
             Self::Bank => &[KEYS, Specification::Scan, Specification::Bank],
-            Self::Etcd => &[],
+            Self::Etcd | Self::ListAppend | Self::CrossShardBank | Self::Phantoms => &[],
         }
     }
 }
@@ -62,6 +65,7 @@ pub fn check_history(history: &Path, workloads: &[Workload]) -> io::Result<Workl
     let text = std::fs::read_to_string(history)?;
     let parsed = parse::parse(&text, None).map_err(io::Error::other)?;
     let etcd_records = Record::parse_all(&text).map_err(io::Error::other)?;
+    let snapshots = Snapshot::parse_all(&text).map_err(io::Error::other)?;
     drop(text);
     let options = Options {
         limits: Limits {
@@ -72,8 +76,26 @@ pub fn check_history(history: &Path, workloads: &[Workload]) -> io::Result<Workl
     };
     let mut results = WorkloadResults::new();
     for workload in workloads {
-        if *workload == Workload::Etcd {
-            results.insert(*workload, check_etcd(&etcd_records));
+        let own = match workload {
+            Workload::Etcd => Some(check_etcd(&etcd_records)),
+            Workload::ListAppend => {
+                let report = list_append::check(&parsed.transactions);
+                Some(WorkloadResult::of(report, parsed.transactions.key_count()))
+            }
+            Workload::CrossShardBank => Some(check_snapshots(
+                &snapshots,
+                *workload,
+                snapshots::is_balanced,
+            )),
+            Workload::Phantoms => Some(check_snapshots(
+                &snapshots,
+                *workload,
+                snapshots::has_no_phantom,
+            )),
+            _ => None,
+        };
+        if let Some(result) = own {
+            results.insert(*workload, result);
             continue;
         }
         let part = parsed.with_prefix(workload.prefix().as_bytes());
@@ -111,7 +133,33 @@ fn check_etcd(records: &[Record]) -> WorkloadResult {
     }
 }
 
+fn check_snapshots(
+    all: &[Snapshot],
+    workload: Workload,
+    invariant: fn(&snapshots::Rows) -> Result<(), String>,
+) -> WorkloadResult {
+    let own = all
+        .iter()
+        .filter(|snapshot| snapshot.workload == workload.name());
+    let keys: BTreeSet<&String> = own.flat_map(|snapshot| snapshot.rows.keys()).collect();
+    WorkloadResult::of(
+        snapshots::check(all, workload.name(), invariant),
+        keys.len(),
+    )
+}
+
 impl WorkloadResult {
+    fn of(report: PropertyReport, keys: usize) -> Self {
+        let mut result = Self {
+            verdict: Verdict::Linearizable,
+            operations: report.looked_at,
+            keys: keys as u64,
+            texts: Vec::new(),
+        };
+        result.add_judgement(&CheckResult::Property(report));
+        result
+    }
+
     fn add_judgement(&mut self, judged: &CheckResult) {
         self.verdict = worse(self.verdict, judged.verdict());
         if judged.verdict() != Verdict::Linearizable {

@@ -44,10 +44,11 @@ Exit status:
   6  undecided, which is not a pass
 
 Examples:
-  catena jepsen check --model catena history.jsonl")]
+  catena jepsen check --model catena history.jsonl
+  catena jepsen check --model list-append history.edn   # strict serializability")]
     Check {
         /// Model to check the history against: register, kv-append, counter, catena, scan, bank,
-        /// watch, pipeline or lock
+        /// watch, pipeline, lock or list-append
         #[arg(long, value_name = "MODEL")]
         model: Specification,
         /// Maximum number of search steps before the result is `undecided`

@@ -10,6 +10,7 @@ use super::edn::{Edn, Reader};
 use super::jepsen_event::{FUNCTIONS, JepsenEvent, scalar};
 use super::parse::{LineError, ParseError};
 use crate::check::history::History;
+use crate::check::list_append::format::OPERATION;
 use crate::check::operation::Process;
 
 /// Parses a history of EDN maps.
@@ -52,8 +53,9 @@ fn add(history: &mut History, event: &Edn) -> Result<(), LineError> {
     if !matches!(event, Edn::Map(_)) {
         return Err(LineError::Syntax("an event must be a map".to_owned()));
     }
-    let is_client_function =
-        matches!(event.get("f"), Some(Edn::Keyword(f)) if FUNCTIONS.contains(&f.as_str()));
+    let is_transaction = matches!(event.get("f"), Some(Edn::Keyword(f)) if f == OPERATION);
+    let is_client_function = is_transaction
+        || matches!(event.get("f"), Some(Edn::Keyword(f)) if FUNCTIONS.contains(&f.as_str()));
     let process = match event.get("process") {
         Some(Edn::Int(number)) => u64::try_from(*number).map_err(|_| LineError::Field {
             name: ":process",
@@ -69,6 +71,10 @@ fn add(history: &mut History, event: &Edn) -> Result<(), LineError> {
         }
         None => return Err(LineError::Missing(":process")),
     };
+    if is_transaction {
+        let kind = keyword(event, "type", ":type")?;
+        return (history.transactions).add_edn(process, kind, event.get("value"));
+    }
     let key = match event.get("key") {
         None => Bytes::new(),
         Some(key) => scalar(key).flatten().ok_or(LineError::Field {

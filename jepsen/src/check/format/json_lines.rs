@@ -24,6 +24,7 @@ use super::json_bytes::{from_json, to_json};
 use super::parse::{EVENT_VALUES_MAX, LineError, ParseError};
 use super::{json_batch, json_lock, json_scan, json_watch};
 use crate::check::history::History;
+use crate::check::list_append;
 use crate::check::operation::{Expect, Op, Outcome, Process, Response};
 use crate::check::workload::lock::LockOp;
 
@@ -194,8 +195,8 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineError> {
         .map_err(|error| LineError::Syntax(format!("{error}; write one JSON object per line")))?;
     let fields = Fields(&event);
     let kind = fields.text("type")?;
-    // `check::etcd` reads its own lines.
-    if kind == "note" || kind == "etcd" {
+    // `check::etcd` and `check::snapshots` read their own lines.
+    if matches!(kind, "note" | "etcd" | "snapshot") {
         return Ok(());
     }
     let process = Process::new(
@@ -204,6 +205,9 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineError> {
             .ok_or(LineError::Missing("process"))?,
     );
     let time_ns = fields.count("time")?;
+    if matches!(fields.text("op"), Ok(list_append::format::OPERATION)) {
+        return (history.transactions).add_json(process.get(), kind, event.get("value"));
+    }
     let lock_op = LockOp::ALL
         .iter()
         .find(|op| event.get("op").is_some_and(|it| it == op.name()));

@@ -240,7 +240,8 @@ async fn send(client: &Client, changes: &[Change]) -> Result<(), Error> {
         }
         _ => {}
     }
-    let batch = changes.iter().fold(Batch::new(), |batch, change| {
+    let empty = Batch::new().within_one_shard();
+    let batch = changes.iter().fold(empty, |batch, change| {
         let key = change.key.clone();
         let Some(Put { value, ttl }) = change.put else {
             return batch.delete(key);

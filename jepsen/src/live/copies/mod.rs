@@ -15,6 +15,7 @@
     reason = "runtime: reads the clocks, and pauses between copies"
 )]
 
+mod bank;
 mod faults;
 mod history;
 mod methods;
@@ -41,6 +42,7 @@ use super::nemesis::{FaultContext, Kind, Phase};
 use super::run::{self, Plan, Progress, RunError};
 use super::summary::Summary;
 use super::testbed::{Member, Testbed};
+use crate::check::snapshots::is_balanced;
 
 /// The nodes' backup schedule. Restores meet new copies and expiry within minutes.
 const SCHEDULE: &str = "--backup-interval 2s --backup-full-interval 60s --backup-retention 6m";
@@ -209,11 +211,11 @@ impl<'a> Copies<'a> {
                 Err(_) => sleep(POLL_INTERVAL).await,
             }
         };
-        join_all((0..LANES).map(async |lane| {
+        let lanes = join_all((0..LANES).map(async |lane| {
             let lost = self.write_lane(&client, lane).await;
             self.results.lock().findings.add(lost);
-        }))
-        .await;
+        }));
+        tokio::join!(lanes, Box::pin(bank::transfer_forever(&client)));
         std::future::pending().await
     }
 
@@ -265,7 +267,13 @@ impl<'a> Copies<'a> {
                 attempts.succeeded += 1;
                 attempts.untimed += u64::from(is_untimed);
                 let span = if is_untimed { Span::ALWAYS } else { span };
-                self.history.lock().check(&rows, span)
+                let accounts = bank::take_accounts(&mut rows);
+                let checked = self.history.lock().check(&rows, span);
+                // Only a restore is consistent across shards.
+                match method.is_restore() {
+                    true => checked.and_then(|()| is_balanced(&accounts)),
+                    false => checked,
+                }
             }
             Err(NoCopy::Broken(why)) => Err(why),
             Err(NoCopy::Failed(why)) => {

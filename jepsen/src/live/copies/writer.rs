@@ -49,7 +49,9 @@ impl Copies<'_> {
 fn batch(lane: usize, number: u64, previous: Option<Seq>) -> Batch {
     let Changes { puts, delete } = history::changes(lane, number);
     let expect = previous.map_or(Expect::Absent, Expect::Version);
-    let batch = Batch::new().expect(history::head(lane), expect);
+    let batch = Batch::new()
+        .within_one_shard()
+        .expect(history::head(lane), expect);
     let batch = puts
         .into_iter()
         .fold(batch, |batch, (key, value)| batch.put(key, value));

@@ -146,5 +146,5 @@ fn to_batch(changes: &[(Bytes, Op)]) -> Batch {
         // Transfers use no other operations.
         _ => batch,
     };
-    changes.iter().fold(Batch::new(), add)
+    changes.iter().fold(Batch::new().within_one_shard(), add)
 }

@@ -11,6 +11,7 @@
 //! | `keys` | rotates keys, so that each has a history short enough to check |
 //! | `recorder` | writes the history file in event order |
 //! | `register`, `counter`, `append`, `scan`, `bank`, `ttl`, `watch`, `lock` | the workloads |
+//! | `cross_shard` | the workloads of transactions across shards |
 //! | `resp` | the workloads of Redis clients |
 //! | `etcd` | the workload of etcd clients |
 //! | `ledger` | the versions that retired keys must keep until the end of the run |
@@ -18,6 +19,7 @@
 mod append;
 mod bank;
 mod counter;
+mod cross_shard;
 pub(crate) mod etcd;
 mod keys;
 pub mod ledger;
@@ -69,6 +71,21 @@ pub enum Workload {
     RespPipeline,
     /// etcd clients' transactions, watches and leases.
     Etcd,
+    /// Transactions across shards that append to lists and read them.
+    ListAppend,
+    /// Transfers between accounts in different shards.
+    CrossShardBank,
+    /// Transactions that insert into a range across shards unless it is full.
+    Phantoms,
+}
+
+/// Returns the keys at which `workload` needs shard boundaries.
+#[must_use]
+pub fn split_keys(workload: Workload) -> Vec<String> {
+    match Workload::CROSS_SHARD.contains(&workload) {
+        true => cross_shard::boundaries(workload),
+        false => workload.split_key().into_iter().map(String::from).collect(),
+    }
 }
 
 impl Workload {
@@ -92,9 +109,14 @@ impl Workload {
         Self::RespPipeline,
     ];
 
+    /// The workloads of transactions across shards.
+    const CROSS_SHARD: [Self; 3] = [Self::ListAppend, Self::CrossShardBank, Self::Phantoms];
+
     /// Returns every workload that has a name.
     pub(crate) fn named() -> impl Iterator<Item = Self> {
-        let others = [Self::Lock, Self::Etcd];
+        let others = [Self::Lock, Self::Etcd]
+            .into_iter()
+            .chain(Self::CROSS_SHARD);
         Self::ALL.into_iter().chain(others).chain(Self::RESP)
     }
 
@@ -111,7 +133,8 @@ impl Workload {
     }
 
     /// Returns a key near `used`, one of the workload's keys, at which a shard may be split: the
-    /// keys of a batch stay together, and so do those whose order a checker compares.
+    /// keys of a batch within one shard stay together, and so do those whose order a checker
+    /// compares.
     pub(crate) fn cut_near(self, used: &Bytes) -> Option<Bytes> {
         let segment_end = self.prefix().len() + "00001/".len();
         match self {
@@ -123,6 +146,9 @@ impl Workload {
             Self::RespPipeline => Some(used.clone()),
             // A namespace is never divided; see `etcd::cut_at`.
             Self::Etcd => None,
+            Self::ListAppend | Self::CrossShardBank | Self::Phantoms => {
+                cross_shard::cut_near(self, used)
+            }
             _ => used
                 .get(..segment_end + "0001".len())
                 .map(Bytes::copy_from_slice),
@@ -154,6 +180,9 @@ impl Workload {
             Self::RespBank => "resp-bank",
             Self::RespPipeline => "resp-pipeline",
             Self::Etcd => "etcd",
+            Self::ListAppend => "list-append",
+            Self::CrossShardBank => "cross-shard-bank",
+            Self::Phantoms => "phantoms",
         }
     }
 }

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
+use super::cross_shard::{self, Layout};
 use super::etcd::{self, Compactions};
 use super::keys::Keys;
 use super::ledger::Ledger;
@@ -117,6 +118,9 @@ impl Segment {
                 Workload::Watch => (watch::ACTIVE_KEYS, watch::USES_MAX),
                 Workload::Lock => (lock::ACTIVE_KEYS, lock::USES_MAX),
                 Workload::RespPipeline => (resp::pipeline::ACTIVE_KEYS, resp::pipeline::USES_MAX),
+                Workload::ListAppend | Workload::CrossShardBank | Workload::Phantoms => {
+                    (cross_shard::ACTIVE_KEYS, cross_shard::USES_MAX)
+                }
                 Workload::Etcd => continue,
             };
             let prefix = format!("{}{:05}/", workload.prefix(), spec.number);
@@ -139,6 +143,13 @@ impl Segment {
                     Workload::RespBank => clients.spawn(resp::bank::run(worker, keys)),
                     Workload::RespPipeline => {
                         clients.spawn(resp::pipeline::run(worker, keys, client == 0))
+                    }
+                    Workload::ListAppend | Workload::CrossShardBank | Workload::Phantoms => {
+                        let layout = Layout {
+                            workload: *workload,
+                            segment: spec.number,
+                        };
+                        clients.spawn(cross_shard::run(worker, layout, keys))
                     }
                     Workload::Etcd => continue,
                 };
@@ -224,6 +235,18 @@ impl Segment {
                 Workload::Register | Workload::Counter | Workload::Append | Workload::Scan => {
                     for key in keys {
                         self.read_last(key, ledger, false).await;
+                    }
+                }
+                Workload::ListAppend | Workload::CrossShardBank | Workload::Phantoms => {
+                    let layout = Layout {
+                        workload,
+                        segment: self.number,
+                    };
+                    for key in cross_shard::finish(&mut self.finalizer, layout, &keys).await {
+                        let key = Bytes::from(key);
+                        let version = self.finalizer.version_of(&key).await;
+                        let is_certain = !self.shared.uncertain.lock().contains(&key);
+                        ledger.lock().add(self.number, key, version, is_certain);
                     }
                 }
                 Workload::Etcd => {}

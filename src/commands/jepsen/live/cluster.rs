@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use catena_jepsen::internal::{Copies, etcd_address};
-use catena_jepsen::live::load::Workload;
+use catena_jepsen::internal::{Copies, etcd_address, split_keys};
 use catena_jepsen::live::secure::Secured;
 use catena_jepsen::live::testbed::{self, Launch, Member, Testbed};
 
@@ -14,7 +13,7 @@ use crate::dev::layout::{BootstrapEntry, ClusterFile, Layout, NodeEntry};
 use crate::dev::{bring_up, commands, randomness, store};
 
 /// The boundary between the cluster's two shards, whose chains share nodes. A workload uses the
-/// first if its prefix sorts before this key, and may add a boundary.
+/// first if its prefix sorts before this key, and may add boundaries.
 const SPLIT_KEY: &str = "m";
 /// Time that a new cluster may take to start serving.
 const BRING_UP_TIMEOUT: Duration = Duration::from_secs(90);
@@ -44,8 +43,9 @@ pub(super) fn describe(args: &LiveArgs, testbed: &Testbed) -> Result<ClusterFile
     };
     let workloads = args.recorded_workloads().into_iter();
     let first = copies::is_selected(args).then_some(Copies::SPLIT_KEY);
-    let split_keys =
-        (first.into_iter().chain([SPLIT_KEY])).chain(workloads.filter_map(Workload::split_key));
+    let fixed = first.into_iter().chain([SPLIT_KEY]).map(String::from);
+    let mut boundaries: Vec<String> = fixed.chain(workloads.flat_map(split_keys)).collect();
+    boundaries.sort();
     Ok(ClusterFile {
         secure: false,
         cluster_id: randomness::cluster_id()?,
@@ -60,7 +60,7 @@ pub(super) fn describe(args: &LiveArgs, testbed: &Testbed) -> Result<ClusterFile
             replicas: REPLICAS.min(args.nodes),
             // Use only the first three nodes, and leave the others as spares.
             nodes: 0,
-            split_keys: split_keys.map(String::from).collect(),
+            split_keys: boundaries,
             settings: false,
         }),
     })

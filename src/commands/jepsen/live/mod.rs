@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use catena_chainnode::engine::EngineKind;
 use catena_jepsen::check::report::Verdict;
+use catena_jepsen::internal::to_elle_history;
 use catena_jepsen::live::disks::FaultyDisk;
 use catena_jepsen::live::load::Workload;
 use catena_jepsen::live::nemesis::{FaultContext, Kind, Phase};
@@ -57,6 +58,7 @@ Examples:
   catena jepsen live --without masters,store --faults kill,power-cut,rolling-restart
   catena jepsen live --workload resp,lock                # Redis clients, and paused lock holders
   catena jepsen live --workload etcd                     # etcd's transactions, watches and leases
+  catena jepsen live --workload list-append,cross-shard-bank,phantoms   # transactions
   catena jepsen live --workload copies --seconds 1200    # exports, snapshot scans and restores
   catena jepsen live --secure                            # with TLS, users and CA rotations
   catena jepsen live --secure=migrate --seconds 1        # from plaintext, with no failed write
@@ -83,9 +85,10 @@ pub(crate) struct LiveArgs {
     /// List the faults, and whether this machine supports each
     #[arg(long)]
     list_faults: bool,
-    /// Comma-separated client workloads: the default ones; `lock`; `etcd`; `resp-register`,
-    /// `resp-counter`, `resp-bank` and `resp-pipeline`, or `resp` for these four; `copies`; or
-    /// `ageing`, which runs alone [default: register, counter, append, scan, bank, ttl, watch]
+    /// Comma-separated client workloads: the default ones; `lock`; `etcd`; `list-append`,
+    /// `cross-shard-bank` and `phantoms`; `resp-register`, `resp-counter`, `resp-bank` and
+    /// `resp-pipeline`, or `resp` for these four; `copies`; or `ageing`, which runs alone [default:
+    /// register, counter, append, scan, bank, ttl, watch]
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = workload)]
     workload: Option<Vec<WorkloadArg>>,
     /// Clients per workload, each with one operation in flight
@@ -95,6 +98,9 @@ pub(crate) struct LiveArgs {
     /// live-history.jsonl]
     #[arg(long, value_name = "FILE", value_parser = crate::cli::arguments::path())]
     history: Option<PathBuf>,
+    /// Also write the `list-append` transactions of that history to this file, as EDN for Elle
+    #[arg(long, value_name = "FILE", value_parser = crate::cli::arguments::path())]
+    elle_history: Option<PathBuf>,
     /// Write an HTML report of the run to this file
     #[arg(long, value_name = "FILE", value_parser = crate::cli::arguments::path())]
     report: Option<PathBuf>,
@@ -207,6 +213,13 @@ pub(crate) fn run(args: LiveArgs, output: &mut Output) -> Result<ExitCode, Failu
     ageing::check_flags(&args)?;
     secure::check_flags(&args)?;
     copies::check_flags(&args)?;
+    if args.elle_history.is_some() && !args.recorded_workloads().contains(&Workload::ListAppend) {
+        return Err(Failure::usage(
+            "--elle-history",
+            "no selected workload records transactions on lists",
+            "add list-append to --workload",
+        ));
+    }
     // This may re-execute the program inside new namespaces, which end when that child exits.
     match testbed::enter().map_err(|why| testbed_failed(&why))? {
         testbed::Entered::Outside(status) => Ok(ExitCode::from(status)),
@@ -305,6 +318,9 @@ async fn live(args: LiveArgs, sandbox: Sandbox, output: &mut Output) -> Result<E
         testbed.kill(member).await;
     }
     write_report(&args, &summary)?;
+    if let Some(path) = &args.elle_history {
+        export(&plan.history, path).map_err(|why| write_failed(path, &why))?;
+    }
     if output.is_json() {
         output.json(&summary.to_json())?;
     } else {
@@ -416,6 +432,11 @@ fn write_report(args: &LiveArgs, summary: &Summary) -> Result<(), Failure> {
     std::fs::write(path, page).map_err(|why| write_failed(path, &why))?;
     note(&format!("wrote the report to {}\n", path.display()));
     Ok(())
+}
+
+fn export(history: &Path, to: &Path) -> std::io::Result<()> {
+    let converted = to_elle_history(&std::fs::read_to_string(history)?);
+    std::fs::write(to, converted.map_err(std::io::Error::other)?)
 }
 
 /// Returns the command line that repeats the run.
