@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use catena_chainnode::engine::EngineKind;
-use catena_chainnode::runtime::{Node, NodeConfig, NodeOptions, RunningNode, data_dir};
+use catena_chainnode::runtime::{Node, NodeConfig, NodeOptions, RunningNode, StartError, data_dir};
 use catena_proto::access::Identity;
 use catena_proto::config::{
     ChainConfig, ChainPhase, ClusterConfig, ConfigPosition, Delta, DeltaItem, KeyRange, Member,
@@ -148,7 +148,12 @@ impl Nodes {
             engine: EngineKind::Memory,
             speaks: catena_proto::level::ProtocolRange::of_this_build("test"),
         };
-        let node = Node::start_with(config, options).await.expect("started");
+        // A shutdown returns after five seconds even if a slow disk still holds the directory.
+        let start = async || match Node::start_with(config.clone(), options.clone()).await {
+            Err(StartError::Folder(data_dir::DataDirError::InUse { .. })) => None,
+            started => Some(started.expect("started")),
+        };
+        let node = eventually_some("a released data directory", start).await;
         self.running[at] = Some(node);
     }
 

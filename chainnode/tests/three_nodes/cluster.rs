@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_chainnode::engine::EngineKind;
-use catena_chainnode::runtime::{Node, NodeConfig, RunningNode, data_dir};
+use catena_chainnode::runtime::data_dir::DataDirError;
+use catena_chainnode::runtime::{Node, NodeConfig, RunningNode, StartError, data_dir};
 use catena_proto::call::{Call, CallBody, CallId, CallResponse};
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, KeyRange, Member, NodeInfo};
 use catena_proto::conversion::pipe;
@@ -87,7 +88,12 @@ impl Cluster {
 
     /// Starts node `n` on its data directory and address.
     pub(crate) async fn start_node(&mut self, n: u64) {
-        let node = Node::start(self.config(n)).await.expect("started");
+        // A shutdown returns after five seconds even if a slow disk still holds the directory.
+        let start = async || match Node::start(self.config(n)).await {
+            Err(StartError::Folder(DataDirError::InUse { .. })) => None,
+            started => Some(started.expect("started")),
+        };
+        let node = catena_testkit::eventually_some("a released data directory", start).await;
         self.nodes[n as usize - 1] = Some(node);
     }
 
