@@ -1,20 +1,6 @@
 //! An abstract model of transactions across shards: two-phase commit with presumed abort, whose
-//! coordinator is the head of one of the shards. The replica does not implement these rules.
-//!
-//! | Rule | Statement |
-//! |---|---|
-//! | T1 | A transaction has a *home* key, and only the head of that key's shard coordinates it |
-//! | T2 | An attempt is *active* only in that head's memory, within one epoch, and never again after that. A request has one active attempt at a time |
-//! | T3 | Each shard logs a *prepare* that locks its keys, exclusively if they are written. It votes after the commit, with the values that it has read |
-//! | T4 | A prepare is sent once |
-//! | T5 | A first attempt prepares in any order, and gives up at a conflict. Later ones wait for locks, in key order. Other writes wait too |
-//! | T6 | With all votes for an active attempt, and no result in the session, the home logs the *decision*. Its commit is the serialization point, also without writes |
-//! | T7 | Each shard then logs a *resolve*, which applies and unlocks. A head without such locks acknowledges for its keys, but only under a lease: a deposed one may have missed the prepare |
-//! | T8 | A shard with a lock may ask the home. Unless the attempt is active, the home commits an empty record, and then reports whether it has the decision |
-//! | T9 | The home removes a decision once all keys have been acknowledged. A new head collects the acknowledgments again |
-//! | T10 | A split divides the locks by key, and a decision follows its home key |
-//! | T11 | A get waits until the exclusive locks that it found on arrival have a committed resolve. If its key has left the shard by then, it is routed again |
-//! | T12 | A page is read while its range has no exclusive lock |
+//! coordinator is the head of one of the shards. It checks the rules T1 to T12 of
+//! `docs/internals/transactions.md`.
 //!
 //! The model relies on those of [a chain](super) and of [a split](super::split), and takes
 //! larger steps: a shard is one log, whose records commit one at a time. A failover keeps any prefix
@@ -53,10 +39,10 @@ mutations! {
     WriteIgnoresLock = "write-ignores-lock" in "txn-put";
     /// T6: an attempt that is no longer active may be decided.
     DecideAfterEpochChange = "decide-after-epoch-change" in "txn-put";
-    /// T6: a transaction that only reads returns without a decision.
+    /// T6: a transaction that only reads returns without a commit at its home.
     ReadOnlySkipsDecision = "read-only-skips-decision" in "txn-read-only";
-    /// T7: a head without a lease acknowledges a transaction whose locks it does not have.
-    AckWithoutLease = "ack-without-lease" in "txn-put";
+    /// T7: a head that cannot commit acknowledges a transaction whose locks it does not have.
+    AckWithoutCommit = "ack-without-commit" in "txn-put";
     /// T8: an active attempt is reported as aborted.
     ActiveReportedAborted = "active-reported-aborted" in "txn-put";
     /// T8: the outcome is reported without waiting for a commit.

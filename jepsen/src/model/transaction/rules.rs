@@ -131,7 +131,7 @@ impl Rules {
         let is_consulted = matches!(
             self.mutation,
             Some(
-                Mutation::AckWithoutLease
+                Mutation::AckWithoutCommit
                     | Mutation::StatusBeforeCommit
                     | Mutation::DecisionNotResumed
             )
@@ -185,7 +185,7 @@ impl Rules {
             }
             Request::Put(key) => {
                 require(attempt == 0 && head != DEPOSED && held.keys() & key != 0)?;
-                let is_locked = held.locks().any(|lock| lock.keys & key != 0);
+                let is_locked = held.latest().locks.iter().any(|lock| lock.keys & key != 0);
                 require(!is_locked || self.is(Mutation::WriteIgnoresLock))?;
                 state
                     .head_mut(head)
@@ -227,11 +227,12 @@ impl Rules {
         }
         let is_like_get = keys.is_power_of_two() || self.is(Mutation::PageWaitsLikeGet);
         let is_awaited = |lock: Lock| !is_like_get || reader.awaited.contains(&lock.id);
-        require(
-            !held
-                .locks()
-                .any(|lock| lock.exclusive & keys != 0 && is_awaited(lock)),
-        )?;
+        // T12: a page ignores the prepares that are not committed.
+        let is_blocked = held
+            .locks()
+            .filter(|lock| is_like_get || held.committed.locks.contains(lock))
+            .any(|lock| lock.exclusive & keys != 0 && is_awaited(lock));
+        require(!is_blocked)?;
         require(!self.is(Mutation::ReadTrustsUncommittedRelease) || held.uncommitted.is_empty())?;
         state.check_read(keys, held.committed.rows, reader.since.into());
         Some(())
@@ -255,7 +256,13 @@ impl Rules {
     fn prepare(self, state: &mut State, id: Id, keys: Keys) -> Option<()> {
         let lock = self.lock(id, keys);
         let held = state.head_mut(state.owner(keys)?);
-        require(!held.locks().any(|other| conflicts(lock, other)))?;
+        require(
+            !held
+                .latest()
+                .locks
+                .iter()
+                .any(|other| conflicts(lock, *other)),
+        )?;
         let vote = Some((keys, only(held.latest().rows, keys)));
         held.uncommitted.push(Record::Prepare { lock, vote });
         // T4.
@@ -268,7 +275,7 @@ impl Rules {
     }
 
     fn decide(self, state: &mut State, id: Id, head: u8) -> Option<()> {
-        let (_, keys, writes) = self.txn(id);
+        let ((_, keys, writes), serial) = (self.txn(id), state.serial());
         let held = state.head_mut(head);
         let attempt = held.attempts.extract_if(.., |held| held.id == id).next()?;
         require(attempt.voted == keys)?;
@@ -279,10 +286,20 @@ impl Rules {
         // A deposed head commits nothing.
         require(head != DEPOSED)?;
         require(held.latest().decided & 1 << id.request == 0 || self.is(Mutation::RetryRunsAgain))?;
-        held.uncommitted.push(Record::Decide {
-            id,
-            read: attempt.read,
-        });
+        let read = attempt.read;
+        if writes == 0 {
+            // T6: this is the serialization point, provided that the record commits.
+            let (is_current, is_committed) = (only(serial, keys) == only(read, keys), false);
+            held.uncommitted.push(Record::Result { id, is_current });
+            insert(&mut state.network, Message::Outcome { id, is_committed });
+            return Some(());
+        }
+        held.uncommitted.push(Record::Decide { id, read });
+        // T7: the home's own resolve does not wait for the commit.
+        if held.latest().locks.iter().any(|lock| lock.id == id) {
+            let is_committed = true;
+            held.uncommitted.push(Record::Resolve { id, is_committed });
+        }
         Some(())
     }
 
@@ -321,7 +338,8 @@ impl Rules {
         let is_inherited = state.head(DEPOSED).committed.decisions.contains(&id);
         require(!is_inherited || !self.is(Mutation::DecisionNotResumed))?;
         let held = state.head(head);
-        require(state.has_lease(head) || self.is(Mutation::AckWithoutLease))?;
+        let can_commit = head != DEPOSED && state.has_lease(head);
+        require(can_commit || self.is(Mutation::AckWithoutCommit))?;
         require(!held.locks().any(|lock| lock.id == id))?;
         let is_generous = head == PARENT && self.is(Mutation::ForgetBeforeCovered);
         let covered = keys & if is_generous { B | C } else { held.keys() };
@@ -378,6 +396,10 @@ impl Rules {
                         is_committed: true,
                     },
                 );
+            }
+            Record::Result { id, is_current } => {
+                state.is_read_wrong |= !is_current;
+                state.execute(id.request, 0);
             }
             Record::Status(id) => {
                 let is_committed = state.head(head).committed.decisions.contains(&id);

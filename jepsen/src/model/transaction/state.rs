@@ -58,6 +58,11 @@ pub(super) enum Record {
         id: Id,
         read: Values,
     },
+    /// The outcome of a transaction without effects, and whether its reads held at the append.
+    Result {
+        id: Id,
+        is_current: bool,
+    },
     Resolve {
         id: Id,
         is_committed: bool,
@@ -257,6 +262,7 @@ impl Tables {
                     }
                 }
             }
+            Record::Result { id, .. } => self.decided |= 1 << id.request,
             Record::Forget(id) => self.decisions.retain(|decision| *decision != id),
             Record::Status(_) | Record::Empty => {}
             Record::Split => self.keep(!C),
