@@ -188,6 +188,7 @@ impl<D: Disk> NodeLog<D> {
             meta,
             state,
             sessions,
+            transactions: Vec::new(),
             log_start: found.start,
             log_end: found.end,
             origins: found.spans.iter().map(span).collect(),

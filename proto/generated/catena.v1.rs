@@ -467,1198 +467,6 @@ impl ChainPhase {
         }
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CompareRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub cluster_id: ::prost::bytes::Bytes,
-    #[prost(uint64, tag = "2")]
-    pub shard_id: u64,
-    #[prost(uint64, tag = "3")]
-    pub epoch: u64,
-    /// The responder must have applied the log at least up to here.
-    #[prost(uint64, tag = "4")]
-    pub as_of_seq: u64,
-    #[prost(bytes = "bytes", tag = "5")]
-    pub start_key: ::prost::bytes::Bytes,
-    /// Exclusive. Empty means the end of the key space.
-    #[prost(bytes = "bytes", tag = "6")]
-    pub end_key: ::prost::bytes::Bytes,
-    /// The digest of the caller's rows in the range.
-    #[prost(fixed64, tag = "7")]
-    pub digest: u64,
-}
-impl ::prost::Name for CompareRequest {
-    const NAME: &'static str = "CompareRequest";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.CompareRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.CompareRequest".into()
-    }
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CompareResponse {
-    /// The log position of the state that was read.
-    #[prost(uint64, tag = "1")]
-    pub applied_seq: u64,
-    /// True if the digests match. `rows` is then empty.
-    #[prost(bool, tag = "2")]
-    pub same: bool,
-    /// The digest of each row in the range, in key order.
-    #[prost(message, repeated, tag = "3")]
-    pub rows: ::prost::alloc::vec::Vec<RowPrint>,
-    /// True if the responder is healthy: it knows of no corruption, so a peer with an unreadable
-    /// replica may discard it.
-    #[prost(bool, tag = "4")]
-    pub vouches: bool,
-}
-impl ::prost::Name for CompareResponse {
-    const NAME: &'static str = "CompareResponse";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.CompareResponse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.CompareResponse".into()
-    }
-}
-/// The digest of one row.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RowPrint {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub key: ::prost::bytes::Bytes,
-    /// 0 if the version is unreadable.
-    #[prost(uint64, tag = "2")]
-    pub version: u64,
-    /// A hash of the row, or of its raw bytes if it is corrupt.
-    #[prost(fixed64, tag = "3")]
-    pub sum: u64,
-    /// True if the row is corrupt: it fails its checksum.
-    #[prost(bool, tag = "4")]
-    pub damaged: bool,
-}
-impl ::prost::Name for RowPrint {
-    const NAME: &'static str = "RowPrint";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.RowPrint".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.RowPrint".into()
-    }
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FetchRowRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub cluster_id: ::prost::bytes::Bytes,
-    #[prost(uint64, tag = "2")]
-    pub shard_id: u64,
-    #[prost(uint64, tag = "3")]
-    pub epoch: u64,
-    /// The responder must have applied the log at least up to here.
-    #[prost(uint64, tag = "4")]
-    pub as_of_seq: u64,
-    #[prost(bytes = "bytes", tag = "5")]
-    pub key: ::prost::bytes::Bytes,
-}
-impl ::prost::Name for FetchRowRequest {
-    const NAME: &'static str = "FetchRowRequest";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.FetchRowRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.FetchRowRequest".into()
-    }
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FetchRowResponse {
-    /// The log position of the state that was read.
-    #[prost(uint64, tag = "1")]
-    pub applied_seq: u64,
-    /// Absent if the key does not exist.
-    #[prost(message, optional, tag = "2")]
-    pub row: ::core::option::Option<StateRow>,
-}
-impl ::prost::Name for FetchRowResponse {
-    const NAME: &'static str = "FetchRowResponse";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.FetchRowResponse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.FetchRowResponse".into()
-    }
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LinkClosed {}
-impl ::prost::Name for LinkClosed {
-    const NAME: &'static str = "LinkClosed";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.LinkClosed".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.LinkClosed".into()
-    }
-}
-/// A batch of messages. A frame without messages is a heartbeat.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LinkFrame {
-    /// First frame only.
-    #[prost(message, optional, tag = "1")]
-    pub open: ::core::option::Option<LinkOpen>,
-    #[prost(message, repeated, tag = "2")]
-    pub messages: ::prost::alloc::vec::Vec<ShardMessage>,
-    /// Present in some frames.
-    #[prost(message, optional, tag = "3")]
-    pub pulse: ::core::option::Option<Pulse>,
-}
-impl ::prost::Name for LinkFrame {
-    const NAME: &'static str = "LinkFrame";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.LinkFrame".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.LinkFrame".into()
-    }
-}
-/// A probe of round-trip time and log latency. Each side echoes the other's timestamps, so clocks
-/// are never compared across nodes.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Pulse {
-    /// A new probe: the sender's timestamp. 0 if there is none.
-    #[prost(uint64, tag = "1")]
-    pub asked: u64,
-    /// The echo of the receiver's `asked`. 0 if there is none.
-    #[prost(uint64, tag = "2")]
-    pub returned: u64,
-    /// Microseconds between receiving that probe and echoing it.
-    #[prost(uint32, tag = "3")]
-    pub kept_us: u32,
-    /// A second echo, sent once all log writes queued before the probe were durable. 0 if there is
-    /// none.
-    #[prost(uint64, tag = "4")]
-    pub log_returned: u64,
-    /// Microseconds that the second echo waited for a frame.
-    #[prost(uint32, tag = "5")]
-    pub log_kept_us: u32,
-}
-impl ::prost::Name for Pulse {
-    const NAME: &'static str = "Pulse";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.Pulse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.Pulse".into()
-    }
-}
-/// Identifies the sender of a stream.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LinkOpen {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub cluster_id: ::prost::bytes::Bytes,
-    #[prost(uint64, tag = "2")]
-    pub node_id: u64,
-    #[prost(bytes = "bytes", tag = "3")]
-    pub disk_id: ::prost::bytes::Bytes,
-    /// Identifies this run of the sender's process.
-    #[prost(uint64, tag = "4")]
-    pub incarnation: u64,
-    /// The intended receiver.
-    #[prost(uint64, tag = "5")]
-    pub to_node_id: u64,
-    /// The protocol levels that the sender supports.
-    #[prost(message, optional, tag = "6")]
-    pub speaks: ::core::option::Option<Speaks>,
-    /// The sender's current gRPC address. Empty if not given.
-    #[prost(string, tag = "7")]
-    pub addr: ::prost::alloc::string::String,
-    /// The sender's current HTTP address. Empty if not given.
-    #[prost(string, tag = "8")]
-    pub http: ::prost::alloc::string::String,
-}
-impl ::prost::Name for LinkOpen {
-    const NAME: &'static str = "LinkOpen";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.LinkOpen".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.LinkOpen".into()
-    }
-}
-/// A message between two replicas of a shard.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ShardMessage {
-    #[prost(uint64, tag = "1")]
-    pub shard_id: u64,
-    /// The epoch that the sender has persisted. A message of another epoch gets `Refuse` (rule C3).
-    #[prost(uint64, tag = "2")]
-    pub epoch: u64,
-    #[prost(oneof = "shard_message::Body", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
-    pub body: ::core::option::Option<shard_message::Body>,
-}
-/// Nested message and enum types in `ShardMessage`.
-pub mod shard_message {
-    #[derive(Clone, PartialEq, ::prost::Oneof)]
-    pub enum Body {
-        #[prost(message, tag = "3")]
-        Hello(super::Hello),
-        #[prost(message, tag = "4")]
-        Welcome(super::Welcome),
-        #[prost(message, tag = "5")]
-        Forward(super::Forward),
-        #[prost(message, tag = "6")]
-        Commit(super::Commit),
-        #[prost(message, tag = "7")]
-        Announce(super::Announce),
-        #[prost(message, tag = "8")]
-        Refuse(super::Refuse),
-        #[prost(message, tag = "9")]
-        Follow(super::Follow),
-        #[prost(message, tag = "10")]
-        PullPage(super::PullPage),
-        #[prost(message, tag = "11")]
-        StatePage(super::StatePage),
-        #[prost(message, tag = "12")]
-        Unlink(super::Unlink),
-        #[prost(message, tag = "13")]
-        Fork(super::Fork),
-    }
-}
-impl ::prost::Name for ShardMessage {
-    const NAME: &'static str = "ShardMessage";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.ShardMessage".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.ShardMessage".into()
-    }
-}
-/// Identifies one handshake between two replicas.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LinkRef {
-    /// The incarnation of the process that sent `Hello`.
-    #[prost(uint64, tag = "1")]
-    pub incarnation: u64,
-    /// The handshake's number within that incarnation and shard.
-    #[prost(uint64, tag = "2")]
-    pub no: u64,
-}
-impl ::prost::Name for LinkRef {
-    const NAME: &'static str = "LinkRef";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.LinkRef".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.LinkRef".into()
-    }
-}
-/// A run of log records created by one head, from `first_seq` to the start of the next span.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OriginSpan {
-    #[prost(uint64, tag = "1")]
-    pub epoch: u64,
-    #[prost(uint64, tag = "2")]
-    pub incarnation: u64,
-    #[prost(uint64, tag = "3")]
-    pub first_seq: u64,
-}
-impl ::prost::Name for OriginSpan {
-    const NAME: &'static str = "OriginSpan";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.OriginSpan".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.OriginSpan".into()
-    }
-}
-/// Starts the link handshake: the predecessor, or a learner's source, describes its log (rule L2).
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Hello {
-    /// The ID of the new link.
-    #[prost(message, optional, tag = "1")]
-    pub link: ::core::option::Option<LinkRef>,
-    /// True if the receiver is a learner, which receives only committed records (rule L4).
-    #[prost(bool, tag = "2")]
-    pub learner: bool,
-    #[prost(bytes = "bytes", tag = "3")]
-    pub from_disk_id: ::prost::bytes::Bytes,
-    /// The receiver's disk ID according to the sender's configuration (rule C4).
-    #[prost(bytes = "bytes", tag = "4")]
-    pub to_disk_id: ::prost::bytes::Bytes,
-    /// The sender can send the records after this position.
-    #[prost(uint64, tag = "5")]
-    pub retained_after_seq: u64,
-    /// The end of the sender's log; for a learner, the sender's commit point.
-    #[prost(uint64, tag = "6")]
-    pub last_seq: u64,
-    #[prost(uint64, tag = "7")]
-    pub commit_seq: u64,
-    /// The origins of the records from `retained_after_seq` to `last_seq`, in order.
-    #[prost(message, repeated, tag = "8")]
-    pub origins: ::prost::alloc::vec::Vec<OriginSpan>,
-}
-impl ::prost::Name for Hello {
-    const NAME: &'static str = "Hello";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.Hello".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.Hello".into()
-    }
-}
-/// Completes the handshake: the receiver of `Hello` has truncated its log to the common prefix.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Welcome {
-    /// The link that the message belongs to. Messages of other links are ignored (rule L3).
-    #[prost(message, optional, tag = "1")]
-    pub link: ::core::option::Option<LinkRef>,
-    #[prost(uint64, tag = "2")]
-    pub incarnation: u64,
-    #[prost(bytes = "bytes", tag = "3")]
-    pub disk_id: ::prost::bytes::Bytes,
-    /// The end of the common prefix. Replication resumes after it.
-    #[prost(uint64, tag = "4")]
-    pub resume_after_seq: u64,
-    /// True if the follower cannot catch up from the log and will pull a state transfer.
-    #[prost(bool, tag = "5")]
-    pub scan_wanted: bool,
-}
-impl ::prost::Name for Welcome {
-    const NAME: &'static str = "Welcome";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.Welcome".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.Welcome".into()
-    }
-}
-/// A contiguous batch of log records, encoded once by the head that created it.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Group {
-    /// The epoch in which the head created the records.
-    #[prost(uint64, tag = "1")]
-    pub epoch: u64,
-    /// The incarnation of that head.
-    #[prost(uint64, tag = "2")]
-    pub incarnation: u64,
-    #[prost(uint64, tag = "3")]
-    pub first_seq: u64,
-    #[prost(uint64, tag = "4")]
-    pub last_seq: u64,
-    /// The length-prefixed records.
-    #[prost(bytes = "bytes", tag = "5")]
-    pub records: ::prost::bytes::Bytes,
-    /// CRC-32 of the shard ID, the origin, the two positions and the records.
-    #[prost(fixed32, tag = "6")]
-    pub checksum: u32,
-}
-impl ::prost::Name for Group {
-    const NAME: &'static str = "Group";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.Group".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.Group".into()
-    }
-}
-/// A lease renewal round (rule R1).
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Round {
-    /// The incarnation of the head that started the round.
-    #[prost(uint64, tag = "1")]
-    pub incarnation: u64,
-    #[prost(uint64, tag = "2")]
-    pub no: u64,
-    /// The lease duration in milliseconds.
-    #[prost(uint32, tag = "3")]
-    pub lease_ms: u32,
-}
-impl ::prost::Name for Round {
-    const NAME: &'static str = "Round";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.Round".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.Round".into()
-    }
-}
-/// Sent down the chain: records, the durable watermark and lease rounds.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Forward {
-    /// The link that the message belongs to. Messages of other links are ignored (rule L3).
-    #[prost(message, optional, tag = "1")]
-    pub link: ::core::option::Option<LinkRef>,
-    #[prost(message, repeated, tag = "2")]
-    pub groups: ::prost::alloc::vec::Vec<Group>,
-    /// All members before the receiver have the log on disk up to here.
-    #[prost(uint64, tag = "3")]
-    pub watermark_seq: u64,
-    /// The sender's commit point. Set only for learners.
-    #[prost(uint64, tag = "4")]
-    pub commit_seq: u64,
-    /// A round on its way down.
-    #[prost(message, optional, tag = "5")]
-    pub round: ::core::option::Option<Round>,
-    /// The newest round known to be complete.
-    #[prost(message, optional, tag = "6")]
-    pub completed: ::core::option::Option<Round>,
-}
-impl ::prost::Name for Forward {
-    const NAME: &'static str = "Forward";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.Forward".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.Forward".into()
-    }
-}
-/// Sent up the chain: the commit point, flow control and returning lease rounds.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Commit {
-    /// The link that the message belongs to. Messages of other links are ignored (rule L3).
-    #[prost(message, optional, tag = "1")]
-    pub link: ::core::option::Option<LinkRef>,
-    #[prost(uint64, tag = "2")]
-    pub commit_seq: u64,
-    /// The end of the sender's log, durable or not. It opens the send window.
-    #[prost(uint64, tag = "3")]
-    pub received_seq: u64,
-    /// The sender's log is synced to disk up to here.
-    #[prost(uint64, tag = "4")]
-    pub durable_seq: u64,
-    /// A round on its way back to the head.
-    #[prost(message, optional, tag = "5")]
-    pub round: ::core::option::Option<Round>,
-    /// Absent if every member from the sender to the tail has disk space.
-    #[prost(message, optional, tag = "6")]
-    pub shortage: ::core::option::Option<Shortage>,
-}
-impl ::prost::Name for Commit {
-    const NAME: &'static str = "Commit";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.Commit".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.Commit".into()
-    }
-}
-/// A member without disk space (rule D1). Releases before 0.3 neither send nor read it.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Shortage {
-    #[prost(uint64, tag = "1")]
-    pub node_id: u64,
-    /// True if the member cannot even log a delete.
-    #[prost(bool, tag = "2")]
-    pub log_full: bool,
-}
-impl ::prost::Name for Shortage {
-    const NAME: &'static str = "Shortage";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.Shortage".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.Shortage".into()
-    }
-}
-/// Reports that the sender has persisted the message's epoch (rule C5).
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Announce {
-    /// True if the sender is waiting for old leases and needs the receiver's announcement.
-    #[prost(bool, tag = "1")]
-    pub reply_wanted: bool,
-}
-impl ::prost::Name for Announce {
-    const NAME: &'static str = "Announce";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.Announce".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.Announce".into()
-    }
-}
-/// Rejects a message of another epoch and returns the sender's own configuration (rule C3).
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Refuse {
-    #[prost(message, optional, tag = "1")]
-    pub chain: ::core::option::Option<ChainConfig>,
-}
-impl ::prost::Name for Refuse {
-    const NAME: &'static str = "Refuse";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.Refuse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.Refuse".into()
-    }
-}
-/// A learner's request that a member become its replication source (rule M4).
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Follow {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub disk_id: ::prost::bytes::Bytes,
-    #[prost(uint64, tag = "2")]
-    pub incarnation: u64,
-}
-impl ::prost::Name for Follow {
-    const NAME: &'static str = "Follow";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.Follow".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.Follow".into()
-    }
-}
-/// Drops a link. The predecessor then starts a new handshake.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Unlink {
-    /// The link that the message belongs to. Messages of other links are ignored (rule L3).
-    #[prost(message, optional, tag = "1")]
-    pub link: ::core::option::Option<LinkRef>,
-}
-impl ::prost::Name for Unlink {
-    const NAME: &'static str = "Unlink";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.Unlink".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.Unlink".into()
-    }
-}
-/// Reports that the two logs diverge at a position that must not be truncated. Both replicas are
-/// fenced (rule L2).
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Fork {
-    /// The link that the message belongs to. Messages of other links are ignored (rule L3).
-    #[prost(message, optional, tag = "1")]
-    pub link: ::core::option::Option<LinkRef>,
-    /// The last position at which the logs are known to agree.
-    #[prost(uint64, tag = "2")]
-    pub at_seq: u64,
-    /// A description for the alarm.
-    #[prost(string, tag = "3")]
-    pub evidence: ::prost::alloc::string::String,
-}
-impl ::prost::Name for Fork {
-    const NAME: &'static str = "Fork";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.Fork".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.Fork".into()
-    }
-}
-/// Requests the next chunk of a state transfer.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PullPage {
-    /// The link that the message belongs to. Messages of other links are ignored (rule L3).
-    #[prost(message, optional, tag = "1")]
-    pub link: ::core::option::Option<LinkRef>,
-    /// The chunk's number, echoed in the response.
-    #[prost(uint64, tag = "2")]
-    pub page_no: u64,
-    /// The chunk starts after this key.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub after_key: ::prost::bytes::Bytes,
-    /// True for the first chunk; `after_key` is then ignored.
-    #[prost(bool, tag = "4")]
-    pub first: bool,
-}
-impl ::prost::Name for PullPage {
-    const NAME: &'static str = "PullPage";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.PullPage".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.PullPage".into()
-    }
-}
-/// A row in a state transfer or a repair.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StateRow {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub key: ::prost::bytes::Bytes,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub value: ::prost::bytes::Bytes,
-    #[prost(uint64, tag = "3")]
-    pub version: u64,
-    /// The expiry time on the shard's log clock, in milliseconds; 0 if the key never expires.
-    #[prost(uint64, tag = "4")]
-    pub expires_log_ms: u64,
-}
-impl ::prost::Name for StateRow {
-    const NAME: &'static str = "StateRow";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.StateRow".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.StateRow".into()
-    }
-}
-/// The latest result stored in a session slot.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SlotRow {
-    #[prost(uint32, tag = "1")]
-    pub slot: u32,
-    #[prost(uint64, tag = "2")]
-    pub request_no: u64,
-    /// The record that holds the result.
-    #[prost(uint64, tag = "3")]
-    pub seq: u64,
-    /// The outcome in the log's record encoding.
-    #[prost(bytes = "bytes", tag = "4")]
-    pub outcome: ::prost::bytes::Bytes,
-}
-impl ::prost::Name for SlotRow {
-    const NAME: &'static str = "SlotRow";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.SlotRow".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.SlotRow".into()
-    }
-}
-/// A client session in a state transfer.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SessionRow {
-    #[prost(uint64, tag = "1")]
-    pub session_id: u64,
-    /// The time of last use on the shard's log clock, in milliseconds.
-    #[prost(uint64, tag = "2")]
-    pub used_log_ms: u64,
-    #[prost(message, repeated, tag = "3")]
-    pub slots: ::prost::alloc::vec::Vec<SlotRow>,
-    /// The owner of the session, 16 bytes; empty if it has none. Set only at level 3.
-    #[prost(bytes = "bytes", tag = "4")]
-    pub owner: ::prost::bytes::Bytes,
-}
-impl ::prost::Name for SessionRow {
-    const NAME: &'static str = "SessionRow";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.SessionRow".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.SessionRow".into()
-    }
-}
-/// One chunk of a state transfer, read atomically from the source's state.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct StatePage {
-    /// The link that the message belongs to. Messages of other links are ignored (rule L3).
-    #[prost(message, optional, tag = "1")]
-    pub link: ::core::option::Option<LinkRef>,
-    #[prost(uint64, tag = "2")]
-    pub page_no: u64,
-    /// The log position of the state that was read.
-    #[prost(uint64, tag = "3")]
-    pub applied_seq: u64,
-    /// The shard's log clock at `applied_seq`, in milliseconds.
-    #[prost(uint64, tag = "4")]
-    pub log_ms: u64,
-    #[prost(message, repeated, tag = "5")]
-    pub rows: ::prost::alloc::vec::Vec<StateRow>,
-    /// True for the final chunk.
-    #[prost(bool, tag = "6")]
-    pub last: bool,
-    /// All sessions as of `applied_seq`. First chunk only.
-    #[prost(message, repeated, tag = "7")]
-    pub sessions: ::prost::alloc::vec::Vec<SessionRow>,
-    /// CRC-32 of the chunk's position, rows and sessions.
-    #[prost(fixed32, tag = "8")]
-    pub checksum: u32,
-    /// The origin of the record at `applied_seq`.
-    #[prost(message, optional, tag = "9")]
-    pub applied_origin: ::core::option::Option<Origin>,
-    /// The approximate size of all chunks, for progress reporting; 0 if unknown.
-    #[prost(uint64, tag = "10")]
-    pub state_bytes: u64,
-}
-impl ::prost::Name for StatePage {
-    const NAME: &'static str = "StatePage";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.StatePage".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.StatePage".into()
-    }
-}
-/// The epoch and incarnation of the head that created a record (rule L1).
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Origin {
-    #[prost(uint64, tag = "1")]
-    pub epoch: u64,
-    #[prost(uint64, tag = "2")]
-    pub incarnation: u64,
-}
-impl ::prost::Name for Origin {
-    const NAME: &'static str = "Origin";
-    const PACKAGE: &'static str = "catena.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "catena.v1.Origin".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/catena.v1.Origin".into()
-    }
-}
-/// Generated client implementations.
-pub mod chain_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// Chain replication and anti-entropy between nodes. Internal: clients do not call it.
-    #[derive(Debug, Clone)]
-    pub struct ChainClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> ChainClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> ChainClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            ChainClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        /// Carries all messages from one node to one peer, for all shards. The first frame identifies the
-        /// sender. There is no response while the stream is open; an error gives the reason for rejecting
-        /// it. Nodes prefer to send the same frames over plain TCP and use this call as the fallback.
-        pub async fn link(
-            &mut self,
-            request: impl tonic::IntoStreamingRequest<Message = super::LinkFrame>,
-        ) -> std::result::Result<tonic::Response<super::LinkClosed>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::BoundedCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/catena.v1.Chain/Link");
-            let mut req = request.into_streaming_request();
-            req.extensions_mut().insert(GrpcMethod::new("catena.v1.Chain", "Link"));
-            self.inner.client_streaming(req, path, codec).await
-        }
-        /// Compares a key range with the caller's replica by digest, for scrubbing. Only a synced replica
-        /// in the same epoch responds.
-        pub async fn compare(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CompareRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CompareResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::BoundedCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/catena.v1.Chain/Compare");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("catena.v1.Chain", "Compare"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns one row to a peer whose own copy is corrupt. Only a synced replica in the same epoch
-        /// responds.
-        pub async fn fetch_row(
-            &mut self,
-            request: impl tonic::IntoRequest<super::FetchRowRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::FetchRowResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::BoundedCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/catena.v1.Chain/FetchRow");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("catena.v1.Chain", "FetchRow"));
-            self.inner.unary(req, path, codec).await
-        }
-    }
-}
-/// Generated server implementations.
-pub mod chain_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with ChainServer.
-    #[async_trait]
-    pub trait Chain: std::marker::Send + std::marker::Sync + 'static {
-        /// Carries all messages from one node to one peer, for all shards. The first frame identifies the
-        /// sender. There is no response while the stream is open; an error gives the reason for rejecting
-        /// it. Nodes prefer to send the same frames over plain TCP and use this call as the fallback.
-        async fn link(
-            &self,
-            request: tonic::Request<tonic::Streaming<super::LinkFrame>>,
-        ) -> std::result::Result<tonic::Response<super::LinkClosed>, tonic::Status>;
-        /// Compares a key range with the caller's replica by digest, for scrubbing. Only a synced replica
-        /// in the same epoch responds.
-        async fn compare(
-            &self,
-            request: tonic::Request<super::CompareRequest>,
-        ) -> std::result::Result<tonic::Response<super::CompareResponse>, tonic::Status>;
-        /// Returns one row to a peer whose own copy is corrupt. Only a synced replica in the same epoch
-        /// responds.
-        async fn fetch_row(
-            &self,
-            request: tonic::Request<super::FetchRowRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::FetchRowResponse>,
-            tonic::Status,
-        >;
-    }
-    /// Chain replication and anti-entropy between nodes. Internal: clients do not call it.
-    #[derive(Debug)]
-    pub struct ChainServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> ChainServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for ChainServer<T>
-    where
-        T: Chain,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
-                "/catena.v1.Chain/Link" => {
-                    #[allow(non_camel_case_types)]
-                    struct LinkSvc<T: Chain>(pub Arc<T>);
-                    impl<
-                        T: Chain,
-                    > tonic::server::ClientStreamingService<super::LinkFrame>
-                    for LinkSvc<T> {
-                        type Response = super::LinkClosed;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<tonic::Streaming<super::LinkFrame>>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Chain>::link(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = LinkSvc(inner);
-                        let codec = crate::codec::BoundedCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.client_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/catena.v1.Chain/Compare" => {
-                    #[allow(non_camel_case_types)]
-                    struct CompareSvc<T: Chain>(pub Arc<T>);
-                    impl<T: Chain> tonic::server::UnaryService<super::CompareRequest>
-                    for CompareSvc<T> {
-                        type Response = super::CompareResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CompareRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Chain>::compare(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CompareSvc(inner);
-                        let codec = crate::codec::BoundedCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/catena.v1.Chain/FetchRow" => {
-                    #[allow(non_camel_case_types)]
-                    struct FetchRowSvc<T: Chain>(pub Arc<T>);
-                    impl<T: Chain> tonic::server::UnaryService<super::FetchRowRequest>
-                    for FetchRowSvc<T> {
-                        type Response = super::FetchRowResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::FetchRowRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Chain>::fetch_row(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = FetchRowSvc(inner);
-                        let codec = crate::codec::BoundedCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
-            }
-        }
-    }
-    impl<T> Clone for ChainServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "catena.v1.Chain";
-    impl<T> tonic::server::NamedService for ChainServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
-    }
-}
 /// Metadata of a `Kv` request. All fields are optional for clients.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RequestHeader {
@@ -2049,9 +857,9 @@ impl ::prost::Name for BatchRequest {
         "/catena.v1.BatchRequest".into()
     }
 }
-/// An atomic transaction within one shard. Conditions and reads see the same state, before any
-/// change. All written keys get the same version. Limits: 30000 conditions, changes and reads in
-/// total, and 8 MiB of keys and values. Keys of several shards fail with CROSS_SHARD.
+/// A strictly serializable transaction. Conditions and reads see the same state, before any change.
+/// Within one shard, all written keys get the same version. Limits: 30000 conditions, changes and
+/// reads in total, and 8 MiB of keys and values.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Batch {
     /// A key may have several conditions.
@@ -2066,6 +874,15 @@ pub struct Batch {
     /// Keys to return in `WriteResponse.found`, whether or not the conditions hold.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub reads: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Allows keys of up to 256 shards, and `no_other_keys`. Without it, keys of several shards fail
+    /// with CROSS_SHARD, as they do before protocol level 4.
+    ///
+    /// The request and its session belong to the shard of the first key: that of the first condition
+    /// on a key, or else of the first change, `otherwise` change, read or range. If the batch does span
+    /// shards or has a range, the outcome's new version is 0, and of several failed conditions it need
+    /// not name the first.
+    #[prost(bool, tag = "5")]
+    pub across_shards: bool,
 }
 impl ::prost::Name for Batch {
     const NAME: &'static str = "Batch";
@@ -2082,7 +899,7 @@ pub struct BatchCondition {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
     /// The condition. Required.
-    #[prost(oneof = "batch_condition::Expect", tags = "2, 3, 4, 5")]
+    #[prost(oneof = "batch_condition::Expect", tags = "2, 3, 4, 5, 6")]
     pub expect: ::core::option::Option<batch_condition::Expect>,
 }
 /// Nested message and enum types in `BatchCondition`.
@@ -2102,6 +919,11 @@ pub mod batch_condition {
         /// The key exists, with any value. Must be true if set.
         #[prost(bool, tag = "5")]
         Present(bool),
+        /// The range that starts at `key`, which may then be empty, has no keys other than those that
+        /// the batch's conditions on keys name. With a `version` condition for each row that a scan
+        /// returned, this excludes phantoms. At most 64 such conditions follow all others.
+        #[prost(message, tag = "6")]
+        NoOtherKeys(super::BatchRange),
     }
 }
 impl ::prost::Name for BatchCondition {
@@ -2112,6 +934,22 @@ impl ::prost::Name for BatchCondition {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.BatchCondition".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BatchRange {
+    /// End of the range, exclusive. Absent means the end of the key space.
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    pub end_key: ::core::option::Option<::prost::bytes::Bytes>,
+}
+impl ::prost::Name for BatchRange {
+    const NAME: &'static str = "BatchRange";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.BatchRange".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.BatchRange".into()
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2284,6 +1122,11 @@ pub struct ScanRequest {
     /// `reverse`.
     #[prost(bool, tag = "8")]
     pub one_moment: bool,
+    /// Consistent scan: all pages are read from one strictly serializable snapshot of the whole range.
+    /// It cannot be resumed, or combined with `reverse` or `stale`. A range of more than 64 shards, or
+    /// of several below protocol level 4, gets CROSS_SHARD. Check `consistent` in the first response.
+    #[prost(bool, tag = "9")]
+    pub consistent: bool,
 }
 impl ::prost::Name for ScanRequest {
     const NAME: &'static str = "ScanRequest";
@@ -2337,6 +1180,10 @@ pub struct ScanResponse {
     /// ago; 2^64 - 1 if the lag is unknown. Otherwise 0.
     #[prost(uint64, tag = "5")]
     pub lag_ms: u64,
+    /// True in every page of a consistent scan, which has one empty page if there are no rows. Nodes
+    /// before catena 0.4 ignore the option and leave this false.
+    #[prost(bool, tag = "6")]
+    pub consistent: bool,
 }
 impl ::prost::Name for ScanResponse {
     const NAME: &'static str = "ScanResponse";
@@ -3120,7 +1967,7 @@ pub enum Reason {
     Internal = 13,
     /// The response is too large for a pipe frame. Repeat the request with `Kv`.
     UseUnary = 14,
-    /// The keys of a batch belong to several shards. Do not retry.
+    /// The keys of a batch belong to several shards, and it may not span them. Do not retry.
     CrossShard = 15,
     /// The watch position is older than this node's log. The metadata keys "shard_id" and "seq" give
     /// the oldest available position. Another member may retain more.
@@ -3409,9 +2256,9 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("catena.v1.Kv", "Append"));
             self.inner.unary(req, path, codec).await
         }
-        /// Atomically checks conditions, reads rows and changes keys within one shard. The outcome is
-        /// WRITTEN, CONDITION_FAILED or OTHERWISE; or NOT_A_NUMBER, OVERFLOW or VALUE_TOO_LARGE, in which
-        /// case nothing was changed.
+        /// Atomically checks conditions, reads rows and changes keys. The outcome is WRITTEN,
+        /// CONDITION_FAILED or OTHERWISE; or NOT_A_NUMBER, OVERFLOW or VALUE_TOO_LARGE, in which case
+        /// nothing was changed.
         pub async fn batch(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchRequest>,
@@ -3637,9 +2484,9 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::AppendRequest>,
         ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status>;
-        /// Atomically checks conditions, reads rows and changes keys within one shard. The outcome is
-        /// WRITTEN, CONDITION_FAILED or OTHERWISE; or NOT_A_NUMBER, OVERFLOW or VALUE_TOO_LARGE, in which
-        /// case nothing was changed.
+        /// Atomically checks conditions, reads rows and changes keys. The outcome is WRITTEN,
+        /// CONDITION_FAILED or OTHERWISE; or NOT_A_NUMBER, OVERFLOW or VALUE_TOO_LARGE, in which case
+        /// nothing was changed.
         async fn batch(
             &self,
             request: tonic::Request<super::BatchRequest>,
@@ -5104,6 +3951,2092 @@ pub mod restore_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// One attempt to commit a transaction. No ID is used twice.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AttemptId {
+    /// The coordinator's shard, epoch and incarnation when the attempt began.
+    #[prost(uint64, tag = "1")]
+    pub shard_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    #[prost(uint64, tag = "3")]
+    pub incarnation: u64,
+    #[prost(uint64, tag = "4")]
+    pub no: u64,
+}
+impl ::prost::Name for AttemptId {
+    const NAME: &'static str = "AttemptId";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.AttemptId".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.AttemptId".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogPosition {
+    #[prost(uint64, tag = "1")]
+    pub shard_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub seq: u64,
+}
+impl ::prost::Name for LogPosition {
+    const NAME: &'static str = "LogPosition";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.LogPosition".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.LogPosition".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeySpan {
+    /// Inclusive.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start_key: ::prost::bytes::Bytes,
+    /// Exclusive. Absent means the end of the key space.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub end_key: ::core::option::Option<::prost::bytes::Bytes>,
+}
+impl ::prost::Name for KeySpan {
+    const NAME: &'static str = "KeySpan";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.KeySpan".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.KeySpan".into()
+    }
+}
+/// A message between the heads of two shards. It may be lost, and is never duplicated.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TransactionMessage {
+    /// The shard to which a response goes, on the sender's node.
+    #[prost(uint64, tag = "1")]
+    pub sender_shard_id: u64,
+    #[prost(
+        oneof = "transaction_message::Body",
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11"
+    )]
+    pub body: ::core::option::Option<transaction_message::Body>,
+}
+/// Nested message and enum types in `TransactionMessage`.
+pub mod transaction_message {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Body {
+        #[prost(message, tag = "2")]
+        Prepare(super::PreparePart),
+        #[prost(message, tag = "3")]
+        Vote(super::PartVote),
+        #[prost(message, tag = "4")]
+        Resolve(super::AttemptVerdict),
+        #[prost(message, tag = "5")]
+        Resolved(super::AttemptResolved),
+        #[prost(message, tag = "6")]
+        Query(super::AttemptQuery),
+        #[prost(message, tag = "7")]
+        Pause(super::PauseWrites),
+        /// The ID of a pause that has begun.
+        #[prost(uint64, tag = "8")]
+        Paused(u64),
+        /// The ID of a pause to end.
+        #[prost(uint64, tag = "9")]
+        Resume(u64),
+        /// Requests the `route` of this key.
+        #[prost(bytes, tag = "10")]
+        Locate(::prost::bytes::Bytes),
+        #[prost(message, tag = "11")]
+        Route(super::ChainConfig),
+    }
+}
+impl ::prost::Name for TransactionMessage {
+    const NAME: &'static str = "TransactionMessage";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.TransactionMessage".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.TransactionMessage".into()
+    }
+}
+/// Asks a shard to lock and evaluate its part of a transaction (rule T3).
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PreparePart {
+    #[prost(message, optional, tag = "1")]
+    pub attempt: ::core::option::Option<AttemptId>,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub home_key: ::prost::bytes::Bytes,
+    #[prost(uint32, tag = "3")]
+    pub part_no: u32,
+    #[prost(message, optional, tag = "4")]
+    pub part: ::core::option::Option<Batch>,
+    /// The time since the request arrived, which orders those that wait. If absent, the prepare does
+    /// not wait for a lock.
+    #[prost(uint64, optional, tag = "5")]
+    pub age_us: ::core::option::Option<u64>,
+    /// True if the transaction does nothing once a condition fails.
+    #[prost(bool, tag = "6")]
+    pub stops_at_failure: bool,
+}
+impl ::prost::Name for PreparePart {
+    const NAME: &'static str = "PreparePart";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.PreparePart".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.PreparePart".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PartVote {
+    #[prost(message, optional, tag = "1")]
+    pub attempt: ::core::option::Option<AttemptId>,
+    #[prost(uint32, tag = "2")]
+    pub part_no: u32,
+    #[prost(oneof = "part_vote::Vote", tags = "3, 4, 5, 6")]
+    pub vote: ::core::option::Option<part_vote::Vote>,
+}
+/// Nested message and enum types in `PartVote`.
+pub mod part_vote {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Vote {
+        #[prost(message, tag = "3")]
+        Prepared(super::PartPrepared),
+        /// The shard has locked nothing, like in all further cases.
+        #[prost(message, tag = "4")]
+        Failed(super::FailedCondition),
+        #[prost(enumeration = "super::PartRefusal", tag = "5")]
+        Refused(i32),
+        /// The node whose disk is full.
+        #[prost(uint64, tag = "6")]
+        DiskFull(u64),
+    }
+}
+impl ::prost::Name for PartVote {
+    const NAME: &'static str = "PartVote";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.PartVote".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.PartVote".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PartPrepared {
+    #[prost(message, optional, tag = "1")]
+    pub position: ::core::option::Option<LogPosition>,
+    #[prost(message, repeated, tag = "2")]
+    pub found: ::prost::alloc::vec::Vec<FoundRow>,
+    #[prost(message, optional, tag = "3")]
+    pub failed: ::core::option::Option<FailedCondition>,
+    #[prost(message, optional, tag = "4")]
+    pub changes: ::core::option::Option<BranchResult>,
+    #[prost(message, optional, tag = "5")]
+    pub otherwise: ::core::option::Option<BranchResult>,
+}
+impl ::prost::Name for PartPrepared {
+    const NAME: &'static str = "PartPrepared";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.PartPrepared".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.PartPrepared".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FailedCondition {
+    /// The index within the part.
+    #[prost(uint32, tag = "1")]
+    pub no: u32,
+    /// The key's version; 0 if it does not exist, and for a range.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+}
+impl ::prost::Name for FailedCondition {
+    const NAME: &'static str = "FailedCondition";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.FailedCondition".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.FailedCondition".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BranchResult {
+    #[prost(bool, tag = "1")]
+    pub has_effects: bool,
+    /// Set if the branch cannot be applied.
+    #[prost(message, optional, tag = "2")]
+    pub error: ::core::option::Option<Outcome>,
+}
+impl ::prost::Name for BranchResult {
+    const NAME: &'static str = "BranchResult";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.BranchResult".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.BranchResult".into()
+    }
+}
+/// The end of an attempt (rule T7).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AttemptVerdict {
+    #[prost(message, optional, tag = "1")]
+    pub attempt: ::core::option::Option<AttemptId>,
+    /// The position of the decision. Absent if the attempt changes nothing.
+    #[prost(message, optional, tag = "2")]
+    pub decision: ::core::option::Option<LogPosition>,
+    /// True if the `otherwise` changes apply.
+    #[prost(bool, tag = "3")]
+    pub otherwise: bool,
+}
+impl ::prost::Name for AttemptVerdict {
+    const NAME: &'static str = "AttemptVerdict";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.AttemptVerdict".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.AttemptVerdict".into()
+    }
+}
+/// Acknowledges that no key of `range` is locked for the attempt at `position` (rule T9).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AttemptResolved {
+    #[prost(message, optional, tag = "1")]
+    pub attempt: ::core::option::Option<AttemptId>,
+    #[prost(message, optional, tag = "2")]
+    pub range: ::core::option::Option<KeySpan>,
+    #[prost(message, optional, tag = "3")]
+    pub position: ::core::option::Option<LogPosition>,
+}
+impl ::prost::Name for AttemptResolved {
+    const NAME: &'static str = "AttemptResolved";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.AttemptResolved".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.AttemptResolved".into()
+    }
+}
+/// Asks the owner of the home key for the verdict (rule T8).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AttemptQuery {
+    #[prost(message, optional, tag = "1")]
+    pub attempt: ::core::option::Option<AttemptId>,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub home_key: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for AttemptQuery {
+    const NAME: &'static str = "AttemptQuery";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.AttemptQuery".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.AttemptQuery".into()
+    }
+}
+/// Delays writes to a range, so that a scan finds it without locks (rule T12).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PauseWrites {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(message, optional, tag = "2")]
+    pub range: ::core::option::Option<KeySpan>,
+}
+impl ::prost::Name for PauseWrites {
+    const NAME: &'static str = "PauseWrites";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.PauseWrites".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.PauseWrites".into()
+    }
+}
+/// The stored part of a log record that belongs to a transaction.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TransactionRecord {
+    #[prost(oneof = "transaction_record::Kind", tags = "1, 2, 3, 4")]
+    pub kind: ::core::option::Option<transaction_record::Kind>,
+}
+/// Nested message and enum types in `TransactionRecord`.
+pub mod transaction_record {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Kind {
+        #[prost(message, tag = "1")]
+        Prepare(super::PrepareRecord),
+        #[prost(message, tag = "2")]
+        Decision(super::DecisionRecord),
+        #[prost(message, tag = "3")]
+        Resolve(super::AttemptVerdict),
+        #[prost(message, tag = "4")]
+        Forget(super::ForgetRecord),
+    }
+}
+impl ::prost::Name for TransactionRecord {
+    const NAME: &'static str = "TransactionRecord";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.TransactionRecord".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.TransactionRecord".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PrepareRecord {
+    #[prost(message, optional, tag = "1")]
+    pub attempt: ::core::option::Option<AttemptId>,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub home_key: ::prost::bytes::Bytes,
+    /// In ascending order.
+    #[prost(message, repeated, tag = "3")]
+    pub keys: ::prost::alloc::vec::Vec<KeyLock>,
+    /// Shared locks.
+    #[prost(message, repeated, tag = "4")]
+    pub ranges: ::prost::alloc::vec::Vec<KeySpan>,
+    /// The effects of each branch, encoded as in any log record.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub changes: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "6")]
+    pub otherwise: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for PrepareRecord {
+    const NAME: &'static str = "PrepareRecord";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.PrepareRecord".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.PrepareRecord".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyLock {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "2")]
+    pub exclusive: bool,
+}
+impl ::prost::Name for KeyLock {
+    const NAME: &'static str = "KeyLock";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.KeyLock".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.KeyLock".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DecisionRecord {
+    #[prost(message, optional, tag = "1")]
+    pub attempt: ::core::option::Option<AttemptId>,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub home_key: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "3")]
+    pub otherwise: bool,
+    #[prost(message, repeated, tag = "4")]
+    pub parts: ::prost::alloc::vec::Vec<DecidedPart>,
+}
+impl ::prost::Name for DecisionRecord {
+    const NAME: &'static str = "DecisionRecord";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.DecisionRecord".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.DecisionRecord".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DecidedPart {
+    /// Covers the part's keys.
+    #[prost(message, optional, tag = "1")]
+    pub span: ::core::option::Option<KeySpan>,
+    #[prost(message, optional, tag = "2")]
+    pub prepare: ::core::option::Option<LogPosition>,
+}
+impl ::prost::Name for DecidedPart {
+    const NAME: &'static str = "DecidedPart";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.DecidedPart".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.DecidedPart".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ForgetRecord {
+    #[prost(message, optional, tag = "1")]
+    pub attempt: ::core::option::Option<AttemptId>,
+    #[prost(message, repeated, tag = "2")]
+    pub resolves: ::prost::alloc::vec::Vec<LogPosition>,
+}
+impl ::prost::Name for ForgetRecord {
+    const NAME: &'static str = "ForgetRecord";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ForgetRecord".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ForgetRecord".into()
+    }
+}
+/// A prepare or decision that no later record has closed, in a state transfer.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OpenRecord {
+    #[prost(uint64, tag = "1")]
+    pub seq: u64,
+    /// An encoded `TransactionRecord`.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub record: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for OpenRecord {
+    const NAME: &'static str = "OpenRecord";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.OpenRecord".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.OpenRecord".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HoldRequest {
+    #[prost(oneof = "hold_request::Step", tags = "1, 2, 3")]
+    pub step: ::core::option::Option<hold_request::Step>,
+}
+/// Nested message and enum types in `HoldRequest`.
+pub mod hold_request {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Step {
+        #[prost(message, tag = "1")]
+        Take(super::TakeSnapshot),
+        /// Checks that no range has changed or been locked since the snapshot.
+        #[prost(bool, tag = "2")]
+        Validate(bool),
+        /// Reads the next page. The ranges are read in the order of `take`.
+        #[prost(bool, tag = "3")]
+        Read(bool),
+    }
+}
+impl ::prost::Name for HoldRequest {
+    const NAME: &'static str = "HoldRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.HoldRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.HoldRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TakeSnapshot {
+    /// The client's request, for its cluster, `limit` and `keys_only`.
+    #[prost(message, optional, tag = "1")]
+    pub scan: ::core::option::Option<ScanRequest>,
+    #[prost(message, repeated, tag = "2")]
+    pub ranges: ::prost::alloc::vec::Vec<ShardSpan>,
+    /// Time for which the node may wait for pending writes and locks, in milliseconds.
+    #[prost(uint64, tag = "3")]
+    pub timeout_ms: u64,
+}
+impl ::prost::Name for TakeSnapshot {
+    const NAME: &'static str = "TakeSnapshot";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.TakeSnapshot".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.TakeSnapshot".into()
+    }
+}
+/// A range within one shard.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardSpan {
+    #[prost(uint64, tag = "1")]
+    pub shard_id: u64,
+    #[prost(message, optional, tag = "2")]
+    pub range: ::core::option::Option<KeySpan>,
+}
+impl ::prost::Name for ShardSpan {
+    const NAME: &'static str = "ShardSpan";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ShardSpan".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ShardSpan".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HoldResponse {
+    /// For `take` and `validate`: true unless a write or a lock was in the way.
+    #[prost(bool, tag = "1")]
+    pub is_current: bool,
+    /// For `read`. It may have no rows.
+    #[prost(message, optional, tag = "2")]
+    pub page: ::core::option::Option<ScanResponse>,
+    /// For `read`: true if the page's range has another page.
+    #[prost(bool, tag = "3")]
+    pub has_more: bool,
+}
+impl ::prost::Name for HoldResponse {
+    const NAME: &'static str = "HoldResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.HoldResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.HoldResponse".into()
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum PartRefusal {
+    Unspecified = 0,
+    Conflict = 1,
+    Unavailable = 2,
+    Overloaded = 3,
+    ReadsTooLarge = 4,
+    TooLarge = 5,
+}
+impl PartRefusal {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "PART_REFUSAL_UNSPECIFIED",
+            Self::Conflict => "PART_REFUSAL_CONFLICT",
+            Self::Unavailable => "PART_REFUSAL_UNAVAILABLE",
+            Self::Overloaded => "PART_REFUSAL_OVERLOADED",
+            Self::ReadsTooLarge => "PART_REFUSAL_READS_TOO_LARGE",
+            Self::TooLarge => "PART_REFUSAL_TOO_LARGE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PART_REFUSAL_UNSPECIFIED" => Some(Self::Unspecified),
+            "PART_REFUSAL_CONFLICT" => Some(Self::Conflict),
+            "PART_REFUSAL_UNAVAILABLE" => Some(Self::Unavailable),
+            "PART_REFUSAL_OVERLOADED" => Some(Self::Overloaded),
+            "PART_REFUSAL_READS_TOO_LARGE" => Some(Self::ReadsTooLarge),
+            "PART_REFUSAL_TOO_LARGE" => Some(Self::TooLarge),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+pub mod snapshots_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The parts of a consistent scan that other nodes serve. Internal: clients use `Kv.Scan`.
+    #[derive(Debug, Clone)]
+    pub struct SnapshotsClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> SnapshotsClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> SnapshotsClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            SnapshotsClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Holds one snapshot of ranges in the node's replicas until the call ends. Each request gets one
+        /// response. The first request is `take`.
+        pub async fn hold(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::HoldRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::HoldResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/catena.v1.Snapshots/Hold");
+            let mut req = request.into_streaming_request();
+            req.extensions_mut().insert(GrpcMethod::new("catena.v1.Snapshots", "Hold"));
+            self.inner.streaming(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod snapshots_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with SnapshotsServer.
+    #[async_trait]
+    pub trait Snapshots: std::marker::Send + std::marker::Sync + 'static {
+        /// Server streaming response type for the Hold method.
+        type HoldStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::HoldResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Holds one snapshot of ranges in the node's replicas until the call ends. Each request gets one
+        /// response. The first request is `take`.
+        async fn hold(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::HoldRequest>>,
+        ) -> std::result::Result<tonic::Response<Self::HoldStream>, tonic::Status>;
+    }
+    /// The parts of a consistent scan that other nodes serve. Internal: clients use `Kv.Scan`.
+    #[derive(Debug)]
+    pub struct SnapshotsServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> SnapshotsServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for SnapshotsServer<T>
+    where
+        T: Snapshots,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Snapshots/Hold" => {
+                    #[allow(non_camel_case_types)]
+                    struct HoldSvc<T: Snapshots>(pub Arc<T>);
+                    impl<
+                        T: Snapshots,
+                    > tonic::server::StreamingService<super::HoldRequest>
+                    for HoldSvc<T> {
+                        type Response = super::HoldResponse;
+                        type ResponseStream = T::HoldStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<tonic::Streaming<super::HoldRequest>>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Snapshots>::hold(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = HoldSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for SnapshotsServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Snapshots";
+    impl<T> tonic::server::NamedService for SnapshotsServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompareRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub shard_id: u64,
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+    /// The responder must have applied the log at least up to here.
+    #[prost(uint64, tag = "4")]
+    pub as_of_seq: u64,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub start_key: ::prost::bytes::Bytes,
+    /// Exclusive. Empty means the end of the key space.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub end_key: ::prost::bytes::Bytes,
+    /// The digest of the caller's rows in the range.
+    #[prost(fixed64, tag = "7")]
+    pub digest: u64,
+}
+impl ::prost::Name for CompareRequest {
+    const NAME: &'static str = "CompareRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.CompareRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.CompareRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CompareResponse {
+    /// The log position of the state that was read.
+    #[prost(uint64, tag = "1")]
+    pub applied_seq: u64,
+    /// True if the digests match. `rows` is then empty.
+    #[prost(bool, tag = "2")]
+    pub same: bool,
+    /// The digest of each row in the range, in key order.
+    #[prost(message, repeated, tag = "3")]
+    pub rows: ::prost::alloc::vec::Vec<RowPrint>,
+    /// True if the responder is healthy: it knows of no corruption, so a peer with an unreadable
+    /// replica may discard it.
+    #[prost(bool, tag = "4")]
+    pub vouches: bool,
+}
+impl ::prost::Name for CompareResponse {
+    const NAME: &'static str = "CompareResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.CompareResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.CompareResponse".into()
+    }
+}
+/// The digest of one row.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RowPrint {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// 0 if the version is unreadable.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    /// A hash of the row, or of its raw bytes if it is corrupt.
+    #[prost(fixed64, tag = "3")]
+    pub sum: u64,
+    /// True if the row is corrupt: it fails its checksum.
+    #[prost(bool, tag = "4")]
+    pub damaged: bool,
+}
+impl ::prost::Name for RowPrint {
+    const NAME: &'static str = "RowPrint";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.RowPrint".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.RowPrint".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FetchRowRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub shard_id: u64,
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+    /// The responder must have applied the log at least up to here.
+    #[prost(uint64, tag = "4")]
+    pub as_of_seq: u64,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub key: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for FetchRowRequest {
+    const NAME: &'static str = "FetchRowRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.FetchRowRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.FetchRowRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FetchRowResponse {
+    /// The log position of the state that was read.
+    #[prost(uint64, tag = "1")]
+    pub applied_seq: u64,
+    /// Absent if the key does not exist.
+    #[prost(message, optional, tag = "2")]
+    pub row: ::core::option::Option<StateRow>,
+}
+impl ::prost::Name for FetchRowResponse {
+    const NAME: &'static str = "FetchRowResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.FetchRowResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.FetchRowResponse".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkClosed {}
+impl ::prost::Name for LinkClosed {
+    const NAME: &'static str = "LinkClosed";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.LinkClosed".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.LinkClosed".into()
+    }
+}
+/// A batch of messages. A frame without messages is a heartbeat.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LinkFrame {
+    /// First frame only.
+    #[prost(message, optional, tag = "1")]
+    pub open: ::core::option::Option<LinkOpen>,
+    #[prost(message, repeated, tag = "2")]
+    pub messages: ::prost::alloc::vec::Vec<ShardMessage>,
+    /// Present in some frames.
+    #[prost(message, optional, tag = "3")]
+    pub pulse: ::core::option::Option<Pulse>,
+}
+impl ::prost::Name for LinkFrame {
+    const NAME: &'static str = "LinkFrame";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.LinkFrame".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.LinkFrame".into()
+    }
+}
+/// A probe of round-trip time and log latency. Each side echoes the other's timestamps, so clocks
+/// are never compared across nodes.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Pulse {
+    /// A new probe: the sender's timestamp. 0 if there is none.
+    #[prost(uint64, tag = "1")]
+    pub asked: u64,
+    /// The echo of the receiver's `asked`. 0 if there is none.
+    #[prost(uint64, tag = "2")]
+    pub returned: u64,
+    /// Microseconds between receiving that probe and echoing it.
+    #[prost(uint32, tag = "3")]
+    pub kept_us: u32,
+    /// A second echo, sent once all log writes queued before the probe were durable. 0 if there is
+    /// none.
+    #[prost(uint64, tag = "4")]
+    pub log_returned: u64,
+    /// Microseconds that the second echo waited for a frame.
+    #[prost(uint32, tag = "5")]
+    pub log_kept_us: u32,
+}
+impl ::prost::Name for Pulse {
+    const NAME: &'static str = "Pulse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.Pulse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.Pulse".into()
+    }
+}
+/// Identifies the sender of a stream.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkOpen {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub node_id: u64,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub disk_id: ::prost::bytes::Bytes,
+    /// Identifies this run of the sender's process.
+    #[prost(uint64, tag = "4")]
+    pub incarnation: u64,
+    /// The intended receiver.
+    #[prost(uint64, tag = "5")]
+    pub to_node_id: u64,
+    /// The protocol levels that the sender supports.
+    #[prost(message, optional, tag = "6")]
+    pub speaks: ::core::option::Option<Speaks>,
+    /// The sender's current gRPC address. Empty if not given.
+    #[prost(string, tag = "7")]
+    pub addr: ::prost::alloc::string::String,
+    /// The sender's current HTTP address. Empty if not given.
+    #[prost(string, tag = "8")]
+    pub http: ::prost::alloc::string::String,
+}
+impl ::prost::Name for LinkOpen {
+    const NAME: &'static str = "LinkOpen";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.LinkOpen".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.LinkOpen".into()
+    }
+}
+/// A message between two replicas of a shard.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShardMessage {
+    #[prost(uint64, tag = "1")]
+    pub shard_id: u64,
+    /// The epoch that the sender has persisted. A message of another epoch gets `Refuse` (rule C3).
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    #[prost(
+        oneof = "shard_message::Body",
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14"
+    )]
+    pub body: ::core::option::Option<shard_message::Body>,
+}
+/// Nested message and enum types in `ShardMessage`.
+pub mod shard_message {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Body {
+        #[prost(message, tag = "3")]
+        Hello(super::Hello),
+        #[prost(message, tag = "4")]
+        Welcome(super::Welcome),
+        #[prost(message, tag = "5")]
+        Forward(super::Forward),
+        #[prost(message, tag = "6")]
+        Commit(super::Commit),
+        #[prost(message, tag = "7")]
+        Announce(super::Announce),
+        #[prost(message, tag = "8")]
+        Refuse(super::Refuse),
+        #[prost(message, tag = "9")]
+        Follow(super::Follow),
+        #[prost(message, tag = "10")]
+        PullPage(super::PullPage),
+        #[prost(message, tag = "11")]
+        StatePage(super::StatePage),
+        #[prost(message, tag = "12")]
+        Unlink(super::Unlink),
+        #[prost(message, tag = "13")]
+        Fork(super::Fork),
+        /// Needs level 4. `shard_id` is the receiving shard, and `epoch` is 0.
+        #[prost(message, tag = "14")]
+        Transaction(super::TransactionMessage),
+    }
+}
+impl ::prost::Name for ShardMessage {
+    const NAME: &'static str = "ShardMessage";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ShardMessage".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ShardMessage".into()
+    }
+}
+/// Identifies one handshake between two replicas.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkRef {
+    /// The incarnation of the process that sent `Hello`.
+    #[prost(uint64, tag = "1")]
+    pub incarnation: u64,
+    /// The handshake's number within that incarnation and shard.
+    #[prost(uint64, tag = "2")]
+    pub no: u64,
+}
+impl ::prost::Name for LinkRef {
+    const NAME: &'static str = "LinkRef";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.LinkRef".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.LinkRef".into()
+    }
+}
+/// A run of log records created by one head, from `first_seq` to the start of the next span.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OriginSpan {
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    #[prost(uint64, tag = "2")]
+    pub incarnation: u64,
+    #[prost(uint64, tag = "3")]
+    pub first_seq: u64,
+}
+impl ::prost::Name for OriginSpan {
+    const NAME: &'static str = "OriginSpan";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.OriginSpan".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.OriginSpan".into()
+    }
+}
+/// Starts the link handshake: the predecessor, or a learner's source, describes its log (rule L2).
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Hello {
+    /// The ID of the new link.
+    #[prost(message, optional, tag = "1")]
+    pub link: ::core::option::Option<LinkRef>,
+    /// True if the receiver is a learner, which receives only committed records (rule L4).
+    #[prost(bool, tag = "2")]
+    pub learner: bool,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub from_disk_id: ::prost::bytes::Bytes,
+    /// The receiver's disk ID according to the sender's configuration (rule C4).
+    #[prost(bytes = "bytes", tag = "4")]
+    pub to_disk_id: ::prost::bytes::Bytes,
+    /// The sender can send the records after this position.
+    #[prost(uint64, tag = "5")]
+    pub retained_after_seq: u64,
+    /// The end of the sender's log; for a learner, the sender's commit point.
+    #[prost(uint64, tag = "6")]
+    pub last_seq: u64,
+    #[prost(uint64, tag = "7")]
+    pub commit_seq: u64,
+    /// The origins of the records from `retained_after_seq` to `last_seq`, in order.
+    #[prost(message, repeated, tag = "8")]
+    pub origins: ::prost::alloc::vec::Vec<OriginSpan>,
+}
+impl ::prost::Name for Hello {
+    const NAME: &'static str = "Hello";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.Hello".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.Hello".into()
+    }
+}
+/// Completes the handshake: the receiver of `Hello` has truncated its log to the common prefix.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Welcome {
+    /// The link that the message belongs to. Messages of other links are ignored (rule L3).
+    #[prost(message, optional, tag = "1")]
+    pub link: ::core::option::Option<LinkRef>,
+    #[prost(uint64, tag = "2")]
+    pub incarnation: u64,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub disk_id: ::prost::bytes::Bytes,
+    /// The end of the common prefix. Replication resumes after it.
+    #[prost(uint64, tag = "4")]
+    pub resume_after_seq: u64,
+    /// True if the follower cannot catch up from the log and will pull a state transfer.
+    #[prost(bool, tag = "5")]
+    pub scan_wanted: bool,
+}
+impl ::prost::Name for Welcome {
+    const NAME: &'static str = "Welcome";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.Welcome".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.Welcome".into()
+    }
+}
+/// A contiguous batch of log records, encoded once by the head that created it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Group {
+    /// The epoch in which the head created the records.
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    /// The incarnation of that head.
+    #[prost(uint64, tag = "2")]
+    pub incarnation: u64,
+    #[prost(uint64, tag = "3")]
+    pub first_seq: u64,
+    #[prost(uint64, tag = "4")]
+    pub last_seq: u64,
+    /// The length-prefixed records.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub records: ::prost::bytes::Bytes,
+    /// CRC-32 of the shard ID, the origin, the two positions and the records.
+    #[prost(fixed32, tag = "6")]
+    pub checksum: u32,
+}
+impl ::prost::Name for Group {
+    const NAME: &'static str = "Group";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.Group".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.Group".into()
+    }
+}
+/// A lease renewal round (rule R1).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Round {
+    /// The incarnation of the head that started the round.
+    #[prost(uint64, tag = "1")]
+    pub incarnation: u64,
+    #[prost(uint64, tag = "2")]
+    pub no: u64,
+    /// The lease duration in milliseconds.
+    #[prost(uint32, tag = "3")]
+    pub lease_ms: u32,
+}
+impl ::prost::Name for Round {
+    const NAME: &'static str = "Round";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.Round".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.Round".into()
+    }
+}
+/// Sent down the chain: records, the durable watermark and lease rounds.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Forward {
+    /// The link that the message belongs to. Messages of other links are ignored (rule L3).
+    #[prost(message, optional, tag = "1")]
+    pub link: ::core::option::Option<LinkRef>,
+    #[prost(message, repeated, tag = "2")]
+    pub groups: ::prost::alloc::vec::Vec<Group>,
+    /// All members before the receiver have the log on disk up to here.
+    #[prost(uint64, tag = "3")]
+    pub watermark_seq: u64,
+    /// The sender's commit point. Set only for learners.
+    #[prost(uint64, tag = "4")]
+    pub commit_seq: u64,
+    /// A round on its way down.
+    #[prost(message, optional, tag = "5")]
+    pub round: ::core::option::Option<Round>,
+    /// The newest round known to be complete.
+    #[prost(message, optional, tag = "6")]
+    pub completed: ::core::option::Option<Round>,
+}
+impl ::prost::Name for Forward {
+    const NAME: &'static str = "Forward";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.Forward".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.Forward".into()
+    }
+}
+/// Sent up the chain: the commit point, flow control and returning lease rounds.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Commit {
+    /// The link that the message belongs to. Messages of other links are ignored (rule L3).
+    #[prost(message, optional, tag = "1")]
+    pub link: ::core::option::Option<LinkRef>,
+    #[prost(uint64, tag = "2")]
+    pub commit_seq: u64,
+    /// The end of the sender's log, durable or not. It opens the send window.
+    #[prost(uint64, tag = "3")]
+    pub received_seq: u64,
+    /// The sender's log is synced to disk up to here.
+    #[prost(uint64, tag = "4")]
+    pub durable_seq: u64,
+    /// A round on its way back to the head.
+    #[prost(message, optional, tag = "5")]
+    pub round: ::core::option::Option<Round>,
+    /// Absent if every member from the sender to the tail has disk space.
+    #[prost(message, optional, tag = "6")]
+    pub shortage: ::core::option::Option<Shortage>,
+}
+impl ::prost::Name for Commit {
+    const NAME: &'static str = "Commit";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.Commit".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.Commit".into()
+    }
+}
+/// A member without disk space (rule D1). Releases before 0.3 neither send nor read it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Shortage {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// True if the member cannot even log a delete.
+    #[prost(bool, tag = "2")]
+    pub log_full: bool,
+}
+impl ::prost::Name for Shortage {
+    const NAME: &'static str = "Shortage";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.Shortage".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.Shortage".into()
+    }
+}
+/// Reports that the sender has persisted the message's epoch (rule C5).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Announce {
+    /// True if the sender is waiting for old leases and needs the receiver's announcement.
+    #[prost(bool, tag = "1")]
+    pub reply_wanted: bool,
+}
+impl ::prost::Name for Announce {
+    const NAME: &'static str = "Announce";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.Announce".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.Announce".into()
+    }
+}
+/// Rejects a message of another epoch and returns the sender's own configuration (rule C3).
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Refuse {
+    #[prost(message, optional, tag = "1")]
+    pub chain: ::core::option::Option<ChainConfig>,
+}
+impl ::prost::Name for Refuse {
+    const NAME: &'static str = "Refuse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.Refuse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.Refuse".into()
+    }
+}
+/// A learner's request that a member become its replication source (rule M4).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Follow {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub disk_id: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub incarnation: u64,
+}
+impl ::prost::Name for Follow {
+    const NAME: &'static str = "Follow";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.Follow".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.Follow".into()
+    }
+}
+/// Drops a link. The predecessor then starts a new handshake.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Unlink {
+    /// The link that the message belongs to. Messages of other links are ignored (rule L3).
+    #[prost(message, optional, tag = "1")]
+    pub link: ::core::option::Option<LinkRef>,
+}
+impl ::prost::Name for Unlink {
+    const NAME: &'static str = "Unlink";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.Unlink".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.Unlink".into()
+    }
+}
+/// Reports that the two logs diverge at a position that must not be truncated. Both replicas are
+/// fenced (rule L2).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Fork {
+    /// The link that the message belongs to. Messages of other links are ignored (rule L3).
+    #[prost(message, optional, tag = "1")]
+    pub link: ::core::option::Option<LinkRef>,
+    /// The last position at which the logs are known to agree.
+    #[prost(uint64, tag = "2")]
+    pub at_seq: u64,
+    /// A description for the alarm.
+    #[prost(string, tag = "3")]
+    pub evidence: ::prost::alloc::string::String,
+}
+impl ::prost::Name for Fork {
+    const NAME: &'static str = "Fork";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.Fork".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.Fork".into()
+    }
+}
+/// Requests the next chunk of a state transfer.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PullPage {
+    /// The link that the message belongs to. Messages of other links are ignored (rule L3).
+    #[prost(message, optional, tag = "1")]
+    pub link: ::core::option::Option<LinkRef>,
+    /// The chunk's number, echoed in the response.
+    #[prost(uint64, tag = "2")]
+    pub page_no: u64,
+    /// The chunk starts after this key.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub after_key: ::prost::bytes::Bytes,
+    /// True for the first chunk; `after_key` is then ignored.
+    #[prost(bool, tag = "4")]
+    pub first: bool,
+}
+impl ::prost::Name for PullPage {
+    const NAME: &'static str = "PullPage";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.PullPage".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.PullPage".into()
+    }
+}
+/// A row in a state transfer or a repair.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StateRow {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    /// The expiry time on the shard's log clock, in milliseconds; 0 if the key never expires.
+    #[prost(uint64, tag = "4")]
+    pub expires_log_ms: u64,
+}
+impl ::prost::Name for StateRow {
+    const NAME: &'static str = "StateRow";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.StateRow".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.StateRow".into()
+    }
+}
+/// The latest result stored in a session slot.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlotRow {
+    #[prost(uint32, tag = "1")]
+    pub slot: u32,
+    #[prost(uint64, tag = "2")]
+    pub request_no: u64,
+    /// The record that holds the result.
+    #[prost(uint64, tag = "3")]
+    pub seq: u64,
+    /// The outcome in the log's record encoding.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub outcome: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for SlotRow {
+    const NAME: &'static str = "SlotRow";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SlotRow".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SlotRow".into()
+    }
+}
+/// A client session in a state transfer.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SessionRow {
+    #[prost(uint64, tag = "1")]
+    pub session_id: u64,
+    /// The time of last use on the shard's log clock, in milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub used_log_ms: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub slots: ::prost::alloc::vec::Vec<SlotRow>,
+    /// The owner of the session, 16 bytes; empty if it has none. Set only at level 3.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub owner: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for SessionRow {
+    const NAME: &'static str = "SessionRow";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SessionRow".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SessionRow".into()
+    }
+}
+/// One chunk of a state transfer, read atomically from the source's state.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StatePage {
+    /// The link that the message belongs to. Messages of other links are ignored (rule L3).
+    #[prost(message, optional, tag = "1")]
+    pub link: ::core::option::Option<LinkRef>,
+    #[prost(uint64, tag = "2")]
+    pub page_no: u64,
+    /// The log position of the state that was read.
+    #[prost(uint64, tag = "3")]
+    pub applied_seq: u64,
+    /// The shard's log clock at `applied_seq`, in milliseconds.
+    #[prost(uint64, tag = "4")]
+    pub log_ms: u64,
+    #[prost(message, repeated, tag = "5")]
+    pub rows: ::prost::alloc::vec::Vec<StateRow>,
+    /// True for the final chunk.
+    #[prost(bool, tag = "6")]
+    pub last: bool,
+    /// All sessions as of `applied_seq`. First chunk only.
+    #[prost(message, repeated, tag = "7")]
+    pub sessions: ::prost::alloc::vec::Vec<SessionRow>,
+    /// CRC-32 of the chunk's position, rows and sessions.
+    #[prost(fixed32, tag = "8")]
+    pub checksum: u32,
+    /// The origin of the record at `applied_seq`.
+    #[prost(message, optional, tag = "9")]
+    pub applied_origin: ::core::option::Option<Origin>,
+    /// The approximate size of all chunks, for progress reporting; 0 if unknown.
+    #[prost(uint64, tag = "10")]
+    pub state_bytes: u64,
+    /// First chunk only: the open records of transactions as of `applied_seq`.
+    #[prost(message, repeated, tag = "11")]
+    pub transactions: ::prost::alloc::vec::Vec<OpenRecord>,
+}
+impl ::prost::Name for StatePage {
+    const NAME: &'static str = "StatePage";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.StatePage".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.StatePage".into()
+    }
+}
+/// The epoch and incarnation of the head that created a record (rule L1).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Origin {
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    #[prost(uint64, tag = "2")]
+    pub incarnation: u64,
+}
+impl ::prost::Name for Origin {
+    const NAME: &'static str = "Origin";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.Origin".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.Origin".into()
+    }
+}
+/// Generated client implementations.
+pub mod chain_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Chain replication and anti-entropy between nodes. Internal: clients do not call it.
+    #[derive(Debug, Clone)]
+    pub struct ChainClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> ChainClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> ChainClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            ChainClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Carries all messages from one node to one peer, for all shards. The first frame identifies the
+        /// sender. There is no response while the stream is open; an error gives the reason for rejecting
+        /// it. Nodes prefer to send the same frames over plain TCP and use this call as the fallback.
+        pub async fn link(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::LinkFrame>,
+        ) -> std::result::Result<tonic::Response<super::LinkClosed>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/catena.v1.Chain/Link");
+            let mut req = request.into_streaming_request();
+            req.extensions_mut().insert(GrpcMethod::new("catena.v1.Chain", "Link"));
+            self.inner.client_streaming(req, path, codec).await
+        }
+        /// Compares a key range with the caller's replica by digest, for scrubbing. Only a synced replica
+        /// in the same epoch responds.
+        pub async fn compare(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CompareRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CompareResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/catena.v1.Chain/Compare");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("catena.v1.Chain", "Compare"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns one row to a peer whose own copy is corrupt. Only a synced replica in the same epoch
+        /// responds.
+        pub async fn fetch_row(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FetchRowRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FetchRowResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/catena.v1.Chain/FetchRow");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("catena.v1.Chain", "FetchRow"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod chain_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with ChainServer.
+    #[async_trait]
+    pub trait Chain: std::marker::Send + std::marker::Sync + 'static {
+        /// Carries all messages from one node to one peer, for all shards. The first frame identifies the
+        /// sender. There is no response while the stream is open; an error gives the reason for rejecting
+        /// it. Nodes prefer to send the same frames over plain TCP and use this call as the fallback.
+        async fn link(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::LinkFrame>>,
+        ) -> std::result::Result<tonic::Response<super::LinkClosed>, tonic::Status>;
+        /// Compares a key range with the caller's replica by digest, for scrubbing. Only a synced replica
+        /// in the same epoch responds.
+        async fn compare(
+            &self,
+            request: tonic::Request<super::CompareRequest>,
+        ) -> std::result::Result<tonic::Response<super::CompareResponse>, tonic::Status>;
+        /// Returns one row to a peer whose own copy is corrupt. Only a synced replica in the same epoch
+        /// responds.
+        async fn fetch_row(
+            &self,
+            request: tonic::Request<super::FetchRowRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FetchRowResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Chain replication and anti-entropy between nodes. Internal: clients do not call it.
+    #[derive(Debug)]
+    pub struct ChainServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> ChainServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for ChainServer<T>
+    where
+        T: Chain,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Chain/Link" => {
+                    #[allow(non_camel_case_types)]
+                    struct LinkSvc<T: Chain>(pub Arc<T>);
+                    impl<
+                        T: Chain,
+                    > tonic::server::ClientStreamingService<super::LinkFrame>
+                    for LinkSvc<T> {
+                        type Response = super::LinkClosed;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<tonic::Streaming<super::LinkFrame>>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Chain>::link(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = LinkSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.client_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Chain/Compare" => {
+                    #[allow(non_camel_case_types)]
+                    struct CompareSvc<T: Chain>(pub Arc<T>);
+                    impl<T: Chain> tonic::server::UnaryService<super::CompareRequest>
+                    for CompareSvc<T> {
+                        type Response = super::CompareResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CompareRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Chain>::compare(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CompareSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Chain/FetchRow" => {
+                    #[allow(non_camel_case_types)]
+                    struct FetchRowSvc<T: Chain>(pub Arc<T>);
+                    impl<T: Chain> tonic::server::UnaryService<super::FetchRowRequest>
+                    for FetchRowSvc<T> {
+                        type Response = super::FetchRowResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FetchRowRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Chain>::fetch_row(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FetchRowSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for ChainServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Chain";
+    impl<T> tonic::server::NamedService for ChainServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetScalingRequest {
     /// The expected cluster, 16 bytes. Optional.
@@ -5123,7 +6056,7 @@ impl ::prost::Name for GetScalingRequest {
 /// The switch and the thresholds of automatic splitting.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScalingPolicy {
-    /// True if the masters split shards by themselves. False until an operator changes it.
+    /// True if the masters split shards by themselves. `catena init` turns it on.
     #[prost(bool, tag = "1")]
     pub enabled: bool,
     /// The size above which a shard is too large.
@@ -5179,8 +6112,8 @@ pub struct ScalingFinding {
     /// "too-large" or "hot".
     #[prost(string, tag = "2")]
     pub kind: ::prost::alloc::string::String,
-    /// The reason why the shard cannot be split: "single-key", "keep-together", "sequential-keys" or
-    /// "no-samples". Empty if it can.
+    /// The reason why the shard cannot be split: "single-key", "keep-together", "sequential-keys",
+    /// "no-samples" or "single-shard-batches". Empty if it can.
     #[prost(string, tag = "3")]
     pub obstacle: ::prost::alloc::string::String,
     /// The key to split at. With "single-key" the first 256 bytes of that key, and with
@@ -9813,6 +10746,13 @@ pub struct ShardLoad {
     /// Up to 32 keys of recent requests, with repeats.
     #[prost(bytes = "bytes", repeated, tag = "6")]
     pub request_samples: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Time since the replica last received a batch that a split could make fail: one without
+    /// `across_shards` whose keys are not in one keep-together group. Absent if there was none.
+    #[prost(uint64, optional, tag = "7")]
+    pub single_shard_batch_age_ms: ::core::option::Option<u64>,
+    /// On a head with a lock older than 10 s, the home shard of that transaction.
+    #[prost(uint64, optional, tag = "8")]
+    pub blocking_shard_id: ::core::option::Option<u64>,
 }
 impl ::prost::Name for ShardLoad {
     const NAME: &'static str = "ShardLoad";

@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use crate::internal::transaction::{OPEN_BYTES_MAX, OPEN_RECORDS_MAX};
+
 #[doc(hidden)]
 pub use crate::compat::limits::*;
 
@@ -53,8 +55,10 @@ pub const GROUP_BYTES_TARGET: usize = 1 << 20;
 pub const GROUP_BYTES_MAX: usize = GROUP_BYTES_TARGET + RECORD_BYTES_MAX;
 /// Size in bytes at which a frame between nodes is closed. A frame always takes at least one group.
 pub const LINK_FRAME_BYTES_TARGET: usize = 1 << 20;
-/// Maximum size of a frame between nodes, in bytes. A larger frame is not decoded.
-pub const LINK_FRAME_BYTES_MAX: usize = LINK_FRAME_BYTES_TARGET + GROUP_BYTES_MAX + (64 << 10);
+/// Maximum size of a frame between nodes, in bytes. A larger frame is not decoded. Only the open
+/// transactions in a state transfer make a frame larger than its target and one group.
+pub const LINK_FRAME_BYTES_MAX: usize =
+    LINK_FRAME_BYTES_TARGET + GROUP_BYTES_MAX + (64 << 10) + OPEN_BYTES_MAX + 16 * OPEN_RECORDS_MAX;
 /// Maximum size of a frame on a client's pipe, in bytes. It is small so that bulk writes do not
 /// delay reads; larger values use unary calls.
 pub const PIPE_FRAME_BYTES_MAX: usize = 256 << 10;
@@ -72,8 +76,9 @@ pub const STOCK_ROW_BYTES_MAX: usize = STOCK_RESPONSE_BYTES_MAX - 128;
 pub const REQUEST_PARTS_MAX: usize = PIPE_FRAME_BYTES_MAX / 2;
 /// The equivalent of [`REQUEST_PARTS_MAX`] for a frame between nodes. The first chunk of a state
 /// transfer carries every session and slot.
-pub const LINK_FRAME_PARTS_MAX: usize =
-    4 * (SLOTS_PER_SHARD_MAX + SESSIONS_PER_SHARD_MAX) + 8 * SCAN_PAGE_ROWS_MAX;
+pub const LINK_FRAME_PARTS_MAX: usize = 4 * (SLOTS_PER_SHARD_MAX + SESSIONS_PER_SHARD_MAX)
+    + 8 * SCAN_PAGE_ROWS_MAX
+    + 2 * OPEN_RECORDS_MAX;
 /// The equivalent of [`REQUEST_PARTS_MAX`] for a frame from a node to a master. A node reports
 /// every chain that it knows to restored masters.
 pub const NODE_FRAME_PARTS_MAX: usize = 24 * SHARDS_MAX;
@@ -285,7 +290,12 @@ fn rate_error(span: Duration) -> Duration {
 }
 
 const _: () = assert!(
-    SLOTS_PER_SHARD_MAX * 64 + SESSIONS_PER_SHARD_MAX * 64 + SCAN_PAGE_BYTES_MAX + VALUE_BYTES_MAX
+    SLOTS_PER_SHARD_MAX * 64
+        + SESSIONS_PER_SHARD_MAX * 64
+        + SCAN_PAGE_BYTES_MAX
+        + VALUE_BYTES_MAX
+        + OPEN_BYTES_MAX
+        + 16 * OPEN_RECORDS_MAX
         < LINK_FRAME_BYTES_MAX,
     "the first chunk of a state transfer fits in one link frame"
 );

@@ -11,6 +11,7 @@ use crate::ids::{
     DiskId, Epoch, Incarnation, LinkId, LogTime, NodeId, Origin, RequestNo, RoundNo, Seq,
     SessionId, ShardId, SlotNo,
 };
+use crate::internal::transaction::{OpenRecord, TransactionMessage};
 use crate::op::Outcome;
 use crate::record::Group;
 
@@ -70,6 +71,8 @@ pub enum Body {
         /// A description for the alarm.
         evidence: String,
     },
+    /// A message from the head of another shard, which belongs to no epoch. Sent only at level 4.
+    Transaction(Box<TransactionMessage>),
 }
 
 impl Body {
@@ -88,6 +91,7 @@ impl Body {
             Self::StatePage(_) => "StatePage",
             Self::Unlink { .. } => "Unlink",
             Self::Fork { .. } => "Fork",
+            Self::Transaction(_) => "Transaction",
         }
     }
 }
@@ -262,6 +266,8 @@ pub struct StatePage {
     pub last: bool,
     /// All sessions as of `applied`. Only the first chunk carries them.
     pub sessions: Vec<SessionState>,
+    /// The open records of transactions as of `applied`. Only the first chunk carries them.
+    pub transactions: Vec<OpenRecord>,
     /// The approximate size of all chunks in bytes, for progress reporting; 0 if unknown.
     pub state_bytes: u64,
 }

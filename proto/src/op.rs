@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use crate::batch::Batch;
 use crate::ids::{RequestNo, Seq, SessionId, SlotNo};
+use crate::internal::transaction::Transaction;
 use crate::restore::RestoredRow;
 
 /// A condition on a key, in a compare-and-swap or a batch.
@@ -79,8 +80,10 @@ pub enum Command {
         /// The operation.
         op: WriteOp,
     },
-    /// An atomic batch.
+    /// An atomic batch within one shard.
     Batch(Batch),
+    /// An atomic batch that may span shards.
+    Transaction(Transaction),
     /// Opens a session; the outcome names its ID.
     OpenSession,
     /// Closes a session and discards its results.
@@ -99,7 +102,9 @@ impl Command {
     pub fn needs_prior(&self) -> bool {
         match self {
             Self::Write { op, .. } => op.needs_prior(),
-            Self::Batch(batch) => batch.keys_read().next().is_some(),
+            Self::Batch(batch) | Self::Transaction(Transaction { batch, .. }) => {
+                batch.keys_read().next().is_some()
+            }
             Self::LoadRows(_) => true,
             Self::OpenSession | Self::CloseSession(_) | Self::RaiseVersions(_) => false,
         }

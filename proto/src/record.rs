@@ -11,17 +11,20 @@
 mod outcome;
 mod read;
 mod split;
+mod transaction;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 
 use crate::access::SessionOwner;
 use crate::ids::{Incarnation, LogTime, Origin, Seq, SessionId, ShardId};
+use crate::internal::transaction::TransactionPayload;
 use crate::op::{Outcome, RequestId};
 
 pub use self::outcome::{decode_outcome, encode_outcome};
 pub(crate) use self::read::get_varint;
 pub use self::read::{EffectAt, Header, RecordView};
+pub(crate) use self::transaction::{decode_effects, encode_effects};
 
 #[doc(hidden)]
 pub use crate::compat::record::*;
@@ -334,7 +337,7 @@ impl GroupBuilder {
 
     /// Appends a record and returns its `seq`.
     pub fn push(&mut self, record: &Record) -> Seq {
-        self.push_with_flags(record, 0, &[])
+        self.push_with_flags(record, 0, None, &[])
     }
 
     /// Returns a skip from the next position to `last`, and continues after it. Skips need level 3.
@@ -351,18 +354,24 @@ impl GroupBuilder {
             effects: Effects::new(),
             session: SessionChange::None,
         };
-        self.push_with_flags(&record, SKIPS, &[]);
+        self.push_with_flags(&record, SKIPS, None, &[]);
         self.next = last.next();
         self.finish_group()
     }
 
     #[inline]
-    fn push_with_flags(&mut self, record: &Record, flags: u8, trailer: &[u8]) -> Seq {
+    fn push_with_flags(
+        &mut self,
+        record: &Record,
+        flags: u8,
+        payload: Option<TransactionPayload<'_>>,
+        trailer: &[u8],
+    ) -> Seq {
         // Reserve two bytes for the length prefix, the common case. Any other size moves the
         // record.
         let reserved = self.bytes.len()..self.bytes.len() + 2;
         self.bytes.resize(reserved.end, 0);
-        record.encode(flags, self.wall_ms, &mut self.bytes);
+        record.encode(flags, self.wall_ms, payload, &mut self.bytes);
         self.bytes.extend_from_slice(trailer);
         let (len, mut prefix) = (self.bytes.len() - reserved.end, [0; 10]);
         let mut unused = &mut prefix[..];
@@ -425,6 +434,8 @@ const HAS_WALL_MS: u8 = 16;
 const SKIPS: u8 = 32;
 // The record is the only one of its group and has no effects. A chain config follows it.
 const SPLITS: u8 = 64;
+// The payload of a transaction follows the outcome.
+const TRANSACTS: u8 = 128;
 const EFFECT_VALUE: u8 = 1;
 const EFFECT_EXPIRES: u8 = 2;
 const EFFECT_APPEND: u8 = 4;
@@ -432,7 +443,13 @@ const EFFECT_APPEND: u8 = 4;
 const EFFECT_RESTORED: u8 = 8;
 
 impl Record {
-    fn encode(&self, mut flags: u8, wall_ms: Option<u64>, out: &mut impl BufMut) {
+    fn encode(
+        &self,
+        mut flags: u8,
+        wall_ms: Option<u64>,
+        payload: Option<TransactionPayload<'_>>,
+        out: &mut Vec<u8>,
+    ) {
         if wall_ms.is_some() {
             flags |= HAS_WALL_MS;
         }
@@ -461,36 +478,44 @@ impl Record {
             SessionChange::OpenOwned(owner) => out.put_slice(&owner.to_bytes()),
         }
         encode_outcome(&self.outcome, out);
+        if let Some(payload) = payload {
+            transaction::put_payload(out, payload);
+        }
         put_varint(out, self.effects.len() as u64);
         for effect in &self.effects {
-            let mut flags = match effect.value {
-                NewValue::Gone => 0,
-                NewValue::Whole(_) => EFFECT_VALUE,
-                NewValue::Longer(_) => EFFECT_APPEND,
-                NewValue::Restored { .. } => EFFECT_RESTORED,
-            };
-            if effect.expires.is_some() {
-                flags |= EFFECT_EXPIRES;
-            }
-            out.put_u8(flags);
-            put_bytes(out, &effect.key);
-            match &effect.value {
-                NewValue::Gone => {}
-                NewValue::Whole(value) => put_bytes(out, value),
-                NewValue::Longer(delta) => {
-                    put_varint(out, delta.base.get());
-                    put_varint(out, delta.base_bytes.into());
-                    put_bytes(out, &delta.suffix);
-                }
-                NewValue::Restored { value, version } => {
-                    put_varint(out, version.get());
-                    put_bytes(out, value);
-                }
-            }
-            if let Some(at) = effect.expires {
-                put_varint(out, at.get());
-            }
+            put_effect(out, effect);
         }
+    }
+}
+
+#[inline]
+fn put_effect(out: &mut Vec<u8>, effect: &Effect) {
+    let mut flags = match effect.value {
+        NewValue::Gone => 0,
+        NewValue::Whole(_) => EFFECT_VALUE,
+        NewValue::Longer(_) => EFFECT_APPEND,
+        NewValue::Restored { .. } => EFFECT_RESTORED,
+    };
+    if effect.expires.is_some() {
+        flags |= EFFECT_EXPIRES;
+    }
+    out.put_u8(flags);
+    put_bytes(out, &effect.key);
+    match &effect.value {
+        NewValue::Gone => {}
+        NewValue::Whole(value) => put_bytes(out, value),
+        NewValue::Longer(delta) => {
+            put_varint(out, delta.base.get());
+            put_varint(out, delta.base_bytes.into());
+            put_bytes(out, &delta.suffix);
+        }
+        NewValue::Restored { value, version } => {
+            put_varint(out, version.get());
+            put_bytes(out, value);
+        }
+    }
+    if let Some(at) = effect.expires {
+        put_varint(out, at.get());
     }
 }
 

@@ -14,8 +14,17 @@ use std::path::Path;
 
 use prost::Message;
 
-const FILES: [&str; 9] = [
-    "config", "chain", "kv", "admin", "control", "raft", "access", "scaling", "audit",
+const FILES: [&str; 10] = [
+    "config",
+    "chain",
+    "kv",
+    "admin",
+    "control",
+    "raft",
+    "access",
+    "scaling",
+    "audit",
+    "transaction",
 ];
 
 /// Rare and large variants. Unboxed, they would enlarge every request and response of a pipe.

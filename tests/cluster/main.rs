@@ -23,3 +23,4 @@ mod metrics;
 mod splits;
 mod stock_grpc;
 mod storage;
+mod transactions;

@@ -1,5 +1,5 @@
 //! Encoding of the metadata key space: the format version, and each shard's progress, sessions,
-//! expiry index, unfinished wipe and unfinished handovers.
+//! open transactions, expiry index, unfinished wipe and unfinished handovers.
 //!
 //! A key is a tag followed by big-endian numbers, so that a shard's sessions are adjacent and
 //! ordered, each before its owner and its slots. An entry is `crc32 | payload`; the checksum also
@@ -30,6 +30,10 @@ const TAG_HANDOVER: u8 = 6;
 /// The byte that follows a session's key in the key of its owner. A slot's number has two bytes.
 const OWNER_SUFFIX: u8 = 0;
 
+/// The session under whose key the open transactions lie, so that a split copies them and a wipe
+/// removes them with the sessions. No log position yields this ID.
+const TRANSACTIONS: SessionId = SessionId::new(u64::MAX);
+
 /// The key under which catena 0.2 counted table ingestions. Only the migration reads it.
 pub(super) const INGESTION_COUNTER: &[u8] = &[5];
 
@@ -46,6 +50,8 @@ pub(super) enum MetaKey {
     Owner(ShardId, SessionId),
     /// A slot of a session.
     Slot(ShardId, SessionId, SlotNo),
+    /// The open prepare or decision at a position. Written only at level 4.
+    Transaction(ShardId, Seq),
     /// A wipe that has begun and not finished.
     Wipe(ShardId),
     /// Expiry entries that `child` has yet to take from the index of `source` after a split.
@@ -74,6 +80,10 @@ impl MetaKey {
             Self::Slot(shard, session, slot) => {
                 key = Self::Session(shard, session).encode();
                 key.put_u16(slot.get());
+            }
+            Self::Transaction(shard, seq) => {
+                key = transactions_prefix(shard);
+                key.put_u64(seq.get());
             }
             Self::Wipe(shard) => {
                 key.put_u8(TAG_WIPE);
@@ -108,6 +118,8 @@ impl MetaKey {
                     Self::Session(shard, session)
                 } else if key == [OWNER_SUFFIX] {
                     return Some(Self::Owner(shard, session));
+                } else if session == TRANSACTIONS && key.len() == size_of::<Seq>() {
+                    Self::Transaction(shard, Seq::new(key.try_get_u64().ok()?))
                 } else {
                     Self::Slot(shard, session, SlotNo::new(key.try_get_u16().ok()?))
                 }
@@ -135,6 +147,11 @@ pub(super) fn sessions_prefix(shard: ShardId) -> Vec<u8> {
     let mut key = vec![TAG_SESSION];
     key.put_u64(shard.get());
     key
+}
+
+/// Returns the prefix of the open transactions of a shard.
+pub(super) fn transactions_prefix(shard: ShardId) -> Vec<u8> {
+    MetaKey::Session(shard, TRANSACTIONS).encode()
 }
 
 /// Returns the prefix of all unfinished wipes.
@@ -191,6 +208,9 @@ pub(super) fn corrupt(key: &[u8]) -> EngineError {
         }
         Some(MetaKey::Slot(shard, session, slot)) => {
             format!("slot {} of session {session} of shard {shard}", slot.get())
+        }
+        Some(MetaKey::Transaction(shard, seq)) => {
+            format!("the transaction at {seq} of shard {shard}")
         }
         Some(MetaKey::Wipe(shard)) => format!("the unfinished wipe of shard {shard}"),
         Some(MetaKey::Handover { child, source }) => {

@@ -35,6 +35,7 @@ use bytes::Bytes;
 use catena_proto::access::SessionOwner;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, RequestNo, Seq, SessionId, ShardId, SlotNo};
+use catena_proto::internal::transaction::OpenRecord;
 use catena_proto::load::SizeProfile;
 use catena_proto::message::StateRow;
 use catena_proto::op::{Outcome, Row};
@@ -136,7 +137,7 @@ pub struct RowChange {
     pub seq: Seq,
 }
 
-/// A change of the persisted sessions.
+/// A change of the persisted sessions, or of the open transactions that are stored with them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SessionRowChange {
     /// A session exists, and was last used at this log time.
@@ -147,6 +148,8 @@ pub enum SessionRowChange {
     Closed(SessionId),
     /// A session has this owner.
     Owner(SessionId, SessionOwner),
+    /// The prepare or decision at this position is open and has these bytes, or has been closed.
+    Transaction(Seq, Option<Bytes>),
 }
 
 /// An atomic write to one shard.
@@ -337,6 +340,15 @@ pub trait View: Send {
         _shard: ShardId,
     ) -> Result<BTreeMap<SessionId, SessionOwner>, EngineError> {
         Ok(BTreeMap::new())
+    }
+
+    /// Returns the open records of the shard's transactions, in order. The default suits an engine
+    /// that stores none.
+    ///
+    /// # Errors
+    /// [`EngineError`].
+    fn transactions(&self, _shard: ShardId) -> Result<Vec<OpenRecord>, EngineError> {
+        Ok(Vec::new())
     }
 }
 

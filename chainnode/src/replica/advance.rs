@@ -17,6 +17,7 @@ impl Replica {
         self.advance_in_sync(out);
         self.advance_commit();
         self.advance_splits(out);
+        self.advance_transactions(now, out);
         self.open_links(now, out);
         self.flush_down(out);
         self.flush_up(out);

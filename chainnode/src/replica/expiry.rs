@@ -19,7 +19,8 @@ pub(crate) use self::schedule::Schedule;
 pub use self::search::{
     ExpiryPosition, ExpiryRequest, ExpiryResponse, ExpirySearch, ExpirySearchResult,
 };
-use super::{Mutant, Outputs, Replica};
+use super::write::head::Batch;
+use super::{Mutant, Outputs, Refusal, Replica};
 
 /// Bytes of uncommitted expiry records at which the head pauses work on a backlog of expired keys.
 /// This is about three full records, so client writes queue behind little.
@@ -136,19 +137,14 @@ impl Replica {
         self.expiry
             .schedule
             .finish(due.rest.map(|rest| *rest), due.next);
-        let any_deadline = self.has_mutant(Mutant::ExpireIgnoresVersion);
-        let expiration = |(key, _, expires): (Bytes, Seq, LogTime)| {
-            // An increment or append since the search keeps the deadline, so the key still expires.
-            let written = self.overlay.newest(&key);
-            let is_due = written
-                .is_none_or(|e| !e.value.is_gone() && (e.expires == Some(expires) || any_deadline));
-            (is_due && self.accepts_key(&key)).then_some(Effect {
-                key,
-                value: NewValue::Gone,
-                expires: Some(expires),
-            })
-        };
-        let effects: Effects = due.keys.into_iter().filter_map(expiration).collect();
+        let mut effects = Effects::new();
+        for (key, _, expires) in due.keys {
+            if self.is_due(&key, expires)
+                && !self.queue_expiry(now, (&key, expires), due.as_of, out)
+            {
+                effects.push(expiration(key, expires));
+            }
+        }
         if !effects.is_empty() {
             let bytes: usize = effects
                 .iter()
@@ -160,23 +156,66 @@ impl Replica {
         }
     }
 
+    /// Returns true if a key that a search has found still has that deadline. An increment or
+    /// append since the search keeps it.
+    fn is_due(&self, key: &Bytes, expires: LogTime) -> bool {
+        let any_deadline = self.has_mutant(Mutant::ExpireIgnoresVersion);
+        let written = self.overlay.newest(key);
+        written.is_none_or(|e| !e.value.is_gone() && (e.expires == Some(expires) || any_deadline))
+            && self.accepts_key(key)
+    }
+
+    /// Removes a key that a search at `as_of` has found, and that has been locked since.
+    pub(super) fn expire_unlocked(
+        &mut self,
+        batch: &mut Batch,
+        key: &Bytes,
+        expires: LogTime,
+        as_of: Seq,
+    ) -> Result<(), Refusal> {
+        if !self.overlay_covers(as_of) {
+            return Err(Refusal::ReadAgain);
+        }
+        if self.is_due(key, expires) {
+            self.add_expirations(batch, Effects::from_buf([expiration(key.clone(), expires)]));
+        }
+        Ok(())
+    }
+
+    /// Makes the next search start at a deadline whose key could not be removed.
+    pub(super) fn search_expiry_again(&mut self, expires: LogTime) {
+        self.expiry.note(self.log.last(), expires, expires);
+    }
+
     /// Logs one record with all expirations. A record without any only advances log time.
     fn log_expirations(&mut self, now: Mono, effects: Effects, out: &mut Outputs) {
         let at = self.clock.tick(now);
         let mut batch = self.batch(at);
+        self.add_expirations(&mut batch, effects);
+        self.finish(batch, out);
+    }
+
+    fn add_expirations(&mut self, batch: &mut Batch, effects: Effects) {
         let outcome = Outcome::Deleted {
             version: batch.next,
             existed: !effects.is_empty(),
         };
         let record = Record {
-            at,
+            at: batch.at,
             request: None,
             outcome,
             effects,
             session: SessionChange::None,
         };
-        self.add(&mut batch, record);
-        self.finish(batch, out);
+        self.add(batch, record);
+    }
+}
+
+const fn expiration(key: Bytes, expires: LogTime) -> Effect {
+    Effect {
+        key,
+        value: NewValue::Gone,
+        expires: Some(expires),
     }
 }
 

@@ -13,6 +13,7 @@ use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{
     DiskId, Epoch, Incarnation, LinkId, LogGeneration, LogTime, NodeId, Origin, Seq, ShardId,
 };
+use catena_proto::internal::transaction::OpenRecord;
 use catena_proto::level::Level;
 use catena_proto::limits;
 use catena_proto::message::{Message, OriginSpan, SessionState, StatePage, StateRow};
@@ -26,6 +27,7 @@ use super::log::meta::Meta;
 use super::session::ownership::Submission;
 use super::split::child::Fork;
 use super::split::parent::Handover;
+use super::transaction::io::{TransactionInput, TransactionOutput};
 use super::write::preread::PrereadRows;
 use super::write::refusal::Refusal;
 
@@ -116,6 +118,8 @@ pub struct Recovered {
     pub state: StateProgress,
     /// The sessions at the state's applied position, from the engine.
     pub sessions: Vec<SessionState>,
+    /// The open records of transactions at that position, from the engine.
+    pub transactions: Vec<OpenRecord>,
     /// The position after which the log's retained records begin.
     pub log_start: Seq,
     /// The end of the log; already made durable (rule L5). `log_start` if it is empty.
@@ -209,6 +213,8 @@ pub enum Input {
     Requests(Vec<Request>),
     /// Client requests with their callers, in arrival order.
     Submissions(Vec<Submission>),
+    /// Messages of transactions, and responses to [`Outputs::transactions`], in arrival order.
+    Transactions(Vec<TransactionInput>),
     /// The log has made all [`Persist`] requests durable, up to and including the given positions.
     Persisted {
         /// The log generation of `durable`. An older generation is ignored (rule L3).
@@ -299,6 +305,8 @@ pub enum Timer {
     Retry,
     /// A wait for an old lease ends (rule R3).
     Debt,
+    /// The head checks the timeouts of its locks and transactions.
+    Transactions,
 }
 
 /// An opaque address that routes a reply to the client's request. The runtime chooses it, and the
@@ -349,6 +357,8 @@ pub struct Outputs {
     pub due_reads: Vec<ExpiryRequest>,
     /// Requests that concern other replicas of this node.
     pub handovers: Vec<Handover>,
+    /// Messages to the heads of other shards, and other requests of transactions, in order.
+    pub transactions: Vec<TransactionOutput>,
     /// Events to log, including alarms.
     pub events: Vec<Event>,
 }
@@ -365,6 +375,7 @@ impl Outputs {
         self.page_reads.clear();
         self.due_reads.clear();
         self.handovers.clear();
+        self.transactions.clear();
         self.events.clear();
     }
 }
@@ -443,6 +454,8 @@ pub enum Apply {
         rows: Vec<StateRow>,
         /// All sessions; set in the first chunk only.
         sessions: Option<Vec<SessionState>>,
+        /// The open records of transactions; empty except in the first chunk.
+        transactions: Vec<OpenRecord>,
         /// The progress to store with the chunk. It has a cursor unless this is the last chunk.
         progress: Box<StateProgress>,
         /// The chunk's number.

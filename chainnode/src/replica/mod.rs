@@ -17,6 +17,7 @@
 //! | `advance` | getting in sync, committing and applying (S2) |
 //! | `read` | point reads, scans and watches |
 //! | `split` | shard splits (P) |
+//! | `transaction` | transactions across shards (T) |
 //! | `status`, `invariants`, `mutant` | status reports, assertions and deliberate bugs |
 
 mod advance;
@@ -33,6 +34,7 @@ mod session;
 mod split;
 mod status;
 mod timers;
+mod transaction;
 mod write;
 
 use catena_proto::config::{ChainConfig, ChainPhase, Member, Role};
@@ -67,6 +69,7 @@ use self::session::sessions::Sessions;
 use self::split::ancestry::Ancestry;
 use self::split::parent::Splits;
 use self::timers::Timers;
+use self::transaction::Transactions;
 use self::write::shortage::Shortages;
 use self::write::waiters::Waiters;
 
@@ -96,6 +99,7 @@ pub(crate) use self::split::parent::is_own_key;
 pub use self::split::past_forks::{ForkRun, PastFork};
 pub(crate) use self::split::rebuild::Startup;
 pub use self::status::Status;
+pub(crate) use self::transaction::io::{RowRead, Rows, TransactionInput, TransactionOutput};
 pub use self::write::append_delta::{AppendDeltas, MissingBase, apply_delta};
 pub use self::write::preread::PrereadRows;
 pub use self::write::refusal::Refusal;
@@ -126,6 +130,7 @@ pub struct Replica {
     overlay: Overlay,
     sessions: Sessions,
     session_limits: SessionLimits,
+    transactions: Transactions,
 
     splits: Splits,
     ancestry: Ancestry,
@@ -172,6 +177,7 @@ impl Replica {
                 self.on_requests(now, requests.into_iter().map(Into::into).collect(), out);
             }
             Input::Submissions(requests) => self.on_requests(now, requests, out),
+            Input::Transactions(inputs) => self.on_transactions(now, inputs, out),
             Input::Persisted {
                 generation,
                 durable,
@@ -216,6 +222,14 @@ impl Replica {
 
     fn on_message(&mut self, now: Mono, from: NodeId, message: Message, out: &mut Outputs) {
         let Message { epoch, body, .. } = message;
+        if let Body::Transaction(message) = body {
+            let message = *message;
+            return self.on_transactions(
+                now,
+                vec![TransactionInput::Message { from, message }],
+                out,
+            );
+        }
         // The sender has persisted the message's epoch, so it counts as an announcement (C5).
         self.record_peer_epoch(now, from, epoch, out);
         if let Body::Refuse(chain) = body {
@@ -241,7 +255,7 @@ impl Replica {
             Body::StatePage(page) => self.on_state_page(now, from, *page, out),
             Body::Unlink { link } => self.on_unlink(from, link),
             Body::Fork { link, evidence, .. } => self.on_fork(from, link, evidence, out),
-            Body::Announce { .. } | Body::Refuse(_) => {}
+            Body::Announce { .. } | Body::Refuse(_) | Body::Transaction(_) => {}
         }
     }
 
@@ -264,7 +278,10 @@ impl Replica {
 
     fn on_applied(&mut self, applied: Seq, flushed: Seq, out: &mut Outputs) {
         // Lags by one input, so that a row read before this input is still covered (see `overlay`).
-        self.overlay.drop_to(self.applied());
+        let search = self.transactions.oldest_search();
+        let search = search.filter(|_| self.overlay.bytes() <= self.memory.pending);
+        self.overlay
+            .drop_to(search.unwrap_or_else(|| self.applied()));
         if self.ancestry.is_forking() && applied >= self.state.applied() {
             self.ancestry.finish_fork();
             self.change_meta(out, |meta| meta.inherited = Seq::ZERO);
@@ -281,6 +298,7 @@ impl Replica {
         match timer {
             Timer::Round => self.on_round_timer(now, out),
             Timer::Retry => self.on_retry_timer(now, out),
+            Timer::Transactions => self.on_transaction_timer(now, out),
             Timer::Debt => {}
         }
     }
@@ -370,10 +388,10 @@ impl Replica {
         self.level
     }
 
-    /// Returns true if a client waits for an uncommitted write.
+    /// Returns true if a client waits for an uncommitted write, a lock or a transaction.
     #[must_use]
     pub fn has_pending_writes(&self) -> bool {
-        !self.waiters.is_empty()
+        !self.waiters.is_empty() || self.transactions.has_requests()
     }
 
     /// Returns the state that a read checks. Take a fresh one for [`ReadView::verify`].

@@ -107,5 +107,49 @@ catena_proto::named! {
         WatchSkipsChangedKey = "watch-skips-changed-key",
         /// R1: rounds keep their length while none returns.
         PromisesToSilentMember = "promises-to-silent-member",
+        /// T1: a head coordinates a transaction whose home key is in another shard.
+        AnyShardIsHome = "any-shard-is-home",
+        /// T2: an attempt stays active when a split takes its home key.
+        ActiveSurvivesSplit = "active-survives-split",
+        /// T2, T6: a retry starts another attempt beside an active one, and both are decided.
+        RetryRunsAgain = "retry-runs-again",
+        /// T3: keys that are only read or checked are not locked.
+        ReadsNotLocked = "reads-not-locked",
+        /// T3: the range of a condition is not locked.
+        RangeNotLocked = "range-not-locked",
+        /// T3: the condition on a range misses the keys that the engine has not applied.
+        RangeIgnoresLog = "range-ignores-log",
+        /// T4: a prepare is sent twice.
+        PrepareResent = "prepare-resent",
+        /// T5: an attempt that waits for locks requests all of them at once.
+        UnorderedWaits = "unordered-waits",
+        /// T5: a write within one shard does not wait for a lock.
+        WriteIgnoresLock = "write-ignores-lock",
+        /// T5: a locked key expires.
+        ExpiryIgnoresLock = "expiry-ignores-lock",
+        /// T6: an attempt of an earlier epoch is decided.
+        DecideAfterEpochChange = "decide-after-epoch-change",
+        /// T6: a transaction without effects is acknowledged without a commit at its home.
+        ReadOnlySkipsDecision = "read-only-skips-decision",
+        /// T7: a head without the locks acknowledges a resolve without a commit.
+        AckWithoutCommit = "ack-without-commit",
+        /// T8: an active attempt is reported as aborted.
+        ActiveReportedAborted = "active-reported-aborted",
+        /// T8: a query is answered without waiting for a commit.
+        StatusBeforeCommit = "status-before-commit",
+        /// T9: the parent of a split acknowledges for its child too.
+        ForgetBeforeCovered = "forget-before-covered",
+        /// T9: a new head does not collect the acknowledgments of the decisions that it inherits.
+        DecisionNotResumed = "decision-not-resumed",
+        /// T10: the child of a split inherits no open records.
+        SplitLosesLocks = "split-loses-locks",
+        /// T10: a state transfer brings no open records.
+        TransferLosesLocks = "transfer-loses-locks",
+        /// T11: a read does not wait for a lock.
+        ReadIgnoresLock = "read-ignores-lock",
+        /// T11: a read stops waiting for a lock whose resolve is not committed.
+        ReadTrustsUncommittedRelease = "read-trusts-uncommitted-release",
+        /// T12: a page is read while a key in it is locked.
+        PageIgnoresLock = "page-ignores-lock",
     }
 }

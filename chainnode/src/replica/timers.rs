@@ -6,7 +6,7 @@ use super::{Outputs, Timer};
 
 /// The earliest time for which each [`Timer`] has been requested since it last fired.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Timers([Option<Mono>; 3]);
+pub(super) struct Timers([Option<Mono>; 4]);
 
 impl Timers {
     /// Sets a timer unless it is already set to fire earlier.

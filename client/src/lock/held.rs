@@ -177,9 +177,7 @@ impl Tenure {
     }
 
     fn guard(&self) -> Batch {
-        Batch::new()
-            .within_one_shard()
-            .expect(self.name.clone(), Expect::Value(self.row.clone()))
+        Batch::new().expect(self.name.clone(), Expect::Value(self.row.clone()))
     }
 
     async fn expiring(&self, notice: Duration) -> LockLoss {

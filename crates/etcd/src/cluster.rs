@@ -41,7 +41,7 @@ pub(crate) async fn announce(store: &Store) {
     loop {
         let batch = Batch::new().expect(rows.state.clone(), Expect::Present);
         let batch = batch.put_with_ttl(rows.member(member.node), contents.clone(), MEMBER_TTL);
-        let is_done = store.client.batch(batch).await.is_ok();
+        let is_done = store.client.batch(batch.within_one_shard()).await.is_ok();
         sleep(if is_done {
             MEMBER_TTL / 3
         } else {

@@ -162,6 +162,11 @@ impl Rights {
                 self.check_write(key, reads)
             }
             Action::Command(Command::Batch(batch)) => self.check_batch(batch),
+            Action::Command(Command::Transaction(transaction)) => {
+                self.check_batch(&transaction.batch)?;
+                let mut ranges = transaction.ranges.iter();
+                ranges.try_for_each(|range| self.read.check_range(range))
+            }
             Action::Command(Command::RaiseVersions(_) | Command::LoadRows(_)) => match self.admin {
                 true => Ok(()),
                 false => Err(Denied("restore rows".to_owned())),

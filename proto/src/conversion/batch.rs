@@ -3,8 +3,13 @@
 use std::time::Duration;
 
 use super::expect::expect;
+use super::transaction_record::span_in;
 use super::{ParseError, elements, invalid, key, one_of, value};
 use crate::batch::{Batch, Change, ChangeOp, Condition};
+use crate::internal::transaction::{RANGES_MAX, Transaction};
+use crate::op::Command;
+use crate::range::KeyRange;
+use crate::wire::batch_condition::Expect as WireExpect;
 use crate::{limits, wire};
 
 /// Parses a requested TTL, where 0 means none.
@@ -44,6 +49,7 @@ impl From<Batch> for wire::Batch {
             changes: batch.changes.into_iter().map(Into::into).collect(),
             otherwise: batch.otherwise.into_iter().map(Into::into).collect(),
             reads: batch.reads,
+            across_shards: false,
         }
     }
 }
@@ -52,15 +58,75 @@ impl TryFrom<wire::Batch> for Batch {
     type Error = ParseError;
 
     fn try_from(from: wire::Batch) -> Result<Self, ParseError> {
-        let max = limits::LARGE_BATCH_OPS_MAX;
-        let batch = Self {
-            conditions: elements("conditions", from.conditions, max, Condition::try_from)?,
-            changes: elements("changes", from.changes, max, Change::try_from)?,
-            otherwise: elements("otherwise", from.otherwise, max, Change::try_from)?,
-            reads: elements("reads", from.reads, max, key)?,
-        };
+        let batch = unchecked(from)?;
         batch.check()?;
         Ok(batch)
+    }
+}
+
+fn unchecked(from: wire::Batch) -> Result<Batch, ParseError> {
+    let max = limits::LARGE_BATCH_OPS_MAX;
+    Ok(Batch {
+        conditions: elements("conditions", from.conditions, max, Condition::try_from)?,
+        changes: elements("changes", from.changes, max, Change::try_from)?,
+        otherwise: elements("otherwise", from.otherwise, max, Change::try_from)?,
+        reads: elements("reads", from.reads, max, key)?,
+    })
+}
+
+impl From<Transaction> for wire::Batch {
+    fn from(transaction: Transaction) -> Self {
+        let condition = |range: KeyRange| wire::BatchCondition {
+            key: range.start,
+            expect: Some(WireExpect::NoOtherKeys(wire::BatchRange {
+                end_key: range.end,
+            })),
+        };
+        let mut batch = Self::from(transaction.batch);
+        batch
+            .conditions
+            .extend(transaction.ranges.into_iter().map(condition));
+        batch.across_shards = true;
+        batch
+    }
+}
+
+impl TryFrom<wire::Batch> for Transaction {
+    type Error = ParseError;
+
+    fn try_from(from: wire::Batch) -> Result<Self, ParseError> {
+        let transaction = part(from)?;
+        transaction.check()?;
+        Ok(transaction)
+    }
+}
+
+/// Parses a transaction without the limits on its total. The bounds of a shard can make one part
+/// slightly larger than the whole.
+pub(super) fn part(mut from: wire::Batch) -> Result<Transaction, ParseError> {
+    let is_range =
+        |last: &mut wire::BatchCondition| matches!(last.expect, Some(WireExpect::NoOtherKeys(_)));
+    let mut ranges = Vec::new();
+    while let Some(wire::BatchCondition {
+        key: start_key,
+        expect: Some(WireExpect::NoOtherKeys(wire::BatchRange { end_key })),
+    }) = from.conditions.pop_if(is_range)
+    {
+        ranges.push(Some(wire::KeySpan { start_key, end_key }));
+    }
+    ranges.reverse();
+    Ok(Transaction {
+        ranges: elements("no_other_keys", ranges, RANGES_MAX, span_in)?.into(),
+        batch: unchecked(from)?,
+    })
+}
+
+/// Parses a batch as the command that its flag selects.
+pub(super) fn command(from: wire::Batch) -> Result<Command, ParseError> {
+    if from.across_shards {
+        from.try_into().map(Command::Transaction)
+    } else {
+        from.try_into().map(Command::Batch)
     }
 }
 

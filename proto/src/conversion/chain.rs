@@ -2,6 +2,7 @@
 
 use super::config::{address, protocol_range};
 use super::state_page::{page_in, page_out};
+use super::transaction_message::{message_in, message_out};
 use super::{ParseError, bounded, counted, id_bytes};
 use crate::ids::{
     ClusterId, DiskId, Epoch, Incarnation, LinkId, NodeId, Origin, RoundNo, Seq, ShardId,
@@ -126,6 +127,7 @@ impl From<Message> for wire::ShardMessage {
                 after_key: pull.after.unwrap_or_default(),
             }),
             Body::StatePage(page) => Wire::StatePage(page_out(*page)),
+            Body::Transaction(message) => Wire::Transaction(message_out(*message)),
             Body::Unlink { link } => Wire::Unlink(wire::Unlink {
                 link: Some(link_ref(link)),
             }),
@@ -202,6 +204,7 @@ impl TryFrom<wire::ShardMessage> for Message {
                 },
             }),
             Wire::StatePage(page) => Body::StatePage(Box::new(page_in(page)?)),
+            Wire::Transaction(message) => Body::Transaction(Box::new(message_in(message)?)),
             Wire::Unlink(unlink) => Body::Unlink {
                 link: link(unlink.link)?,
             },
@@ -405,6 +408,7 @@ mod tests {
     #[test]
     fn state_chunk_round_trips_and_corrupt_row_is_rejected() {
         let page = StatePage {
+            transactions: Vec::new(),
             link: LINK,
             page_no: 0,
             applied: Seq::new(9),

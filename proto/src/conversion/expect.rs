@@ -18,7 +18,7 @@ pub(super) fn expect<W: WireExpect>(from: Option<W>) -> Result<Expect, ParseErro
 }
 
 macro_rules! conditions_of {
-    ($message:ident, $value:ident, $value_field:literal) => {
+    ($message:ident, $value:ident, $value_field:literal $(, $range:ident)?) => {
         impl WireExpect for $message::Expect {
             const MEMBERS: &str = concat!("`version`, `", $value_field, "`, `absent` or `present`");
         }
@@ -52,6 +52,10 @@ macro_rules! conditions_of {
                         let why = "it must be true if set; set `absent` for the opposite";
                         return Err(invalid("present", why));
                     }
+                    $(Wire::$range(_) => {
+                        let why = "it needs `across_shards`, and must follow all conditions on keys";
+                        return Err(invalid("no_other_keys", why));
+                    })?
                 })
             }
         }
@@ -60,4 +64,4 @@ macro_rules! conditions_of {
 
 conditions_of!(compare_and_swap_request, OldValue, "old_value");
 conditions_of!(pipe_cas, OldValue, "old_value");
-conditions_of!(batch_condition, Value, "value");
+conditions_of!(batch_condition, Value, "value", NoOtherKeys);

@@ -17,6 +17,8 @@ pub mod repair;
 mod restore;
 mod split_policy;
 mod state_page;
+mod transaction_message;
+mod transaction_record;
 pub mod watch;
 pub mod write;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::batch::{left, left_ms};
+use super::batch::{command, left, left_ms};
 use super::expect::expect;
 use super::kv::request;
 use super::{ParseError, key, one_of, value};
@@ -37,6 +37,7 @@ impl From<Call> for wire::Request {
                         write_op(op)
                     }
                     Command::Batch(batch) => Op::Batch(Box::new(batch.into())),
+                    Command::Transaction(transaction) => Op::Batch(Box::new(transaction.into())),
                     Command::OpenSession => Op::OpenSession(wire::PipeOpenSession {}),
                     Command::CloseSession(id) => Op::CloseSession(id.get()),
                     // A pipe has no such operations, and a node refuses a request without one.
@@ -100,7 +101,7 @@ impl TryFrom<wire::Request> for Call {
             },
             Op::Batch(batch) => CallBody::Command {
                 request: request(from.session)?,
-                command: Command::Batch((*batch).try_into()?),
+                command: command(*batch)?,
             },
             op => CallBody::Command {
                 request: request(from.session)?,

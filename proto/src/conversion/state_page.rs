@@ -1,11 +1,13 @@
-//! Conversion of the chunks of a state transfer: rows and sessions.
+//! Conversion of the chunks of a state transfer: rows, sessions and open transactions.
 
 use bytes::{Bytes, BytesMut};
 
 use super::chain::{link, link_ref, origin};
+use super::transaction_record::{open_in, open_out};
 use super::{ParseError, bounded, counted};
 use crate::access::SessionOwner;
 use crate::ids::{LogTime, RequestNo, Seq, SessionId, SlotNo};
+use crate::internal::transaction::OPEN_RECORDS_MAX;
 use crate::message::{SessionState, SlotState, StatePage, StateRow};
 use crate::record;
 use crate::{limits, wire};
@@ -19,6 +21,7 @@ pub(super) fn page_out(page: StatePage) -> wire::StatePage {
         rows: page.rows.into_iter().map(row_out).collect(),
         last: page.last,
         sessions: page.sessions.into_iter().map(session_out).collect(),
+        transactions: page.transactions.into_iter().map(open_out).collect(),
         checksum: 0,
         state_bytes: page.state_bytes,
         applied_origin: Some(wire::Origin {
@@ -58,11 +61,15 @@ pub(super) fn page_in(from: wire::StatePage) -> Result<StatePage, ParseError> {
             .into_iter()
             .map(session_in)
             .collect::<Result<_, _>>()?,
+        transactions: counted("transactions", from.transactions, OPEN_RECORDS_MAX)?
+            .into_iter()
+            .map(open_in)
+            .collect::<Result<_, _>>()?,
         state_bytes: from.state_bytes,
     })
 }
 
-/// Returns the checksum of a state transfer chunk, which covers its position, rows and sessions.
+/// Returns the checksum of a state transfer chunk, which covers its position and contents.
 ///
 /// Public so that tests can build invalid chunks with a valid checksum.
 #[must_use]
@@ -92,6 +99,10 @@ pub fn page_checksum(page: &wire::StatePage) -> u32 {
             crc.update(&slot.seq.to_le_bytes());
             crc.update(&slot.outcome);
         }
+    }
+    for open in &page.transactions {
+        crc.update(&open.seq.to_le_bytes());
+        crc.update(&open.record);
     }
     crc.finalize()
 }

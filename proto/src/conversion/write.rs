@@ -11,6 +11,7 @@ use super::{ParseError, counted, invalid, key, value};
 use crate::batch::{Batch, Change, ChangeOp, Condition};
 use crate::call::{BatchCall, WriteCall, WriteResponse};
 use crate::ids::{Seq, SessionId, ShardId};
+use crate::internal::transaction::TransactionCall;
 use crate::op::{Expect, Outcome, Row, WriteOp};
 use crate::{limits, wire};
 
@@ -147,6 +148,8 @@ pub enum WriteOrBatch {
     Write(WriteCall),
     /// A batch, or a single write with options.
     Batch(BatchCall),
+    /// A batch that may span shards.
+    Transaction(TransactionCall),
 }
 
 /// The options of a unary write that only a batch can express.
@@ -279,8 +282,25 @@ impl TryFrom<wire::BatchRequest> for BatchCall {
 impl TryFrom<wire::BatchRequest> for WriteOrBatch {
     type Error = ParseError;
 
-    fn try_from(from: wire::BatchRequest) -> Result<Self, ParseError> {
-        from.try_into().map(Self::Batch)
+    fn try_from(mut from: wire::BatchRequest) -> Result<Self, ParseError> {
+        let Some(batch) = from.batch.take_if(|batch| batch.across_shards) else {
+            return from.try_into().map(Self::Batch);
+        };
+        Ok(Self::Transaction(TransactionCall {
+            header: header(from.header)?,
+            request: request(from.session)?,
+            transaction: batch.try_into()?,
+        }))
+    }
+}
+
+impl From<TransactionCall> for wire::BatchRequest {
+    fn from(call: TransactionCall) -> Self {
+        Self {
+            header: Some(call.header.into()),
+            session: call.request.map(wire::SessionRef::from),
+            batch: Some(call.transaction.into()),
+        }
     }
 }
 

@@ -1,6 +1,8 @@
 //! Items that other crates of the workspace need. They may change in any release.
 
 pub mod audit;
+pub mod keep_together;
+pub mod transaction;
 
 use crate::access::{Grant, RESP_INTERNAL_PREFIX, Rights};
 use crate::limits::{BATCH_OPS_MAX, LARGE_BATCH_OP_BYTES};

@@ -3,14 +3,15 @@
 //! Every member reads every record, but usually needs only its session and keys. Nothing is
 //! allocated, copied or reference-counted until a caller requests an [`Effect`].
 
-use bytes::Buf;
+use bytes::{Buf, Bytes};
 
+use super::transaction::get_payload;
 use super::{
     AppendDelta, Effect, Group, NewValue, Record, RecordError, SessionChange, decode_outcome,
 };
 use super::{
     CLOSES_SESSION, EFFECT_APPEND, EFFECT_EXPIRES, EFFECT_RESTORED, EFFECT_VALUE, HAS_REQUEST,
-    HAS_WALL_MS, OPENS_OWNED_SESSION, OPENS_SESSION, SKIPS, SPLITS,
+    HAS_WALL_MS, OPENS_OWNED_SESSION, OPENS_SESSION, SKIPS, SPLITS, TRANSACTS,
 };
 use crate::access::SessionOwner;
 use crate::ids::{LogTime, RequestNo, Seq, SessionId, SlotNo};
@@ -38,7 +39,7 @@ pub struct RecordView<'a> {
     /// The record without its effects.
     pub header: Header,
     /// The complete record, without its length prefix.
-    bytes: &'a [u8],
+    pub(super) bytes: &'a [u8],
     group: &'a Group,
     effects: &'a [u8],
     /// The offset of the record's end in the group's bytes.
@@ -63,6 +64,14 @@ impl Group {
     /// # Errors
     /// Returns the first problem found.
     pub fn check(&self) -> Result<(), RecordError> {
+        if self.check_records()? & TRANSACTS != 0 {
+            self.check_transactions()?;
+        }
+        Ok(())
+    }
+
+    /// Checks all but the payloads of transactions. Returns the union of the records' flags.
+    fn check_records(&self) -> Result<u8, RecordError> {
         if self.last < self.first || self.first == Seq::ZERO {
             return Err(RecordError::Malformed("invalid seq range"));
         }
@@ -71,19 +80,21 @@ impl Group {
             return Err(RecordError::TooLarge { bytes, max });
         }
         if self.is_split() {
-            return self.read_split().map(drop);
+            return self.read_split().map(|_| SPLITS);
         }
         if self.is_skip() {
-            return self.check_skip();
+            return self.check_skip().map(|()| SKIPS);
         }
         // Every record takes at least one byte, so a larger count is invalid.
         if self.count() > bytes as u64 {
             return Err(RecordError::Malformed("missing"));
         }
-        let mut rest = &self.records[..];
+        let (mut rest, mut all_flags) = (&self.records[..], 0);
         for seq in self.first.get()..=self.last.get() {
             let mut record = get_record(&mut rest)?;
-            match record.first().map_or(0, |flags| flags & (SKIPS | SPLITS)) {
+            let flags = record.first().copied().unwrap_or(0);
+            all_flags |= flags;
+            match flags & (SKIPS | SPLITS) {
                 0 => {}
                 SKIPS => return Err(RecordError::Malformed("a skip among other records")),
                 _ => return Err(RecordError::Malformed("a split among other records")),
@@ -98,7 +109,7 @@ impl Group {
             }
             check_end(record)?;
         }
-        check_end(rest)
+        check_end(rest).map(|()| all_flags)
     }
 
     fn check_skip(&self) -> Result<(), RecordError> {
@@ -150,7 +161,7 @@ impl Group {
     /// # Errors
     /// As [`Group::check`].
     pub fn decode(&self) -> Result<Vec<(Seq, Record)>, RecordError> {
-        self.check()?;
+        self.check_records()?;
         let whole = |view: RecordView<'_>| Record {
             at: view.header.at,
             request: view.header.request,
@@ -165,7 +176,7 @@ impl Group {
     #[must_use]
     pub fn effect_at(&self, at: EffectAt) -> Option<Effect> {
         let found = get_effect(&mut self.records.get(at.0 as usize..)?);
-        Some(found.ok()?.shared_with(self))
+        Some(found.ok()?.shared_with(&self.records))
     }
 
     /// Returns only the key of the effect at `at`.
@@ -200,7 +211,7 @@ impl<'a> RecordView<'a> {
     #[inline]
     pub fn effects(&self) -> impl Iterator<Item = Effect> + use<'a> {
         let (mut rest, group) = (self.effects, self.group);
-        std::iter::from_fn(move || Some(get_effect(&mut rest).ok()?.shared_with(group)))
+        std::iter::from_fn(move || Some(get_effect(&mut rest).ok()?.shared_with(&group.records)))
     }
 }
 
@@ -228,7 +239,7 @@ impl From<&Record> for Header {
 }
 
 /// An [`Effect`] borrowed from its group.
-struct EffectView<'a> {
+pub(super) struct EffectView<'a> {
     key: &'a [u8],
     kind: Kind,
     /// The value or the appended suffix; empty for a tombstone.
@@ -248,8 +259,8 @@ enum Kind {
 
 impl EffectView<'_> {
     #[inline]
-    fn shared_with(self, group: &Group) -> Effect {
-        let bytes = group.records.slice_ref(self.bytes);
+    pub(super) fn shared_with(self, encoded: &Bytes) -> Effect {
+        let bytes = encoded.slice_ref(self.bytes);
         let value = match self.kind {
             Kind::Gone => NewValue::Gone,
             Kind::Whole => NewValue::Whole(bytes),
@@ -264,7 +275,7 @@ impl EffectView<'_> {
             },
         };
         Effect {
-            key: group.records.slice_ref(self.key),
+            key: encoded.slice_ref(self.key),
             value,
             expires: self.expires,
         }
@@ -277,11 +288,22 @@ pub(super) fn get_record<'a>(from: &mut &'a [u8]) -> Result<&'a [u8], RecordErro
     get_bytes(from, usize::MAX)
 }
 
+/// Reads all that precedes a record's effects.
 #[inline(always)]
 pub(super) fn get_header(from: &mut &[u8]) -> Result<Header, RecordError> {
+    let has_payload = from.first().is_some_and(|flags| flags & TRANSACTS != 0);
+    let header = get_header_fields(from)?;
+    if has_payload {
+        get_payload(from)?;
+    }
+    Ok(header)
+}
+
+#[inline(always)]
+pub(super) fn get_header_fields(from: &mut &[u8]) -> Result<Header, RecordError> {
     const SESSION_FLAGS: u8 = OPENS_SESSION | CLOSES_SESSION | OPENS_OWNED_SESSION;
     let flags = get_u8(from)?;
-    if flags & !(HAS_REQUEST | SESSION_FLAGS | HAS_WALL_MS | SKIPS | SPLITS) != 0 {
+    if flags & TRANSACTS != 0 && flags & (SKIPS | SPLITS) != 0 {
         return Err(RecordError::Malformed("unknown record flags"));
     }
     let (at, _) = get_times(from, flags)?;
@@ -338,7 +360,7 @@ fn get_owner(from: &mut &[u8]) -> Result<SessionOwner, RecordError> {
 }
 
 #[inline(always)]
-fn get_effect<'a>(from: &mut &'a [u8]) -> Result<EffectView<'a>, RecordError> {
+pub(super) fn get_effect<'a>(from: &mut &'a [u8]) -> Result<EffectView<'a>, RecordError> {
     let flags = get_u8(from)?;
     const KIND_FLAGS: u8 = EFFECT_VALUE | EFFECT_APPEND | EFFECT_RESTORED;
     if flags & !(KIND_FLAGS | EFFECT_EXPIRES) != 0 {

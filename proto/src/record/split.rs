@@ -25,7 +25,7 @@ impl GroupBuilder {
             effects: Effects::new(),
             session: SessionChange::None,
         };
-        self.push_with_flags(&record, SPLITS, &encode_child(child));
+        self.push_with_flags(&record, SPLITS, None, &encode_child(child));
         self.finish_group()
     }
 }

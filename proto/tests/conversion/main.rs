@@ -7,6 +7,7 @@ mod malformed;
 mod pipes;
 mod refusals;
 mod strategies;
+mod transactions;
 mod unary;
 mod watches;
 

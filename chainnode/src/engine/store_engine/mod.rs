@@ -242,6 +242,10 @@ impl<S: Store> StoreEngine<S> {
                     let key = MetaKey::Slot(shard, row.session, row.slot).encode();
                     entries.insert(key, Some(meta::encode_slot(row)));
                 }
+                SessionRowChange::Transaction(seq, record) => {
+                    let key = MetaKey::Transaction(shard, *seq).encode();
+                    entries.insert(key, record.as_deref().map(<[u8]>::to_vec));
+                }
                 SessionRowChange::Closed(session) => {
                     let prefix = MetaKey::Session(shard, *session).encode();
                     entries.retain(|key, _| !key.starts_with(&prefix));

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use catena_proto::access::SessionOwner;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, SessionId, ShardId};
+use catena_proto::internal::transaction::OpenRecord;
 
 use super::{span_of, walk_prefix};
 use crate::engine::meta::{self, MetaKey};
@@ -115,6 +116,7 @@ impl<R: Reads + Send> View for StoreView<R> {
                     session_of(&mut found, session).slots.push(row);
                 }
                 Some(MetaKey::Owner(..)) if meta::decode_owner(&payload).is_some() => {}
+                Some(MetaKey::Transaction(..)) => {}
                 _ => return Err(meta::corrupt(&key)),
             }
             Ok(ControlFlow::Continue(()))
@@ -134,6 +136,24 @@ impl<R: Reads + Send> View for StoreView<R> {
             }
             Ok(ControlFlow::Continue(()))
         })?;
+        Ok(found)
+    }
+
+    fn transactions(&self, shard: ShardId) -> Result<Vec<OpenRecord>, EngineError> {
+        let mut found = Vec::new();
+        walk_prefix(
+            &self.0,
+            &meta::transactions_prefix(shard),
+            &mut |key, raw| {
+                if let Some(MetaKey::Transaction(_, seq)) = MetaKey::decode(&key) {
+                    // A slice would keep the engine's whole block in memory.
+                    let bytes = Bytes::copy_from_slice(&meta::payload(&key, &raw)?);
+                    let record = Some(OpenRecord { seq, bytes }).filter(OpenRecord::is_valid);
+                    found.push(record.ok_or_else(|| meta::corrupt(&key))?);
+                }
+                Ok(ControlFlow::Continue(()))
+            },
+        )?;
         Ok(found)
     }
 }

@@ -14,6 +14,7 @@ use crate::replica::link::catch_up::CatchUp;
 use crate::replica::log::descent::Descent;
 use crate::replica::log::positions::Positions;
 use crate::replica::session::sessions::Sessions;
+use crate::replica::transaction::table::Table;
 use crate::replica::{Apply, Event, Mutant, Outputs, Recovered, Replica, StateProgress};
 
 /// The chunk number reserved for the empty chunk that makes the engine flush a wipe. No state
@@ -95,6 +96,7 @@ impl Replica {
         out.apply.push(Apply::Page {
             rows: Vec::new(),
             sessions: None,
+            transactions: Vec::new(),
             progress: Box::default(),
             page_no: FLUSH_CHUNK_NO,
         });
@@ -139,6 +141,7 @@ impl Replica {
         self.positions = Positions::flushed_at(Seq::ZERO);
         self.state.replace(StateProgress::default());
         self.sessions = Sessions::new(Vec::new());
+        self.transactions.table = Table::default();
         self.catch_up = CatchUp::default();
     }
 

@@ -14,7 +14,10 @@ use catena_proto::time::Mono;
 use crate::replica::log::engine_state::EngineState;
 use crate::replica::log::positions::Positions;
 use crate::replica::session::sessions::Sessions;
-use crate::replica::{Apply, ChunkRead, Event, Outputs, Replica, StateProgress, TransferCursor};
+use crate::replica::transaction::table::Table;
+use crate::replica::{
+    Apply, ChunkRead, Event, Mutant, Outputs, Replica, StateProgress, TransferCursor,
+};
 
 /// The follower's state of a transfer.
 #[derive(Clone, Debug)]
@@ -83,7 +86,7 @@ impl Replica {
         &mut self,
         now: Mono,
         from: NodeId,
-        page: StatePage,
+        mut page: StatePage,
         out: &mut Outputs,
     ) {
         let Some(up) = self
@@ -130,6 +133,9 @@ impl Replica {
             page_no: transfer.page_no,
         };
         let fresh = std::mem::take(&mut transfer.fresh);
+        if !fresh || self.has_mutant(Mutant::TransferLosesLocks) {
+            page.transactions.clear();
+        }
         if fresh {
             self.reset_for_transfer(now, &page, out);
         }
@@ -141,6 +147,7 @@ impl Replica {
         out.apply.push(Apply::Page {
             rows: page.rows,
             sessions: fresh.then_some(page.sessions),
+            transactions: page.transactions,
             progress,
             page_no: page.page_no,
         });
@@ -156,6 +163,7 @@ impl Replica {
         out.apply.push(Apply::Wipe);
         self.positions = Positions::unflushed_at(page.applied);
         self.sessions = Sessions::new(page.sessions.clone());
+        self.transactions.table = Table::new(&page.transactions);
         self.clock = crate::replica::log::clock::LogClock::new(page.log_time, now);
         let progress = StateProgress {
             applied: page.applied,

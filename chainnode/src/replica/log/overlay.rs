@@ -71,6 +71,11 @@ impl Overlay {
         self.floor
     }
 
+    /// Returns the size of the groups that the overlay keeps in memory. It visits each.
+    pub(in crate::replica) fn bytes(&self) -> usize {
+        self.groups.iter().map(Group::weight).sum()
+    }
+
     /// Adds the effects of a validated group at the end of the log, and calls `each` for every
     /// record.
     pub(in crate::replica) fn push_group(

@@ -31,6 +31,7 @@ use crate::replica::session::sessions::Sessions;
 use crate::replica::split::ancestry::Ancestry;
 use crate::replica::split::parent::Splits;
 use crate::replica::timers::Timers;
+use crate::replica::transaction::Transactions;
 use crate::replica::write::shortage::Shortages;
 use crate::replica::write::waiters::Waiters;
 use crate::replica::{
@@ -130,6 +131,7 @@ impl Replica {
             state: EngineState::new(state, false),
             sessions: Sessions::new(sessions),
             session_limits: crate::replica::SessionLimits::default(),
+            transactions: Transactions::new(&recovered.transactions),
             splits: Splits::default(),
             ancestry: Ancestry::new(recovered.is_covered, fork.as_ref().map(|fork| fork.applied)),
             up: None,
@@ -267,22 +269,26 @@ impl Replica {
         }
     }
 
-    /// Appends a validated group to the log window, the overlay and the sessions.
+    /// Appends a validated group to the log window and all that is derived from it.
     pub(in crate::replica) fn push_group(&mut self, group: Group) {
         self.overlay.push_group(group.clone(), |record| {
             self.sessions.add(record.seq, record.header);
             self.clock.observe(record.header.at);
+            if let Some(payload) = record.transaction() {
+                self.transactions.table.add(record.seq, payload);
+            }
         });
         self.splits.push(&group);
         self.log.append(group);
     }
 
-    /// Truncates the log after `after`, together with the overlay and the sessions (rules L2, L3).
+    /// Truncates the log after `after`, together with all that is derived from it (rules L2, L3).
     pub(in crate::replica) fn truncate_log(&mut self, after: Seq, out: &mut Outputs) {
         let from = self.log.last();
         self.log.truncate(after);
         self.overlay.truncate(after);
         self.sessions.truncate(after);
+        self.transactions.table.truncate(after);
         self.splits.truncate(after);
         self.sync.on_truncate(after);
         out.persist.push(Persist::Cut {
@@ -300,6 +306,7 @@ impl Replica {
             self.overlay = Overlay::new(base);
         }
         self.sessions.truncate(base);
+        self.transactions.table.truncate(base);
         self.splits.truncate(Seq::ZERO);
         out.persist.push(Persist::Reset {
             base,

@@ -121,8 +121,9 @@ pub enum KeyState {
     Committed(Option<Row>),
     /// Like `Committed`, for a long value given as append deltas. The base may be in the engine.
     Pieces(AppendDeltas),
-    /// An uncommitted write is pending: wait until this position is committed, then look again. If
-    /// the write is truncated instead, the view's epoch or the overlay shows that.
+    /// An uncommitted write or a lock is pending: wait until this position is committed and no
+    /// prepare up to it locks the key (T11), then look again. If the write is truncated instead, the
+    /// view's epoch or the overlay shows that.
     WaitFor(Seq),
 }
 
@@ -130,6 +131,9 @@ impl Replica {
     /// Looks `key` up in the overlay, for a linearizable read.
     #[must_use]
     pub fn key_state(&self, key: &[u8]) -> KeyState {
+        if self.is_locked(key, self.last()) {
+            return KeyState::WaitFor(self.last());
+        }
         match self
             .overlay
             .key_state(key, self.commit(), self.clock.newest())
@@ -139,6 +143,13 @@ impl Replica {
             }
             found => found,
         }
+    }
+
+    /// Returns true if a read of `key` that got [`KeyState::WaitFor`] with `seq` may now take the
+    /// committed state. It waits for no later write or lock, or a hot key could never be read.
+    #[inline]
+    pub(crate) fn is_settled(&self, key: &[u8], seq: Seq) -> bool {
+        self.commit() >= seq && !self.is_locked(key, seq)
     }
 
     /// Looks up the committed state of `key` in the overlay and ignores pending writes, for a stale

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use catena_proto::config::{KeyRange, key_after};
 use catena_proto::op::Row;
 
 use super::point::KeyState;
@@ -24,6 +25,18 @@ pub struct ReadPage {
     pub rows: Vec<(Bytes, Row)>,
     /// The last key covered, if the range continues after it. That key may have been deleted.
     pub resume: Option<Bytes>,
+}
+
+impl ReadPage {
+    /// Returns the part of the scanned range that the page covers completely.
+    pub(crate) fn covered(&self, mut range: KeyRange, reverse: bool) -> KeyRange {
+        match &self.resume {
+            Some(last) if reverse => range.start = last.clone(),
+            Some(last) => range.end = Some(key_after(last)),
+            None => {}
+        }
+        range
+    }
 }
 
 /// Merges the overlay's committed changes into a page of the engine, given as its rows and whether

@@ -9,11 +9,14 @@
 //! them.
 
 use catena_proto::access::SessionOwner;
+use catena_proto::batch::Change;
 use catena_proto::ids::SessionId;
 use catena_proto::level::Level;
+use catena_proto::op::{Command, WriteOp};
 use catena_proto::record::SessionChange;
+use catena_proto::restore::RestoredRow;
 
-use crate::replica::{Mutant, Refusal, Replica, Request};
+use crate::replica::{Mutant, PrereadRows, Refusal, Replica, Request};
 
 /// A client's request to the head, with its caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +26,33 @@ pub struct Submission {
     /// The authenticated caller. `None` is an anonymous caller, which exists only while
     /// authentication is not enforced, and which may use every session.
     pub caller: Option<SessionOwner>,
+}
+
+impl Submission {
+    /// Returns the bytes that the request occupies in queues.
+    pub(crate) fn bytes(&self) -> usize {
+        let request = &self.request;
+        let preread = request.prior.as_ref().map_or(0, PrereadRows::bytes);
+        let fixed = size_of::<Self>() + preread;
+        match &request.command {
+            Command::Write { key, op } => {
+                let value = match op {
+                    WriteOp::Put { value } | WriteOp::Cas { value, .. } => value.len(),
+                    WriteOp::Append { suffix } => suffix.len(),
+                    WriteOp::Delete | WriteOp::Incr { .. } => 0,
+                };
+                fixed + key.len() + value
+            }
+            Command::Batch(batch) => fixed + batch.count() * size_of::<Change>() + batch.bytes(),
+            Command::Transaction(whole) => {
+                fixed + whole.count() * size_of::<Change>() + whole.bytes()
+            }
+            Command::LoadRows(rows) => {
+                fixed + size_of_val(&rows[..]) + rows.iter().map(RestoredRow::bytes).sum::<usize>()
+            }
+            Command::OpenSession | Command::CloseSession(_) | Command::RaiseVersions(_) => fixed,
+        }
+    }
 }
 
 impl From<Request> for Submission {

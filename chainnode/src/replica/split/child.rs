@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{Epoch, LogTime, NodeId, Origin, Seq, SessionId};
+use catena_proto::internal::transaction::OpenRecord;
 use catena_proto::level::Level;
 use catena_proto::message::{Body, SessionState};
 use catena_proto::time::Mono;
@@ -19,6 +20,7 @@ use crate::replica::log::engine_state::EngineState;
 use crate::replica::log::overlay::Overlay;
 use crate::replica::log::positions::Positions;
 use crate::replica::session::sessions::Sessions;
+use crate::replica::transaction::table::Table;
 use crate::replica::{Meta, Mutant, Outputs, Recovered, Replica, StateProgress};
 
 /// The lowest bit of a session ID that the shard's ID changes (P6). IDs stay below 2^53, which a
@@ -37,6 +39,7 @@ pub struct Fork {
     pub(in crate::replica) log_time: LogTime,
     pub(in crate::replica) descent: Descent,
     pub(in crate::replica) sessions: Vec<SessionState>,
+    pub(in crate::replica) transactions: Vec<OpenRecord>,
     pub(in crate::replica) overlay: Overlay,
     /// The position that the engine has reached in the parent's log.
     pub(in crate::replica) applied: Seq,
@@ -121,6 +124,7 @@ impl Recovered {
             Some(fork) => {
                 self.state = fork.progress();
                 self.sessions = std::mem::take(&mut fork.sessions);
+                self.transactions = std::mem::take(&mut fork.transactions);
             }
             None if is_half_started && self.state.applied == Seq::ZERO => {
                 let lost = "the log of the shard that it was split from is incomplete";
@@ -185,6 +189,7 @@ impl Replica {
         // The parent's log has these records until the engine has flushed them.
         self.positions = Positions::flushed_at(fork.at);
         self.sessions = Sessions::new(fork.sessions);
+        self.transactions.table = Table::new(&fork.transactions);
         self.clock = LogClock::new(fork.log_time, now);
         self.expiry = Expiry::default();
         self.overlay = fork.overlay;

@@ -203,11 +203,18 @@ impl Replica {
     #[inline]
     fn pending_split_key(&self) -> Option<&Bytes> {
         let key = self.chain()?.range.end.as_ref()?;
-        let is_pending = self.is_head()
-            && is_before(key, self.meta.newest()?.data_end.as_ref())
-            && !self.splits.has_logged_up_to(key)
-            && self.write_refusal().is_none();
+        let is_pending =
+            self.is_head() && self.has_unlogged_split() && self.write_refusal().is_none();
         is_pending.then_some(key)
+    }
+
+    /// Returns true if the config has given up keys that the end of the log still covers.
+    #[inline]
+    pub(in crate::replica) fn has_unlogged_split(&self) -> bool {
+        let key = self.chain().and_then(|chain| chain.range.end.as_ref());
+        key.zip(self.meta.newest()).is_some_and(|(key, meta)| {
+            is_before(key, meta.data_end.as_ref()) && !self.splits.has_logged_up_to(key)
+        })
     }
 
     /// P3: appends the split record for `child`.
@@ -275,6 +282,10 @@ impl Replica {
         if self.has_mutant(Mutant::SplitLosesSessions) {
             sessions.iter_mut().for_each(|state| state.slots.clear());
         }
+        let mut transactions = self.transactions.table.open_at(at);
+        if self.has_mutant(Mutant::SplitLosesLocks) {
+            transactions.clear();
+        }
         let record = logged.group.views().next();
         out.handovers.push(Handover::Fork(Box::new(Fork {
             child: logged.child.clone(),
@@ -284,6 +295,7 @@ impl Replica {
             log_time: record.map_or(LogTime::ZERO, |record| record.header.at),
             descent: self.descent(),
             sessions,
+            transactions,
             overlay,
             applied: self.applied(),
         })));

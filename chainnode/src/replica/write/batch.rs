@@ -2,7 +2,7 @@
 //! none.
 
 use bytes::Bytes;
-use catena_proto::batch::{Batch, Change, ChangeOp};
+use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::internal::batch_overhead_bytes;
 use catena_proto::limits;
@@ -41,16 +41,7 @@ pub(in crate::replica) fn decide_batch<'a>(
     current: impl Fn(&Bytes) -> Result<Option<CurrentRow<'a>>, Refusal>,
 ) -> Result<BatchDecision, Refusal> {
     let found = read(&batch.reads, context.at, &current)?;
-    let mut failed = None;
-    for (number, condition) in batch.conditions.iter().enumerate() {
-        let row = current(&condition.key)?;
-        if !condition_holds(&condition.expect, row.as_ref())? {
-            // Request validation admits at most `LARGE_BATCH_OPS_MAX` operations.
-            let number = u16::try_from(number).unwrap_or(u16::MAX);
-            failed = Some((number, row.map(|row| row.version)));
-            break;
-        }
-    }
+    let failed = first_failed(&batch.conditions, &current)?;
     let version = context.seq;
     let (outcome, changes) = match failed {
         None => (Outcome::Written { version }, &batch.changes),
@@ -78,8 +69,24 @@ pub(in crate::replica) fn decide_batch<'a>(
     })
 }
 
+/// Returns the index of the first condition that fails, and the version of its key.
+pub(in crate::replica) fn first_failed<'a>(
+    conditions: &[Condition],
+    current: impl Fn(&Bytes) -> Result<Option<CurrentRow<'a>>, Refusal>,
+) -> Result<Option<(u16, Option<Seq>)>, Refusal> {
+    for (number, condition) in conditions.iter().enumerate() {
+        let row = current(&condition.key)?;
+        if !condition_holds(&condition.expect, row.as_ref())? {
+            // Request validation admits at most `LARGE_BATCH_OPS_MAX` operations.
+            let number = u16::try_from(number).unwrap_or(u16::MAX);
+            return Ok(Some((number, row.map(|row| row.version))));
+        }
+    }
+    Ok(None)
+}
+
 /// Returns the rows that a batch reads, as they are before its changes.
-fn read<'a>(
+pub(in crate::replica) fn read<'a>(
     keys: &[Bytes],
     at: LogTime,
     current: impl Fn(&Bytes) -> Result<Option<CurrentRow<'a>>, Refusal>,
@@ -108,7 +115,7 @@ fn read<'a>(
 }
 
 /// Returns the effects of all changes, or the outcome that aborts the batch.
-fn change_all<'a>(
+pub(in crate::replica) fn change_all<'a>(
     changes: &[Change],
     context: RecordContext,
     current: impl Fn(&Bytes) -> Result<Option<CurrentRow<'a>>, Refusal>,

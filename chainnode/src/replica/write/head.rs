@@ -4,7 +4,8 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use catena_proto::config::ChainConfig;
-use catena_proto::ids::{LogTime, Origin, Seq};
+use catena_proto::ids::{LogTime, Seq};
+use catena_proto::internal::transaction::{Transaction, TransactionPayload};
 use catena_proto::level::Level;
 use catena_proto::limits;
 use catena_proto::op::{Command, Outcome, RequestId, WriteOp};
@@ -18,6 +19,15 @@ use crate::replica::session::sessions::RequestStatus;
 use crate::replica::{
     Mutant, Outputs, Persist, PrereadRows, Refusal, Replica, Reply, ReplyTo, Submission,
 };
+
+/// A request's standing with the locks of transactions (T5).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::replica) enum Turn {
+    /// The request has just arrived, and may have to wait.
+    New,
+    /// The request has waited, and nothing blocks it now.
+    Granted,
+}
 
 impl Replica {
     /// Evaluates requests in order and appends them as one group, which `advance` forwards in the
@@ -42,7 +52,7 @@ impl Replica {
         self.overlay.reserve(requests.len());
         for submission in requests {
             let to = submission.request.reply_to;
-            match self.execute(now, &mut batch, submission, out) {
+            match self.execute(now, &mut batch, submission, Turn::New, out) {
                 Ok(Some(decision)) => self.waiters.push(to, decision),
                 Ok(None) => {}
                 Err(refusal) => out.replies.push(Reply::refused(to, refusal)),
@@ -53,6 +63,18 @@ impl Replica {
 
     /// Returns the reason why no write can be accepted now, if any.
     pub(in crate::replica) fn write_refusal(&self) -> Option<Refusal> {
+        self.head_refusal().or_else(|| {
+            let (last, pending) = (self.last(), self.memory.pending);
+            let is_overloaded = self.log.exceeds(self.commit(), last, pending)
+                || self.log.exceeds(self.state.applied(), last, 2 * pending)
+                || self.waiters.len() > limits::PENDING_RECORDS_MAX;
+            let shard = self.id.shard;
+            is_overloaded.then_some(Refusal::Overloaded { shard })
+        })
+    }
+
+    /// Returns the reason why this replica cannot append any record now, if any.
+    pub(in crate::replica) fn head_refusal(&self) -> Option<Refusal> {
         let shard = self.id.shard;
         let not_ready = |why| Some(Refusal::NotReady { shard, why });
         if self.is_fenced() {
@@ -74,25 +96,11 @@ impl Replica {
             let node = shortage.node;
             return Some(Refusal::LogFull { node });
         }
-        if self
-            .log
-            .exceeds(self.commit(), self.last(), self.memory.pending)
-            || self
-                .log
-                .exceeds(self.state.applied(), self.last(), 2 * self.memory.pending)
-            || self.waiters.len() > limits::PENDING_RECORDS_MAX
-        {
-            return Some(Refusal::Overloaded { shard });
-        }
         None
     }
 
     pub(in crate::replica) fn batch(&self, at: LogTime) -> Batch {
-        let origin = Origin {
-            epoch: self.epoch(),
-            incarnation: self.id.incarnation,
-        };
-        let mut builder = GroupBuilder::new(origin, self.log.last().next());
+        let mut builder = GroupBuilder::new(self.origin(), self.log.last().next());
         builder.set_wall_ms(self.wall_ms.filter(|_| self.level() >= Level::RELEASE_0_3));
         Batch {
             at,
@@ -102,12 +110,14 @@ impl Replica {
         }
     }
 
-    /// Evaluates one request. Returns `None` for a retry, which gets the earlier attempt's outcome.
-    fn execute(
+    /// Evaluates one request. Returns `None` for a retry, which gets the earlier attempt's outcome,
+    /// and for a request that waits for a lock or for other shards.
+    pub(in crate::replica) fn execute(
         &mut self,
         now: Mono,
         batch: &mut Batch,
         Submission { request, caller }: Submission,
+        turn: Turn,
         out: &mut Outputs,
     ) -> Result<Option<Decision>, Refusal> {
         if now >= request.deadline {
@@ -123,6 +133,10 @@ impl Replica {
         if let Some(id) = request.id
             && self.reply_to_retry(id, request.reply_to, out)?
         {
+            return Ok(None);
+        }
+        if turn == Turn::New && self.must_divert(&request.command) {
+            self.divert(now, Submission { request, caller }, out)?;
             return Ok(None);
         }
         self.check_space(&request.command)?;
@@ -143,7 +157,7 @@ impl Replica {
                 }
                 self.write_record(batch.at, request.id, key, &op, request.prior.as_ref(), seq)?
             }
-            Command::Batch(changes) => {
+            Command::Batch(changes) | Command::Transaction(Transaction { batch: changes, .. }) => {
                 self.check_shard_of(changes.keys())?;
                 if !changes.reads.is_empty() && self.waiters.found_bytes() > self.memory.pending {
                     // Rows that batches read are held until the commit too, and are not counted in
@@ -212,7 +226,7 @@ impl Replica {
 
     /// Deduplicates a retry. Returns true if the request was executed before; its reply is then
     /// sent or queued.
-    fn reply_to_retry(
+    pub(in crate::replica) fn reply_to_retry(
         &mut self,
         id: RequestId,
         to: ReplyTo,
@@ -347,7 +361,24 @@ impl Replica {
 
     /// Assigns the record its `seq`, and makes it visible to later requests of the batch.
     pub(in crate::replica) fn add(&mut self, batch: &mut Batch, record: Record) {
-        let seq = batch.builder.push(&record);
+        self.add_with(batch, record, None);
+    }
+
+    /// Like [`Self::add`], for a record that may belong to a transaction. Returns its position.
+    #[inline]
+    pub(in crate::replica) fn add_with(
+        &mut self,
+        batch: &mut Batch,
+        record: Record,
+        payload: Option<TransactionPayload<'_>>,
+    ) -> Seq {
+        let seq = match payload {
+            None => batch.builder.push(&record),
+            Some(payload) => {
+                self.transactions.table.add(batch.next, payload);
+                batch.builder.push_transaction(&record, payload)
+            }
+        };
         debug_assert_eq!(seq, batch.next, "positions have no gaps");
         batch.next = seq.next();
         self.sessions.add(seq, &record);
@@ -360,6 +391,7 @@ impl Replica {
         if batch.builder.len() >= limits::GROUP_BYTES_TARGET {
             batch.groups.extend(batch.builder.take());
         }
+        seq
     }
 
     pub(in crate::replica) fn finish(&mut self, mut batch: Batch, out: &mut Outputs) {
@@ -375,7 +407,7 @@ impl Replica {
     ///
     /// Being in sync excludes a lease wait (R3), during which a former member that lacks a record
     /// might still serve reads.
-    fn acknowledgeable(&self) -> Option<Seq> {
+    pub(in crate::replica) fn acknowledgeable(&self) -> Option<Seq> {
         if self.has_mutant(Mutant::AckBeforeSync) {
             return Some(Seq::new(u64::MAX));
         }

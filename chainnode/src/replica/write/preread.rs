@@ -11,6 +11,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use catena_proto::batch::{Change, ChangeOp};
 use catena_proto::ids::{LogTime, Seq};
+use catena_proto::internal::transaction::Transaction;
 use catena_proto::limits;
 use catena_proto::message::StateRow;
 use catena_proto::op::{Command, Expect, WriteOp};
@@ -128,7 +129,7 @@ fn required_keys(command: &Command, full_value_max: usize) -> BTreeMap<&Bytes, u
                 WriteOp::Append { .. } => full_value_max,
             },
         ),
-        Command::Batch(batch) => {
+        Command::Batch(batch) | Command::Transaction(Transaction { batch, .. }) => {
             for condition in &batch.conditions {
                 need(&condition.key, compared(&condition.expect));
             }

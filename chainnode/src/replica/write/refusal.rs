@@ -25,7 +25,7 @@ pub enum Refusal {
     },
     /// The keys of a batch are in several shards. The request was not executed.
     #[error(
-        "the batch has keys in shard {shard} and keys outside: a batch is atomic inside one shard only"
+        "the batch has keys in shard {shard} and keys outside: set `across_shards`, or use a client of catena 0.4"
     )]
     CrossShard {
         /// The shard that refused the request.
@@ -140,6 +140,48 @@ pub enum Refusal {
         catena_proto::limits::BATCH_OPS_MAX
     )]
     TooManyForLevel,
+    /// The batch spans shards or has a range, which an older node cannot take part in. The request
+    /// was not executed.
+    #[error(
+        "a batch across shards or with a range needs catena 0.4 on every node and master: finish \
+         the upgrade, or keep the batch within one shard"
+    )]
+    TransactionsNeedLevel,
+    /// The keys of a transaction are in too many shards. The request was not executed.
+    #[error(
+        "the batch has keys in more than {} shards: divide it into several",
+        catena_proto::internal::transaction::SHARDS_MAX
+    )]
+    TooManyShards,
+    /// The locks and effects of a transaction in one shard exceed a record. The request was not
+    /// executed.
+    #[error(
+        "the batch needs more than {} bytes in shard {shard}, where each changed key counts twice: \
+         divide it into several",
+        catena_proto::limits::BATCH_BYTES_MAX
+    )]
+    PartTooLarge {
+        /// The shard that refused its part.
+        shard: ShardId,
+    },
+    /// The request has waited for locks until its deadline. It was not executed.
+    #[error(
+        "shard {shard} waited in vain for a key that a transaction has locked: retry, and see \
+         `catena status` if this persists"
+    )]
+    Locked {
+        /// The shard that refused the request.
+        shard: ShardId,
+    },
+    /// Another shard of a transaction did not prepare in time. The request was not executed.
+    #[error(
+        "the shard of the key \"{key}\" is not available to the transaction: retry, and see \
+         `catena status` if this persists"
+    )]
+    ShardUnavailable {
+        /// The start of the transaction's first key in that shard, in printable form.
+        key: Box<str>,
+    },
 }
 
 impl From<Refusal> for errors::Refusal {
@@ -154,7 +196,9 @@ impl Refusal {
     pub fn to_client_error(&self) -> errors::Refusal {
         let reason = match self {
             Self::NotInCharge { .. } | Self::OutOfRange { .. } => Reason::WrongChain,
-            Self::NotReady { .. } | Self::ReadAgain => Reason::NotReady,
+            Self::NotReady { .. } | Self::ReadAgain | Self::ShardUnavailable { .. } => {
+                Reason::NotReady
+            }
             Self::Overloaded { .. } | Self::LogFull { .. } => Reason::Overloaded,
             Self::UnknownSession => Reason::UnknownSession,
             Self::ForeignSession => Reason::PermissionDenied,
@@ -162,10 +206,12 @@ impl Refusal {
             Self::SessionsExhausted { .. } | Self::SlotsExhausted { .. } => {
                 Reason::SessionsExhausted
             }
-            Self::DeadlinePassed => Reason::Deadline,
-            Self::CrossShard { .. } => Reason::CrossShard,
+            Self::DeadlinePassed | Self::Locked { .. } => Reason::Deadline,
+            Self::CrossShard { .. } | Self::TransactionsNeedLevel => Reason::CrossShard,
             Self::ReadsTooLarge
             | Self::TooManyForLevel
+            | Self::TooManyShards
+            | Self::PartTooLarge { .. }
             | Self::FloorTooHigh { .. }
             | Self::VersionOutOfRange { .. } => Reason::Invalid,
             Self::ReadOnly { .. } => Reason::ReadOnly,

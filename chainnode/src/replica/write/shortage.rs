@@ -4,7 +4,7 @@
 //! `Commit`. The head refuses what that member could not store, so the chain does not fill with
 //! records that cannot commit and that deletes would have to wait behind.
 
-use catena_proto::batch::ChangeOp;
+use catena_proto::batch::{Batch, ChangeOp};
 use catena_proto::ids::NodeId;
 use catena_proto::message::Shortage;
 use catena_proto::op::{Command, WriteOp};
@@ -65,9 +65,15 @@ impl Replica {
 
     /// Refuses a command that adds data while a member's disk is full.
     pub(in crate::replica) fn check_space(&self, command: &Command) -> Result<(), Refusal> {
+        self.shortage()
+            .map_or(Ok(()), |_| self.check_space_for(adds_data(command)))
+    }
+
+    /// Like [`Self::check_space`], for any write.
+    pub(in crate::replica) fn check_space_for(&self, adds_data: bool) -> Result<(), Refusal> {
         match self.shortage() {
             Some(Shortage { node, .. })
-                if adds_data(command) || self.has_mutant(Mutant::FullDiskRefusesDeletes) =>
+                if adds_data || self.has_mutant(Mutant::FullDiskRefusesDeletes) =>
             {
                 Err(Refusal::ReadOnly { node })
             }
@@ -80,11 +86,14 @@ impl Replica {
 fn adds_data(command: &Command) -> bool {
     match command {
         Command::Write { op, .. } => *op != WriteOp::Delete,
-        Command::Batch(batch) => {
-            let mut changes = batch.changes.iter().chain(&batch.otherwise);
-            changes.any(|change| change.op != ChangeOp::Delete)
-        }
+        Command::Batch(batch) => batch_adds_data(batch),
+        Command::Transaction(transaction) => batch_adds_data(&transaction.batch),
         Command::LoadRows(_) => true,
         Command::OpenSession | Command::CloseSession(_) | Command::RaiseVersions(_) => false,
     }
+}
+
+pub(in crate::replica) fn batch_adds_data(batch: &Batch) -> bool {
+    let mut changes = batch.changes.iter().chain(&batch.otherwise);
+    changes.any(|change| change.op != ChangeOp::Delete)
 }

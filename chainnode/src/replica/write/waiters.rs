@@ -9,7 +9,7 @@ use catena_proto::op::{Found, Outcome};
 use crate::replica::{Refusal, Reply, ReplyTo};
 
 /// An evaluated request: its record's position, its outcome and the rows it read.
-pub(super) type Decision = (Seq, Outcome, Found);
+pub(in crate::replica) type Decision = (Seq, Outcome, Found);
 
 #[derive(Clone, Debug)]
 struct Waiter {
@@ -36,11 +36,11 @@ impl Waiters {
         self.queue.is_empty()
     }
 
-    pub(super) const fn found_bytes(&self) -> usize {
+    pub(in crate::replica) const fn found_bytes(&self) -> usize {
         self.found_bytes
     }
 
-    pub(super) fn push(&mut self, to: ReplyTo, (seq, outcome, found): Decision) {
+    pub(in crate::replica) fn push(&mut self, to: ReplyTo, (seq, outcome, found): Decision) {
         self.found_bytes += size_of_rows(&found);
         let waiter = Waiter {
             seq,

@@ -70,7 +70,7 @@ impl Op {
                 WriteOp::Incr { .. } => Self::Increment,
                 WriteOp::Append { .. } => Self::Append,
             },
-            Command::Batch(_) => Self::Batch,
+            Command::Batch(_) | Command::Transaction(_) => Self::Batch,
             Command::OpenSession => Self::OpenSession,
             Command::CloseSession(_) => Self::CloseSession,
             Command::RaiseVersions(_) | Command::LoadRows(_) => Self::Restore,

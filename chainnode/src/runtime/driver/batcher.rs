@@ -16,7 +16,6 @@ use catena_proto::time::Mono;
 use foldhash::fast::RandomState;
 
 use crate::replica::Submission;
-use crate::runtime::state::work::request_bytes;
 
 /// The longest delay of a request, so that a chain that does not commit still receives or refuses
 /// its requests. With all cores busy, a commit can take half of this.
@@ -66,10 +65,7 @@ impl WriteBatcher {
         }
         self.count += requests.len();
         self.returning = self.returning.saturating_sub(requests.len() as u64);
-        self.bytes += requests
-            .iter()
-            .map(|(_, r)| request_bytes(r))
-            .sum::<usize>();
+        self.bytes += requests.iter().map(|(_, r)| r.bytes()).sum::<usize>();
         self.queued.push(requests);
     }
 
@@ -279,7 +275,7 @@ mod tests {
         };
         let sorted = by_shard(vec![list([(TWO, 1), (ONE, 2)]), list([(TWO, 3), (TWO, 4)])]);
         assert_eq!((sorted[&ONE].len(), sorted[&TWO].len()), (1, 3));
-        assert!(sorted[&TWO].iter().map(request_bytes).is_sorted());
+        assert!(sorted[&TWO].iter().map(Submission::bytes).is_sorted());
     }
 
     #[test]

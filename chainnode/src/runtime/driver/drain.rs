@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 
 use crate::replica::{Refusal, Reply, Submission};
 use crate::runtime::base::limits::INBOX_BYTES_MAX;
-use crate::runtime::state::work::{WriteMode, request_bytes};
+use crate::runtime::state::work::WriteMode;
 
 /// The writes that are held for a new head, and the callers that wait for earlier writes to
 /// complete.
@@ -32,7 +32,7 @@ impl WriteDrain {
         requests: Vec<Submission>,
         replies: &mut Vec<Reply>,
     ) {
-        let bytes: usize = requests.iter().map(request_bytes).sum();
+        let bytes: usize = requests.iter().map(Submission::bytes).sum();
         if self.bytes.saturating_add(bytes) > INBOX_BYTES_MAX {
             return refuse(&requests, &Refusal::Overloaded { shard }, replies);
         }
@@ -59,7 +59,7 @@ impl WriteDrain {
             }
         }
         let held = self.held.iter().flat_map(|(_, requests)| requests);
-        self.bytes = held.map(request_bytes).sum();
+        self.bytes = held.map(Submission::bytes).sum();
         ready.retain(|(_, requests)| !requests.is_empty());
         ready
     }

@@ -10,6 +10,7 @@ mod drain;
 mod events;
 pub(crate) mod expiry;
 mod splits;
+mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -29,6 +30,7 @@ use self::batcher::{WriteBatcher, by_shard};
 use self::drain::WriteDrain;
 use self::events::log_event;
 use self::expiry::ExpiryContext;
+use self::transactions::Exchange;
 use crate::control::restore_fence::RestoreFence;
 use crate::repair::TransferSlots;
 use crate::replica::{
@@ -40,6 +42,7 @@ use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::peer::liveness::{self, Peers};
 use crate::runtime::peer::outbound::Links;
 use crate::runtime::peer::state_transfer::{self, TransferSender};
+use crate::runtime::read::ReadPath;
 use crate::runtime::state::replies::ReplyRouter;
 use crate::runtime::state::settings::CurrentSettings;
 use crate::runtime::state::signals::ControlSignals;
@@ -66,6 +69,7 @@ pub(crate) struct DriverContext {
     pub(crate) peers: Arc<Peers>,
     pub(crate) transfer_sender: Arc<TransferSender>,
     pub(crate) expiry: Arc<ExpiryContext>,
+    pub(crate) reads: Arc<ReadPath>,
     /// True if heads stamp their records with the wall clock, for point-in-time restores.
     pub(crate) stamps_records: bool,
 }
@@ -85,6 +89,7 @@ pub(crate) struct Driver {
     /// Holds writes back during a graceful shutdown.
     drain: WriteDrain,
     round: Round,
+    exchange: Exchange,
     /// True if a chain changed in this round, so that the set of peers may have changed.
     chains_changed: bool,
 }
@@ -126,6 +131,7 @@ impl Driver {
             transfer_slots: TransferSlots::default(),
             drain: WriteDrain::default(),
             round: Round::default(),
+            exchange: Exchange::default(),
             chains_changed: false,
         }
     }
@@ -156,9 +162,12 @@ impl Driver {
                     },
                     Work::Messages { from, messages } => {
                         for message in messages {
-                            self.step(message.shard, Input::Message { from, message });
+                            self.on_message(from, message);
                         }
                     }
+                    Work::Transaction(shard, input) => self.exchange.push_input(shard, *input),
+                    Work::Pause { id, range, begun } => self.pause(id, range, begun),
+                    Work::Resume(id) => self.resume(id),
                     Work::Inputs(inputs) => {
                         for (shard, input) in inputs {
                             self.step(shard, input);
@@ -182,6 +191,7 @@ impl Driver {
             if self.drain.mode != WriteMode::Accept {
                 self.release_drained();
             }
+            self.run_transactions();
             self.dispatch();
             self.drain.notify_if_drained(|| {
                 let mut shards = self.shards.values();
@@ -190,6 +200,13 @@ impl Driver {
             if stop {
                 break;
             }
+        }
+    }
+
+    fn on_message(&mut self, from: NodeId, message: Message) {
+        match message.body {
+            Body::Transaction(inner) => self.on_transaction_message(from, message.shard, *inner),
+            _ => self.step(message.shard, Input::Message { from, message }),
         }
     }
 
@@ -320,7 +337,7 @@ impl Driver {
             }
             return;
         };
-        shard.meter.on_input(&input);
+        shard.meter.on_input(&input, || self.ctx.topology.config());
         let (moved, commit) = {
             let mut replica = shard.replica.write();
             if self.is_blocked_by_restore_fence(&replica, &input) {
@@ -406,6 +423,8 @@ impl Driver {
                 .push(send.message);
         }
         round.replies.append(&mut out.replies);
+        let transactions = out.transactions.drain(..).map(|output| (id, output));
+        self.exchange.outputs.extend(transactions);
         for read in out.page_reads.drain(..) {
             let chain = self
                 .shards

@@ -211,6 +211,7 @@ impl Components {
 
     pub(super) fn read_path(&self) -> Arc<ReadPath> {
         Arc::new(ReadPath {
+            inbox: Arc::clone(&self.inbox),
             topology: Arc::clone(&self.topology),
             metrics: Arc::clone(&self.metrics),
             storage: Arc::clone(&self.storage),

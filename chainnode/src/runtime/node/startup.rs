@@ -263,7 +263,10 @@ pub(crate) fn recover_shard(
             page_no: scan.page_no,
         }),
     };
-    Ok(log.recovered(found, shard, kept, state, sessions))
+    Ok(Recovered {
+        transactions: view.transactions(shard)?,
+        ..log.recovered(found, shard, kept, state, sessions)
+    })
 }
 
 /// Returns the addresses that the node advertises, given the ones that it has bound.

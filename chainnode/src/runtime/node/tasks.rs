@@ -157,6 +157,7 @@ fn new_driver(parts: &Components, apply_queue: Arc<ApplyQueue>) -> Driver {
         peers: Arc::clone(&parts.peers),
         transfer_sender: Arc::new(transfer_sender),
         expiry: parts.expiry_context(),
+        reads: parts.read_path(),
         stamps_records: parts.backup.is_some(),
     };
     let links = Links::new(parts.peer_context());

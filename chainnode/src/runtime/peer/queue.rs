@@ -48,6 +48,10 @@ impl Queue {
         self.heartbeat = false;
     }
 
+    fn is_half_full(&self) -> bool {
+        self.bytes > LINK_QUEUE_BYTES_MAX / 2 || self.messages.len() > LINK_QUEUE_MESSAGES_MAX / 2
+    }
+
     /// Takes the messages for the next frame: up to the target size, and at least one if any is
     /// queued.
     fn pack(&mut self) -> Vec<Message> {
@@ -79,6 +83,10 @@ impl LinkQueue {
     pub(crate) fn push(&self, messages: Vec<Message>) -> bool {
         let mut queue = self.0.lock();
         for message in messages {
+            // A transaction survives the loss of a message, and an overflow would reset every chain.
+            if matches!(message.body, Body::Transaction(_)) && queue.is_half_full() {
+                continue;
+            }
             let weight = weight(&message);
             queue.bytes += weight;
             queue.messages.push_back((message, weight));
@@ -226,8 +234,10 @@ pub(crate) fn weight(message: &Message) -> usize {
             Body::StatePage(page) => {
                 let rows = page.rows.iter().map(|r| r.key.len() + r.value.len() + 32);
                 let slots = page.sessions.iter().map(|s| 64 + 64 * s.slots.len());
-                rows.chain(slots).sum()
+                let open = page.transactions.iter().map(|it| 16 + it.bytes.len());
+                rows.chain(slots).chain(open).sum()
             }
+            Body::Transaction(message) => message.body.weight(),
             Body::Hello(hello) => 32 * hello.origins.len(),
             Body::Fork { evidence, .. } => evidence.len(),
             _ => 0,
@@ -272,6 +282,20 @@ mod tests {
     fn next(frames: &mut Frames) -> Option<Option<usize>> {
         let frame = frames.next().now_or_never()?;
         Some(frame.map(|f| f.messages.len()))
+    }
+
+    #[test]
+    fn transactions_leave_half_of_the_queue_to_replication() {
+        use catena_proto::internal::transaction::{TransactionBody, TransactionMessage};
+        let queue = Arc::new(LinkQueue::default());
+        let _frames = queue.connect(open(), Arc::default());
+        let body = Body::Transaction(Box::new(TransactionMessage {
+            sender: ShardId::new(2),
+            body: TransactionBody::Locate(vec![0; 1 << 20].into()),
+        }));
+        let flood = vec![Message { body, ..message(0) }; 2 * (LINK_QUEUE_BYTES_MAX >> 20)];
+        assert!(queue.push(flood));
+        assert!(queue.push(vec![message(LINK_QUEUE_BYTES_MAX / 4)]));
     }
 
     #[test]

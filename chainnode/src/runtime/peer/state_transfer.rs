@@ -193,10 +193,10 @@ fn read_chunk(
         bytes: limits::SCAN_PAGE_BYTES_MAX,
     };
     let page = view.page(&rest, limit, false)?;
-    let sessions = if read.page_no == 0 {
-        read_sessions(&*view, shard)?
+    let (sessions, transactions) = if read.page_no == 0 {
+        (read_sessions(&*view, shard)?, view.transactions(shard)?)
     } else {
-        Vec::new()
+        Default::default()
     };
     Ok(StatePage {
         link: read.link,
@@ -211,6 +211,7 @@ fn read_chunk(
             .collect(),
         last: !page.more,
         sessions,
+        transactions,
         state_bytes,
     })
 }

@@ -3,10 +3,13 @@
 //! Reads bypass the driver. They take a replica's read lock, check the overlay, read the engine and
 //! check the lease again. Reads that miss the engine's memory run in the read pool.
 
+pub(crate) mod held;
+pub(crate) mod locks;
 pub(crate) mod point;
 pub(crate) mod preread;
 pub(crate) mod probe;
 mod range;
+mod rows;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +21,14 @@ use crate::runtime::base::metrics::Metrics;
 use crate::runtime::config::failpoints::Slowdown;
 use crate::runtime::state::misrouted::Refusals;
 use crate::runtime::state::topology::Topology;
+use crate::runtime::state::work::DriverInbox;
 use crate::runtime::storage::Storage;
 use crate::runtime::storage::corruption::CorruptRows;
 use crate::runtime::storage::read_pool::{Lane, PoolError};
 
-/// The state that reads use. Its methods are in `point` and `range`.
+/// The state that reads use. Its methods are in the modules here.
 pub(crate) struct ReadPath {
+    pub(crate) inbox: Arc<DriverInbox>,
     pub(crate) topology: Arc<Topology>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) storage: Arc<Storage>,

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::call::{Freshness, StaleBound};
+use catena_proto::config::KeyRange;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{Epoch, Seq};
 use catena_proto::op::Row;
@@ -17,6 +18,7 @@ use super::ReadPath;
 use crate::engine::{EngineError, StoredRow};
 use crate::replica::{AppendDeltas, KeyState, MissingBase, ReadRefusal, ReadView, Replica};
 use crate::runtime::base::clock;
+use crate::runtime::state::routes::only;
 use crate::runtime::state::topology::Shard;
 use crate::runtime::storage::read_pool::Lane;
 
@@ -46,7 +48,7 @@ pub(crate) enum Lookup {
 /// is safe because every write acknowledged before the read began is at or below `waited_for`.
 pub(crate) fn state_after(replica: &Replica, key: &[u8], waited_for: Option<Seq>) -> KeyState {
     match waited_for {
-        Some(seq) if replica.commit() >= seq => replica.committed_state(key),
+        Some(seq) if replica.is_settled(key, seq) => replica.committed_state(key),
         _ => replica.key_state(key),
     }
 }
@@ -56,6 +58,12 @@ pub(crate) fn state_after(replica: &Replica, key: &[u8], waited_for: Option<Seq>
 pub(crate) fn holds(replica: &Replica, key: &[u8]) -> bool {
     // A replica without a config admits no read.
     replica.chain().is_none_or(|it| it.range.contains(key))
+}
+
+/// Returns true if a stale read must include some writes. It then waits for locks too (T11): their
+/// transactions may have been acknowledged.
+pub(crate) fn is_bounded(bound: StaleBound) -> bool {
+    bound != StaleBound::default()
 }
 
 /// Returns the freshness of a read that has satisfied the bound `seen`. Clients compare the two,
@@ -131,7 +139,7 @@ impl ReadPath {
                 (Lookup::Found(row), _) => return Ok((row, source)),
                 (Lookup::Wait(seq), view) => {
                     let committed =
-                        Box::pin(self.wait_for_commit(shard, view, seq, deadline)).await?;
+                        Box::pin(self.wait_for_key(shard, view, key, seq, deadline)).await?;
                     waited_for = committed.then_some(seq);
                     self.try_read(shard, key, waited_for, Source::Memory)?
                 }
@@ -224,7 +232,8 @@ impl ReadPath {
     ) -> Result<(Option<Row>, Freshness), Refusal> {
         let (seen, bound) = (
             bound.seen,
-            self.wait_for_seen(shard, bound, deadline).await?,
+            self.wait_for_seen(shard, &only(key), bound, deadline)
+                .await?,
         );
         let mut attempt = self.get_stale(shard, key, bound, Source::Memory)?;
         loop {
@@ -258,22 +267,41 @@ impl ReadPath {
     }
 
     /// Waits until this replica has committed everything that the client has seen, usually its own
-    /// writes. Returns the bound in positions of this shard.
+    /// writes, and for the locks that a bounded read of `range` finds. Returns the bound in positions
+    /// of this shard.
     pub(crate) async fn wait_for_seen(
         &self,
         shard: &Shard,
+        range: &KeyRange,
         mut bound: StaleBound,
         deadline: Mono,
     ) -> Result<StaleBound, Refusal> {
-        let view = shard.replica.read().read_view();
-        if view.commit < bound.seen {
-            bound.seen = self.position_for(shard, bound.seen);
+        let is_locked = |replica: &Replica, seq| replica.locked_key(range, seq, false).is_some();
+        if let Some((view, seq)) = self.stale_wait(shard, bound, is_locked) {
             // Every member's log has all acknowledged writes. If this one lacks them, the read that
             // follows is refused.
-            self.wait_for_commit(shard, view, bound.seen, deadline)
+            bound.seen = seq;
+            self.wait_for_range(shard, view, range, seq, deadline)
                 .await?;
         }
         Ok(bound)
+    }
+
+    /// Returns the position for whose commit and locks a stale read must wait, if any.
+    pub(crate) fn stale_wait(
+        &self,
+        shard: &Shard,
+        bound: StaleBound,
+        is_locked: impl FnOnce(&Replica, Seq) -> bool,
+    ) -> Option<(ReadView, Seq)> {
+        let replica = shard.replica.read();
+        let view = replica.read_view();
+        if view.commit >= bound.seen {
+            return (is_bounded(bound) && is_locked(&replica, view.commit))
+                .then_some((view, view.commit));
+        }
+        drop(replica);
+        Some((view, self.position_for(shard, bound.seen)))
     }
 
     /// Attempts a stale read without waiting for a commit. Returns `None` if the row is not in
@@ -285,13 +313,14 @@ impl ReadPath {
         bound: StaleBound,
         source: Source,
     ) -> Result<Option<(Option<Row>, Freshness)>, Refusal> {
-        let (view, state) = {
+        let (view, state, locks) = {
             let replica = shard.replica.read();
             let state = holds(&replica, key).then(|| replica.committed_state(key));
-            (replica.read_view(), state)
+            let locks = [bound.seen, replica.commit()].map(|seq| replica.is_locked(key, seq));
+            (replica.read_view(), state, locks)
         };
         let state = state.ok_or_else(|| self.refusals.wrong_shard(shard.id, key))?;
-        let mut freshness = self.admit_stale(shard, &view, bound)?;
+        let mut freshness = self.admit_stale(shard, &view, bound, locks)?;
         let row = match self.lookup(key, state, &view, source)? {
             Lookup::Found(row) => row,
             // The committed state leaves out pending effects, so there is no wait.
@@ -322,16 +351,25 @@ impl ReadPath {
         checked.map_err(|why| self.unreadable(shard, why))
     }
 
-    /// Checks a stale read against its bound, and returns the freshness to report.
+    /// Checks a stale read against its bound, and returns the freshness to report. The last argument
+    /// says whether its keys are locked by a prepare up to `bound.seen`, and by any committed one.
     pub(crate) fn admit_stale(
         &self,
         shard: &Shard,
         view: &ReadView,
         bound: StaleBound,
+        [is_still_locked, is_locked]: [bool; 2],
     ) -> Result<Freshness, Refusal> {
         view.admit_stale()
             .map_err(|why| self.unreadable(shard, why))?;
-        let lag = view.lag(clock::now());
+        if is_still_locked {
+            let why = "the chain changed while the read waited for a transaction; retry";
+            return Err(Refusal::new(Reason::TooStale, why));
+        }
+        // A read that has not waited may lack a transaction of any age.
+        let lag = view
+            .lag(clock::now())
+            .filter(|_| is_bounded(bound) || !is_locked);
         let lag_ms = lag.map_or(Freshness::LAG_UNKNOWN, |lag| {
             // Round up, so that the lag is never understated.
             u64::try_from(lag.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
@@ -393,17 +431,30 @@ impl ReadPath {
         seq: Seq,
         deadline: Mono,
     ) -> Result<bool, Refusal> {
+        self.wait_while(shard, view, seq, deadline, |_| false).await
+    }
+
+    /// Like [`Self::wait_for_commit`], and continues to wait while `is_blocked` holds. Only a commit
+    /// may end that.
+    pub(super) async fn wait_while(
+        &self,
+        shard: &Shard,
+        view: ReadView,
+        seq: Seq,
+        deadline: Mono,
+        is_blocked: impl Fn(&Replica) -> bool,
+    ) -> Result<bool, Refusal> {
         // Subscribe before checking, so that no change in between is missed.
         let mut moved = shard.moved.subscribe();
         loop {
-            let (now_view, last) = {
+            let (now_view, last, is_blocked) = {
                 let replica = shard.replica.read();
-                (replica.read_view(), replica.last())
+                (replica.read_view(), replica.last(), is_blocked(&replica))
             };
             if now_view.epoch != view.epoch || last < seq {
                 return Ok(false);
             }
-            if now_view.commit >= seq {
+            if now_view.commit >= seq && !is_blocked {
                 return Ok(true);
             }
             let left = clock::until(deadline);

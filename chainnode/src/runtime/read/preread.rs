@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use catena_proto::errors::Refusal;
 use catena_proto::ids::ShardId;
+use catena_proto::internal::transaction::batch_of;
 use catena_proto::limits::BATCH_OPS_MAX;
 use catena_proto::op::Command;
 use catena_proto::time::Mono;
@@ -64,9 +65,9 @@ pub(crate) async fn preread(
     force: bool,
     deadline: Mono,
 ) -> Result<Option<PrereadRows>, Refusal> {
-    let from_memory = match command {
+    let from_memory = match batch_of(command) {
         // Even from memory, so many rows would take too long for an async worker.
-        Command::Batch(batch) if batch.count() > BATCH_OPS_MAX => Err(PrereadError::Miss),
+        Some(batch) if batch.count() > BATCH_OPS_MAX => Err(PrereadError::Miss),
         _ => preread_from_memory(reads, shard, command, force),
     };
     match from_memory {
@@ -100,6 +101,10 @@ fn read(
             && !force
             && !matches!(replica.key_state(key), KeyState::InEngine)
         {
+            return Ok(None);
+        }
+        // Each shard of a transaction reads its own rows, once it has the locks.
+        if replica.spans_shards(command) {
             return Ok(None);
         }
         (replica.applied(), replica.full_value_max())

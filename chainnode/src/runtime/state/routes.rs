@@ -21,7 +21,7 @@ use crate::runtime::base::clock;
 /// just failed.
 pub(crate) const SPLIT_WAIT_MAX: Duration = limits::LEASE_MAX;
 
-/// Chains from splits that this node has heard of only from peers, as when all masters are down.
+/// Chain configs that this node has heard of only from peers, as when all masters are down.
 #[derive(Debug, Default)]
 pub(super) struct PeerRoutes {
     /// The cluster config that lacks these chains. They are ignored once it is replaced.
@@ -191,8 +191,14 @@ impl Topology {
             Some(listed) => listed.range != chain.range,
             None => self.listed_shard(&chain.range.start).is_some(),
         };
+        is_split && self.learn_newer(chain)
+    }
+
+    /// Records a peer's route if it is newer than the known one. Returns true if it is.
+    pub(crate) fn learn_newer(&self, chain: &ChainConfig) -> bool {
+        let config = self.config();
         let is_known = |known: ChainConfig| known.epoch >= chain.epoch;
-        if !is_split || self.chain(chain.shard).is_some_and(is_known) {
+        if self.chain(chain.shard).is_some_and(is_known) {
             return false;
         }
         let mut peers = self.peer_routes.write();

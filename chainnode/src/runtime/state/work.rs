@@ -3,14 +3,11 @@
 
 use std::sync::Arc;
 
-use catena_proto::batch::Change;
-use catena_proto::config::ClusterConfig;
+use catena_proto::config::{ClusterConfig, KeyRange};
 use catena_proto::ids::{NodeId, ShardId};
-use catena_proto::op::{Command, WriteOp};
-use catena_proto::restore::RestoredRow;
 use tokio::sync::oneshot;
 
-use crate::replica::{Input, PrereadRows, Submission};
+use crate::replica::{Input, Submission, TransactionInput};
 use crate::runtime::base::inbox::Inbox;
 
 /// The queue of the driver task.
@@ -28,6 +25,16 @@ pub(crate) enum Work {
     Requests(Vec<(ShardId, Submission)>),
     /// Other replica inputs, which are processed in one round.
     Inputs(Vec<(ShardId, Input)>),
+    /// A response for a transaction, which joins the shard's others of the round.
+    Transaction(ShardId, Box<TransactionInput>),
+    /// A scan asks the head of `range` to pause its writes (T12). `begun` fires once it has.
+    Pause {
+        id: u64,
+        range: KeyRange,
+        begun: oneshot::Sender<()>,
+    },
+    /// Ends the pause with this ID.
+    Resume(u64),
     /// The stream to a peer broke.
     LinkLost { to: NodeId },
     /// The node accepted a newer cluster config.
@@ -58,26 +65,5 @@ impl DriverInbox {
     /// that are bounded elsewhere.
     pub(crate) fn send_input(&self, shard: ShardId, input: Input) {
         self.push(Work::Inputs(vec![(shard, input)]));
-    }
-}
-
-/// Returns the bytes that a request occupies in queues.
-pub(crate) fn request_bytes(Submission { request, .. }: &Submission) -> usize {
-    let preread = request.prior.as_ref().map_or(0, PrereadRows::bytes);
-    let fixed = size_of::<Submission>() + preread;
-    match &request.command {
-        Command::Write { key, op } => {
-            let value = match op {
-                WriteOp::Put { value } | WriteOp::Cas { value, .. } => value.len(),
-                WriteOp::Append { suffix } => suffix.len(),
-                WriteOp::Delete | WriteOp::Incr { .. } => 0,
-            };
-            fixed + key.len() + value
-        }
-        Command::Batch(batch) => fixed + batch.count() * size_of::<Change>() + batch.bytes(),
-        Command::LoadRows(rows) => {
-            fixed + size_of_val(&rows[..]) + rows.iter().map(RestoredRow::bytes).sum::<usize>()
-        }
-        Command::OpenSession | Command::CloseSession(_) | Command::RaiseVersions(_) => fixed,
     }
 }

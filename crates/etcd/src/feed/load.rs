@@ -211,7 +211,7 @@ impl Loader<'_> {
         self.ended_leases.extend(leases);
         for rows in impossible.chunks(catena_proto::limits::BATCH_OPS_MAX) {
             let batch = rows.iter().cloned().fold(Batch::new(), Batch::delete);
-            self.client.batch(batch).await?;
+            self.client.batch(batch.within_one_shard()).await?;
         }
         if self.reported_at.elapsed() > REPORT_INTERVAL {
             self.reported_at = Instant::now();

@@ -98,7 +98,8 @@ impl Store {
             let tokens = std::mem::take(&mut *self.abandoned_gates.lock());
             for token in tokens {
                 // After a failure, the gate expires.
-                let _ = self.client.batch(release(self, token, Batch::new())).await;
+                let batch = release(self, token, Batch::new()).within_one_shard();
+                let _ = self.client.batch(batch).await;
             }
         }
     }

@@ -248,7 +248,7 @@ impl Store {
 
     /// Commits a batch, at most once.
     pub(crate) async fn execute(&self, batch: Batch) -> Result<Outcome> {
-        let response = self.client.batch(batch).await?;
+        let response = self.client.batch(batch.within_one_shard()).await?;
         if !self.has_same_history() {
             return Err(Error::TimedOut);
         }

@@ -73,7 +73,7 @@ pub(crate) async fn reset(
     let state = adopt(client, rows, recovered, None).await?;
     let batch = known.require(rows).put(rows.state.clone(), state.encode());
     let batch = batch.put(rows.revision.clone(), Bytes::new());
-    if let BatchOutcome::Written(written) = client.batch(batch).await?.done {
+    if let BatchOutcome::Written(written) = client.batch(batch.within_one_shard()).await?.done {
         let revision = written.version.get();
         tracing::info!(
             revision,

@@ -4,6 +4,7 @@
 //! Small gets and writes travel in batches where they can: see `forward_pipes`.
 
 pub(super) mod pipes;
+pub(super) mod snapshots;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,8 +12,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::call::{
-    BatchCall, CallResponse, CloseSessionCall, GetCall, GetResponse, Header, OpenSessionCall,
-    RoutesCall, RoutesPage, ScanCall, WriteCall, WriteResponse,
+    CallResponse, CloseSessionCall, GetCall, GetResponse, Header, OpenSessionCall, RoutesCall,
+    RoutesPage, ScanCall, WriteCall, WriteResponse,
 };
 use catena_proto::config::ChainConfig;
 use catena_proto::conversion::frames::{CallBodyRef, Route};
@@ -225,12 +226,12 @@ impl Forwarder {
     pub(crate) async fn batch(
         &self,
         to: NodeId,
-        mut call: BatchCall,
+        mut request: wire::BatchRequest,
         by: &Requester,
     ) -> Result<wire::WriteResponse, Status> {
         let mut client = self.client(to)?;
-        call.header.forwarded = true;
-        let response = client.batch(by.forwarded(call.into())).await;
+        request.header.get_or_insert_default().hops = 1;
+        let response = client.batch(by.forwarded(request)).await;
         response
             .map(tonic::Response::into_inner)
             .map_err(|status| self.relay_error(to, status))
@@ -408,6 +409,9 @@ fn fits_pipe(command: &Command) -> bool {
         }
         Command::Batch(batch) if batch.reads.is_empty() => {
             batch.bytes() + batch.count() * PART_BYTES_MAX
+        }
+        Command::Transaction(whole) if whole.batch.reads.is_empty() => {
+            whole.bytes() + whole.count() * PART_BYTES_MAX
         }
         _ => return false,
     };

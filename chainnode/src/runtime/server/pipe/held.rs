@@ -15,7 +15,6 @@ use super::misses::Preread;
 use super::{Connection, RETRY_AFTER};
 use crate::replica::{PrereadRows, Submission};
 use crate::runtime::read::preread::preread_from_memory;
-use crate::runtime::state::work::request_bytes;
 
 /// Maximum memory of one connection's held writes, including the rows that were read for them, in
 /// bytes.
@@ -46,7 +45,7 @@ impl HeldWrites {
     fn insert(&mut self, number: u64, held: HeldWrite) {
         self.keys
             .extend(keys_of(&held.write.request.command).cloned());
-        self.bytes += request_bytes(&held.write);
+        self.bytes += held.write.bytes();
         self.writes.insert(number, held);
     }
 
@@ -70,6 +69,7 @@ fn keys_of(command: &Command) -> impl Iterator<Item = &Bytes> {
     let (key, batch) = match command {
         Command::Write { key, .. } => (Some(key), None),
         Command::Batch(batch) => (None, Some(batch)),
+        Command::Transaction(transaction) => (None, Some(&transaction.batch)),
         Command::OpenSession | Command::CloseSession(_) => (None, None),
         // These never arrive on a pipe.
         Command::RaiseVersions(_) | Command::LoadRows(_) => (None, None),

@@ -28,6 +28,7 @@ use catena_proto::conversion::ParseError;
 use catena_proto::conversion::frames::{Calls, put_response};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{Seq, ShardId};
+use catena_proto::internal::transaction::batch_of;
 use catena_proto::limits;
 use catena_proto::op::{Command, RequestId};
 use catena_proto::time::Mono;
@@ -54,7 +55,7 @@ use crate::runtime::read::preread::{PrereadError, preread_from_memory};
 use crate::runtime::state::lifecycle::Closed;
 use crate::runtime::state::misrouted::{check_cluster_id, check_protocol_range};
 use crate::runtime::state::replies::ReplyQueue;
-use crate::runtime::state::work::{Work, request_bytes};
+use crate::runtime::state::work::Work;
 
 pub(crate) use self::service::PipeService;
 
@@ -304,10 +305,9 @@ impl Connection {
                         deadline,
                     });
                 }
-                CallBody::Command {
-                    command: Command::Batch(batch),
-                    ..
-                } if !batch.reads.is_empty() => {
+                CallBody::Command { command, .. }
+                    if batch_of(&command).is_some_and(|batch| !batch.reads.is_empty()) =>
+                {
                     // The rows may not fit into a frame. Refuse now, while the batch has not been
                     // executed.
                     let why = "a batch that reads rows must use the unary call";
@@ -434,7 +434,7 @@ impl Connection {
         }
         // Unused capacity would sit in the inbox without being counted.
         writes.shrink_to_fit();
-        let weight = writes.iter().map(|(_, write)| request_bytes(write)).sum();
+        let weight = writes.iter().map(|(_, write)| write.bytes()).sum();
         let offered = self.ctx.inbox.offer(Work::Requests(writes), weight);
         let Err(Full(Work::Requests(writes))) = offered else {
             return;

@@ -16,7 +16,7 @@ use catena_security::AuthMode;
 use futures::{FutureExt, StreamExt};
 
 use super::{Connection, Get, ResponseQueue, value_bytes};
-use crate::replica::ReadView;
+use crate::replica::{ReadView, Replica};
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::PIPE_IN_FLIGHT_MAX;
 use crate::runtime::read::ReadPath;
@@ -26,7 +26,7 @@ use crate::runtime::state::topology::Shard;
 /// The most reads that share one view of their replica.
 pub(super) const READS_AT_ONCE: usize = 256;
 
-/// A read that waits until `seq` is committed.
+/// A read that waits until `seq` is committed, and no prepare up to it locks its key.
 pub(super) struct CommitWait {
     get: Get,
     shard: Arc<Shard>,
@@ -125,7 +125,9 @@ impl Connection {
             }
             let path = Arc::clone(&self.ctx.reads);
             let wait = async move {
-                let committed = path.wait_for_commit(&shard, view, seq, get.deadline).await;
+                let committed = path
+                    .wait_for_key(&shard, view, &get.key, seq, get.deadline)
+                    .await;
                 // A stale read waits once: a replica that still lacks the record refuses it.
                 let is_over = matches!(committed, Ok(true)) || get.stale.is_some();
                 get.waited_for = is_over.then_some(seq);
@@ -177,14 +179,11 @@ impl Reader<'_> {
         let Some(shard) = self.path.topology.shard(get.shard) else {
             return self.refuse(get, self.path.refusals.wrong_chain(get.shard));
         };
-        if get.waited_for.is_none() && shard.replica.read().commit() < bound.seen {
-            let view = shard.replica.read().read_view();
-            return self.wait(
-                get,
-                &shard,
-                view,
-                self.path.position_for(&shard, bound.seen),
-            );
+        let is_locked = |replica: &Replica, seq| replica.is_locked(&get.key, seq);
+        if get.waited_for.is_none()
+            && let Some((view, seq)) = self.path.stale_wait(&shard, bound, is_locked)
+        {
+            return self.wait(get, &shard, view, seq);
         }
         let seen = get.waited_for.unwrap_or(bound.seen);
         let here = StaleBound { seen, ..bound };

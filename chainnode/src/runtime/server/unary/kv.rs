@@ -9,8 +9,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use catena_proto::access::Action;
 use catena_proto::call::{
-    BatchCall, DeleteRangeCall, Freshness, GetCall, GetResponse, RoutesCall, RoutesPage, ScanCall,
-    WriteCall, WriteResponse,
+    DeleteRangeCall, Freshness, GetCall, GetResponse, RoutesCall, RoutesPage, ScanCall, WriteCall,
+    WriteResponse,
 };
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::conversion::ParseError;
@@ -19,7 +19,6 @@ use catena_proto::conversion::write::WriteOrBatch;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{ClusterId, NodeId, ShardId};
 use catena_proto::internal::batch_overhead_bytes;
-use catena_proto::level::Level;
 use catena_proto::op::{Command, Found, Outcome, RequestId};
 use catena_proto::watch::WatchCall;
 use catena_proto::{limits, wire};
@@ -39,7 +38,7 @@ use crate::runtime::server::response_size::{element_bytes, split_watch};
 use crate::runtime::server::watch::WatchStream;
 use crate::runtime::state::misrouted::check_cluster;
 use crate::runtime::state::topology::Shard;
-use crate::runtime::state::work::{Work, request_bytes};
+use crate::runtime::state::work::Work;
 
 /// Concurrent reads of one `GetMany` call.
 const CONCURRENT_GETS_MAX: usize = 64;
@@ -120,7 +119,7 @@ impl KvService {
                 request,
                 caller: by.owner,
             };
-            let weight = request_bytes(&write);
+            let weight = write.bytes();
             let work = Work::Requests(vec![(shard, write)]);
             if self.ctx.inbox.offer(work, weight).is_err() {
                 return Err(self
@@ -190,50 +189,6 @@ impl KvService {
         }
     }
 
-    pub(crate) async fn write_batch(
-        &self,
-        call: BatchCall,
-        by: &Requester,
-    ) -> Result<wire::WriteResponse, Status> {
-        self.check(call.header.cluster)?;
-        let first = call.batch.first_key().cloned().unwrap_or_default();
-        let attempt = |chain| self.write_batch_in(chain, call.clone(), by);
-        self.routed(&first, by, attempt).await
-    }
-
-    async fn write_batch_in(
-        &self,
-        chain: ChainConfig,
-        call: BatchCall,
-        by: &Requester,
-    ) -> Result<wire::WriteResponse, Status> {
-        match self.route_to_head(&chain, call.header.forwarded)? {
-            Ok(shard) => {
-                let command = Command::Batch(call.batch);
-                self.decide(shard, call.request, command, by).await
-            }
-            Err(_)
-                if self.ctx.topology.config().level < Level::RELEASE_0_2
-                    && !(call.batch.otherwise.is_empty() && call.batch.reads.is_empty()) =>
-            {
-                // A head of release 0.1 would silently drop the fields that it does not know.
-                let why = "batches that read, or have an `else`, need catena 0.2 on every node and master";
-                Err(Refusal::new(Reason::NotReady, why).to_status())
-            }
-            Err(head) => {
-                let command = Command::Batch(call.batch.clone());
-                match self
-                    .forwarder
-                    .piped_command(head, &chain, command, call.request, by)
-                    .await
-                {
-                    Some(response) => response,
-                    None => Box::pin(self.forwarder.batch(head, call, by)).await,
-                }
-            }
-        }
-    }
-
     pub(in crate::runtime::server) async fn decide(
         &self,
         shard: ShardId,
@@ -283,6 +238,12 @@ impl KvService {
                         self.ctx.responses.admit_write()?;
                     }
                     Box::pin(self.write_batch(call.clone(), by)).await
+                }
+                WriteOrBatch::Transaction(call) => {
+                    if !call.transaction.batch.reads.is_empty() {
+                        self.ctx.responses.admit_write()?;
+                    }
+                    Box::pin(self.write_transaction(call, by)).await
                 }
             }?;
             let values = response.found.iter().map(|row| row.value.len());
@@ -505,9 +466,13 @@ impl wire::kv_server::Kv for KvService {
         let by = &Requester::of(&request);
         let agent = request.metadata().get("user-agent");
         let is_tonic = agent.is_some_and(|it| it.as_bytes().starts_with(b"tonic/"));
+        let is_consistent = request.get_ref().consistent;
         let call = ScanCall::try_from(request.into_inner()).map_err(invalid)?;
         by.caller.authorize(Action::Scan(&call.range))?;
         self.check(call.header.cluster)?;
+        if is_consistent {
+            return self.begin_consistent_scan(call, by).map(Response::new);
+        }
         if call.one_moment && call.reverse {
             return Err(invalid("`one_moment` cannot be combined with `reverse`"));
         }

@@ -1,8 +1,11 @@
 //! The unary gRPC service `Kv`, and its scans.
 
+mod batches;
+mod consistent;
 pub(crate) mod kv;
 pub(super) mod requester;
 pub(super) mod reroute;
 pub(crate) mod scans;
 pub(super) mod sessions;
 pub(crate) mod small_calls;
+mod snapshots;

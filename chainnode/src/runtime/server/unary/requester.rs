@@ -52,6 +52,7 @@ impl Requester {
                 op: call.op.clone(),
             },
             WriteOrBatch::Batch(call) => Command::Batch(call.batch.clone()),
+            WriteOrBatch::Transaction(call) => Command::Transaction(call.transaction.clone()),
         };
         self.caller.authorize(Action::Command(&command))
     }

@@ -124,11 +124,12 @@ impl KvService {
         by: &Requester,
     ) -> Result<(), Status> {
         let (header, key) = match call {
-            WriteOrBatch::Write(call) => (call.header, Some(&call.key)),
-            WriteOrBatch::Batch(call) => (call.header, call.batch.first_key()),
+            WriteOrBatch::Write(call) => (call.header, Some(call.key.clone())),
+            WriteOrBatch::Batch(call) => (call.header, call.batch.first_key().cloned()),
+            WriteOrBatch::Transaction(call) => (call.header, Some(call.transaction.home_key())),
         };
         let named = session.map(|it| it.shard_id).filter(|shard| *shard != 0);
-        let (Some(named), Some(key)) = (named.map(ShardId::new), key) else {
+        let (Some(named), Some(key)) = (named.map(ShardId::new), &key) else {
             return Ok(());
         };
         self.check(header.cluster)?;

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq, ShardId};
-use catena_proto::message::{SessionState, StateRow};
+use catena_proto::message::StateRow;
 use catena_proto::record::{AppendDelta, Effect, Group, NewValue};
 use newest_rows::NewestRows;
 use session_rows::SessionRows;
@@ -27,7 +27,8 @@ use super::corruption::CorruptRows;
 use super::disk_space::SpaceState;
 use super::prev_values::PrevValues;
 use crate::engine::{
-    Batch, EngineError, Progress, RowChange, StoredRow, TransferProgress, index_gc,
+    Batch, EngineError, Progress, RowChange, SessionRowChange, StoredRow, TransferProgress,
+    index_gc,
 };
 use crate::replica::{self, Apply, Input, StateProgress};
 use crate::runtime::base::clock;
@@ -304,6 +305,9 @@ impl ApplyThread {
                 into.rows.set(RowChange { key, row, seq });
             }
             into.sessions.add(seq, &record);
+            if let Some(payload) = view.transaction() {
+                into.sessions.add_transaction(seq, payload, &group.records);
+            }
             log_time = log_time.max(record.at);
         }
         let progress = self.progress.entry(shard).or_default();
@@ -402,7 +406,7 @@ impl ApplyThread {
         &mut self,
         shard: ShardId,
         rows: Vec<StateRow>,
-        sessions: Option<Vec<SessionState>>,
+        sessions: Vec<SessionRowChange>,
         progress: &StateProgress,
     ) -> Result<(), EngineError> {
         let rows = rows
@@ -430,7 +434,7 @@ impl ApplyThread {
         self.progress.insert(shard, progress.clone());
         let batch = Batch {
             rows,
-            sessions: session_rows::transferred(&sessions.unwrap_or_default()),
+            sessions,
             progress,
             unknown: Vec::new(),
             merge: false,

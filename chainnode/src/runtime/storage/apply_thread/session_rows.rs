@@ -1,8 +1,11 @@
-//! The changes of the engine's sessions that follow from records and from state transfers.
+//! The changes of the engine's sessions and open transactions that follow from records and from
+//! state transfers.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
+use bytes::Bytes;
 use catena_proto::ids::{LogTime, Seq, SessionId, SlotNo};
+use catena_proto::internal::transaction::{OpenRecord, TransactionPayload};
 use catena_proto::message::SessionState;
 use catena_proto::record::{Header, SessionChange};
 use foldhash::fast::FixedState;
@@ -16,6 +19,9 @@ pub(super) struct SessionRows {
     slots: HashMap<(SessionId, SlotNo), SlotRow, FixedState>,
     /// Owners and closes, in log order.
     ordered: Vec<SessionRowChange>,
+    /// The records of transactions that open and close. Most do both within one batch, and are left
+    /// out.
+    transactions: BTreeMap<Seq, Option<Bytes>>,
 }
 
 impl SessionRows {
@@ -49,6 +55,26 @@ impl SessionRows {
         }
     }
 
+    /// Adds the payload of the record at `seq`, which is part of `records`.
+    pub(super) fn add_transaction(
+        &mut self,
+        seq: Seq,
+        payload: TransactionPayload<'_>,
+        records: &Bytes,
+    ) {
+        match payload.closes {
+            None => drop(
+                self.transactions
+                    .insert(seq, Some(records.slice_ref(payload.bytes))),
+            ),
+            Some(opened) => {
+                if self.transactions.remove(&opened).is_none() {
+                    self.transactions.insert(opened, None);
+                }
+            }
+        }
+    }
+
     pub(super) fn into_changes(self) -> Vec<SessionRowChange> {
         let mut changes = self.ordered;
         changes.extend(
@@ -57,8 +83,15 @@ impl SessionRows {
                 .map(|(id, at)| SessionRowChange::Used(id, at)),
         );
         changes.extend(self.slots.into_values().map(SessionRowChange::Slot));
+        let transactions = self.transactions.into_iter();
+        changes.extend(transactions.map(|(seq, bytes)| SessionRowChange::Transaction(seq, bytes)));
         changes
     }
+}
+
+/// Returns the change that stores an open record of a state transfer.
+pub(super) fn opened(record: &OpenRecord) -> SessionRowChange {
+    SessionRowChange::Transaction(record.seq, Some(record.bytes.clone()))
 }
 
 /// Returns the changes that store the sessions of a state transfer.

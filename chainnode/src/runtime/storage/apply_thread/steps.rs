@@ -7,6 +7,7 @@ use catena_proto::config::KeyRange;
 use catena_proto::ids::ShardId;
 use catena_proto::record::Effect;
 
+use super::session_rows::{opened, transferred};
 use super::{ApplyThread, ApplyWork, BATCH_BYTES, BatchBuilder};
 use crate::engine::{EngineError, Progress};
 use crate::replica::{Apply, Input, is_own_key};
@@ -68,12 +69,15 @@ impl ApplyThread {
                 Apply::Page {
                     rows,
                     sessions,
+                    transactions,
                     progress,
                     page_no,
                 } => {
-                    self.apply_chunk(shard, rows.clone(), sessions.clone(), progress)?;
+                    let mut changes = transferred(sessions.as_deref().unwrap_or_default());
+                    changes.extend(transactions.iter().map(opened));
+                    self.apply_chunk(shard, rows.clone(), changes, progress)?;
                     // If the flush finds no space, only the flush is repeated.
-                    (*rows, *sessions) = (Vec::new(), None);
+                    (*rows, *sessions, *transactions) = Default::default();
                     if progress.scan.is_none() {
                         // S2: a transferred state counts only once it is flushed.
                         self.flush()?;

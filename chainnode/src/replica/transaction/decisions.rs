@@ -1,0 +1,378 @@
+//! The home's decision (rule T6), and its work afterward: answering queries (T8), and collecting the
+//! acknowledgments that let it forget the decision (T9).
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use catena_proto::config::KeyRange;
+use catena_proto::ids::Seq;
+use catena_proto::internal::transaction::{
+    AttemptId, Branch, Decision, LogPosition, Prepared, TransactionBody, TransactionRecord,
+    Verdict, Vote,
+};
+use catena_proto::op::{Found, Outcome};
+use catena_proto::record::Record;
+use catena_proto::time::Mono;
+
+use super::coordinator::{Attempt, Progress};
+use super::empty_record;
+use super::io::{Sender, TransactionOutput};
+use super::participant::REPEAT_EVERY;
+use super::parts::Part;
+use crate::replica::write::head::Batch;
+use crate::replica::{Mutant, Outputs, Refusal, Replica, Reply};
+
+/// The open decisions that this head works on.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Resolutions {
+    pending: BTreeMap<AttemptId, Resolution>,
+    /// The decisions whose keys are all acknowledged, with the positions of the acknowledgments.
+    complete: BTreeMap<AttemptId, Vec<LogPosition>>,
+}
+
+#[derive(Clone, Debug)]
+struct Resolution {
+    verdict: Verdict,
+    /// The keys that no shard has acknowledged.
+    remaining: Vec<KeyRange>,
+    resolves: Vec<LogPosition>,
+    repeat_at: Mono,
+}
+
+impl Resolution {
+    fn new(decision: &Decision, position: LogPosition, repeat_at: Mono) -> Self {
+        Self {
+            verdict: committed(decision, position),
+            remaining: decision
+                .parts
+                .iter()
+                .map(|(span, _)| span.clone())
+                .collect(),
+            resolves: Vec::new(),
+            repeat_at,
+        }
+    }
+
+    /// Records an acknowledgment. Returns what it leaves of the ranges that it covers in part: a
+    /// split has moved those keys to a shard that has not been asked yet.
+    fn acknowledge(&mut self, range: &KeyRange, position: LogPosition) -> Vec<KeyRange> {
+        let covered = self
+            .remaining
+            .extract_if(.., |span| span.overlap(range).is_some());
+        let covered: Vec<KeyRange> = covered.collect();
+        self.resolves.extend(covered.first().map(|_| position));
+        let before = KeyRange {
+            start: Bytes::new(),
+            end: Some(range.start.clone()),
+        };
+        let after = (range.end.clone()).map(|start| KeyRange { start, end: None });
+        let outside = |span: &KeyRange| {
+            [
+                span.overlap(&before),
+                after.as_ref().and_then(|it| span.overlap(it)),
+            ]
+        };
+        let left: Vec<KeyRange> = covered.iter().flat_map(outside).flatten().collect();
+        self.remaining.extend_from_slice(&left);
+        left
+    }
+
+    fn message(&self, attempt: AttemptId, range: &KeyRange) -> TransactionOutput {
+        let verdict = self.verdict;
+        TransactionOutput::Send {
+            key: range.start.clone(),
+            body: TransactionBody::Resolve { attempt, verdict },
+        }
+    }
+}
+
+impl Resolutions {
+    fn insert(&mut self, attempt: AttemptId, resolution: Resolution) {
+        if resolution.remaining.is_empty() {
+            self.complete.insert(attempt, resolution.resolves);
+        } else {
+            self.pending.insert(attempt, resolution);
+        }
+    }
+}
+
+const fn committed(decision: &Decision, position: LogPosition) -> Verdict {
+    Verdict::Committed {
+        branch: decision.branch,
+        decision: position,
+    }
+}
+
+/// Returns the parts that hold locks.
+fn prepared(attempt: &Attempt) -> impl Iterator<Item = (&Part, &Prepared)> {
+    attempt
+        .parts
+        .iter()
+        .filter_map(|(part, progress)| match progress {
+            Progress::Voted(Vote::Prepared(prepared)) => Some((part, prepared)),
+            _ => None,
+        })
+}
+
+/// Returns the outcome of the votes, and its branch if that has effects. The keys get their versions
+/// from the resolves, so the outcome has none.
+fn tally(attempt: &Attempt) -> (Outcome, Option<Branch>) {
+    let failures = attempt.parts.iter().filter_map(|(part, progress)| {
+        let failed = match progress {
+            Progress::Voted(Vote::Prepared(prepared)) => prepared.failed?,
+            Progress::Voted(Vote::Failed(failed)) => *failed,
+            _ => return None,
+        };
+        let no = part.conditions.get(usize::from(failed.no));
+        Some((no.copied().unwrap_or_default(), failed.actual))
+    });
+    let version = Seq::ZERO;
+    let (outcome, branch) = match failures.min() {
+        None => (Outcome::Written { version }, Branch::Changes),
+        Some((condition, actual)) if attempt.transaction.batch.otherwise.is_empty() => {
+            return (Outcome::ConditionFailed { condition, actual }, None);
+        }
+        Some((condition, actual)) => {
+            let outcome = Outcome::Otherwise {
+                version,
+                condition,
+                actual,
+            };
+            (outcome, Branch::Otherwise)
+        }
+    };
+    let mut results = prepared(attempt).map(|(_, vote)| vote.branches[branch as usize]);
+    match results.try_fold(false, |any, has_effects| Ok(any | has_effects?)) {
+        Ok(has_effects) => (outcome, has_effects.then_some(branch)),
+        Err(error) => (error, None),
+    }
+}
+
+/// Returns the rows that the parts have read, in the order of the request.
+fn found(attempt: &Attempt) -> Found {
+    let mut rows = vec![None; attempt.transaction.batch.reads.len()];
+    for (part, vote) in prepared(attempt) {
+        for (no, row) in part.reads.iter().zip(&vote.found) {
+            rows[usize::from(*no)].clone_from(row);
+        }
+    }
+    (!rows.is_empty()).then(|| rows.into())
+}
+
+impl Replica {
+    /// T6: logs the outcome of an attempt whose votes are complete. The reply follows the commit.
+    pub(super) fn decide(
+        &mut self,
+        now: Mono,
+        batch: &mut Batch,
+        mut attempt: Attempt,
+        out: &mut Outputs,
+    ) {
+        let (outcome, branch) = tally(&attempt);
+        let (request, to) = (
+            attempt.submission.request.id,
+            attempt.submission.request.reply_to,
+        );
+        let decision = branch.map(|branch| Decision {
+            attempt: attempt.id,
+            home: attempt.transaction.home_key(),
+            branch,
+            parts: Vec::from_iter(
+                prepared(&attempt).map(|(it, vote)| (it.span.clone(), vote.position)),
+            ),
+        });
+        let bytes = (decision.clone()).map(|it| TransactionRecord::Decision(it).encode());
+        match self.admit_outcome(batch, &attempt, bytes.as_ref(), out) {
+            Ok(true) => {}
+            Ok(false) => return attempt.release(out),
+            Err(refusal) => return attempt.refuse(refusal, out),
+        }
+        let found = found(&attempt);
+        let record = Record {
+            request,
+            outcome,
+            ..empty_record(batch)
+        };
+        let seq = batch.next;
+        self.transactions.counts.decided += 1;
+        if let Some((decision, bytes)) = decision.zip(bytes) {
+            self.add_opening(batch, record, &bytes);
+            self.begin_resolution(now, batch, &decision, seq);
+        } else if self.has_mutant(Mutant::ReadOnlySkipsDecision) {
+            attempt.release(out);
+            return out.replies.push(Reply::done(to, outcome, found));
+        } else {
+            // All locks were held at once if this record commits: no other head has answered a
+            // query before it. They have nothing to apply, and need not wait for that.
+            self.add(batch, record);
+            attempt.release(out);
+        }
+        self.waiters.push(to, (seq, outcome, found));
+    }
+
+    /// Checks that an attempt's outcome can be logged. Returns false if its session has one already.
+    fn admit_outcome(
+        &mut self,
+        batch: &mut Batch,
+        attempt: &Attempt,
+        decision: Option<&Bytes>,
+        out: &mut Outputs,
+    ) -> Result<bool, Refusal> {
+        let (shard, request) = (self.id.shard, &attempt.submission.request);
+        let checked = request
+            .id
+            .filter(|_| !self.has_mutant(Mutant::RetryRunsAgain));
+        if let Some(id) = checked
+            && self.reply_to_retry(id, request.reply_to, out)?
+        {
+            return Ok(false);
+        }
+        self.write_refusal().map_or(Ok(()), Err)?;
+        if decision.is_some_and(|bytes| !self.transactions.table.has_room_for(bytes.len()))
+            || (!attempt.transaction.batch.reads.is_empty()
+                && self.waiters.found_bytes() > self.memory.pending)
+        {
+            return Err(Refusal::Overloaded { shard });
+        }
+        if let Some(id) = request.id {
+            self.evict_for_result(batch, id)?;
+        }
+        Ok(true)
+    }
+
+    /// T7: resolves the home's own part at once, since its record follows the decision in one log.
+    /// The other parts hear of the decision after its commit.
+    fn begin_resolution(&mut self, now: Mono, batch: &mut Batch, decision: &Decision, seq: Seq) {
+        let (shard, attempt) = (self.id.shard, decision.attempt);
+        let repeat_at = now.plus(REPEAT_EVERY);
+        let mut resolution = Resolution::new(decision, LogPosition { shard, seq }, repeat_at);
+        if !self.has_unlogged_split()
+            && self.resolve(batch, attempt, resolution.verdict)
+            && let Some(chain) = self.chain()
+        {
+            let seq = batch.next.prev();
+            resolution.acknowledge(&chain.range, LogPosition { shard, seq });
+        }
+        let head = &mut self.transactions.head;
+        for range in &resolution.remaining {
+            head.outbox
+                .push(batch.next.prev(), resolution.message(attempt, range));
+        }
+        head.resolutions.insert(attempt, resolution);
+    }
+
+    pub(super) fn on_resolved(
+        &mut self,
+        attempt: AttemptId,
+        range: &KeyRange,
+        position: LogPosition,
+        out: &mut Outputs,
+    ) {
+        let forgets_early = self.has_mutant(Mutant::ForgetBeforeCovered);
+        let resolutions = &mut self.transactions.head.resolutions;
+        let Some(mut resolution) = resolutions.pending.remove(&attempt) else {
+            return;
+        };
+        for left in resolution.acknowledge(range, position) {
+            if forgets_early {
+                resolution.remaining.retain(|range| *range != left);
+            } else {
+                out.transactions.push(resolution.message(attempt, &left));
+            }
+        }
+        resolutions.insert(attempt, resolution);
+    }
+
+    /// T9: takes up the decisions that this head has inherited, and repeats unanswered resolves.
+    pub(super) fn resume_resolutions(&mut self, now: Mono, out: &mut Outputs) {
+        let Some(committed) = self.acknowledgeable() else {
+            return;
+        };
+        let (table, resolutions) = (
+            &self.transactions.table,
+            &self.transactions.head.resolutions,
+        );
+        let is_known =
+            |id: &_| resolutions.pending.contains_key(id) || resolutions.complete.contains_key(id);
+        let inherited = table.decisions().filter(|attempt| !is_known(attempt));
+        let inherited = inherited.filter_map(|attempt| table.decision(attempt));
+        let mut resumed = Vec::new();
+        for (seq, decision) in inherited.filter(|(seq, _)| *seq <= committed && table.is_open(*seq))
+        {
+            let shard = self.id.shard;
+            let mut resolution = Resolution::new(decision, LogPosition { shard, seq }, now);
+            if !self.accepts_key(&decision.home) {
+                // T10: the other half of a split has a copy.
+                resolution.remaining.clear();
+            }
+            resumed.push((decision.attempt, resolution));
+        }
+        if self.has_mutant(Mutant::DecisionNotResumed) {
+            resumed.clear();
+        }
+        let resolutions = &mut self.transactions.head.resolutions;
+        for (attempt, resolution) in resumed {
+            resolutions.insert(attempt, resolution);
+        }
+        for (attempt, resolution) in &mut resolutions.pending {
+            let is_committed = matches!(resolution.verdict,
+                Verdict::Committed { decision, .. } if decision.seq <= committed);
+            if is_committed && resolution.repeat_at <= now {
+                resolution.repeat_at = now.plus(REPEAT_EVERY);
+                for range in &resolution.remaining {
+                    out.transactions
+                        .push(TransactionOutput::Locate(range.start.clone()));
+                    out.transactions.push(resolution.message(*attempt, range));
+                }
+            }
+        }
+    }
+
+    /// T9: closes the decisions that no shard can ask for any more.
+    pub(super) fn forget_resolved(&mut self, batch: &mut Batch) {
+        // The child of a split must inherit the decisions whose home key it takes.
+        if self.has_unlogged_split() {
+            return;
+        }
+        while let Some((attempt, resolves)) =
+            self.transactions.head.resolutions.complete.pop_first()
+        {
+            if let Some((opened, _)) = self.transactions.table.decision(attempt) {
+                let (record, forget) = (
+                    empty_record(batch),
+                    TransactionRecord::Forget { attempt, resolves },
+                );
+                self.add_closing(batch, record, opened, &forget);
+            }
+        }
+    }
+
+    /// T8: sends the verdict of an attempt that is not active, once a new record is committed.
+    pub(super) fn on_query(
+        &mut self,
+        batch: &mut Batch,
+        from: Sender,
+        attempt: AttemptId,
+        home: &Bytes,
+        out: &mut Outputs,
+    ) {
+        let is_active = self.transactions.head.attempts.is_active(attempt)
+            && !self.has_mutant(Mutant::ActiveReportedAborted)
+            && (attempt.origin == self.origin()
+                || !self.has_mutant(Mutant::DecideAfterEpochChange));
+        if is_active || !self.accepts_key(home) || self.is_outbox_full() {
+            return;
+        }
+        let shard = self.id.shard;
+        let verdict = match self.transactions.table.decision(attempt) {
+            Some((seq, decision)) => committed(decision, LogPosition { shard, seq }),
+            None => Verdict::Aborted,
+        };
+        let response = from.respond(TransactionBody::Resolve { attempt, verdict });
+        if self.has_mutant(Mutant::StatusBeforeCommit) {
+            return out.transactions.push(response);
+        }
+        let seq = self.proof_of_term(batch);
+        self.transactions.head.outbox.push(seq, response);
+    }
+}

@@ -1,0 +1,333 @@
+//! Transactions across shards (rules T): two-phase commit with presumed abort, whose coordinator is
+//! the head of one of the shards. See `docs/internals/transactions.md`.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `io` | what a replica asks of its node, and the responses |
+//! | `table`, `claims` | the open prepares and decisions of every member, and their locks (T10) |
+//! | `parts`, `coordinator` | the home's division of a transaction, and its attempts (T1, T2, T6) |
+//! | `decisions` | the home's work after a commit (T8, T9) |
+//! | `participant`, `evaluate` | preparing and resolving one part (T3, T7) |
+//! | `queue`, `waiting` | the requests that wait at the head for locks or rows (T5) |
+//! | `outbox` | the messages that wait for a commit |
+//! | `status` | the locks as reads and operators see them (T11, T12) |
+
+mod claims;
+mod coordinator;
+mod decisions;
+mod evaluate;
+pub(super) mod io;
+mod outbox;
+mod participant;
+pub(super) mod parts;
+mod queue;
+pub(super) mod status;
+pub(super) mod table;
+mod waiting;
+
+use std::time::Duration;
+
+use catena_proto::ids::{Epoch, NodeId, Seq};
+use catena_proto::internal::transaction::{
+    OpenRecord, TransactionBody, TransactionMessage, TransactionPayload, TransactionRecord, Vote,
+};
+use catena_proto::op::{Command, Outcome};
+use catena_proto::record::{Record, SessionChange};
+use catena_proto::time::Mono;
+
+use self::coordinator::Attempts;
+use self::decisions::Resolutions;
+use self::io::{Sender, TransactionInput};
+use self::outbox::Outbox;
+use self::participant::LockAges;
+use self::queue::Queue;
+use self::status::TransactionCounts;
+use self::table::Table;
+use super::write::head::{Batch, session_record};
+use super::{Mutant, Outputs, Refusal, Replica, Submission, Timer};
+
+/// Interval at which a head with transactions checks their timeouts, and repeats an attempt that
+/// found a shard unavailable.
+const TICK: Duration = Duration::from_millis(50);
+/// The longest time that a request waits for locks or shards, whatever its deadline.
+const REQUEST_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// The memory of a condition, change, read or row beside its key and value, in bytes.
+const OPERATION_BYTES: usize = 128;
+
+/// A replica's state of transactions.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Transactions {
+    pub(super) table: Table,
+    head: Head,
+    /// The epoch that `head` belongs to.
+    epoch: Epoch,
+    /// The last number of an attempt or a waiter. A late response never meets its number again.
+    last_no: u64,
+    counts: TransactionCounts,
+}
+
+/// The state that only a head has. It ends with the epoch (T2).
+#[derive(Clone, Debug, Default)]
+struct Head {
+    attempts: Attempts,
+    resolutions: Resolutions,
+    queue: Queue,
+    outbox: Outbox,
+    lock_ages: LockAges,
+}
+
+impl Transactions {
+    pub(super) fn new(open: &[OpenRecord]) -> Self {
+        Self {
+            table: Table::new(open),
+            ..Self::default()
+        }
+    }
+
+    /// Returns true if a client waits for a lock or an attempt.
+    pub(super) fn has_requests(&self) -> bool {
+        !self.head.attempts.is_empty() || !self.head.queue.is_empty()
+    }
+
+    /// Returns the position above which the search of a range still needs the overlay.
+    pub(super) fn oldest_search(&self) -> Option<Seq> {
+        self.head.queue.oldest_search()
+    }
+
+    #[inline]
+    fn is_idle(&self) -> bool {
+        self.table.is_empty() && !self.has_requests() && self.head.outbox.is_empty()
+    }
+
+    const fn next_no(&mut self) -> u64 {
+        self.last_no += 1;
+        self.last_no
+    }
+}
+
+/// Returns the time at which a request stops waiting. It leaves the client time to receive the
+/// refusal, without which the outcome would be unknown.
+fn give_up_at(now: Mono, deadline: Mono) -> Mono {
+    let left = deadline.since(now);
+    now.plus((left - (left / 4).min(3 * TICK)).min(REQUEST_WAIT_MAX))
+}
+
+impl Replica {
+    /// Returns true if a write cannot be evaluated at once, and [`Self::divert`] must take it.
+    #[inline]
+    pub(super) fn must_divert(&self, command: &Command) -> bool {
+        self.spans_shards(command) || self.meets_lock(command)
+    }
+
+    /// Starts to coordinate a transaction, or makes a write wait for its locks.
+    pub(super) fn divert(
+        &mut self,
+        now: Mono,
+        submission: Submission,
+        out: &mut Outputs,
+    ) -> Result<(), Refusal> {
+        if self.spans_shards(&submission.request.command) {
+            return self.coordinate(now, submission, out);
+        }
+        self.queue_write(now, submission, out);
+        Ok(())
+    }
+
+    /// Handles messages and responses in order, and appends the resulting records as one group.
+    pub(super) fn on_transactions(
+        &mut self,
+        now: Mono,
+        inputs: Vec<TransactionInput>,
+        out: &mut Outputs,
+    ) {
+        if let Some(refusal) = self.head_refusal() {
+            for input in inputs {
+                match input {
+                    // The timer runs the waiter once the head can log again.
+                    TransactionInput::Rows { waiter, rows } => {
+                        self.transactions.head.queue.on_rows(waiter, rows);
+                    }
+                    input => refuse(input, &refusal, out),
+                }
+            }
+            return;
+        }
+        self.record_activity(now, out);
+        let mut batch = self.begin_records(now);
+        for input in inputs {
+            match input {
+                TransactionInput::Message { from, message } => {
+                    self.on_transaction_message(now, &mut batch, from, message, out);
+                }
+                TransactionInput::Divided { attempt_no, parts } => {
+                    self.on_divided(now, attempt_no, parts, out);
+                }
+                TransactionInput::Rows { waiter, rows } => {
+                    self.transactions.head.queue.on_rows(waiter, rows);
+                }
+            }
+            self.run_waiters(now, &mut batch, out);
+        }
+        // A forget that went alone would make the next request wait for its sync.
+        if batch.next > self.log.last().next() {
+            self.forget_resolved(&mut batch);
+        }
+        self.finish_records(now, batch, out);
+    }
+
+    fn on_transaction_message(
+        &mut self,
+        now: Mono,
+        batch: &mut Batch,
+        node: NodeId,
+        message: TransactionMessage,
+        out: &mut Outputs,
+    ) {
+        let shard = message.sender;
+        let from = Sender { node, shard };
+        match message.body {
+            TransactionBody::Prepare(prepare) => self.on_prepare(now, batch, from, prepare, out),
+            TransactionBody::Vote {
+                attempt,
+                part_no,
+                vote,
+            } => self.on_vote(now, batch, (attempt, part_no), (shard, vote), out),
+            TransactionBody::Resolve { attempt, verdict } => {
+                self.on_resolve(batch, from, attempt, verdict);
+            }
+            TransactionBody::Resolved {
+                attempt,
+                range,
+                position,
+            } => self.on_resolved(attempt, &range, position, out),
+            TransactionBody::Query { attempt, home } => {
+                self.on_query(batch, from, attempt, &home, out);
+            }
+            TransactionBody::Pause { id, range } => self.on_pause(now, batch, from, id, range, out),
+            TransactionBody::Resume(id) => self.on_resume(from, id),
+            // These are for the node.
+            TransactionBody::Paused(_) | TransactionBody::Locate(_) | TransactionBody::Route(_) => {
+            }
+        }
+    }
+
+    pub(super) fn on_transaction_timer(&mut self, now: Mono, out: &mut Outputs) {
+        self.expire_waiters(now, out);
+        self.poll_attempts(now, out);
+        self.age_locks(now, out);
+        if self.head_refusal().is_none() {
+            self.resume_resolutions(now, out);
+            let mut batch = self.begin_records(now);
+            self.run_waiters(now, &mut batch, out);
+            self.forget_resolved(&mut batch);
+            self.finish_records(now, batch, out);
+        }
+    }
+
+    /// Runs after every step, and after any fork in it, which needs the table as of its record.
+    #[inline]
+    pub(super) fn advance_transactions(&mut self, now: Mono, out: &mut Outputs) {
+        let epoch = self.epoch();
+        let is_new_epoch = std::mem::replace(&mut self.transactions.epoch, epoch) != epoch;
+        if !self.transactions.is_idle() {
+            self.advance_open_transactions(now, is_new_epoch, out);
+        }
+    }
+
+    fn advance_open_transactions(&mut self, now: Mono, is_new_epoch: bool, out: &mut Outputs) {
+        let is_leading = self.is_head() && !self.is_fenced();
+        if is_new_epoch || !is_leading {
+            self.end_term(now, out);
+        }
+        let commit = self.commit();
+        self.transactions.table.commit(commit);
+        if let Some(last) = self.acknowledgeable() {
+            self.transactions.head.outbox.send_up_to(last, out);
+        }
+        if is_leading {
+            self.timers.arm(Timer::Transactions, now.plus(TICK), out);
+        }
+    }
+
+    /// T2: ends all that this replica did as the head. No request has had an effect yet, so each
+    /// starts again, or is refused like a new one.
+    fn end_term(&mut self, now: Mono, out: &mut Outputs) {
+        let head = std::mem::take(&mut self.transactions.head);
+        head.outbox.withdraw(out);
+        let mut requests = waiting::withdraw(head.queue, out);
+        if self.has_mutant(Mutant::DecideAfterEpochChange)
+            || self.has_mutant(Mutant::ActiveSurvivesSplit)
+        {
+            self.transactions.head.attempts = head.attempts;
+        } else {
+            requests.extend(head.attempts.withdraw(out));
+        }
+        if !requests.is_empty() {
+            self.on_requests(now, requests, out);
+        }
+    }
+
+    fn begin_records(&mut self, now: Mono) -> Batch {
+        self.renew_expiry(now);
+        self.batch(self.clock.at(now))
+    }
+
+    fn finish_records(&mut self, now: Mono, batch: Batch, out: &mut Outputs) {
+        if batch.next > self.log.last().next() {
+            self.clock.tick(now);
+            self.finish(batch, out);
+        }
+    }
+
+    /// Adds a prepare or a decision, whose encoding is `bytes`, and returns its position.
+    fn add_opening(&mut self, batch: &mut Batch, record: Record, bytes: &[u8]) -> Seq {
+        let closes = None;
+        self.add_with(batch, record, Some(TransactionPayload { closes, bytes }))
+    }
+
+    /// Adds a record that closes the one at `opened`, and returns its position.
+    fn add_closing(
+        &mut self,
+        batch: &mut Batch,
+        record: Record,
+        opened: Seq,
+        closing: &TransactionRecord,
+    ) -> Seq {
+        let (closes, bytes) = (Some(opened), &closing.encode()[..]);
+        self.add_with(batch, record, Some(TransactionPayload { closes, bytes }))
+    }
+
+    /// Returns the position of a record of this step, which it adds if there is none. Its commit
+    /// proves that this replica was still the head, and had every committed record.
+    fn proof_of_term(&mut self, batch: &mut Batch) -> Seq {
+        if batch.next == self.log.last().next() {
+            let record = empty_record(batch);
+            self.add(batch, record);
+        }
+        batch.next.prev()
+    }
+}
+
+/// Returns the next record of `batch`, without a request or effects.
+const fn empty_record(batch: &Batch) -> Record {
+    let outcome = Outcome::Written {
+        version: batch.next,
+    };
+    session_record(batch.at, outcome, SessionChange::None)
+}
+
+/// Responds to a prepare at a replica that cannot log. The senders of all other messages repeat
+/// them, or do without a response.
+fn refuse(input: TransactionInput, refusal: &Refusal, out: &mut Outputs) {
+    if let TransactionInput::Message {
+        from: node,
+        message,
+    } = input
+        && let TransactionBody::Prepare(prepare) = &message.body
+    {
+        let shard = message.sender;
+        let vote = Sender { node, shard }.vote(prepare, Vote::from(refusal));
+        out.transactions.push(vote);
+    }
+}

@@ -1,0 +1,293 @@
+//! A head's part in the transactions that touch its shard: the prepare (rule T3), the resolve (T7),
+//! and the query for a lock that stays (T8).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use catena_proto::config::KeyRange;
+use catena_proto::ids::Seq;
+use catena_proto::internal::transaction::{
+    AttemptId, LockMode, LockSet, LogPosition, Prepare, PreparePart, Prepared, RECORD_BYTES_MAX,
+    TransactionBody, TransactionRecord, Verdict, Vote,
+};
+use catena_proto::record::{Effects, Record};
+use catena_proto::time::Mono;
+
+use super::claims::locks_of_batch;
+use super::evaluate::Evaluation;
+use super::io::{Rows, Sender, TransactionOutput};
+use super::parts::span_of;
+use super::queue::{Blocker, Waiter, Work};
+use super::waiting::RANGE_LOCKS_MAX;
+use super::{OPERATION_BYTES, empty_record};
+use crate::replica::write::batch::RecordContext;
+use crate::replica::write::head::Batch;
+use crate::replica::write::shortage::batch_adds_data;
+use crate::replica::{Mutant, Outputs, Refusal, Replica};
+
+/// Time for which a prepare waits for its locks and rows. Its coordinator then releases the locks
+/// that it holds elsewhere, and tries again with the same age.
+pub(super) const PREPARE_WAIT: Duration = Duration::from_secs(1);
+/// Age of a lock at which its home is first asked for the verdict. Most locks are resolved long
+/// before.
+const QUERY_AFTER: Duration = Duration::from_millis(200);
+/// Interval at which an unanswered query or resolve is repeated.
+pub(super) const REPEAT_EVERY: Duration = Duration::from_millis(400);
+/// Age of a lock at which its home is more likely blocked than busy.
+const STALLED_AFTER: Duration = Duration::from_secs(2);
+
+/// The open prepares that this head has seen at a tick, by their positions.
+pub(super) type LockAges = BTreeMap<Seq, LockAge>;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LockAge {
+    pub(super) since: Mono,
+    query_at: Mono,
+}
+
+impl Replica {
+    pub(super) fn on_prepare(
+        &mut self,
+        now: Mono,
+        batch: &mut Batch,
+        from: Sender,
+        prepare: PreparePart,
+        out: &mut Outputs,
+    ) {
+        let span = span_of(&prepare.part);
+        let own = self.chain().zip(span.as_ref());
+        let is_own =
+            own.is_some_and(|(chain, span)| chain.range.overlap(span).as_ref() == Some(span));
+        // The child of a split may have inherited another part of the same attempt.
+        let is_repeated = self.transactions.table.prepare(prepare.attempt).is_some();
+        if !is_own || is_repeated || self.has_unlogged_split() {
+            return out
+                .transactions
+                .push(from.vote(&prepare, Vote::Unavailable));
+        }
+        let mut locks = locks_of_batch(&prepare.part.batch, &prepare.part.ranges);
+        if self.has_mutant(Mutant::ReadsNotLocked) {
+            locks.keys.retain(|(_, mode)| *mode == LockMode::Exclusive);
+        }
+        if self.has_mutant(Mutant::RangeNotLocked) {
+            locks.ranges.clear();
+        }
+        let age = prepare
+            .age
+            .map_or(0, |age| age.as_nanos().try_into().unwrap_or(u64::MAX));
+        let rank = self.new_rank(Mono::from_nanos(now.as_nanos().saturating_sub(age)));
+        let bytes = prepare.part.bytes() + prepare.part.count() * OPERATION_BYTES;
+        let waiter = Waiter::new(
+            Work::Prepare(from, prepare),
+            locks,
+            now.plus(PREPARE_WAIT),
+            bytes,
+        );
+        self.admit(now, batch, rank, waiter, out);
+    }
+
+    /// T3: evaluates and logs a part whose locks are free. The vote follows the commit.
+    pub(super) fn prepare(
+        &mut self,
+        batch: &mut Batch,
+        from: Sender,
+        prepare: &PreparePart,
+        locks: &LockSet,
+        rows: Option<&Rows>,
+    ) -> Result<(), Refusal> {
+        let shard = self.id.shard;
+        // An outdated route can send two parts of one attempt here, and both may have waited.
+        if self.transactions.table.prepare(prepare.attempt).is_some() {
+            return Err(Refusal::OutOfRange { shard });
+        }
+        self.check_space_for(batch_adds_data(&prepare.part.batch))?;
+        let ranges = self.transactions.table.claims.range_count() + locks.ranges.len();
+        if self.is_outbox_full() || ranges > RANGE_LOCKS_MAX {
+            return Err(Refusal::Overloaded { shard });
+        }
+        let context = RecordContext {
+            at: batch.at,
+            seq: batch.next,
+            full_value_max: self.full_value_max(),
+        };
+        let evaluation = self.evaluate(&prepare.part, context, rows)?;
+        let (seq, vote) = match evaluation.failed {
+            // The failure holds at this position whatever the other parts find, and changes nothing.
+            Some(failed) if prepare.stops_at_failure => {
+                (self.proof_of_term(batch), Vote::Failed(failed))
+            }
+            _ => {
+                let prepared = self.log_prepare(batch, prepare, locks, evaluation)?;
+                (prepared.position.seq, Vote::Prepared(prepared))
+            }
+        };
+        self.transactions
+            .head
+            .outbox
+            .push(seq, from.vote(prepare, vote));
+        Ok(())
+    }
+
+    fn log_prepare(
+        &mut self,
+        batch: &mut Batch,
+        prepare: &PreparePart,
+        locks: &LockSet,
+        evaluation: Evaluation,
+    ) -> Result<Prepared, Refusal> {
+        let shard = self.id.shard;
+        let branches = evaluation.branches.each_ref().map(|branch| match branch {
+            Ok(effects) => Ok(!effects.is_empty()),
+            Err(outcome) => Err(*outcome),
+        });
+        let record = TransactionRecord::Prepare(Prepare {
+            attempt: prepare.attempt,
+            home: prepare.home.clone(),
+            locks: locks.clone(),
+            effects: evaluation.branches.map(Result::unwrap_or_default),
+        });
+        let bytes = record.encode();
+        if bytes.len() > RECORD_BYTES_MAX {
+            return Err(Refusal::PartTooLarge { shard });
+        }
+        if !self.transactions.table.has_room_for(bytes.len()) {
+            return Err(Refusal::Overloaded { shard });
+        }
+        let record = empty_record(batch);
+        let seq = self.add_opening(batch, record, &bytes);
+        Ok(Prepared {
+            position: LogPosition { shard, seq },
+            found: evaluation.found,
+            failed: evaluation.failed,
+            branches,
+        })
+    }
+
+    /// Returns true if too many messages wait for a commit.
+    pub(super) const fn is_outbox_full(&self) -> bool {
+        self.transactions.head.outbox.bytes() > self.memory.pending
+    }
+
+    /// T7: ends an attempt in this shard, and acknowledges a commit for the shard's keys.
+    pub(super) fn on_resolve(
+        &mut self,
+        batch: &mut Batch,
+        from: Sender,
+        attempt: AttemptId,
+        verdict: Verdict,
+    ) {
+        if verdict == Verdict::Aborted {
+            self.cancel_waiters(
+                |work| matches!(work, Work::Prepare(_, it) if it.attempt == attempt),
+            );
+        }
+        let range = self.chain().map(|chain| chain.range.clone());
+        let Some(range) = range.filter(|_| !self.has_unlogged_split()) else {
+            return;
+        };
+        let has_resolved = self.resolve(batch, attempt, verdict);
+        if verdict == Verdict::Aborted || (!has_resolved && self.is_outbox_full()) {
+            return;
+        }
+        // Without the locks, this may be a deposed head that has missed the prepare.
+        let seq = if self.has_mutant(Mutant::AckWithoutCommit) && !has_resolved {
+            self.commit()
+        } else {
+            self.proof_of_term(batch)
+        };
+        let shard = self.id.shard;
+        let resolved = TransactionBody::Resolved {
+            attempt,
+            range,
+            position: LogPosition { shard, seq },
+        };
+        self.transactions
+            .head
+            .outbox
+            .push(seq, from.respond(resolved));
+    }
+
+    /// Logs the resolve of an attempt's open prepare. Returns false if there is none.
+    ///
+    /// The record has only the effects on this shard's keys, so it must follow the record of any
+    /// split that the config shows. The child then resolves its own copy of the prepare.
+    pub(super) fn resolve(
+        &mut self,
+        batch: &mut Batch,
+        attempt: AttemptId,
+        verdict: Verdict,
+    ) -> bool {
+        let table = &self.transactions.table;
+        let Some((opened, prepare)) = table
+            .prepare(attempt)
+            .filter(|(seq, _)| table.is_open(*seq))
+        else {
+            return false;
+        };
+        let effects: Effects = match verdict {
+            Verdict::Aborted => Effects::new(),
+            Verdict::Committed { branch, .. } => {
+                let effects = prepare.effects[branch as usize].iter();
+                effects
+                    .filter(|effect| self.accepts_key(&effect.key))
+                    .cloned()
+                    .collect()
+            }
+        };
+        let earliest = effects.iter().filter_map(|effect| effect.expires).min();
+        if let Some(expires) = earliest.filter(|expires| *expires < batch.at) {
+            // The key has been locked for longer than its TTL.
+            self.expiry.note(batch.next, expires, expires);
+        }
+        let record = Record {
+            effects,
+            ..empty_record(batch)
+        };
+        self.add_closing(
+            batch,
+            record,
+            opened,
+            &TransactionRecord::Resolve { attempt, verdict },
+        );
+        self.transactions.head.queue.wake(Blocker::Prepare(opened));
+        self.transactions.head.lock_ages.remove(&opened);
+        true
+    }
+
+    /// T8: asks the homes of the locks that have stayed for their verdicts.
+    pub(super) fn age_locks(&mut self, now: Mono, out: &mut Outputs) {
+        let (table, ages) = (
+            &self.transactions.table,
+            &mut self.transactions.head.lock_ages,
+        );
+        for seq in table.prepares().filter(|seq| table.is_open(*seq)) {
+            let age = ages.entry(seq).or_insert(LockAge {
+                since: now,
+                query_at: now.plus(QUERY_AFTER),
+            });
+            let Some(prepare) = table.prepare_at(seq).filter(|_| now >= age.query_at) else {
+                continue;
+            };
+            let (attempt, home) = (prepare.attempt, prepare.home.clone());
+            if now.since(age.since) > REPEAT_EVERY {
+                out.transactions
+                    .push(TransactionOutput::Locate(home.clone()));
+            }
+            age.query_at = now.plus(REPEAT_EVERY);
+            out.transactions.push(TransactionOutput::Send {
+                key: home.clone(),
+                body: TransactionBody::Query { attempt, home },
+            });
+        }
+    }
+
+    /// Returns true if an exclusive lock in `range` has outlasted any ordinary transaction.
+    pub(super) fn has_stalled_lock(&self, now: Mono, range: &KeyRange) -> bool {
+        let ages = &self.transactions.head.lock_ages;
+        let mut locks = self.transactions.table.claims.exclusive_in(range);
+        locks.any(|(_, seq)| {
+            ages.get(&seq)
+                .is_some_and(|age| now.since(age.since) > STALLED_AFTER)
+        })
+    }
+}

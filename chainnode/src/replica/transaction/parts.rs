@@ -1,0 +1,239 @@
+//! The division of a transaction into one part for each of its shards.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use catena_proto::config::{KeyRange, key_after};
+use catena_proto::internal::transaction::{SHARDS_MAX, Transaction};
+
+use super::io::TransactionInput;
+
+/// A request to divide the transaction of an attempt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Divide {
+    pub(super) attempt_no: u64,
+    pub(super) transaction: Arc<Transaction>,
+}
+
+/// The conditions, changes and reads of one shard.
+#[derive(Clone, Debug)]
+pub struct Part {
+    /// The smallest range that covers the part's keys and ranges.
+    pub(super) span: KeyRange,
+    pub(super) transaction: Transaction,
+    /// The index in the whole transaction of each condition, with the ranges last.
+    pub(super) conditions: Vec<u16>,
+    /// The index in the whole transaction of each read.
+    pub(super) reads: Vec<u16>,
+}
+
+/// The reason why a transaction has no parts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DivideError {
+    /// The node knows no shard for this key.
+    NoRoute(Bytes),
+    /// The keys are in more than [`SHARDS_MAX`] shards.
+    TooManyShards,
+}
+
+/// The shards that a transaction touches: the end of each, by its start.
+type Shards = BTreeMap<Bytes, Option<Bytes>>;
+
+impl Divide {
+    /// Divides the transaction. `shard_of` returns the range of the shard that holds a key.
+    pub(crate) fn run(&self, shard_of: impl Fn(&[u8]) -> Option<KeyRange>) -> TransactionInput {
+        let shards = find_shards(&self.transaction, shard_of);
+        let starts = shards.map(|shards| Vec::from_iter(shards.into_keys()));
+        TransactionInput::Divided {
+            attempt_no: self.attempt_no,
+            parts: starts.map(|starts| divide(&self.transaction, &starts)),
+        }
+    }
+}
+
+fn find_shards(
+    transaction: &Transaction,
+    shard_of: impl Fn(&[u8]) -> Option<KeyRange>,
+) -> Result<Shards, DivideError> {
+    let mut shards = Shards::new();
+    let mut end_of_shard = |key: &Bytes| {
+        let nearest = shards.range::<Bytes, _>(..=key).next_back();
+        if let Some((_, end)) = nearest.filter(|(_, end)| end.as_ref().is_none_or(|end| key < end))
+        {
+            return Ok(end.clone());
+        }
+        let shard = shard_of(key).filter(|range| range.contains(key));
+        let shard = shard.ok_or_else(|| DivideError::NoRoute(key.clone()))?;
+        shards.insert(shard.start, shard.end.clone());
+        if shards.len() > SHARDS_MAX {
+            return Err(DivideError::TooManyShards);
+        }
+        Ok(shard.end)
+    };
+    for key in transaction.batch.keys() {
+        end_of_shard(key)?;
+    }
+    for range in &transaction.ranges {
+        let mut next = Some(range.start.clone());
+        while let Some(key) = next.filter(|key| range.contains(key)) {
+            next = end_of_shard(&key)?;
+        }
+    }
+    Ok(shards)
+}
+
+/// Divides a transaction at `starts`, which ascend, and the first of which precedes all its keys.
+fn divide(whole: &Transaction, starts: &[Bytes]) -> Vec<Part> {
+    let mut parts: Vec<Part> = starts.iter().map(|_| Part::empty()).collect();
+    let of = |key: &Bytes| starts.partition_point(|start| start <= key) - 1;
+    let batch = &whole.batch;
+    // A valid transaction has fewer than 2^16 operations.
+    for (no, condition) in (0..).zip(&batch.conditions) {
+        let part = &mut parts[of(&condition.key)];
+        part.transaction.batch.conditions.push(condition.clone());
+        part.conditions.push(no);
+    }
+    for change in &batch.changes {
+        let part = &mut parts[of(&change.key)].transaction;
+        part.batch.changes.push(change.clone());
+    }
+    for change in &batch.otherwise {
+        let part = &mut parts[of(&change.key)].transaction;
+        part.batch.otherwise.push(change.clone());
+    }
+    for (no, key) in (0..).zip(&batch.reads) {
+        let part = &mut parts[of(key)];
+        part.transaction.batch.reads.push(key.clone());
+        part.reads.push(no);
+    }
+    for (at, part) in parts.iter_mut().enumerate() {
+        let shard = KeyRange {
+            start: starts[at].clone(),
+            end: starts.get(at + 1).cloned(),
+        };
+        let mut ranges = Vec::new();
+        for (no, range) in (batch.conditions.len() as u16..).zip(&whole.ranges) {
+            if let Some(piece) = range.overlap(&shard) {
+                ranges.push(piece);
+                part.conditions.push(no);
+            }
+        }
+        part.transaction.ranges = ranges.into();
+    }
+    let with_span = |part: Part| {
+        let span = span_of(&part.transaction)?;
+        Some(Part { span, ..part })
+    };
+    parts.into_iter().filter_map(with_span).collect()
+}
+
+impl Part {
+    fn empty() -> Self {
+        Self {
+            span: KeyRange::all(),
+            transaction: Transaction::default(),
+            conditions: Vec::new(),
+            reads: Vec::new(),
+        }
+    }
+}
+
+/// Returns the smallest range that covers a transaction; `None` if it is empty.
+pub(super) fn span_of(transaction: &Transaction) -> Option<KeyRange> {
+    let keys = transaction
+        .batch
+        .keys()
+        .min()
+        .zip(transaction.batch.keys().max());
+    let keys = keys.map(|(first, last)| KeyRange {
+        start: first.clone(),
+        end: Some(key_after(last)),
+    });
+    let ranges = transaction.ranges.iter().cloned();
+    keys.into_iter()
+        .chain(ranges)
+        .reduce(|one, other| KeyRange {
+            start: one.start.min(other.start),
+            end: one.end.zip(other.end).map(|(one, other)| one.max(other)),
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::batch::{Batch, Condition};
+    use catena_proto::op::Expect;
+
+    use super::*;
+
+    fn range(start: &'static str, end: Option<&'static str>) -> KeyRange {
+        KeyRange {
+            start: start.into(),
+            end: end.map(Into::into),
+        }
+    }
+
+    fn parts(
+        transaction: Transaction,
+        shard_of: impl Fn(&[u8]) -> Option<KeyRange>,
+    ) -> Result<Vec<Part>, DivideError> {
+        let divide = Divide {
+            attempt_no: 1,
+            transaction: Arc::new(transaction),
+        };
+        let TransactionInput::Divided { parts, .. } = divide.run(shard_of) else {
+            panic!("not a division");
+        };
+        parts
+    }
+
+    #[test]
+    fn parts_keep_the_indexes_of_their_conditions_and_reads() {
+        let shards = [
+            range("", Some("g")),
+            range("g", Some("m")),
+            range("m", Some("t")),
+            range("t", None),
+        ];
+        let absent = |key: &'static str| Condition {
+            key: key.into(),
+            expect: Expect::Absent,
+        };
+        let transaction = Transaction {
+            batch: Batch {
+                conditions: vec![absent("z"), absent("b")],
+                reads: vec!["a".into(), "x".into(), "c".into()],
+                ..Batch::default()
+            },
+            ranges: [range("e", Some("k"))].into(),
+        };
+        let shard_of = |key: &[u8]| shards.iter().find(|it| it.contains(key)).cloned();
+        let parts = parts(transaction, shard_of).expect("parts");
+        let summary = |part: Part| (part.span, part.conditions, part.reads);
+        assert_eq!(
+            Vec::from_iter(parts.into_iter().map(summary)),
+            [
+                (range("a", Some("g")), vec![1, 2], vec![0, 2]),
+                (range("g", Some("k")), vec![2], vec![]),
+                (range("x", Some("z\0")), vec![0], vec![1]),
+            ]
+        );
+    }
+
+    #[test]
+    fn a_gap_and_too_many_shards_are_errors() {
+        let everything = || Transaction {
+            batch: Batch::default(),
+            ranges: [KeyRange::all()].into(),
+        };
+        let first_only = |_: &[u8]| Some(range("", Some("g")));
+        let gap = parts(everything(), first_only).err();
+        assert_eq!(gap, Some(DivideError::NoRoute("g".into())));
+        let endless = |key: &[u8]| {
+            let (start, end) = (Bytes::copy_from_slice(key), Some(key_after(key)));
+            Some(KeyRange { start, end })
+        };
+        let many = parts(everything(), endless).err();
+        assert_eq!(many, Some(DivideError::TooManyShards));
+    }
+}

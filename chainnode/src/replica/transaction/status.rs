@@ -1,0 +1,99 @@
+//! The locks of a replica as reads see them (rules T11, T12), and as operators do.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::config::KeyRange;
+use catena_proto::ids::Seq;
+use catena_proto::time::Mono;
+
+use crate::replica::{Mutant, Replica};
+
+/// What a replica has done as a head, since its process started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct TransactionCounts {
+    /// Transactions whose outcome it has logged as their home.
+    pub(crate) decided: u64,
+    /// Attempts that it has aborted for a conflict or an unavailable shard.
+    pub(crate) aborted_attempts: u64,
+    /// Requests that have waited for a lock.
+    pub(crate) lock_waits: u64,
+}
+
+/// The transactions of a replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct TransactionStatus {
+    /// Prepares that hold locks.
+    pub(crate) prepares: usize,
+    /// Decisions that wait for acknowledgments.
+    pub(crate) decisions: usize,
+    /// The size of both, in bytes.
+    pub(crate) open_bytes: usize,
+    /// Transactions that it coordinates.
+    pub(crate) attempts: usize,
+    /// Requests that wait for a lock or for rows.
+    pub(crate) waiters: usize,
+    /// On a head, how long it has seen its oldest lock, and the home key of that transaction.
+    pub(crate) oldest_lock: Option<(Duration, Bytes)>,
+    pub(crate) counts: TransactionCounts,
+}
+
+impl Replica {
+    /// T11: returns true if a prepare at or before `up_to` may still change `key`. It does until its
+    /// resolve is committed.
+    #[inline]
+    pub(crate) fn is_locked(&self, key: &[u8], up_to: Seq) -> bool {
+        let table = &self.transactions.table;
+        !table.is_empty()
+            && table
+                .claims
+                .exclusive_on(key)
+                .any(|seq| self.blocks_reads(seq, up_to))
+    }
+
+    /// Like [`Self::is_locked`], for a range. Returns its first such key, or its last if `reverse`.
+    pub(crate) fn locked_key(&self, range: &KeyRange, up_to: Seq, reverse: bool) -> Option<&Bytes> {
+        let locks = self.transactions.table.claims.exclusive_in(range);
+        let mut keys = locks
+            .filter(|(_, seq)| self.blocks_reads(*seq, up_to))
+            .map(|(key, _)| key);
+        if reverse {
+            keys.next_back()
+        } else {
+            keys.next()
+        }
+    }
+
+    /// T12: returns the first key in scan order that keeps a page from being read at the commit
+    /// point. A page may end before it.
+    ///
+    /// A later prepare does not count: its vote leaves only after every member knows its commit.
+    pub(crate) fn page_obstacle(&self, range: &KeyRange, reverse: bool) -> Option<&Bytes> {
+        let locked = self.locked_key(range, self.commit(), reverse);
+        locked.filter(|_| !self.has_mutant(Mutant::PageIgnoresLock))
+    }
+
+    fn blocks_reads(&self, prepare: Seq, up_to: Seq) -> bool {
+        prepare <= up_to
+            && !self.has_mutant(Mutant::ReadIgnoresLock)
+            && (!self.has_mutant(Mutant::ReadTrustsUncommittedRelease)
+                || self.transactions.table.is_open(prepare))
+    }
+
+    pub(crate) fn transaction_status(&self, now: Mono) -> TransactionStatus {
+        let (table, head) = (&self.transactions.table, &self.transactions.head);
+        let oldest = head.lock_ages.first_key_value().and_then(|(seq, age)| {
+            let home = table.prepare_at(*seq)?.home.clone();
+            Some((now.since(age.since), home))
+        });
+        TransactionStatus {
+            prepares: table.prepares().len(),
+            decisions: table.decisions().len(),
+            open_bytes: table.bytes(),
+            attempts: head.attempts.len(),
+            waiters: head.queue.len(),
+            oldest_lock: oldest,
+            counts: self.transactions.counts,
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! The open prepares and decisions as of the log's end, which every member keeps (rule T10).
+//!
+//! A record stays until the one that closes it is *committed*. Reads wait for that (T11), and a
+//! truncation only has to take the mark off again.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use catena_proto::ids::Seq;
+use catena_proto::internal::transaction::{
+    AttemptId, Decision, OPEN_BYTES_MAX, OPEN_RECORDS_MAX, OpenRecord, Prepare, TransactionPayload,
+    TransactionRecord,
+};
+
+use super::claims::Claims;
+
+const CHECKED: &str = "records are checked before they enter the log or the state";
+
+#[derive(Clone, Debug)]
+struct Entry {
+    bytes: Bytes,
+    record: TransactionRecord,
+    /// The position of the record that closes this one.
+    closed_at: Option<Seq>,
+}
+
+/// The open records of a shard.
+#[derive(Clone, Debug, Default)]
+pub(in crate::replica) struct Table {
+    entries: BTreeMap<Seq, Entry>,
+    prepares: BTreeMap<AttemptId, Seq>,
+    decisions: BTreeMap<AttemptId, Seq>,
+    /// The locks of the prepares, by their positions.
+    pub(super) claims: Claims<Seq>,
+    /// The positions of the uncommitted closing records, in order, each with the one it closes.
+    closings: VecDeque<(Seq, Seq)>,
+    bytes: usize,
+}
+
+impl Table {
+    pub(in crate::replica) fn new(open: &[OpenRecord]) -> Self {
+        let mut table = Self::default();
+        for record in open {
+            table.open(record.seq, record.bytes.clone());
+        }
+        table
+    }
+
+    /// Returns the records that are open at `at`, which must not be below the commit point that
+    /// this table knows.
+    pub(in crate::replica) fn open_at(&self, at: Seq) -> Vec<OpenRecord> {
+        let entries = self.entries.range(..=at);
+        let open = entries.filter(|(_, entry)| entry.closed_at.is_none_or(|closed| closed > at));
+        let record = |(seq, entry): (&Seq, &Entry)| OpenRecord {
+            seq: *seq,
+            bytes: entry.bytes.clone(),
+        };
+        open.map(record).collect()
+    }
+
+    /// Applies the record at the end of the log.
+    pub(in crate::replica) fn add(&mut self, seq: Seq, payload: TransactionPayload<'_>) {
+        let Some(opened) = payload.closes else {
+            // A slice would keep the record's whole group in memory.
+            return self.open(seq, Bytes::copy_from_slice(payload.bytes));
+        };
+        if let Some(entry) = self.entries.get_mut(&opened) {
+            entry.closed_at = Some(seq);
+            self.closings.push_back((seq, opened));
+        }
+    }
+
+    fn open(&mut self, seq: Seq, bytes: Bytes) {
+        let record = TransactionRecord::decode(bytes.clone()).expect(CHECKED);
+        match &record {
+            TransactionRecord::Prepare(prepare) => {
+                self.claims.insert(seq, &prepare.locks);
+                self.prepares.insert(prepare.attempt, seq);
+            }
+            TransactionRecord::Decision(decision) => {
+                self.decisions.insert(decision.attempt, seq);
+            }
+            TransactionRecord::Resolve { .. } | TransactionRecord::Forget { .. } => {
+                unreachable!("{CHECKED}")
+            }
+        }
+        self.bytes += bytes.len();
+        let entry = Entry {
+            bytes,
+            record,
+            closed_at: None,
+        };
+        self.entries.insert(seq, entry);
+    }
+
+    fn remove(&mut self, seq: Seq) {
+        let Some(entry) = self.entries.remove(&seq) else {
+            return;
+        };
+        self.bytes -= entry.bytes.len();
+        let (index, attempt) = match &entry.record {
+            TransactionRecord::Prepare(prepare) => {
+                self.claims.remove(seq, &prepare.locks);
+                (&mut self.prepares, prepare.attempt)
+            }
+            TransactionRecord::Decision(decision) => (&mut self.decisions, decision.attempt),
+            TransactionRecord::Resolve { .. } | TransactionRecord::Forget { .. } => return,
+        };
+        // After a split, another part of the attempt can follow an inherited one.
+        if index.get(&attempt) == Some(&seq) {
+            index.remove(&attempt);
+        }
+    }
+
+    /// Undoes the records above `after` (rule L2).
+    pub(in crate::replica) fn truncate(&mut self, after: Seq) {
+        while let Some((_, opened)) = self.closings.pop_back_if(|(seq, _)| *seq > after) {
+            if let Some(entry) = self.entries.get_mut(&opened) {
+                entry.closed_at = None;
+            }
+        }
+        while let Some(last) = self.entries.keys().next_back().copied()
+            && last > after
+        {
+            self.remove(last);
+        }
+    }
+
+    /// Drops the records that committed ones have closed.
+    pub(super) fn commit(&mut self, commit: Seq) {
+        while let Some((_, opened)) = self.closings.pop_front_if(|(seq, _)| *seq <= commit) {
+            self.remove(opened);
+        }
+    }
+
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns true if a record of this many bytes may be opened.
+    pub(super) fn has_room_for(&self, bytes: usize) -> bool {
+        self.entries.len() < OPEN_RECORDS_MAX && self.bytes + bytes <= OPEN_BYTES_MAX
+    }
+
+    /// Returns true if the log has the record at `seq`, and none that closes it.
+    pub(super) fn is_open(&self, seq: Seq) -> bool {
+        let entry = self.entries.get(&seq);
+        entry.is_some_and(|entry| entry.closed_at.is_none())
+    }
+
+    pub(super) fn prepare_at(&self, seq: Seq) -> Option<&Prepare> {
+        match &self.entries.get(&seq)?.record {
+            TransactionRecord::Prepare(prepare) => Some(prepare),
+            _ => None,
+        }
+    }
+
+    /// Returns an attempt's prepare with its position, even if it is being closed.
+    pub(super) fn prepare(&self, attempt: AttemptId) -> Option<(Seq, &Prepare)> {
+        let seq = *self.prepares.get(&attempt)?;
+        Some((seq, self.prepare_at(seq)?))
+    }
+
+    /// Returns an attempt's decision with its position, even if it is being closed.
+    pub(super) fn decision(&self, attempt: AttemptId) -> Option<(Seq, &Decision)> {
+        let seq = *self.decisions.get(&attempt)?;
+        match &self.entries.get(&seq)?.record {
+            TransactionRecord::Decision(decision) => Some((seq, decision)),
+            _ => None,
+        }
+    }
+
+    /// Returns the positions of all prepares.
+    pub(super) fn prepares(&self) -> impl ExactSizeIterator<Item = Seq> {
+        self.prepares.values().copied()
+    }
+
+    /// Returns the attempts of all decisions.
+    pub(super) fn decisions(&self) -> impl ExactSizeIterator<Item = AttemptId> {
+        self.decisions.keys().copied()
+    }
+}

@@ -1,0 +1,178 @@
+//! The driver's part of transactions across shards: it carries messages between the heads of
+//! shards, divides transactions by the known routes, and reads rows for the replicas.
+//!
+//! A shard gets all its inputs of a round in one step, so that their records form one group.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::config::{ChainConfig, KeyRange};
+use catena_proto::ids::{Epoch, NodeId, ShardId};
+use catena_proto::internal::transaction::{TransactionBody, TransactionMessage};
+use catena_proto::limits;
+use catena_proto::message::{Body, Message};
+use catena_proto::time::Mono;
+use tokio::sync::oneshot;
+
+use super::Driver;
+use crate::replica::{Input, RowRead, TransactionInput, TransactionOutput};
+use crate::runtime::base::clock;
+
+/// Minimum interval at which the members of one chain are asked for its route.
+const LOCATE_EVERY: Duration = Duration::from_millis(100);
+
+/// A replica on some node.
+type Address = (NodeId, ShardId);
+
+/// The work of transactions that the driver has yet to do.
+#[derive(Default)]
+pub(super) struct Exchange {
+    /// The replicas' requests, in order, each with its shard.
+    pub(super) outputs: Vec<(ShardId, TransactionOutput)>,
+    inputs: BTreeMap<ShardId, Vec<TransactionInput>>,
+    /// The pauses of this node's scans, each with its head and, until it begins, its signal.
+    pauses: BTreeMap<u64, (Address, Option<oneshot::Sender<()>>)>,
+    /// The chains whose members were recently asked for a route, and when.
+    located: BTreeMap<ShardId, Mono>,
+}
+
+impl Exchange {
+    pub(super) fn push_input(&mut self, shard: ShardId, input: TransactionInput) {
+        self.inputs.entry(shard).or_default().push(input);
+    }
+}
+
+impl Driver {
+    /// Serves the replicas' requests and delivers their inputs, until all wait for a commit, a peer
+    /// or the read pool.
+    pub(super) fn run_transactions(&mut self) {
+        while !(self.exchange.outputs.is_empty() && self.exchange.inputs.is_empty()) {
+            let mut budget = limits::BATCH_BYTES_MAX;
+            for (shard, output) in std::mem::take(&mut self.exchange.outputs) {
+                self.serve(shard, output, &mut budget);
+            }
+            for (shard, inputs) in std::mem::take(&mut self.exchange.inputs) {
+                self.step(shard, Input::Transactions(inputs));
+            }
+        }
+    }
+
+    /// Serves one request. `budget` has the bytes of rows that this pass may still read itself.
+    fn serve(&mut self, shard: ShardId, output: TransactionOutput, budget: &mut usize) {
+        let topology = &self.ctx.topology;
+        match output {
+            // Without a route the message is lost, and its sender asks for one.
+            TransactionOutput::Send { key, body } => {
+                if let Some(head) = self.head_of(&key) {
+                    self.send_transaction(shard, head, body);
+                }
+            }
+            TransactionOutput::Respond { to, body } => {
+                self.send_transaction(shard, (to.node, to.shard), body);
+            }
+            TransactionOutput::Locate(key) => self.locate(&key),
+            TransactionOutput::Divide(divide) => {
+                let parts = divide.run(|key| Some(topology.chain_of(key)?.range));
+                self.exchange.push_input(shard, parts);
+            }
+            TransactionOutput::Read(read) => self.read_rows(shard, read, budget),
+        }
+    }
+
+    fn head_of(&self, key: &[u8]) -> Option<Address> {
+        let chain = self.ctx.topology.chain_of(key)?;
+        Some((chain.head()?.node, chain.shard))
+    }
+
+    fn read_rows(&mut self, shard: ShardId, read: Box<RowRead>, budget: &mut usize) {
+        let reads = &self.ctx.reads;
+        if *budget > 0
+            && let Some(rows) = reads.rows_from_memory(&read)
+        {
+            *budget = budget.saturating_sub(rows.as_ref().map_or(0, |rows| rows.bytes()));
+            return self.exchange.push_input(shard, read.response(rows));
+        }
+        // The limits on a shard's waiters bound these tasks.
+        let reading = Arc::clone(reads).send_rows(shard, read);
+        catena_daemon::essential::spawn("transaction read", reading);
+    }
+
+    fn send_transaction(&mut self, sender: ShardId, (node, shard): Address, body: TransactionBody) {
+        let message = TransactionMessage { sender, body };
+        if node == self.ctx.identity.node {
+            return self.on_transaction_message(node, shard, message);
+        }
+        self.round.messages.entry(node).or_default().push(Message {
+            shard,
+            epoch: Epoch::ZERO,
+            body: Body::Transaction(Box::new(message)),
+        });
+    }
+
+    pub(super) fn on_transaction_message(
+        &mut self,
+        from: NodeId,
+        shard: ShardId,
+        message: TransactionMessage,
+    ) {
+        match message.body {
+            TransactionBody::Locate(key) => {
+                if let Some(chain) = self.ctx.topology.chain_of(&key) {
+                    let route = TransactionBody::Route(chain);
+                    self.send_transaction(shard, (from, message.sender), route);
+                }
+            }
+            TransactionBody::Route(chain) => drop(self.ctx.topology.learn_newer(&chain)),
+            TransactionBody::Paused(id) => {
+                if let Some(begun) = self.exchange.pauses.get_mut(&id).and_then(|it| it.1.take()) {
+                    // The scan may have ended.
+                    let _ = begun.send(());
+                }
+            }
+            _ => {
+                let input = TransactionInput::Message { from, message };
+                self.exchange.push_input(shard, input);
+            }
+        }
+    }
+
+    /// Asks the members of the chain that holds `key`, or has last held it, for its route. No master
+    /// takes part, so a node that has missed a change finds the head while they are down.
+    fn locate(&mut self, key: &Bytes) {
+        let (topology, now) = (&self.ctx.topology, clock::now());
+        let listed = || topology.chain(topology.listed_shard(key)?);
+        let Some(ChainConfig { shard, members, .. }) = topology.chain_of(key).or_else(listed)
+        else {
+            return;
+        };
+        let located = &mut self.exchange.located;
+        if located
+            .get(&shard)
+            .is_some_and(|at| now.since(*at) < LOCATE_EVERY)
+        {
+            return;
+        }
+        located.retain(|_, at| now.since(*at) < LOCATE_EVERY);
+        located.insert(shard, now);
+        for member in members {
+            let locate = TransactionBody::Locate(key.clone());
+            self.send_transaction(shard, (member.node, shard), locate);
+        }
+    }
+
+    /// Asks the head of `range` to pause its writes. `begun` is dropped if it has no known head.
+    pub(super) fn pause(&mut self, id: u64, range: KeyRange, begun: oneshot::Sender<()>) {
+        if let Some(head) = self.head_of(&range.start) {
+            self.exchange.pauses.insert(id, (head, Some(begun)));
+            self.send_transaction(head.1, head, TransactionBody::Pause { id, range });
+        }
+    }
+
+    pub(super) fn resume(&mut self, id: u64) {
+        if let Some((head, _)) = self.exchange.pauses.remove(&id) {
+            self.send_transaction(head.1, head, TransactionBody::Resume(id));
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Reads that meet the locks of transactions (rules T11, T12).
+//!
+//! A get waits for the locks that it has found, and for no later one. A page needs a moment at which
+//! its keys have none, which a busy range may never have by itself. A scan that keeps meeting locks
+//! therefore asks the head to pause the range's writes. A pause only helps: the scan still checks
+//! for locks.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use catena_proto::config::KeyRange;
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::{Seq, ShardId};
+use catena_proto::range::printable;
+use catena_proto::time::Mono;
+use tokio::sync::oneshot;
+
+use super::ReadPath;
+use crate::replica::{ReadView, Replica};
+use crate::runtime::base::clock;
+use crate::runtime::state::topology::Shard;
+use crate::runtime::state::work::{DriverInbox, Work};
+
+/// Waits for locks after which a scan pauses the writes of its range.
+const WAITS_BEFORE_PAUSE: u32 = 2;
+/// Time for a pause to begin. The head drops one that takes longer.
+const PAUSE_TIMEOUT: Duration = Duration::from_millis(600);
+
+/// A pause of the writes to a range. Dropping it ends the pause, which the head also does after
+/// two seconds.
+pub(crate) struct Pause {
+    inbox: Arc<DriverInbox>,
+    id: u64,
+}
+
+impl Drop for Pause {
+    fn drop(&mut self) {
+        self.inbox.push(Work::Resume(self.id));
+    }
+}
+
+/// The waits of one read for the locks in its range.
+#[derive(Default)]
+pub(crate) struct LockWaits {
+    count: u32,
+    pause: Option<Pause>,
+}
+
+impl ReadPath {
+    /// Pauses the writes to a range within one shard, and waits until it has no exclusive lock.
+    /// Returns `None` if that does not happen in time.
+    ///
+    /// A caller that pauses several ranges must do so in ascending order, as transactions lock them.
+    pub(crate) async fn pause(&self, range: KeyRange, deadline: Mono) -> Option<Pause> {
+        static LAST_ID: AtomicU64 = AtomicU64::new(0);
+        let id = LAST_ID.fetch_add(1, Ordering::Relaxed);
+        let (begun, has_begun) = oneshot::channel();
+        let inbox = Arc::clone(&self.inbox);
+        inbox.push(Work::Pause { id, range, begun });
+        let pause = Pause { inbox, id };
+        let timeout = PAUSE_TIMEOUT.min(clock::until(deadline));
+        tokio::time::timeout(timeout, has_begun).await.ok()?.ok()?;
+        Some(pause)
+    }
+
+    /// Prepares the next try of a read that has found an exclusive lock in `range`. Keep `waits`
+    /// until that try has taken its snapshot.
+    pub(crate) async fn outwait_locks(
+        &self,
+        shard: &Shard,
+        range: &KeyRange,
+        waits: &mut LockWaits,
+        deadline: Mono,
+    ) -> Result<(), Refusal> {
+        waits.pause = None;
+        if clock::now() >= deadline {
+            return Err(locked(shard.id, &range.start));
+        }
+        // The locks have turned over twice, so no blocked home holds them.
+        if waits.count >= WAITS_BEFORE_PAUSE {
+            waits.pause = self.pause(range.clone(), deadline).await;
+        }
+        waits.count += 1;
+        let view = shard.replica.read().read_view();
+        self.wait_for_range(shard, view, range, view.commit, deadline)
+            .await
+            .map(drop)
+    }
+
+    /// Like [`Self::wait_for_commit`], and also waits for the prepares up to `seq` that lock `key`.
+    pub(crate) async fn wait_for_key(
+        &self,
+        shard: &Shard,
+        view: ReadView,
+        key: &[u8],
+        seq: Seq,
+        deadline: Mono,
+    ) -> Result<bool, Refusal> {
+        let is_locked = |replica: &Replica| replica.is_locked(key, seq);
+        let waited = self.wait_while(shard, view, seq, deadline, is_locked).await;
+        match waited {
+            Err(_) if is_locked(&shard.replica.read()) => Err(locked(shard.id, key)),
+            waited => waited,
+        }
+    }
+
+    /// Like [`Self::wait_for_key`], for all keys of a range.
+    pub(crate) async fn wait_for_range(
+        &self,
+        shard: &Shard,
+        view: ReadView,
+        range: &KeyRange,
+        seq: Seq,
+        deadline: Mono,
+    ) -> Result<bool, Refusal> {
+        let is_locked = |replica: &Replica| replica.locked_key(range, seq, false).is_some();
+        let waited = self.wait_while(shard, view, seq, deadline, is_locked).await;
+        waited.map_err(|late| {
+            let replica = shard.replica.read();
+            (replica.locked_key(range, seq, false)).map_or(late, |key| locked(shard.id, key))
+        })
+    }
+}
+
+fn locked(shard: ShardId, key: &[u8]) -> Refusal {
+    let why = format!(
+        "the read waited in vain for a transaction that has locked \"{}\" in shard {shard}: retry, \
+         and see `catena status` if this persists",
+        printable(&key[..key.len().min(64)])
+    );
+    Refusal::new(Reason::Deadline, why)
+}

@@ -1,0 +1,241 @@
+//! The stored form of transaction records (`transaction.proto`), and the types that they share with
+//! the messages.
+
+use bytes::Bytes;
+use prost::Message as _;
+
+use super::chain::origin;
+use super::kv::bound;
+use super::{ParseError, counted, invalid, key};
+use crate::ids::{Seq, ShardId};
+use crate::internal::transaction::{
+    AttemptId, Branch, Decision, LockMode, LockSet, LogPosition, OpenRecord, Prepare, RANGES_MAX,
+    SHARDS_MAX, TransactionRecord, Verdict,
+};
+use crate::range::KeyRange;
+use crate::record::{decode_effects, encode_effects};
+use crate::wire::{self, transaction_record::Kind};
+
+impl TransactionRecord {
+    /// Encodes the record for the log and the engine.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let kind = match self {
+            Self::Prepare(prepare) => Kind::Prepare(prepare_out(prepare)),
+            Self::Decision(decision) => Kind::Decision(decision_out(decision)),
+            Self::Resolve { attempt, verdict } => Kind::Resolve(verdict_out(*attempt, *verdict)),
+            Self::Forget { attempt, resolves } => Kind::Forget(wire::ForgetRecord {
+                attempt: attempt_out(*attempt),
+                resolves: resolves.iter().copied().filter_map(position_out).collect(),
+            }),
+        };
+        let record = wire::TransactionRecord { kind: Some(kind) };
+        record.encode_to_vec().into()
+    }
+
+    /// Decodes the output of [`Self::encode`]. Keys and values share the memory of `bytes`.
+    ///
+    /// # Errors
+    /// The bytes are malformed, or of a kind that this release does not know.
+    pub fn decode(bytes: Bytes) -> Result<Self, ParseError> {
+        let record = wire::TransactionRecord::decode(bytes);
+        let record = record.map_err(|why| invalid("record", why.to_string()))?;
+        Ok(match record.kind.ok_or(ParseError::Missing("kind"))? {
+            Kind::Prepare(prepare) => Self::Prepare(prepare_in(prepare)?),
+            Kind::Decision(decision) => Self::Decision(decision_in(decision)?),
+            Kind::Resolve(resolve) => Self::Resolve {
+                attempt: attempt_in(resolve.attempt)?,
+                verdict: verdict_in(resolve)?,
+            },
+            Kind::Forget(forget) => {
+                let resolves = forget.resolves.into_iter().map(Some).map(position_in);
+                Self::Forget {
+                    attempt: attempt_in(forget.attempt)?,
+                    resolves: resolves.collect::<Result<_, _>>()?,
+                }
+            }
+        })
+    }
+}
+
+fn prepare_out(prepare: &Prepare) -> wire::PrepareRecord {
+    let lock = |(key, mode): &(Bytes, LockMode)| wire::KeyLock {
+        key: key.clone(),
+        exclusive: *mode == LockMode::Exclusive,
+    };
+    let [changes, otherwise] = prepare.effects.each_ref().map(|all| encode_effects(all));
+    wire::PrepareRecord {
+        attempt: attempt_out(prepare.attempt),
+        home_key: prepare.home.clone(),
+        keys: prepare.locks.keys.iter().map(lock).collect(),
+        ranges: prepare
+            .locks
+            .ranges
+            .iter()
+            .cloned()
+            .filter_map(span_out)
+            .collect(),
+        changes,
+        otherwise,
+    }
+}
+
+fn prepare_in(from: wire::PrepareRecord) -> Result<Prepare, ParseError> {
+    let lock = |lock: wire::KeyLock| {
+        let mode = if lock.exclusive {
+            LockMode::Exclusive
+        } else {
+            LockMode::Shared
+        };
+        Ok((key(lock.key)?, mode))
+    };
+    let keys: Vec<_> = from
+        .keys
+        .into_iter()
+        .map(lock)
+        .collect::<Result<_, ParseError>>()?;
+    if !keys.is_sorted_by(|one, next| one.0 < next.0) {
+        return Err(invalid("keys", "they do not ascend"));
+    }
+    let ranges = counted("ranges", from.ranges, RANGES_MAX)?.into_iter();
+    let ranges = ranges.map(Some).map(span_in).collect::<Result<_, _>>()?;
+    let effects =
+        |field, bytes| decode_effects(bytes).map_err(|why| invalid(field, why.to_string()));
+    Ok(Prepare {
+        attempt: attempt_in(from.attempt)?,
+        home: bound("home_key", from.home_key)?,
+        locks: LockSet { keys, ranges },
+        effects: [
+            effects("changes", &from.changes)?,
+            effects("otherwise", &from.otherwise)?,
+        ],
+    })
+}
+
+fn decision_out(decision: &Decision) -> wire::DecisionRecord {
+    let part = |(span, prepare): &(KeyRange, LogPosition)| wire::DecidedPart {
+        span: span_out(span.clone()),
+        prepare: position_out(*prepare),
+    };
+    wire::DecisionRecord {
+        attempt: attempt_out(decision.attempt),
+        home_key: decision.home.clone(),
+        otherwise: decision.branch == Branch::Otherwise,
+        parts: decision.parts.iter().map(part).collect(),
+    }
+}
+
+fn decision_in(from: wire::DecisionRecord) -> Result<Decision, ParseError> {
+    let part = |part: wire::DecidedPart| Ok((span_in(part.span)?, position_in(part.prepare)?));
+    let parts = counted("parts", from.parts, SHARDS_MAX)?.into_iter();
+    Ok(Decision {
+        attempt: attempt_in(from.attempt)?,
+        home: bound("home_key", from.home_key)?,
+        branch: branch(from.otherwise),
+        parts: parts.map(part).collect::<Result<_, ParseError>>()?,
+    })
+}
+
+const fn branch(is_otherwise: bool) -> Branch {
+    if is_otherwise {
+        Branch::Otherwise
+    } else {
+        Branch::Changes
+    }
+}
+
+pub(super) fn verdict_out(attempt: AttemptId, verdict: Verdict) -> wire::AttemptVerdict {
+    let (decision, otherwise) = match verdict {
+        Verdict::Aborted => (None, false),
+        Verdict::Committed { branch, decision } => {
+            (position_out(decision), branch == Branch::Otherwise)
+        }
+    };
+    wire::AttemptVerdict {
+        attempt: attempt_out(attempt),
+        decision,
+        otherwise,
+    }
+}
+
+pub(super) fn verdict_in(from: wire::AttemptVerdict) -> Result<Verdict, ParseError> {
+    if from.decision.is_none() {
+        return Ok(Verdict::Aborted);
+    }
+    Ok(Verdict::Committed {
+        branch: branch(from.otherwise),
+        decision: position_in(from.decision)?,
+    })
+}
+
+pub(super) const fn attempt_out(attempt: AttemptId) -> Option<wire::AttemptId> {
+    Some(wire::AttemptId {
+        shard_id: attempt.shard.get(),
+        epoch: attempt.origin.epoch.get(),
+        incarnation: attempt.origin.incarnation.get(),
+        no: attempt.no,
+    })
+}
+
+pub(super) fn attempt_in(from: Option<wire::AttemptId>) -> Result<AttemptId, ParseError> {
+    let from = from.ok_or(ParseError::Missing("attempt"))?;
+    Ok(AttemptId {
+        no: from.no,
+        shard: ShardId::new(from.shard_id),
+        origin: origin(from.epoch, from.incarnation),
+    })
+}
+
+pub(super) const fn position_out(position: LogPosition) -> Option<wire::LogPosition> {
+    Some(wire::LogPosition {
+        shard_id: position.shard.get(),
+        seq: position.seq.get(),
+    })
+}
+
+pub(super) fn position_in(from: Option<wire::LogPosition>) -> Result<LogPosition, ParseError> {
+    let from = from.ok_or(ParseError::Missing("position"))?;
+    Ok(LogPosition {
+        shard: ShardId::new(from.shard_id),
+        seq: Seq::new(from.seq),
+    })
+}
+
+pub(super) fn span_out(range: KeyRange) -> Option<wire::KeySpan> {
+    Some(wire::KeySpan {
+        start_key: range.start,
+        end_key: range.end,
+    })
+}
+
+/// Parses a range that is not empty.
+pub(super) fn span_in(from: Option<wire::KeySpan>) -> Result<KeyRange, ParseError> {
+    let from = from.ok_or(ParseError::Missing("range"))?;
+    let range = KeyRange {
+        start: bound("start_key", from.start_key)?,
+        end: from.end_key.map(|end| bound("end_key", end)).transpose()?,
+    };
+    if range.is_empty() {
+        return Err(invalid("end_key", "it is not after the start of the range"));
+    }
+    Ok(range)
+}
+
+pub(super) fn open_out(record: OpenRecord) -> wire::OpenRecord {
+    wire::OpenRecord {
+        seq: record.seq.get(),
+        record: record.bytes,
+    }
+}
+
+pub(super) fn open_in(from: wire::OpenRecord) -> Result<OpenRecord, ParseError> {
+    let record = OpenRecord {
+        seq: Seq::new(from.seq),
+        // A slice would keep the whole chunk in memory.
+        bytes: Bytes::copy_from_slice(&from.record),
+    };
+    if !record.is_valid() {
+        return Err(invalid("record", "it is not a prepare or a decision"));
+    }
+    Ok(record)
+}

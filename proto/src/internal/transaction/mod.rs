@@ -1,0 +1,171 @@
+//! Transactions across shards: the request, the messages between heads, and the log records. The
+//! rules T1 to T13 are in `docs/internals/transactions.md`.
+
+mod message;
+mod record;
+
+use std::fmt;
+
+use bytes::Bytes;
+
+use crate::batch::{Batch, BatchError};
+use crate::call::Header;
+use crate::ids::{Origin, Seq, ShardId};
+use crate::internal::batch_overhead_bytes;
+use crate::limits;
+use crate::op::{Command, RequestId};
+use crate::range::KeyRange;
+
+pub use self::message::{
+    FailedCondition, PreparePart, Prepared, TransactionBody, TransactionMessage, Vote,
+};
+pub use self::record::{
+    Decision, LockMode, LockSet, OpenRecord, Prepare, TransactionPayload, TransactionRecord,
+};
+
+/// Maximum number of shards in one transaction. Its decision names each of them.
+pub const SHARDS_MAX: usize = 256;
+/// Maximum number of range conditions in one transaction. Each costs a scan.
+pub const RANGES_MAX: usize = 64;
+/// Maximum size of an encoded [`TransactionRecord`] in bytes. It leaves room for the record's header.
+pub const RECORD_BYTES_MAX: usize = limits::RECORD_BYTES_MAX - 1024;
+/// Maximum size of a shard's open records in bytes. The first chunk of a state transfer has them.
+pub const OPEN_BYTES_MAX: usize = 16 << 20;
+/// Maximum number of a shard's open records.
+pub const OPEN_RECORDS_MAX: usize = 16_384;
+
+const _: () = assert!(
+    RECORD_BYTES_MAX + SHARDS_MAX * (2 * limits::KEY_BYTES_MAX + 64) < OPEN_BYTES_MAX,
+    "the largest prepare and the largest decision fit in one shard"
+);
+
+/// A batch whose keys may be in any shards.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Transaction {
+    /// The conditions on keys, the changes and the reads.
+    pub batch: Batch,
+    /// Further conditions, numbered after the batch's: each range has no key other than those that
+    /// the batch's conditions name. No range is empty.
+    pub ranges: Box<[KeyRange]>,
+}
+
+impl From<Batch> for Transaction {
+    fn from(batch: Batch) -> Self {
+        let ranges = Box::default();
+        Self { batch, ranges }
+    }
+}
+
+impl Transaction {
+    /// Returns the key whose shard coordinates the transaction and holds its session (T1).
+    #[must_use]
+    pub fn home_key(&self) -> Bytes {
+        let start = self.ranges.first().map(|range| &range.start);
+        let home = self.batch.first_key().or(start);
+        home.cloned().unwrap_or_default()
+    }
+
+    /// Returns the number of conditions, changes and reads.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.batch.count() + self.ranges.len()
+    }
+
+    /// Returns the total size of keys, bounds and values, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let bounds =
+            |range: &KeyRange| range.start.len() + range.end.as_deref().map_or(0, <[_]>::len);
+        self.batch.bytes() + self.ranges.iter().map(bounds).sum::<usize>()
+    }
+
+    /// Validates the transaction as a whole, like [`Batch::check`].
+    ///
+    /// # Errors
+    /// Returns the first [`BatchError`] found.
+    pub fn check(&self) -> Result<(), BatchError> {
+        if self.ranges.is_empty() {
+            return self.batch.check();
+        }
+        let (count, bytes) = (self.count(), self.bytes());
+        if count > limits::LARGE_BATCH_OPS_MAX {
+            return Err(BatchError::TooMany { count });
+        }
+        if bytes + batch_overhead_bytes(count) > limits::BATCH_BYTES_MAX {
+            return Err(BatchError::TooLarge { bytes });
+        }
+        match self.batch.check() {
+            Err(BatchError::Empty) => Ok(()),
+            checked => checked,
+        }
+    }
+}
+
+/// Returns the batch of a command that has one, whether or not it may span shards.
+#[must_use]
+pub const fn batch_of(command: &Command) -> Option<&Batch> {
+    match command {
+        Command::Batch(batch) | Command::Transaction(Transaction { batch, .. }) => Some(batch),
+        _ => None,
+    }
+}
+
+/// A unary call of `Kv.Batch` that may span shards.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TransactionCall {
+    /// The request metadata.
+    pub header: Header,
+    /// The request ID that deduplicates retries, in the shard of the home key.
+    pub request: Option<RequestId>,
+    /// The transaction.
+    pub transaction: Transaction,
+}
+
+/// The ID of one attempt to commit a transaction (T2).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct AttemptId {
+    /// The attempt's number at its coordinator.
+    pub no: u64,
+    /// The coordinator's shard when the attempt began.
+    pub shard: ShardId,
+    /// The coordinator's epoch and incarnation.
+    pub origin: Origin,
+}
+
+impl fmt::Display for AttemptId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}/{}", self.shard, self.origin.epoch, self.no)
+    }
+}
+
+/// A position in the log of a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LogPosition {
+    /// The shard that logged the record. A later child continues its positions.
+    pub shard: ShardId,
+    /// The record's position.
+    pub seq: Seq,
+}
+
+/// One of the two lists of changes in a batch. It indexes a pair of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Branch {
+    /// All conditions hold.
+    Changes = 0,
+    /// A condition has failed.
+    Otherwise = 1,
+}
+
+/// The end of an attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Verdict {
+    /// The attempt changes nothing.
+    Aborted,
+    /// Every part applies the effects of one branch.
+    Committed {
+        /// The branch that applies.
+        branch: Branch,
+        /// The position of the decision.
+        decision: LogPosition,
+    },
+}

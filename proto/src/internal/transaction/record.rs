@@ -1,0 +1,118 @@
+//! The log records of transactions.
+//!
+//! A prepare or a decision is *open* until a resolve or a forget closes it. The open records are
+//! part of a replica's state (T10). Both halves of a split inherit all of them, and each acts only
+//! on its own keys.
+
+use bytes::Bytes;
+
+use super::{AttemptId, Branch, LogPosition, Verdict};
+use crate::ids::Seq;
+use crate::range::KeyRange;
+use crate::record::Effects;
+
+/// The meaning of a log record for a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "most records that are kept are prepares"
+)]
+pub enum TransactionRecord {
+    /// Locks a part (T3).
+    Prepare(Prepare),
+    /// Commits an attempt (T6). The log record has the request's ID and outcome.
+    Decision(Decision),
+    /// Closes a prepare (T7). The log record has the effects, if any apply.
+    Resolve {
+        /// The attempt.
+        attempt: AttemptId,
+        /// Its end.
+        verdict: Verdict,
+    },
+    /// Closes a decision (T9).
+    Forget {
+        /// The attempt.
+        attempt: AttemptId,
+        /// Positions at or after the resolves of all parts. Empty in the half of a split that does
+        /// not own the home key.
+        resolves: Vec<LogPosition>,
+    },
+}
+
+/// The locks and the possible effects of one part.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Prepare {
+    /// The attempt.
+    pub attempt: AttemptId,
+    /// Its home key.
+    pub home: Bytes,
+    /// The part's locks.
+    pub locks: LockSet,
+    /// The effects of each [`Branch`]. Their deadlines count from the prepare.
+    pub effects: [Effects; 2],
+}
+
+/// The commit of an attempt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Decision {
+    /// The attempt.
+    pub attempt: AttemptId,
+    /// Its home key.
+    pub home: Bytes,
+    /// The branch that applies.
+    pub branch: Branch,
+    /// For each part, a range that covers its keys, and the position of its prepare.
+    pub parts: Vec<(KeyRange, LogPosition)>,
+}
+
+/// The locks that one request needs in one shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LockSet {
+    /// The keys, in strictly ascending order.
+    pub keys: Vec<(Bytes, LockMode)>,
+    /// Ranges that are locked in the shared mode.
+    pub ranges: Vec<KeyRange>,
+}
+
+/// The kind of a lock. Two locks conflict unless both are shared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LockMode {
+    /// A branch changes the key.
+    Exclusive,
+    /// The key is only read or checked.
+    Shared,
+}
+
+/// A [`TransactionRecord`] as a log record holds it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TransactionPayload<'a> {
+    /// The position of the record that this one closes; `None` if this one opens.
+    pub closes: Option<Seq>,
+    /// The output of [`TransactionRecord::encode`].
+    pub bytes: &'a [u8],
+}
+
+/// An open prepare or decision, as engines and state transfers hold it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct OpenRecord {
+    /// The record's position.
+    pub seq: Seq,
+    /// The output of [`TransactionRecord::encode`].
+    pub bytes: Bytes,
+}
+
+impl OpenRecord {
+    /// Returns true if the bytes are a valid prepare or decision.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        TransactionRecord::decode(self.bytes.clone()).is_ok_and(|record| record.opens())
+    }
+}
+
+impl TransactionRecord {
+    /// Returns true for a prepare or a decision.
+    #[must_use]
+    pub const fn opens(&self) -> bool {
+        matches!(self, Self::Prepare(_) | Self::Decision(_))
+    }
+}

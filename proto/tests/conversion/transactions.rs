@@ -1,0 +1,178 @@
+//! Requests, messages and records of transactions across shards.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::ids::*;
+use catena_proto::internal::transaction::*;
+use catena_proto::message::{Body, Message};
+use catena_proto::range::KeyRange;
+use catena_proto::record::{Effect, Effects, NewValue};
+use catena_proto::wire;
+use proptest::prelude::*;
+
+use crate::round_trip;
+use crate::strategies::{batch, outcome, row};
+
+const ATTEMPT: AttemptId = AttemptId {
+    no: 4,
+    shard: ShardId::new(1),
+    origin: Origin {
+        epoch: Epoch::new(2),
+        incarnation: Incarnation::new(3),
+    },
+};
+const POSITION: LogPosition = LogPosition {
+    shard: ShardId::new(5),
+    seq: Seq::new(6),
+};
+const COMMITTED: Verdict = Verdict::Committed {
+    branch: Branch::Otherwise,
+    decision: POSITION,
+};
+
+fn span(start: &'static str, end: Option<&'static str>) -> KeyRange {
+    KeyRange {
+        start: start.into(),
+        end: end.map(Bytes::from),
+    }
+}
+
+fn records() -> [TransactionRecord; 5] {
+    let effect = |value, expires| {
+        let key = "a".into();
+        Effects::from_iter([Effect {
+            key,
+            value,
+            expires,
+        }])
+    };
+    let resolve = |verdict| TransactionRecord::Resolve {
+        attempt: ATTEMPT,
+        verdict,
+    };
+    [
+        TransactionRecord::Prepare(Prepare {
+            attempt: ATTEMPT,
+            home: "h".into(),
+            locks: LockSet {
+                keys: vec![
+                    ("a".into(), LockMode::Exclusive),
+                    ("b".into(), LockMode::Shared),
+                ],
+                ranges: vec![span("c", Some("d"))],
+            },
+            effects: [
+                effect(NewValue::Whole("v".into()), Some(LogTime::new(7))),
+                effect(NewValue::Gone, None),
+            ],
+        }),
+        TransactionRecord::Decision(Decision {
+            attempt: ATTEMPT,
+            home: "h".into(),
+            branch: Branch::Otherwise,
+            parts: vec![(span("a", None), POSITION)],
+        }),
+        resolve(COMMITTED),
+        resolve(Verdict::Aborted),
+        TransactionRecord::Forget {
+            attempt: ATTEMPT,
+            resolves: vec![POSITION],
+        },
+    ]
+}
+
+#[test]
+fn stored_records_keep_their_encoding() {
+    let hex = |bytes: &Bytes| -> String {
+        let digits = bytes.iter().map(|byte| format!("{byte:02x}"));
+        digits.collect::<Vec<_>>().concat()
+    };
+    let encoded = records().map(|record| record.encode());
+    assert_eq!(encoded.each_ref().map(hex), ["", "", "", "", ""]);
+    assert_eq!(
+        encoded.map(|bytes| TransactionRecord::decode(bytes).unwrap()),
+        records()
+    );
+}
+
+#[test]
+fn a_corrupt_record_never_panics_and_a_truncated_one_is_rejected() {
+    for intact in records().map(|record| record.encode()) {
+        for at in 0..intact.len() {
+            assert!(TransactionRecord::decode(intact.slice(..at)).is_err());
+            for bit in 0..8 {
+                let mut corrupt = intact.to_vec();
+                corrupt[at] ^= 1 << bit;
+                drop(TransactionRecord::decode(corrupt.into()));
+            }
+        }
+    }
+}
+
+#[test]
+fn range_conditions_are_bounded_and_not_empty() {
+    let parsed = |ranges: Vec<KeyRange>| {
+        let transaction = Transaction {
+            ranges: ranges.into(),
+            ..Transaction::default()
+        };
+        Transaction::try_from(round_trip(wire::Batch::from(transaction)))
+    };
+    assert!(parsed(vec![span("", None); RANGES_MAX]).is_ok());
+    assert!(parsed(vec![span("", None); RANGES_MAX + 1]).is_err());
+    assert!(parsed(vec![span("b", Some("a"))]).is_err());
+}
+
+proptest! {
+    #[test]
+    fn messages_round_trip(batch in batch(), row in row(), outcome in outcome()) {
+        let (attempt, range) = (ATTEMPT, span("a", Some("b")));
+        let failed = FailedCondition { no: 3, actual: Some(Seq::new(9)) };
+        let prepared = Prepared {
+            position: POSITION,
+            found: vec![None, Some(row)],
+            failed: Some(failed),
+            branches: [Ok(true), Err(outcome)],
+        };
+        let votes = [
+            Vote::Prepared(prepared),
+            Vote::Failed(failed),
+            Vote::Conflict,
+            Vote::Unavailable,
+            Vote::Overloaded,
+            Vote::ReadsTooLarge,
+            Vote::TooLarge,
+            Vote::DiskFull(NodeId::new(2)),
+        ];
+        let votes = votes.map(|vote| TransactionBody::Vote { attempt, part_no: 1, vote });
+        let others = [
+            TransactionBody::Prepare(PreparePart {
+                attempt,
+                home: "h".into(),
+                part_no: 2,
+                part: Transaction { batch, ranges: [range.clone(), span("x", None)].into() },
+                age: Some(Duration::from_micros(8)),
+                stops_at_failure: true,
+            }),
+            TransactionBody::Resolve { attempt, verdict: COMMITTED },
+            TransactionBody::Resolve { attempt, verdict: Verdict::Aborted },
+            TransactionBody::Resolved { attempt, range: range.clone(), position: POSITION },
+            TransactionBody::Query { attempt, home: "h".into() },
+            TransactionBody::Pause { id: 7, range },
+            TransactionBody::Paused(7),
+            TransactionBody::Resume(7),
+            TransactionBody::Locate(Bytes::new()),
+        ];
+        for body in votes.into_iter().chain(others) {
+            let sender = ShardId::new(1);
+            let message = Message {
+                shard: ShardId::new(5),
+                epoch: Epoch::new(0),
+                body: Body::Transaction(Box::new(TransactionMessage { sender, body })),
+            };
+            let parsed = Message::try_from(round_trip(wire::ShardMessage::from(message.clone())));
+            prop_assert_eq!(parsed, Ok(message));
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! Transactions across shards.
+
+mod batches;
+mod operations;
+mod restores;
+mod scans;
+mod transact;
