@@ -114,7 +114,7 @@ impl Lock {
     }
 
     /// Returns a batch with the condition that this holder still has the lock. The head checks it,
-    /// so no pause can defeat it. The batch's other keys must be in the lock's shard.
+    /// so no pause can defeat it. The batch's other keys may be in any shard.
     #[must_use]
     pub fn guard(&self) -> Batch {
         self.tenure.guard()

@@ -167,7 +167,8 @@ async fn write(
 ) -> Result<bool, String> {
     let (shared, key) = (log.worker.shared(), resource(lock.name()));
     let (process, recorder) = (log.worker.process_for(1), &shared.recorder);
-    let batch = lock.guard().put(key.clone(), value.clone());
+    let guard = lock.guard().within_one_shard();
+    let batch = guard.put(key.clone(), value.clone());
     let expect = seen.map_or(Expect::Absent, Expect::Value);
     let (op, now) = (Op::Cas { expect, value }, Some(recorder.now_ns()));
     recorder.line(&invoke_line(process, &key, &op, None, now));
