@@ -207,7 +207,7 @@ impl Destination {
 
 fn file_failed(what: &str, is_stdout: bool, why: &io::Error) -> Failure {
     let help = if is_stdout {
-        "check that $TMPDIR exists and has space for one shard"
+        "check that $TMPDIR exists and has space for the rows of one snapshot"
     } else {
         "check that the directory exists and has free space"
     };
@@ -259,6 +259,11 @@ impl ExportWriter {
         Ok(())
     }
 
+    /// Returns true if the rows are buffered in `$TMPDIR` until they are kept.
+    pub(crate) const fn is_stdout(&self) -> bool {
+        self.to.is_stdout()
+    }
+
     /// Returns the number of rows written and not discarded.
     pub(crate) const fn rows(&self) -> u64 {
         self.written.checksum.rows()
@@ -277,6 +282,11 @@ impl ExportWriter {
     /// Discards the rows since the last [`Self::keep`].
     pub(crate) fn discard(&mut self) -> Result<(), Failure> {
         self.written = self.kept.clone();
+        if self.is_stdout() && self.kept.bytes == self.printed_bytes {
+            // Truncating would first write the buffer, for which there may be no space.
+            self.to.file = BufWriter::new(Box::new(SpooledTempFile::new(SPOOL_BYTES_MAX)));
+            return Ok(());
+        }
         self.to.truncate(self.kept.bytes - self.printed_bytes)
     }
 

@@ -198,4 +198,24 @@ fn beyond_64_shards_a_scan_is_refused_and_an_export_falls_back() {
     assert_eq!(export(&["--to", "k64"]), json!([2, true, false]));
     assert_eq!(export(&[]), json!([3, false, true]));
     assert_eq!(export(&["--per-shard"]), json!([3, false, false]));
+    cluster.run(&["export", &file, "--snapshot"]).ended(1);
+
+    // Each shard fits in memory, and all of them need a temporary file.
+    for no in 1..=9 {
+        let put = client.put(format!("k{no:02}"), vec![b'x'; 4 << 20]);
+        runtime.block_on(put).unwrap();
+    }
+    let to_stdout = |flags: &[&str]| {
+        let mut command = cluster.command(&[&["export", "-", "--to", "k64"], flags].concat());
+        let done = command
+            .env("TMPDIR", dir.path().join("missing"))
+            .output()
+            .unwrap();
+        (
+            done.status.success(),
+            String::from_utf8(done.stdout).unwrap().lines().count(),
+        )
+    };
+    assert_eq!(to_stdout(&[]), (true, 13));
+    assert_eq!(to_stdout(&["--snapshot"]), (false, 1));
 }

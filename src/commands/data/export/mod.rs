@@ -20,8 +20,8 @@ use crate::cli::output::{Output, format_keys, note, warn};
 /// Arguments of `catena export`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The range is exported from one consistent snapshot while writes continue. With more than 64 shards,
-or before the cluster is upgraded to 0.4, each shard has its own snapshot, and a warning says so. The
+The range is exported from one consistent snapshot while writes continue. Where that is impossible,
+such as with more than 64 shards, each shard has its own snapshot, and a warning says so. The
 format is JSON lines, as in `catena scan --output json`, with a header and a checksum. `catena
 import` loads it into any cluster. When writing to stdout, each snapshot is buffered in $TMPDIR
 until it is complete. Exit status 0 means that every shard is complete.
@@ -39,6 +39,9 @@ pub(crate) struct Args {
     /// Take a snapshot of each shard in turn, so that a node failure repeats only one shard
     #[arg(long)]
     per_shard: bool,
+    /// Fail unless all rows are from one snapshot
+    #[arg(long, conflicts_with = "per_shard")]
+    snapshot: bool,
     #[command(flatten)]
     encoding: Encoding,
 }
@@ -62,13 +65,24 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     let mut writer = destination.begin(client.cluster(), false)?;
     let bar = ProgressBar::new_spinner();
     let copied = async {
-        let consistent = !args.per_shard
-            && copy_consistent(&client, &range, &mut writer, &what, &bar, output).await?;
-        if !consistent {
-            let (coverage, scan) = (Coverage::of(&range), client.scan(range.snapshot()));
-            copy_shards(scan, coverage, &mut writer, &what, &bar, output).await?;
+        if !args.per_shard {
+            match copy_consistent(&client, &range, &mut writer, &what, &bar, output).await {
+                Ok(()) => return Ok(true),
+                Err(NoSnapshot::TooLarge(failure)) if !args.snapshot => {
+                    let why = failure.why;
+                    let message =
+                        format!("{what}: each shard is read from its own snapshot: {why}");
+                    warn(&message, output.is_json());
+                    writer.discard()?;
+                }
+                Err(NoSnapshot::TooLarge(failure) | NoSnapshot::Failed(failure)) => {
+                    return Err(failure);
+                }
+            }
         }
-        Ok::<_, Failure>(consistent)
+        let (coverage, scan) = (Coverage::of(&range), client.scan(range.snapshot()));
+        copy_shards(scan, coverage, &mut writer, &what, &bar, output).await?;
+        Ok(false)
     };
     let copied = copied.await;
     bar.finish_and_clear();
@@ -91,8 +105,20 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     output.line(format!("{file}: {}, {bytes} bytes", format_keys(rows)).as_bytes())
 }
 
-/// Writes one snapshot of `range`, and starts again if that is lost. Returns false, with no row
-/// written, if the cluster cannot take one.
+/// The reason why an export is not from one snapshot.
+enum NoSnapshot {
+    /// Snapshots of single shards may still succeed.
+    TooLarge(Failure),
+    Failed(Failure),
+}
+
+impl From<Failure> for NoSnapshot {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+/// Writes one snapshot of `range`, and starts again if that is lost.
 async fn copy_consistent(
     client: &Client,
     range: &ScanRange,
@@ -100,36 +126,33 @@ async fn copy_consistent(
     what: &str,
     bar: &ProgressBar,
     output: &mut Output,
-) -> Result<bool, Failure> {
+) -> Result<(), NoSnapshot> {
     writer.keep(output)?;
     let (mut scan, mut restarts) = (client.scan_consistent(range.clone()), 0);
     loop {
         match scan.next_page().await {
-            Ok(None) => return Ok(true),
+            Ok(None) => return Ok(()),
             Ok(Some(rows)) => {
                 for row in rows {
-                    writer.row(&row.key, &row.value, row.version.get(), row.ttl)?;
+                    match writer.row(&row.key, &row.value, row.version.get(), row.ttl) {
+                        Err(full) if writer.is_stdout() => return Err(NoSnapshot::TooLarge(full)),
+                        written => written?,
+                    }
                 }
                 bar.set_message(format_keys(writer.rows()));
                 bar.tick();
-            }
-            Err(Error::Failed(Cause::CrossShard(why))) => {
-                let message = format!("{what}: each shard is read from its own snapshot: {why}");
-                warn(&message, output.is_json());
-                writer.discard()?;
-                return Ok(false);
             }
             Err(Error::Failed(Cause::Interrupted(_))) if restarts < RESTARTS_MAX => {
                 writer.discard()?;
                 (scan, restarts) = (client.scan_consistent(range.clone()), restarts + 1);
             }
-            Err(error @ Error::Failed(Cause::Interrupted(_))) => {
-                return Err(Failure {
-                    help: "check the nodes with `catena status`, or use --per-shard".to_owned(),
+            Err(error @ Error::Failed(Cause::CrossShard(_) | Cause::Interrupted(_))) => {
+                return Err(NoSnapshot::TooLarge(Failure {
+                    help: "export a smaller range, or leave out --snapshot".to_owned(),
                     ..Failure::read(what, &error)
-                });
+                }));
             }
-            Err(error) => return Err(Failure::read(what, &error)),
+            Err(error) => return Err(Failure::read(what, &error).into()),
         }
     }
 }
