@@ -155,9 +155,24 @@ async fn call_every_method(node: &Process) -> Result<(), tonic::Status> {
     Ok(())
 }
 
+/// Starts a cluster whose only client is the test. An etcd listener would be another, so each node
+/// finds that port taken.
+fn start_quiet(flags: &[&str]) -> Cluster {
+    let mut cluster = Cluster::start(flags);
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let addr = taken.local_addr().expect("an address").to_string();
+    for id in cluster.node_ids() {
+        cluster.stop_node(id);
+        cluster.restart_changed(id, &[("--etcd-listen", &addr)]);
+        cluster.wait_listening(id);
+    }
+    cluster.wait_healthy();
+    cluster
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn direct_forwarded_and_piped_requests_count_once() {
-    let cluster = Cluster::start(&["--masters", "1", "--nodes", "2", "--replicas", "1"]);
+    let cluster = start_quiet(&["--masters", "1", "--nodes", "2", "--replicas", "1"]);
     let solo = cluster.with_role(1, "solo");
     let (member, spare) = (cluster.node(solo), cluster.node(3 - solo));
     wait_until("the spare knows that the chain serves", || {
@@ -253,7 +268,7 @@ async fn direct_forwarded_and_piped_requests_count_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_blocked_chain_shows_as_latency_and_as_errors_of_clients_that_give_up() {
-    let cluster = Cluster::start(&["--nodes", "2"]);
+    let cluster = start_quiet(&["--nodes", "2"]);
     let tail = cluster.with_role(1, "tail");
     let head = cluster.node(3 - tail);
     let mut kv = KvClient::new(channel(head));
