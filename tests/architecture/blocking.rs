@@ -75,6 +75,7 @@ const MAY_SPAWN: &[&str] = &[
     "master/src/runtime/admin/mod.rs",
     "master/src/runtime/subscriptions/mod.rs",
     "crates/resp/src/info/census.rs",
+    "crates/resp/src/store/attempt/commit.rs:learn_routes",
     "crates/resp/src/store/lanes.rs",
     "crates/resp/src/store/reservation.rs",
     "crates/transport/src/etcd.rs",

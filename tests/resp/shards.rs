@@ -60,11 +60,19 @@ fn no_reader_sees_a_part_of_a_write_across_shards() {
     let mut reader = Connection::open(cluster.resp_addr(2));
     assert_eq!(reader.run("MSET left token a 0 z 0"), Value::ok());
     let count = ["MULTI", "INCR a", "INCR z", "EXEC"];
+    let rename = |writer: &mut Connection, line| {
+        // Another writer may have come first.
+        let reply = writer.run(line);
+        assert!(
+            reply == Value::ok() || format!("{reply:?}") == "-ERR no such key",
+            "{reply:?}"
+        );
+    };
     let write = |writer: &mut Connection| {
-        assert_eq!(writer.run("RENAME left right"), Value::ok());
+        rename(writer, "RENAME left right");
         let counts = last_reply(writer, &count);
         assert_eq!(counts.items()[0], counts.items()[1]);
-        assert_eq!(writer.run("RENAME right left"), Value::ok());
+        rename(writer, "RENAME right left");
     };
     beside(&cluster, write, || {
         for _ in 0..20 {

@@ -62,6 +62,8 @@ async fn invalid_ranges_are_refused_before_they_are_sent() {
 async fn seen_reads_need_a_lease_until_the_next_write_to_a_touched_shard() {
     let cluster = Cluster::start(1, &["h", "p"]);
     let client = cluster.client(Options::default()).await;
+    // A route that the client learns later counts as touched.
+    value(&client, "m").await;
     client.batch(count_in_two_shards()).await.expect("batch");
     for (key, expected) in [("a", false), ("m", true), ("z", false)] {
         assert_eq!(reads_stale(&cluster, &client, key).await, expected, "{key}");

@@ -89,7 +89,16 @@ fn stored_records_keep_their_encoding() {
         digits.collect::<Vec<_>>().concat()
     };
     let encoded = records().map(|record| record.encode());
-    assert_eq!(encoded.each_ref().map(hex), ["", "", "", "", ""]);
+    assert_eq!(
+        encoded.each_ref().map(hex),
+        [
+            "0a2e0a0808011002180320041201681a050a016110011a030a016222060a01631201642a060301610176073203000161",
+            "121c0a0808011002180320041201681801220b0a030a0161120408051006",
+            "1a120a0808011002180320041204080510061801",
+            "1a0a0a080801100218032004",
+            "22100a080801100218032004120408051006",
+        ]
+    );
     assert_eq!(
         encoded.map(|bytes| TransactionRecord::decode(bytes).unwrap()),
         records()

@@ -21,7 +21,7 @@ use crate::cli::output::{Output, printable};
 #[command(after_help = "\
 Each line of stdin is one operation:
   {\"op\":\"expect\",\"key\":\"a\",\"version\":7}   condition; or \"value\":\"x\", \"absent\":true, \"present\":true
-  {\"op\":\"no_other_keys\",\"prefix\":\"a\"}     condition: it has only keys that an expect names; or \"from\", \"to\"
+  {\"op\":\"no_other_keys\",\"prefix\":\"a\"}     condition: only keys of an expect; or \"from\", \"to\"
   {\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}      optionally with \"ttl\":\"30s\" or \"ttl_ms\":30000
   {\"op\":\"del\",\"key\":\"b\"}
   {\"op\":\"incr\",\"key\":\"n\",\"by\":-5}

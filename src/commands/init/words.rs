@@ -12,7 +12,7 @@ use crate::cli::exit::Failure;
 use crate::cli::output::shell_word;
 
 /// The flags that take no value.
-const SWITCHES: [&str; 2] = ["--ipv6", "--plaintext"];
+const SWITCHES: [&str; 3] = ["--no-scaling", "--ipv6", "--plaintext"];
 /// The flags that take a comma-separated list.
 const LISTS: [&str; 4] = ["--masters", "--zones", "--split-keys", "--replace"];
 /// The extensions of files that hold lists or configs. None is a top-level domain.

@@ -21,6 +21,8 @@ pub(in crate::sim) struct Exchange {
     routes: BTreeMap<u64, KeptRoutes>,
     /// The nodes that read rows only when their engine runs, and those reads.
     late_readers: BTreeSet<u64>,
+    /// Those of them that read only on command.
+    held_readers: BTreeSet<u64>,
     late_reads: BTreeMap<u64, Vec<(ShardId, Box<RowRead>)>>,
 }
 
@@ -47,7 +49,15 @@ impl World {
                 self.keep_routes(n.parse().ok()?, how == "pin");
             }
             ["rows", n, "late"] => drop(self.exchange.late_readers.insert(n.parse().ok()?)),
-            ["rows", n, "prompt"] => drop(self.exchange.late_readers.remove(&n.parse().ok()?)),
+            ["rows", n, "held"] => {
+                self.exchange.late_readers.insert(n.parse().ok()?);
+                self.exchange.held_readers.insert(n.parse().ok()?);
+            }
+            ["rows", n, "now"] => drop(self.answer_late_reads(n.parse().ok()?)),
+            ["rows", n, "prompt"] => {
+                self.exchange.late_readers.remove(&n.parse().ok()?);
+                self.exchange.held_readers.remove(&n.parse().ok()?);
+            }
             ["completed", request] => self.check_completed(request.parse().ok()?),
             ["settled"] => self.check_settled(),
             _ => return None,
@@ -132,6 +142,10 @@ impl World {
 
     /// Runs the reads that have waited for a node's engine. Returns false if there were none.
     pub(in crate::sim) fn run_late_reads(&mut self, n: u64) -> bool {
+        !self.exchange.held_readers.contains(&n) && self.answer_late_reads(n)
+    }
+
+    fn answer_late_reads(&mut self, n: u64) -> bool {
         let reads = self.exchange.late_reads.remove(&n).unwrap_or_default();
         for (shard, read) in &reads {
             let rows = self.read_rows(n, read);

@@ -22,6 +22,7 @@
 //! | `at 1 transaction put a v + range c..f + …` | submits a batch that may span shards |
 //! | `routes 1 keep\|pin\|follow` | keeps a node's routes until it asks for one; for good; not at all |
 //! | `rows 1 late\|prompt` | reads the rows of transactions at the next `apply`; at once |
+//! | `rows 1 held`, `rows 1 now` | reads them only on command; gives that command |
 //! | `completed 3`, `settled` | requires an outcome of transaction #3; that no lock or decision remains |
 //! | `at 1 raise FLOOR` | raises the shard's versions (V1) |
 //! | `at 1 load a v VERSION [TTL_MS] + …` | loads rows with their versions (V2) |
@@ -93,7 +94,7 @@ pub struct ScriptResult {
 /// The error for a script line that is not a valid command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "line {line}: `{text}` is not a scenario command; chainnode/src/sim/script.rs lists the commands"
+    "line {line}: `{text}` is not a scenario command; chainnode/src/sim/script/mod.rs lists the commands"
 )]
 pub struct ScriptError {
     line: usize,
