@@ -462,6 +462,15 @@ fn a_stale_last_in_sync_member_is_kept_and_raises_an_alarm() {
         .run(&["put", "k", "v", "--endpoints", &direct])
         .ended(0);
     http::post(&http, "/debug/testing/refuse-configs?on=false");
+    // After a few seconds without a link, the masters remove the other node again.
+    wait_until_or_dump("the other node has joined", &cluster, || {
+        let join = ["chain", "add-member", "1", other, "--no-wait"];
+        cluster.run(&join);
+        let members = cluster
+            .status()
+            .map(|status| chain(&status, 1)["members"].clone());
+        members.is_some_and(|members| members[1]["in_sync"] == true)
+    });
     wait_in_sync(&cluster, 1, 2);
 }
 

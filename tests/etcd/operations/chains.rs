@@ -19,8 +19,11 @@ async fn a_recovered_shard_is_refused_until_its_versions_are_raised() {
     let port = Port::of(&cluster, 1).await;
     let seen = Seen::write(&port).await;
     let mut open = port.watch(watch("*", 0)).await;
+    // The removal of the dead node would change the epoch that the recovery expects.
+    cluster.json(&["controller", "pause", "membership"]);
     cluster.kill(2);
     cluster.json(&["chain", "recover", "1", "1", "--yes"]);
+    cluster.json(&["controller", "resume", "membership"]);
     open.assert_interrupted().await;
     let advice = "run `catena chain raise-versions 1`";
     port.once_refused(get("*"), advice).await;
