@@ -99,6 +99,7 @@ pub(crate) use self::split::parent::is_own_key;
 pub use self::split::past_forks::{ForkRun, PastFork};
 pub(crate) use self::split::rebuild::Startup;
 pub use self::status::Status;
+pub(crate) use self::transaction::give_up_at;
 pub(crate) use self::transaction::io::{RowRead, Rows, TransactionInput, TransactionOutput};
 pub use self::write::append_delta::{AppendDeltas, MissingBase, apply_delta};
 pub use self::write::preread::PrereadRows;

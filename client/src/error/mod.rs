@@ -260,8 +260,8 @@ impl Cause {
             Self::Overflow => "use a smaller increment, or reset the counter",
             Self::ValueTooLarge => "continue in another key",
             Self::CrossShard(_) => {
-                "keep keys that change together in one shard, or finish the upgrade to protocol \
-                 level 4; `catena chain list` shows the shard boundaries"
+                "use the keys of fewer shards, or finish the upgrade if the protocol level is \
+                 below 4; `catena chain list` shows the shard boundaries"
             }
             Self::ForeignCluster(_) => "use the endpoints of one cluster only",
             Self::ReadOnly(_) => {

@@ -63,6 +63,8 @@ pub(super) struct Attempt {
     /// The start of the part that the last attempt could not reach; `None` after a conflict. This
     /// attempt locks nothing else until that part has voted.
     unreachable: Option<Bytes>,
+    /// The shard of the last conflict.
+    contended: ShardId,
     /// The memory of the transaction, and of the rows that its parts have read, in bytes.
     bytes: usize,
     found_bytes: usize,
@@ -185,8 +187,9 @@ impl Attempt {
     }
 
     /// Returns the reason why the request has not been decided in time.
-    fn failure(&self, shard: ShardId) -> Refusal {
+    fn failure(&self) -> Refusal {
         let Some(key) = &self.unreachable else {
+            let shard = self.contended;
             return Refusal::Locked { shard };
         };
         let key = printable(&key[..key.len().min(KEY_SHOWN_BYTES_MAX)]).into();
@@ -246,6 +249,7 @@ impl Replica {
             vote_timeout: VOTE_TIMEOUT_MIN + VOTE_TIME_PER_BYTE * bytes as u32,
             is_ordered: false,
             unreachable: None,
+            contended: shard,
         };
         self.begin_attempt(now, attempt, out);
         Ok(())
@@ -395,6 +399,7 @@ impl Replica {
             return self.postpone(now, attempt, key, out);
         }
         if is_conflict {
+            attempt.contended = shard;
             self.abort(&mut attempt, None, out);
             return self.begin_attempt(now, attempt, out);
         }
@@ -423,7 +428,7 @@ impl Replica {
                 self.abort(&mut attempt, Some(key), out);
             }
             if attempt.give_up_at <= now {
-                let failure = attempt.failure(self.id.shard);
+                let failure = attempt.failure();
                 attempt.refuse(failure, out);
             } else {
                 // A division that is still to come must not meet the new attempt.

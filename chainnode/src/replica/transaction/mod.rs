@@ -108,7 +108,7 @@ impl Transactions {
 
 /// Returns the time at which a request stops waiting. It leaves the client time to receive the
 /// refusal, without which the outcome would be unknown.
-fn give_up_at(now: Mono, deadline: Mono) -> Mono {
+pub(crate) fn give_up_at(now: Mono, deadline: Mono) -> Mono {
     let left = deadline.since(now);
     now.plus((left - (left / 4).min(3 * TICK)).min(REQUEST_WAIT_MAX))
 }

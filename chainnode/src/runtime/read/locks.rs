@@ -17,7 +17,7 @@ use catena_proto::time::Mono;
 use tokio::sync::oneshot;
 
 use super::ReadPath;
-use crate::replica::{ReadView, Replica};
+use crate::replica::{ReadView, Replica, give_up_at};
 use crate::runtime::base::clock;
 use crate::runtime::state::topology::Shard;
 use crate::runtime::state::work::{DriverInbox, Work};
@@ -98,6 +98,7 @@ impl ReadPath {
         deadline: Mono,
     ) -> Result<bool, Refusal> {
         let is_locked = |replica: &Replica| replica.is_locked(key, seq);
+        let deadline = deadline_for(is_locked(&shard.replica.read()), deadline);
         let waited = self.wait_while(shard, view, seq, deadline, is_locked).await;
         match waited {
             Err(_) if is_locked(&shard.replica.read()) => Err(locked(shard.id, key)),
@@ -115,11 +116,21 @@ impl ReadPath {
         deadline: Mono,
     ) -> Result<bool, Refusal> {
         let is_locked = |replica: &Replica| replica.locked_key(range, seq, false).is_some();
+        let deadline = deadline_for(is_locked(&shard.replica.read()), deadline);
         let waited = self.wait_while(shard, view, seq, deadline, is_locked).await;
         waited.map_err(|late| {
             let replica = shard.replica.read();
             (replica.locked_key(range, seq, false)).map_or(late, |key| locked(shard.id, key))
         })
+    }
+}
+
+/// Returns the end of a wait. One for a lock ends early enough for the client to learn the cause.
+fn deadline_for(is_locked: bool, deadline: Mono) -> Mono {
+    if is_locked {
+        give_up_at(clock::now(), deadline)
+    } else {
+        deadline
     }
 }
 

@@ -85,7 +85,7 @@ fn divided_groups(state: &MasterState, pattern: Bytes) -> Vec<String> {
     let listed = divided.by_ref().take(WARNINGS_MAX).map(|(chain, group)| {
         format!(
             "the keys with the prefix `{}` are already divided at `{}`, the start of shard {}: a \
-             batch with keys on both sides fails",
+             batch with keys on both sides fails unless it can span shards",
             printable(&group.start),
             printable(&chain.range.start),
             chain.shard

@@ -42,7 +42,7 @@ pub(crate) fn plan(
     let warnings = state.keep_together().group_of(&key).map(|group| {
         format!(
             "the split divides the keys with the prefix `{}`, which are kept together: a batch \
-             with keys on both sides fails",
+             with keys on both sides fails unless it can span shards",
             printable(&group.start)
         )
     });

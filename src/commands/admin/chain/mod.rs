@@ -63,8 +63,8 @@ Examples:
     /// Split a shard in two, without copying data
     #[command(after_help = "\
 The shard keeps the keys below the split key. A new shard on the same nodes takes the rest, and the
-placement controller may move it later. Reads and writes continue. A batch is atomic within one
-shard, so a batch with keys on both sides of the split key fails afterwards. A split cannot be
+placement controller may move it later. Reads and writes continue. A batch with keys on both sides
+then costs two commits, and fails if its client is older than 0.4. A split cannot be
 undone, so one within a namespace that etcd clients use is refused.
 
 Examples:

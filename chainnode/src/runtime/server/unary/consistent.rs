@@ -23,6 +23,7 @@ use super::kv::{KvService, invalid};
 use super::requester::Requester;
 use super::scans::{PageSender, Pages, send_page};
 use super::snapshots::LocalPart;
+use crate::replica;
 use crate::runtime::base::clock;
 use crate::runtime::server::forward::snapshots::RemotePart;
 use crate::runtime::state::routes::Subrange;
@@ -107,6 +108,7 @@ impl KvService {
         pages: &PageSender,
     ) -> Result<(), Status> {
         let (mut failures, mut pauses, mut attempts) = (Failures::new(), false, 0);
+        let give_up_at = replica::give_up_at(clock::now(), by.deadline);
         loop {
             let subranges = self.snapshot_subranges(&call.range, by).await?;
             let attempt = async {
@@ -134,7 +136,7 @@ impl KvService {
             };
             attempts += 1;
             let backoff = BACKOFF_STEP * attempts;
-            if attempts == ATTEMPTS_MAX || clock::until(by.deadline) <= backoff {
+            if attempts == ATTEMPTS_MAX || clock::now().plus(backoff) >= give_up_at {
                 return Err(status);
             }
             tokio::time::sleep(backoff).await;
