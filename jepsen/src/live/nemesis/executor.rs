@@ -295,8 +295,10 @@ impl<T: Fn(Phase)> Execution<'_, T> {
                 return;
             }
             let begun = self.activity.begun();
+            // A node may have exited at the very end of a disk fault. The final checks judge that.
+            let was_running = self.context.lab.pid(*victim).is_some();
             let exit = self.context.lab.terminate(*victim, SHUTDOWN_TIMEOUT).await;
-            if !exit.is_some_and(|status| status.success()) {
+            if was_running && !exit.is_some_and(|status| status.success()) {
                 (self.report)(Phase::Finding(format!(
                     "{victim} did not shut down cleanly within {SHUTDOWN_TIMEOUT:?}: {exit:?}"
                 )));
