@@ -24,7 +24,7 @@ def commit(conditions: list[pb.BatchCondition], changes: list[pb.BatchChange]) -
     kind = kv.Batch(pb.BatchRequest(batch=batch), timeout=5).outcome.kind
     if kind not in (pb.OUTCOME_KIND_WRITTEN, pb.OUTCOME_KIND_CONDITION_FAILED):
         raise ValueError(pb.OutcomeKind.Name(kind))
-    return kind == pb.OUTCOME_KIND_WRITTEN
+    return bool(kind == pb.OUTCOME_KIND_WRITTEN)
 
 
 def transfer(source: bytes, target: bytes, amount: int) -> bool:
