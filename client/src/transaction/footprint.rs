@@ -1,4 +1,4 @@
-//! What one run of a transaction has read and written, and the batch that commits it. It does no
+//! The reads and writes of one run of a transaction, and the batch that commits it. It does no
 //! I/O.
 
 use std::collections::BTreeMap;

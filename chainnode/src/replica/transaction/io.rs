@@ -1,4 +1,4 @@
-//! What a replica asks of its node for transactions, and the responses.
+//! The requests of a replica to its node for transactions, and the responses.
 //!
 //! A replica knows neither the other shards nor its engine. Its node finds the head of a key,
 //! divides a transaction by the routes that it knows, and reads rows. None of that is trusted: a

@@ -43,7 +43,7 @@ pub(super) enum Blocker {
     Waiter(Rank),
 }
 
-/// What a waiter does once it has its locks.
+/// The action of a waiter once it has its locks.
 #[derive(Clone, Debug)]
 pub(super) enum Work {
     /// A write within this shard.

@@ -9,7 +9,7 @@ use catena_proto::time::Mono;
 
 use crate::replica::{Mutant, Replica};
 
-/// What a replica has done as a head, since its process started.
+/// Counters of the work of a replica as a head, since its process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TransactionCounts {
     /// Transactions whose outcome it has logged as their home.

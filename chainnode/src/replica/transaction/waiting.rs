@@ -347,7 +347,7 @@ const fn may_wait(work: &Work) -> bool {
 }
 
 /// Refuses the prepares of a queue whose epoch has ended, and returns its writes. The next epoch
-/// searches for all expired keys anew.
+/// searches for all expired keys again.
 pub(super) fn withdraw(queue: Queue, out: &mut Outputs) -> Vec<Submission> {
     let mut writes = Vec::new();
     for waiter in queue.into_waiters() {
