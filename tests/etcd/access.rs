@@ -195,15 +195,15 @@ async fn rights_on_keys(web: &Port) {
                 prev_kv,
                 ..put(key, "1")
             };
-            assert_eq!(web.call(request).await.err().map(|it| it.1), expected);
+            assert_eq!(web.call(request).await.err().map(|error| error.1), expected);
             let request = DeleteRangeRequest {
                 prev_kv,
                 ..delete(key)
             };
-            assert_eq!(web.call(request).await.err().map(|it| it.1), expected);
+            assert_eq!(web.call(request).await.err().map(|error| error.1), expected);
         }
         let error = web.call(delete(&format!("{key}*"))).await.err();
-        assert_eq!(error.map(|it| it.1), refusal(may_write && may_read));
+        assert_eq!(error.map(|error| error.1), refusal(may_write && may_read));
     }
     // A branch that is not taken counts too, at any depth.
     let hidden = Request::RequestTxn(txn([Request::RequestRange(get("/other"))]));

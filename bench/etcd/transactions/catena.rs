@@ -32,12 +32,13 @@ pub(crate) async fn check(client: &Client, accounts: &Accounts) -> Result<()> {
             (count, total) = (count + 1, total + balance(Some(&row.value))?);
         }
     }
-    match (count, total) == (accounts.count.get(), 0) {
-        true => Ok(()),
-        false => Err(format!(
+    if (count, total) == (accounts.count.get(), 0) {
+        Ok(())
+    } else {
+        Err(format!(
             "{count} of {} accounts add up to {total}, not 0",
             accounts.count
-        ))?,
+        ))?
     }
 }
 

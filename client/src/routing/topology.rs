@@ -364,7 +364,7 @@ impl State {
 
     fn is_outdated(&self, chain: &ChainHandle) -> bool {
         let current = self.handle(chain.shard);
-        current.is_none_or(|it| it.epoch != chain.epoch || it.range != chain.range)
+        current.is_none_or(|current| current.epoch != chain.epoch || current.range != chain.range)
     }
 
     /// Makes `seen` reads linearizable until the next write to their shard. The positions of a

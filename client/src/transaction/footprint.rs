@@ -134,9 +134,10 @@ impl Footprint {
 
 /// Returns the part of `range` that a scan has passed when it returns `last`.
 pub(super) fn up_to(mut range: KeyRange, last: &Bytes, reverse: bool) -> KeyRange {
-    match reverse {
-        true => range.start = last.clone(),
-        false => range.end = Some(key_after(last)),
+    if reverse {
+        range.start = last.clone();
+    } else {
+        range.end = Some(key_after(last));
     }
     range
 }

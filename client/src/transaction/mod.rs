@@ -161,9 +161,10 @@ impl Transaction {
         }
         let row = |(key, row): (Bytes, Value)| ScanRow {
             key,
-            value: match range.keys_only {
-                true => Bytes::new(),
-                false => row.value,
+            value: if range.keys_only {
+                Bytes::new()
+            } else {
+                row.value
             },
             version: row.version,
             ttl: row.ttl,

@@ -100,9 +100,10 @@ async fn error_from_inconsistent_reads_is_not_returned() {
             client.batch(count_in_two_shards()).await?;
         }
         tx.put("never", "written");
-        match first.is_some() == tx.get("z").await?.is_some() {
-            true => Err::<(), _>(Error::Failed(Cause::Overflow)),
-            false => Err(Error::Failed(Cause::NotANumber)),
+        if first.is_some() == tx.get("z").await?.is_some() {
+            Err::<(), _>(Error::Failed(Cause::Overflow))
+        } else {
+            Err(Error::Failed(Cause::NotANumber))
         }
     });
     assert_eq!(result.await, Err(Error::Failed(Cause::Overflow)));

@@ -86,9 +86,10 @@ pub(crate) fn has_no_phantom(rows: &Rows) -> Result<(), String> {
     let is_possible = |(older, count): (usize, Option<usize>)| {
         count.is_some_and(|count| (older..PHANTOM_ROWS_MAX).contains(&count))
     };
-    match counts.into_iter().enumerate().all(is_possible) {
-        true => Ok(()),
-        false => Err(format!("an insert has missed another one: {rows:?}")),
+    if counts.into_iter().enumerate().all(is_possible) {
+        Ok(())
+    } else {
+        Err(format!("an insert has missed another one: {rows:?}"))
     }
 }
 

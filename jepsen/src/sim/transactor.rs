@@ -84,9 +84,10 @@ impl Transactor {
     }
 
     fn key_to_read(&mut self) -> &'static str {
-        match self.rng.one_in(5) {
-            true => CLIENT_KEYS[self.rng.index(CLIENT_KEYS.len())],
-            false => self.key(),
+        if self.rng.one_in(5) {
+            CLIENT_KEYS[self.rng.index(CLIENT_KEYS.len())]
+        } else {
+            self.key()
         }
     }
 

@@ -191,9 +191,10 @@ fn range(line: &mut Object) -> Result<(KeyRange, String), String> {
             let from = from.map_or("the start".into(), |key| printable(key));
             let to = to.map_or("the end".into(), |key| printable(key));
             let range = KeyRange { start, end };
-            match range.is_empty() {
-                true => Err("`to` is exclusive, and must be greater than `from`".into()),
-                false => Ok((range, format!("from {from} to {to}"))),
+            if range.is_empty() {
+                Err("`to` is exclusive, and must be greater than `from`".into())
+            } else {
+                Ok((range, format!("from {from} to {to}")))
             }
         }
     }

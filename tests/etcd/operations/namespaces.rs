@@ -46,7 +46,10 @@ async fn a_second_namespace_has_its_own_keys_members_and_history() {
     let mut ids = Vec::new();
     for (node, port) in [(1, &first), (2, &second)] {
         let list = port.ok(MemberListRequest::default()).await;
-        assert_eq!(Vec::from_iter(list.members.iter().map(|it| it.id)), [node]);
+        assert_eq!(
+            Vec::from_iter(list.members.iter().map(|member| member.id)),
+            [node]
+        );
         ids.push(list.header.expect("a header").cluster_id);
     }
     assert_ne!(ids[0], ids[1]);

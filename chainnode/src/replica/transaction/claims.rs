@@ -120,7 +120,7 @@ pub(super) fn locks_of_batch(batch: &Batch, ranges: &[KeyRange]) -> LockSet {
     let read = batch
         .conditions
         .iter()
-        .map(|it| &it.key)
+        .map(|op| &op.key)
         .chain(&batch.reads);
     let read = read.map(|key| (key.clone(), LockMode::Shared));
     let mut keys: Vec<_> = changed.chain(read).collect();

@@ -69,7 +69,7 @@ impl Resolution {
         let outside = |span: &KeyRange| {
             [
                 span.overlap(&before),
-                after.as_ref().and_then(|it| span.overlap(it)),
+                after.as_ref().and_then(|after| span.overlap(after)),
             ]
         };
         let left: Vec<KeyRange> = covered.iter().flat_map(outside).flatten().collect();
@@ -181,7 +181,8 @@ impl Replica {
                 prepared(&attempt).map(|(it, vote)| (it.span.clone(), vote.position)),
             ),
         });
-        let bytes = (decision.clone()).map(|it| TransactionRecord::Decision(it).encode());
+        let bytes =
+            (decision.clone()).map(|decision| TransactionRecord::Decision(decision).encode());
         match self.admit_outcome(batch, &attempt, bytes.as_ref(), out) {
             Ok(true) => {}
             Ok(false) => return attempt.release(out),

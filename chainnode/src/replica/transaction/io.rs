@@ -137,7 +137,8 @@ impl RowRead {
     /// Returns true if the read is too long for an async worker, even from memory.
     pub(crate) fn is_long(&self) -> bool {
         let batch = catena_proto::internal::transaction::batch_of(&self.command);
-        let is_large = batch.is_some_and(|it| it.count() > catena_proto::limits::BATCH_OPS_MAX);
+        let is_large =
+            batch.is_some_and(|batch| batch.count() > catena_proto::limits::BATCH_OPS_MAX);
         is_large || !self.ranges.is_empty()
     }
 

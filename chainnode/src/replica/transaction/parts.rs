@@ -207,7 +207,7 @@ mod tests {
             },
             ranges: [range("e", Some("k"))].into(),
         };
-        let shard_of = |key: &[u8]| shards.iter().find(|it| it.contains(key)).cloned();
+        let shard_of = |key: &[u8]| shards.iter().find(|shard| shard.contains(key)).cloned();
         let parts = parts(transaction, shard_of).expect("parts");
         let summary = |part: Part| (part.span, part.conditions, part.reads);
         assert_eq!(

@@ -126,7 +126,12 @@ impl Driver {
             }
             TransactionBody::Route(chain) => drop(self.ctx.topology.learn_newer(&chain)),
             TransactionBody::Paused(id) => {
-                if let Some(begun) = self.exchange.pauses.get_mut(&id).and_then(|it| it.1.take()) {
+                if let Some(begun) = self
+                    .exchange
+                    .pauses
+                    .get_mut(&id)
+                    .and_then(|pause| pause.1.take())
+                {
                     // The scan may have ended.
                     let _ = begun.send(());
                 }

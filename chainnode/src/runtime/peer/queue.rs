@@ -234,7 +234,10 @@ pub(crate) fn weight(message: &Message) -> usize {
             Body::StatePage(page) => {
                 let rows = page.rows.iter().map(|r| r.key.len() + r.value.len() + 32);
                 let slots = page.sessions.iter().map(|s| 64 + 64 * s.slots.len());
-                let open = page.transactions.iter().map(|it| 16 + it.bytes.len());
+                let open = page
+                    .transactions
+                    .iter()
+                    .map(|record| 16 + record.bytes.len());
                 rows.chain(slots).chain(open).sum()
             }
             Body::Transaction(message) => message.body.weight(),

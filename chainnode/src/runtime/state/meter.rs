@@ -140,9 +140,10 @@ impl Meter {
     /// See [`ShardLoad::single_shard_batch_age`].
     fn single_shard_batch_age(&self, now: Mono) -> Option<Duration> {
         let at = self.single_shard_batch_at.lock();
-        match self.has_single_shard_batch.load(Ordering::Relaxed) {
-            true => Some(Duration::ZERO),
-            false => at.map(|at| now.since(at)),
+        if self.has_single_shard_batch.load(Ordering::Relaxed) {
+            Some(Duration::ZERO)
+        } else {
+            at.map(|at| now.since(at))
         }
     }
 

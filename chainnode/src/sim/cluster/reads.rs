@@ -138,9 +138,10 @@ impl World {
         };
         if let KeyState::WaitFor(seq) = state {
             read.waits_for = Some((epoch, seq));
-            return Err(match replica.is_locked(&key, seq) {
-                true => "waits for a lock".to_owned(),
-                false => format!("waits until {seq} is committed"),
+            return Err(if replica.is_locked(&key, seq) {
+                "waits for a lock".to_owned()
+            } else {
+                format!("waits until {seq} is committed")
             });
         }
         let row = self.row(n, &key, state)?;

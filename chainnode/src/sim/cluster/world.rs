@@ -224,9 +224,10 @@ impl World {
     /// Returns the start of the selected shard's lines in the transcript. After a split, several
     /// chains on the same nodes take the same steps.
     fn shard_prefix(&self) -> String {
-        match self.has_splits() {
-            true => format!("s{}: ", self.shard()),
-            false => String::new(),
+        if self.has_splits() {
+            format!("s{}: ", self.shard())
+        } else {
+            String::new()
         }
     }
 

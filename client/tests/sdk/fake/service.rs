@@ -235,9 +235,10 @@ impl Kv for Node {
         let request = request.into_inner();
         let across_shards = (request.batch.as_ref()).is_some_and(|batch| batch.across_shards);
         let call = BatchCall::try_from(request).map_err(Refusal::from)?;
-        let command = match across_shards {
-            true => Command::Transaction(Transaction::from(call.batch)),
-            false => Command::Batch(call.batch),
+        let command = if across_shards {
+            Command::Transaction(Transaction::from(call.batch))
+        } else {
+            Command::Batch(call.batch)
         };
         self.unary_command(call.request, &command)
     }

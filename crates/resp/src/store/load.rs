@@ -103,9 +103,10 @@ impl<'a> Loader<'a> {
                 *newest = (*version).max(*newest);
                 was_current = self.start.get(shard).is_some_and(|start| version <= start);
             }
-            let moment = match was_current {
-                true => Moment::Start,
-                false => self.rows.next_moment(),
+            let moment = if was_current {
+                Moment::Start
+            } else {
+                self.rows.next_moment()
             };
             self.insert(key, value, moment, None)?;
         }

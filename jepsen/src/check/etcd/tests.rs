@@ -165,7 +165,7 @@ fn assert_finds(more: impl IntoIterator<Item = Record>, kinds: &[&str]) {
     let lines = valid()
         .into_iter()
         .chain(more)
-        .map(|it| it.to_line() + "\n");
+        .map(|event| event.to_line() + "\n");
     let records = Record::parse_all(&String::from_iter(lines)).expect("valid lines");
     let findings = check(&records);
     let found = Vec::from_iter(findings.violations.keys().copied());

@@ -62,7 +62,7 @@ pub(super) fn check(
             }
         }
         if !causes.assign(revision, candidates) {
-            let blamed = finished.iter().chain(&unknown).find(|it| explains(it));
+            let blamed = finished.iter().chain(&unknown).find(|op| explains(op));
             let kind = match blamed.map(|(_, call)| &call.outcome) {
                 None => "a revision has no cause",
                 Some(Outcome::Ok(_) | Outcome::Unknown(_)) => "a write took effect twice",
@@ -113,7 +113,8 @@ fn check_response(
     let mut replies = expected.replies.iter().zip(&response.replies);
     let is_right = expected.succeeded == response.succeeded
         && expected.replies.len() == response.replies.len()
-        && replies.all(|(expected, reply)| expected.as_ref().is_none_or(|it| it == reply));
+        && replies
+            .all(|(expected, reply)| expected.as_ref().is_none_or(|expected| expected == reply));
     if !is_right {
         findings.add("a response is wrong", || {
             format!("{}; expected {}", json(&request), json(&expected.replies))

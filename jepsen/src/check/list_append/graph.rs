@@ -146,9 +146,10 @@ impl Graph {
                 }
                 reached_by.insert(next, (vertex, dependency));
                 // A junction adds nothing to the length.
-                match next < self.transactions {
-                    true => queue.push_back(next),
-                    false => queue.push_front(next),
+                if next < self.transactions {
+                    queue.push_back(next);
+                } else {
+                    queue.push_front(next);
                 }
             }
         }

@@ -270,9 +270,10 @@ impl<'a> Copies<'a> {
                 let accounts = bank::take_accounts(&mut rows);
                 let checked = self.history.lock().check(&rows, span);
                 // Only a restore is consistent across shards.
-                match method.is_restore() {
-                    true => checked.and_then(|()| is_balanced(&accounts)),
-                    false => checked,
+                if method.is_restore() {
+                    checked.and_then(|()| is_balanced(&accounts))
+                } else {
+                    checked
                 }
             }
             Err(NoCopy::Broken(why)) => Err(why),

@@ -82,9 +82,10 @@ pub enum Workload {
 /// Returns the keys at which `workload` needs shard boundaries.
 #[must_use]
 pub fn split_keys(workload: Workload) -> Vec<String> {
-    match Workload::CROSS_SHARD.contains(&workload) {
-        true => cross_shard::boundaries(workload),
-        false => workload.split_key().into_iter().map(String::from).collect(),
+    if Workload::CROSS_SHARD.contains(&workload) {
+        cross_shard::boundaries(workload)
+    } else {
+        workload.split_key().into_iter().map(String::from).collect()
     }
 }
 

@@ -152,13 +152,14 @@ impl Faults {
     /// Formats the set as a `--faults` argument; empty for the default.
     pub(in crate::sim) fn argument(&self) -> String {
         let all = Self::default().0;
-        let names = match self.0.is_superset(&all) {
-            true => Vec::from_iter(
+        let names = if self.0.is_superset(&all) {
+            Vec::from_iter(
                 ["all"]
                     .into_iter()
                     .chain(self.0.difference(&all).map(|kind| kind.name())),
-            ),
-            false => self.0.iter().map(|kind| kind.name()).collect(),
+            )
+        } else {
+            self.0.iter().map(|kind| kind.name()).collect()
         };
         match names[..] {
             ["all"] => String::new(),

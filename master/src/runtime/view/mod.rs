@@ -319,7 +319,11 @@ mod tests {
         };
         let refused = [1, 5].map(|node| (NodeId::new(node), "taken".to_owned()));
         let nodes = view.with_refused(refused.into()).nodes;
-        let shown = Vec::from_iter(nodes.iter().map(|it| (it.node_id, &*it.state, &*it.why)));
+        let shown = Vec::from_iter(
+            nodes
+                .iter()
+                .map(|node| (node.node_id, &*node.state, &*node.why)),
+        );
         assert_eq!(shown, [(1, "suspect", "taken"), (5, "down", "taken")]);
     }
 }

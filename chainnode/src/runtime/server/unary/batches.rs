@@ -62,8 +62,8 @@ impl KvService {
             Ok(shard) => return self.decide(shard, request, command, by).await,
             Err(head) => head,
         };
-        let is_plain =
-            batch_of(&command).is_none_or(|it| it.otherwise.is_empty() && it.reads.is_empty());
+        let is_plain = batch_of(&command)
+            .is_none_or(|batch| batch.otherwise.is_empty() && batch.reads.is_empty());
         if self.ctx.topology.config().level < Level::RELEASE_0_2 && !is_plain {
             // A head of release 0.1 would silently drop the fields that it does not know.
             let why =

@@ -264,9 +264,12 @@ impl KvService {
                     Part::Remote(part) => part.read().await,
                 };
                 let mut page;
-                (page, has_more) = read.map_err(|status| match has_sent {
-                    true => Setback::Final(status),
-                    false => Setback::Node(*node, status),
+                (page, has_more) = read.map_err(|status| {
+                    if has_sent {
+                        Setback::Final(status)
+                    } else {
+                        Setback::Node(*node, status)
+                    }
                 })?;
                 (page.rows).truncate(usize::try_from(left).unwrap_or(usize::MAX));
                 left -= page.rows.len() as u64;

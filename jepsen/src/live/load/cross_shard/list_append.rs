@@ -51,9 +51,10 @@ pub(super) async fn step(worker: &mut Worker, client: &Client, layout: Layout, k
         let element = worker.rng.one_in(2).then(|| text(&worker.fresh_value()));
         steps.push(Step { key, element });
     }
-    let method = match worker.rng.one_in(2) {
-        true => Method::Batch,
-        false => Method::Transact,
+    let method = if worker.rng.one_in(2) {
+        Method::Batch
+    } else {
+        Method::Transact
     };
     if method == Method::Batch {
         // A batch reads before it writes, and changes each key once.
