@@ -131,6 +131,16 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
         "bench/etcd",
         &["catena-client", "catena-etcd"],
     ),
+    (
+        "catena-peers",
+        "bench/peers",
+        &[
+            "catena-platform",
+            "catena-proto",
+            "catena-client",
+            "catena-bench",
+        ],
+    ),
     ("catena-gateway", "examples/gateway", &["catena-client"]),
     (
         "catena",

@@ -1,10 +1,10 @@
 """Catena against etcd, Redis and Kvrocks, with Rust clients.
 
-Builds examples/peers with cargo, and passes it BINARY and all later arguments.
+Builds bench/peers with cargo, and passes it BINARY and all later arguments.
 
 examples:
   bench/run peers target/release/catena --redis redis-server --only clients --output json
-  bench/run peers target/release/catena --help    # lists the flags of examples/peers
+  bench/run peers target/release/catena --help    # lists the flags of bench/peers
 """
 
 import os
@@ -17,12 +17,13 @@ from runner.report import Rows
 
 
 def add_flags(parser: Parser) -> None:
-    parser.add_argument("rest", nargs=REMAINDER, metavar="FLAGS", help="for examples/peers")
+    parser.add_argument("rest", nargs=REMAINDER, metavar="FLAGS", help="for bench/peers")
 
 
 def run(args: Namespace) -> Rows:
     require("cargo", "Rust")
     manifest = Path(__file__).resolve().parents[3] / "Cargo.toml"
-    cargo = ["cargo", "run", *flags(release=True, manifest_path=manifest, example="peers"), "--"]
+    build = flags(release=True, manifest_path=manifest, package="catena-peers", example="peers")
+    cargo = ["cargo", "run", *build, "--"]
     own = flags(catena=args.binary, output="json" if args.output == "json" else None)
     os.execvp("cargo", [*cargo, *own, *args.rest])
