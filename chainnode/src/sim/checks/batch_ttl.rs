@@ -70,7 +70,7 @@ impl Oracle {
         for (key, row) in batch.reads.iter().zip(found.iter().flatten()) {
             let returned = row.clone().map(|row| (row.value, row.version));
             let was = self.value(key, version.prev());
-            if returned != was {
+            if returned != was && self.has_history_of(key, version) {
                 let what = format!(
                     "at seq {version} {key:?} was {was:?}, but the batch returned {returned:?}"
                 );
@@ -78,6 +78,10 @@ impl Oracle {
             }
         }
         for change in changes {
+            // Either half of a split responds to the retry of an earlier batch.
+            if !self.has_history_of(&change.key, version) {
+                continue;
+            }
             let effect = record.effects.iter().find(|e| e.key == change.key);
             let done = match (&change.op, effect) {
                 (ChangeOp::Put { value, .. }, Some(effect)) => {

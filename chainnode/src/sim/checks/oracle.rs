@@ -78,6 +78,8 @@ pub struct Oracle {
     pub(in crate::sim) splits: Vec<(Seq, ChainConfig)>,
     /// The position up to which the history is that of the shard's parent.
     inherited: Seq,
+    /// The keys whose effects the inherited records still have.
+    inherited_keys: Option<KeyRange>,
     /// The epoch of the latest recovery with loss. Only the records from then on are checked.
     pub(in crate::sim) restarted_in: Epoch,
     /// The position of the newest committed record from before that recovery.
@@ -218,6 +220,7 @@ impl Oracle {
         history.executed.retain(|_, seq| *seq <= at);
         history.acknowledged_at.retain(|seq, _| *seq <= at);
         history.inherited = at;
+        history.inherited_keys = Some(range.clone());
         history
     }
 
@@ -227,6 +230,13 @@ impl Oracle {
         (self.executed, self.owners) = (history.executed, history.owners);
         (self.acknowledged_at, self.inherited) = (history.acknowledged_at, history.inherited);
         (self.restarted_in, self.restarted_at) = (history.restarted_in, history.restarted_at);
+        self.inherited_keys = history.inherited_keys;
+    }
+
+    /// Returns false if the record at `seq` is inherited, and `key` has stayed in the parent.
+    pub(in crate::sim) fn has_history_of(&self, key: &[u8], seq: Seq) -> bool {
+        let keys = self.inherited_keys.as_ref();
+        seq > self.inherited || keys.is_none_or(|keys| keys.contains(key))
     }
 
     /// Records the values that a record writes, resolving append deltas.

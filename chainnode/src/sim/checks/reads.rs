@@ -44,7 +44,9 @@ impl Oracle {
             .into_iter()
             .filter(|key| live.get(*key) != wanted.get(key))
             .count();
-        let mut explained = min_version == Seq::ZERO && wrong == 0;
+        // The first rows of a history after a recovery keep their versions.
+        let first_position = live.values().max().copied().unwrap_or(Seq::ZERO);
+        let mut explained = min_version <= first_position && wrong == 0;
         for (seq, committed) in &self.committed {
             if explained {
                 break;
