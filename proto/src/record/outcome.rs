@@ -57,13 +57,20 @@ pub fn encode_outcome(outcome: &Outcome, out: &mut impl BufMut) {
 ///
 /// # Errors
 /// The kind is unknown, or the input is truncated.
-#[inline]
+#[inline(always)]
 pub fn decode_outcome(from: &mut impl Buf) -> Result<Outcome, RecordError> {
-    Ok(match get_u8(from)? {
-        1 => Outcome::Written {
+    // Every member decodes a put's outcome four times, so that case needs no call.
+    match get_u8(from)? {
+        1 => Ok(Outcome::Written {
             version: Seq::new(get_varint(from)?),
-        },
-        kind @ (2 | 3) => Outcome::Deleted {
+        }),
+        kind => decode_other_outcome(kind, from),
+    }
+}
+
+fn decode_other_outcome(kind: u8, from: &mut impl Buf) -> Result<Outcome, RecordError> {
+    Ok(match kind {
+        2 | 3 => Outcome::Deleted {
             version: Seq::new(get_varint(from)?),
             existed: kind == 2,
         },

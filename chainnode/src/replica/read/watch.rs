@@ -14,7 +14,7 @@ use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{Epoch, Seq, ShardId};
 use catena_proto::limits;
-use catena_proto::record::{AppendDelta, Group, NewValue, Record};
+use catena_proto::record::{AppendDelta, Group, NewValue, RecordView};
 use catena_proto::time::Mono;
 use catena_proto::watch::{KeyChange, WatchBatch, WatchChange, WatchPosition};
 
@@ -220,7 +220,11 @@ impl Watch {
         if has_moved_keys {
             // Without a lease, the commit point may still be before the split record.
             if fresh && at.seq >= *self.split_by.get_or_insert(commit) {
-                return WatchStep::End(WatchEnd::Uncovered);
+                return WatchStep::End(if replica.is_past_split_records() {
+                    WatchEnd::Uncovered
+                } else {
+                    WatchEnd::Behind
+                });
             }
             // The first mark would confirm a position that may turn out to be invalid.
             self.sent_at.get_or_insert(now);
@@ -284,7 +288,6 @@ impl Watch {
         let mut batches = Vec::new();
         let (mut changes, mut bytes) = (Vec::new(), 0);
         for group in groups {
-            let records = group.decode().map_err(|why| unreadable(why.to_string()))?;
             if group.first != at.seq.next() {
                 let why = format!("record {} does not follow {}", group.first, at.seq);
                 return Err(unreadable(why));
@@ -299,8 +302,13 @@ impl Watch {
                 });
                 break;
             }
-            for (seq, record) in records {
-                let (more, weight) = self.changes(seq, record);
+            for record in group.views() {
+                // Every watch sees every write of its shard, so most records must cost it little.
+                if !record.keys().any(|(key, _)| self.range.contains(key)) {
+                    at.seq = record.seq;
+                    continue;
+                }
+                let (more, weight) = self.changes(&record);
                 // The changes of one record stay in one batch.
                 if !changes.is_empty() && bytes + weight > limits::WATCH_BATCH_BYTES_TARGET {
                     batches.push(WatchBatch {
@@ -311,7 +319,10 @@ impl Watch {
                 }
                 changes.extend(more);
                 bytes += weight;
-                at.seq = seq;
+                at.seq = record.seq;
+            }
+            if at.seq != group.last {
+                return Err(unreadable(format!("record {} is malformed", at.seq.next())));
             }
         }
         if !changes.is_empty() {
@@ -346,16 +357,19 @@ impl Watch {
             let why = format!("no record is stored after {after}");
             return Err(WatchEnd::Unreadable(why));
         }
+        // Records in memory were checked when they arrived.
+        let checked = committed.iter().try_for_each(Group::check);
+        checked.map_err(|error| WatchEnd::Unreadable(error.to_string()))?;
         self.consume(&committed, now)
     }
 
     /// Returns a record's changes to the watched keys, and their size in a message.
-    fn changes(&self, seq: Seq, record: Record) -> (Vec<WatchChange>, usize) {
-        let effects = record.effects.into_iter();
+    fn changes(&self, record: &RecordView<'_>) -> (Vec<WatchChange>, usize) {
+        let effects = record.effects();
         let watched = effects.filter(|effect| self.range.contains(&effect.key));
         let changes: Vec<WatchChange> = watched
             .map(|effect| WatchChange {
-                seq,
+                seq: record.seq,
                 now: match (effect.is_expiration(), effect.value) {
                     (true, _) => KeyChange::Expired,
                     (false, NewValue::Gone) => KeyChange::Deleted,
@@ -417,158 +431,4 @@ impl WatchEnd {
 }
 
 #[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use catena_proto::config::{ChainPhase, Member};
-    use catena_proto::ids::{DiskId, Incarnation, LogTime, NodeId, Origin};
-    use catena_proto::op::Outcome;
-    use catena_proto::record::{Effect, GroupBuilder, SessionChange};
-
-    use super::*;
-
-    const NOW: Mono = Mono::from_millis(1);
-
-    fn position(seq: u64) -> WatchPosition {
-        WatchPosition {
-            shard: ShardId::new(1),
-            seq: Seq::new(seq),
-            recovered: None,
-        }
-    }
-
-    fn watch(after: u64) -> Watch {
-        let range = KeyRange {
-            start: Bytes::from_static(b"b"),
-            end: Some(Bytes::from_static(b"c")),
-        };
-        Watch::new(ShardId::new(1), range, Some(position(after)))
-    }
-
-    /// Returns a group that starts at `first`. Each record sets its keys to a value of the given
-    /// length.
-    fn group(first: u64, records: &[(&[&str], usize)]) -> Group {
-        let origin = Origin {
-            epoch: Epoch::new(1),
-            incarnation: Incarnation::new(1),
-        };
-        let mut group = GroupBuilder::new(origin, Seq::new(first));
-        for (keys, bytes) in records {
-            let effect = |key: &&str| Effect {
-                key: Bytes::copy_from_slice(key.as_bytes()),
-                value: (*bytes > 0).then(|| vec![b'x'; *bytes].into()).into(),
-                expires: key.ends_with('!').then(|| LogTime::new(1)),
-            };
-            group.push(&Record {
-                at: LogTime::new(1),
-                request: None,
-                outcome: Outcome::Written { version: Seq::ZERO },
-                effects: keys.iter().map(effect).collect(),
-                session: SessionChange::None,
-            });
-        }
-        group.take().expect("the group has records")
-    }
-
-    #[test]
-    fn a_watch_returns_changes_to_its_keys_and_its_position() {
-        let mut watch = watch(4);
-        let records: [(&[&str], usize); 5] = [
-            (&["a"], 1),
-            (&["b1", "c", "b2"], 1),
-            (&["b1"], 0),
-            (&["b2!"], 0),
-            (&["c"], 1),
-        ];
-        let batches = watch
-            .consume(&[group(5, &records)], NOW)
-            .expect("the records are the next ones");
-        let [batch] = &batches[..] else {
-            panic!("expected one batch: {batches:?}");
-        };
-        assert_eq!(batch.position, position(9));
-        let put = || KeyChange::Put(Bytes::from_static(b"x"));
-        let events = batch.changes.iter();
-        let events: Vec<_> = events
-            .map(|c| (c.seq.get(), &c.key[..], c.now.clone()))
-            .collect();
-        let expected: [(u64, &[u8], KeyChange); 4] = [
-            (6, b"b1", put()),
-            (6, b"b2", put()),
-            (7, b"b1", KeyChange::Deleted),
-            (8, b"b2!", KeyChange::Expired),
-        ];
-        assert_eq!(events, expected);
-    }
-
-    #[test]
-    fn batches_are_bounded_and_a_record_is_never_split() {
-        let mut watch = watch(0);
-        let half = limits::WATCH_BATCH_BYTES_TARGET / 2;
-        let records: [(&[&str], usize); 4] = [
-            (&["b1"], half),
-            (&["b1", "b2", "b3"], half),
-            (&["b1"], 1),
-            (&["b2"], 1),
-        ];
-        let batches = watch
-            .consume(&[group(1, &records)], NOW)
-            .expect("the records are the next ones");
-        let events: Vec<_> = batches
-            .iter()
-            .map(|batch| (batch.position.seq.get(), batch.changes.len()))
-            .collect();
-        assert_eq!(events, [(1, 1), (2, 3), (4, 2)]);
-    }
-
-    #[test]
-    fn a_watch_ends_at_the_split_record_that_moves_its_keys() {
-        let consume = |start: &'static str, end: Option<&'static str>| {
-            let child = ChainConfig {
-                shard: ShardId::new(2),
-                epoch: Epoch::new(2),
-                range: KeyRange {
-                    start: start.into(),
-                    end: end.map(Bytes::from),
-                },
-                phase: ChainPhase::Serving,
-                recovered: Epoch::ZERO,
-                members: vec![Member {
-                    node: NodeId::new(1),
-                    disk: DiskId::new(1),
-                    joined_epoch: Epoch::new(1),
-                }],
-            };
-            let (before, after) = (group(5, &[(&["b9"], 1)]), group(7, &[(&["b1"], 1)]));
-            let split =
-                GroupBuilder::new(before.origin, Seq::new(6)).split(&child, LogTime::new(1));
-            let mut watch = watch(4);
-            let batches = watch.consume(&[before, split, after], NOW);
-            let batches = batches.expect("the records are the next ones");
-            (batches[0].position, watch.end, Box::new(child))
-        };
-        for start in ["a", "b5"] {
-            let (reached, end, child) = consume(start, None);
-            let at = Seq::new(6);
-            assert_eq!(
-                (reached, end),
-                (position(5), Some(WatchEnd::Split { at, child }))
-            );
-        }
-        let (reached, end, _) = consume("c", None);
-        assert_eq!((reached, end), (position(7), None));
-        let (_, end, _) = consume("b5", Some("b7"));
-        assert_eq!(end, Some(WatchEnd::Uncovered));
-    }
-
-    #[test]
-    fn a_gap_in_the_records_ends_the_watch() {
-        let later = group(6, &[(&["b"], 1)]);
-        let gap = watch(4).consume(std::slice::from_ref(&later), NOW);
-        assert!(matches!(gap, Err(WatchEnd::Unreadable(_))), "{gap:?}");
-        let nothing = watch(4).consume_stored(&[later], Seq::new(5), NOW);
-        assert!(
-            matches!(nothing, Err(WatchEnd::Unreadable(_))),
-            "{nothing:?}"
-        );
-    }
-}
+mod tests;

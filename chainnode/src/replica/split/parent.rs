@@ -434,6 +434,18 @@ impl Replica {
         both.is_some_and(|(meta, member)| meta.ceded_for == member.joined_epoch)
     }
 
+    /// Returns true if no split record can still commit for keys outside the data range. A replica
+    /// that has ceded them, or started without them, has not seen that record; only the head then
+    /// knows that it is not missing.
+    pub(in crate::replica) fn is_past_split_records(&self) -> bool {
+        let has_forked = self.meta.newest().is_some_and(|m| !m.forks.is_empty());
+        let is_solo = self.chain().is_some_and(|chain| chain.members.len() == 1);
+        if self.has_ceded_as_member() && !is_solo {
+            return false;
+        }
+        has_forked || (self.is_head() && self.splits.logged.is_empty())
+    }
+
     /// P5: gives up the keys beyond the config's range.
     pub(in crate::replica) fn cede_to_config(&mut self, out: &mut Outputs) {
         if let Some(end) = self.newest_config().and_then(|c| c.range.end.clone()) {
