@@ -14,6 +14,8 @@ use tonic::{Code, Status};
 
 use crate::Result;
 
+/// Connections to each endpoint, as in the other benchmarks with shared connections.
+pub(crate) const CONNECTIONS_PER_ENDPOINT: usize = 8;
 /// The size of the prefix of a message: a compression flag, and the length.
 const PREFIX_BYTES: usize = 5;
 /// The flow control window, which is so large that no server waits for it.
@@ -37,7 +39,14 @@ pub(crate) struct Responses {
 }
 
 impl Connection {
-    pub(crate) async fn open(addr: SocketAddr) -> Result<Self> {
+    /// Opens the connections that `clients` clients share, to each endpoint in turn.
+    pub(crate) async fn open_shared(endpoints: &[SocketAddr], clients: usize) -> Result<Vec<Self>> {
+        let count = clients.min(endpoints.len() * CONNECTIONS_PER_ENDPOINT);
+        let endpoints = endpoints.iter().cycle().take(count);
+        futures::future::try_join_all(endpoints.map(|addr| Self::open(*addr))).await
+    }
+
+    async fn open(addr: SocketAddr) -> Result<Self> {
         let socket = TcpStream::connect(addr).await;
         let socket = socket.map_err(|why| format!("cannot connect to {addr}: {why}"))?;
         socket.set_nodelay(true)?;

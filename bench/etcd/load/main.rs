@@ -12,10 +12,10 @@
 mod grpc;
 mod kv;
 mod meter;
+mod program;
 mod random;
 mod watch;
 
-use std::io::Write;
 use std::net::SocketAddr;
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::process::ExitCode;
@@ -62,30 +62,17 @@ enum Load {
     Watch,
 }
 
-/// Connections to each endpoint, as in the other benchmarks with shared connections.
-const CONNECTIONS_PER_ENDPOINT: usize = 8;
-
 async fn run(args: &Args) -> Result<()> {
-    let endpoints = args.endpoints.iter().cycle();
-    let shared = args.endpoints.len() * CONNECTIONS_PER_ENDPOINT;
-    let opening = endpoints.take(shared.min(args.clients.get()));
-    let connections = futures::future::try_join_all(opening.map(|addr| Connection::open(*addr)));
+    let connections = Connection::open_shared(&args.endpoints, args.clients.get());
     let connections = connections.await?.into_iter().cycle();
     let clients = Vec::from_iter(connections.take(args.clients.get()));
     let meter = match args.load {
         Load::Watch => watch::run(args, clients).await?,
         _ => kv::run(args, clients).await?,
     };
-    Ok(writeln!(std::io::stdout(), "{}", meter.report()?)?)
+    program::report(&meter)
 }
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> ExitCode {
-    match run(&Args::parse()).await {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("etcd-load: {error}");
-            ExitCode::FAILURE
-        }
-    }
+fn main() -> ExitCode {
+    program::run(run(&Args::parse()))
 }

@@ -13,10 +13,11 @@ mod etcd;
 mod grpc;
 #[path = "../load/meter.rs"]
 mod meter;
+#[path = "../load/program.rs"]
+mod program;
 #[path = "../load/random.rs"]
 mod random;
 
-use std::io::Write;
 use std::net::SocketAddr;
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::process::ExitCode;
@@ -27,7 +28,9 @@ use clap::{Parser, ValueEnum};
 use futures::future::{join_all, try_join_all};
 
 use crate::accounts::Accounts;
+use crate::grpc::{CONNECTIONS_PER_ENDPOINT, Connection};
 use crate::meter::Meter;
+use crate::program::report;
 use crate::random::Random;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
@@ -71,8 +74,6 @@ enum Load {
     Transfer,
 }
 
-/// Connections to each endpoint, as in the other benchmarks with shared connections.
-const CONNECTIONS_PER_ENDPOINT: usize = 8;
 /// Accounts per write of `fill`, which is below etcd's limit of operations.
 const FILL_PUTS: usize = 100;
 
@@ -115,11 +116,8 @@ async fn measure(args: &Args, stores: Vec<impl Store>) -> Result<Meter> {
 async fn run(args: &Args) -> Result<()> {
     args.accounts.check()?;
     if args.etcd {
-        let shared = args.endpoints.len() * CONNECTIONS_PER_ENDPOINT;
-        let endpoints = args.endpoints.iter().cycle();
-        let endpoints = endpoints.take(shared.min(args.clients.get()));
-        let opening = endpoints.map(|addr| grpc::Connection::open(*addr));
-        return report(&measure(args, try_join_all(opening).await?).await?);
+        let connections = Connection::open_shared(&args.endpoints, args.clients.get()).await?;
+        return report(&measure(args, connections).await?);
     }
     if args.load == Load::Check {
         return catena::check(&catena::connect(&args.endpoints).await?, &args.accounts).await;
@@ -131,17 +129,6 @@ async fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-fn report(meter: &Meter) -> Result<()> {
-    Ok(writeln!(std::io::stdout(), "{}", meter.report()?)?)
-}
-
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> ExitCode {
-    match run(&Args::parse()).await {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("transaction-load: {error}");
-            ExitCode::FAILURE
-        }
-    }
+fn main() -> ExitCode {
+    program::run(run(&Args::parse()))
 }
