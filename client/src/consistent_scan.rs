@@ -23,7 +23,7 @@ use crate::plan::retry::{AttemptError, Kind};
 use crate::request::ScanRange;
 use crate::response::ScanRow;
 use crate::scan::{check_order, invalid_page};
-use crate::unary::from_status;
+use crate::unary::{from_status, timed};
 use crate::{Cause, Client, Consistency, Error};
 
 impl Client {
@@ -162,9 +162,10 @@ impl ConsistentScan {
             let failure = match &node {
                 None => AttemptError::NotSent("the range's first chain is not known yet".into()),
                 Some(node) => {
-                    let request = self.progress.track(self.wire_request(shared));
-                    let mut first = Box::pin(first_page(node, request, &self.remaining));
                     let until = op.patient_deadline(now);
+                    // The deadline limits only the wait for a snapshot, and brings its cause.
+                    let request = self.progress.track(timed(self.wire_request(shared), until));
+                    let mut first = Box::pin(first_page(node, request, &self.remaining));
                     let opened = self.progress.wait(until, op.deadline(), first.as_mut());
                     let opened = opened.await.unwrap_or(Err(AttemptError::Silent));
                     drop(first);
@@ -194,7 +195,7 @@ impl ConsistentScan {
         }
     }
 
-    fn wire_request(&self, shared: &ClientContext) -> tonic::Request<wire::ScanRequest> {
+    fn wire_request(&self, shared: &ClientContext) -> wire::ScanRequest {
         let call = ScanCall {
             header: shared.header(),
             range: self.remaining.clone(),
@@ -204,10 +205,10 @@ impl ConsistentScan {
             keys_only: self.request.keys_only,
             one_moment: false,
         };
-        tonic::Request::new(wire::ScanRequest {
+        wire::ScanRequest {
             consistent: true,
             ..call.into()
-        })
+        }
     }
 
     /// Buffers the rows of a page, and advances the remaining range past them.

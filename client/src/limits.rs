@@ -115,8 +115,8 @@ pub(crate) const RETRIES_PER_SECOND: u64 = 20;
 /// Capacity of the retry budget. It equals a connection's default capacity, so that all its
 /// requests can be retried at once after a failover.
 pub(crate) const RETRIES_SAVED_MAX: u64 = 4096;
-/// Time that a write must have left to wait for locks again. With less, the node's refusal could
-/// arrive after the timeout, which would make the outcome unknown.
+/// Time that a request must have left to wait for locks again. With less, the node's refusal could
+/// arrive after the timeout, which would make a write's outcome unknown.
 pub(crate) const LOCK_WAIT_RETRY_MIN: Duration = Duration::from_millis(200);
 /// Maximum number of rows of one scan in a transaction. Each becomes a condition of the commit.
 pub(crate) const TRANSACTION_SCAN_ROWS_MAX: usize = 10_000;

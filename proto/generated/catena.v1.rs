@@ -1488,7 +1488,7 @@ pub struct Request {
     #[prost(bytes = "bytes", tag = "6")]
     pub key: ::prost::bytes::Bytes,
     /// The operation. Required.
-    #[prost(oneof = "request::Op", tags = "7, 8, 9, 10, 11, 12, 13, 14, 15")]
+    #[prost(oneof = "request::Op", tags = "7, 8, 9, 10, 11, 12, 13, 14, 15, 16")]
     pub op: ::core::option::Option<request::Op>,
 }
 /// Nested message and enum types in `Request`.
@@ -1520,6 +1520,10 @@ pub mod request {
         /// reads.
         #[prost(message, tag = "15")]
         Batch(::prost::alloc::boxed::Box<super::Batch>),
+        /// `key` is the first key of the range, and may be empty. Nodes before catena 0.4 refuse this
+        /// request with INVALID, and keep the pipe open.
+        #[prost(message, tag = "16")]
+        Scan(super::PipeScan),
     }
 }
 impl ::prost::Name for Request {
@@ -1530,6 +1534,37 @@ impl ::prost::Name for Request {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.Request".into()
+    }
+}
+/// A short scan within the shard `shard_id`. The response is one page with all of its rows, read
+/// atomically. If there is no such page, as for more than 128 KiB of rows, the request is refused
+/// with USE_UNARY: use `Kv.Scan`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PipeScan {
+    /// End of the range, exclusive. Absent means the end of the key space.
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    pub end_key: ::core::option::Option<::prost::bytes::Bytes>,
+    /// Maximum number of rows, from 1 to 1000.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+    /// Returns rows in descending key order.
+    #[prost(bool, tag = "3")]
+    pub reverse: bool,
+    /// Allows a stale read. If absent, the read is linearizable.
+    #[prost(message, optional, tag = "4")]
+    pub stale: ::core::option::Option<Stale>,
+    /// Returns empty values.
+    #[prost(bool, tag = "5")]
+    pub keys_only: bool,
+}
+impl ::prost::Name for PipeScan {
+    const NAME: &'static str = "PipeScan";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.PipeScan".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.PipeScan".into()
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1633,7 +1668,7 @@ pub struct Response {
     /// The `id` of the request.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    #[prost(oneof = "response::Result", tags = "2, 3, 4, 5")]
+    #[prost(oneof = "response::Result", tags = "2, 3, 4, 5, 6")]
     pub result: ::core::option::Option<response::Result>,
 }
 /// Nested message and enum types in `Response`.
@@ -1652,6 +1687,9 @@ pub mod response {
         /// The request failed.
         #[prost(message, tag = "5")]
         Error(::prost::alloc::boxed::Box<super::PipeError>),
+        /// The rows of a scan.
+        #[prost(message, tag = "6")]
+        Page(super::ScanResponse),
     }
 }
 impl ::prost::Name for Response {
@@ -3980,6 +4018,12 @@ pub struct LogPosition {
     pub shard_id: u64,
     #[prost(uint64, tag = "2")]
     pub seq: u64,
+    /// The epoch of the chain's latest recovery with data loss, after which `seq` may have been reused.
+    #[prost(uint64, tag = "3")]
+    pub recovered_epoch: u64,
+    /// The epoch in which the record was logged.
+    #[prost(uint64, tag = "4")]
+    pub epoch: u64,
 }
 impl ::prost::Name for LogPosition {
     const NAME: &'static str = "LogPosition";
@@ -4096,7 +4140,7 @@ pub struct PartVote {
     pub attempt: ::core::option::Option<AttemptId>,
     #[prost(uint32, tag = "2")]
     pub part_no: u32,
-    #[prost(oneof = "part_vote::Vote", tags = "3, 4, 5, 6")]
+    #[prost(oneof = "part_vote::Vote", tags = "3, 4, 5, 6, 7, 8")]
     pub vote: ::core::option::Option<part_vote::Vote>,
 }
 /// Nested message and enum types in `PartVote`.
@@ -4113,6 +4157,12 @@ pub mod part_vote {
         /// The node whose disk is full.
         #[prost(uint64, tag = "6")]
         DiskFull(u64),
+        /// The node whose log has no room for any record.
+        #[prost(uint64, tag = "7")]
+        LogFull(u64),
+        /// A lock is in the way. This is the shard that must finish the lock's transaction.
+        #[prost(uint64, tag = "8")]
+        Conflict(u64),
     }
 }
 impl ::prost::Name for PartVote {
@@ -4196,6 +4246,9 @@ pub struct AttemptVerdict {
     /// True if the `otherwise` changes apply.
     #[prost(bool, tag = "3")]
     pub otherwise: bool,
+    /// In the response to a query: a position of the home at which it had no decision.
+    #[prost(message, optional, tag = "4")]
+    pub undecided_at: ::core::option::Option<LogPosition>,
 }
 impl ::prost::Name for AttemptVerdict {
     const NAME: &'static str = "AttemptVerdict";
@@ -4507,11 +4560,10 @@ impl ::prost::Name for HoldResponse {
 #[repr(i32)]
 pub enum PartRefusal {
     Unspecified = 0,
-    Conflict = 1,
-    Unavailable = 2,
-    Overloaded = 3,
-    ReadsTooLarge = 4,
-    TooLarge = 5,
+    Unavailable = 1,
+    Overloaded = 2,
+    ReadsTooLarge = 3,
+    TooLarge = 4,
 }
 impl PartRefusal {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -4521,7 +4573,6 @@ impl PartRefusal {
     pub fn as_str_name(&self) -> &'static str {
         match self {
             Self::Unspecified => "PART_REFUSAL_UNSPECIFIED",
-            Self::Conflict => "PART_REFUSAL_CONFLICT",
             Self::Unavailable => "PART_REFUSAL_UNAVAILABLE",
             Self::Overloaded => "PART_REFUSAL_OVERLOADED",
             Self::ReadsTooLarge => "PART_REFUSAL_READS_TOO_LARGE",
@@ -4532,7 +4583,6 @@ impl PartRefusal {
     pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
         match value {
             "PART_REFUSAL_UNSPECIFIED" => Some(Self::Unspecified),
-            "PART_REFUSAL_CONFLICT" => Some(Self::Conflict),
             "PART_REFUSAL_UNAVAILABLE" => Some(Self::Unavailable),
             "PART_REFUSAL_OVERLOADED" => Some(Self::Overloaded),
             "PART_REFUSAL_READS_TOO_LARGE" => Some(Self::ReadsTooLarge),
@@ -5574,6 +5624,9 @@ pub struct StatePage {
     /// First chunk only: the open records of transactions as of `applied_seq`.
     #[prost(message, repeated, tag = "11")]
     pub transactions: ::prost::alloc::vec::Vec<OpenRecord>,
+    /// First chunk only: the latest position in each shard that a resolve or forget has named.
+    #[prost(message, repeated, tag = "12")]
+    pub dependencies: ::prost::alloc::vec::Vec<LogPosition>,
 }
 impl ::prost::Name for StatePage {
     const NAME: &'static str = "StatePage";

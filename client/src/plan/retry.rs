@@ -272,13 +272,12 @@ impl Attempts {
         }
     }
 
-    /// Returns true if a node has ended a write's wait just before the timeout, so that the write
-    /// has failed definitely. One more attempt would have too little time to keep it that way.
+    /// Returns true if a node has ended a wait just before the timeout. One more attempt would have
+    /// too little time for its refusal, and lose the cause and the definite outcome.
     fn is_last_lock_wait(&self, failure: &AttemptError, at: &RetryContext) -> bool {
         let needed = at.pause + LOCK_WAIT_RETRY_MIN.min(at.timeout / 4);
         matches!(failure, AttemptError::Refused(refusal) if refusal.reason == Reason::Deadline)
-            && self.kind != Kind::Repeatable
-            && !self.uncertain
+            && (self.kind == Kind::Repeatable || !self.uncertain)
             && at.elapsed.saturating_add(needed) >= at.timeout
     }
 
@@ -451,18 +450,20 @@ mod tests {
 
     #[test]
     fn wait_for_locks_is_repeated_only_while_its_refusal_can_arrive_in_time() {
-        let (waited, mut attempts) = (refused(Reason::Deadline), Attempts::new(Kind::Session));
-        let after = CONTEXT.pause;
-        assert_eq!(attempts.decide(&waited, &CONTEXT), Next::Retry { after });
-        let late = RetryContext {
-            elapsed: Duration::from_millis(4850),
-            ..CONTEXT
-        };
-        let next = attempts.decide(&waited, &late);
-        assert_eq!(next, Next::GiveUp(Verdict::Failed));
-        let (after, last) = (CONTEXT.timeout, Some("x".into()));
-        let error = attempts.error(Verdict::Failed, &waited, &late);
-        assert_eq!(error, Error::Failed(Cause::TimedOut { after, last }));
+        for kind in [Kind::Session, Kind::Repeatable] {
+            let (waited, mut attempts) = (refused(Reason::Deadline), Attempts::new(kind));
+            let after = CONTEXT.pause;
+            assert_eq!(attempts.decide(&waited, &CONTEXT), Next::Retry { after });
+            let late = RetryContext {
+                elapsed: Duration::from_millis(4850),
+                ..CONTEXT
+            };
+            let next = attempts.decide(&waited, &late);
+            assert_eq!(next, Next::GiveUp(Verdict::Failed));
+            let (after, last) = (CONTEXT.timeout, Some("x".into()));
+            let error = attempts.error(Verdict::Failed, &waited, &late);
+            assert_eq!(error, Error::Failed(Cause::TimedOut { after, last }));
+        }
     }
 
     #[test]

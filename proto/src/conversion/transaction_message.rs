@@ -125,7 +125,8 @@ fn vote_out(vote: Vote) -> part_vote::Vote {
         }
         Vote::Failed(failed) => return part_vote::Vote::Failed(failed_out(failed)),
         Vote::DiskFull(node) => return part_vote::Vote::DiskFull(node.get()),
-        Vote::Conflict => PartRefusal::Conflict,
+        Vote::LogFull(node) => return part_vote::Vote::LogFull(node.get()),
+        Vote::Conflict(awaited) => return part_vote::Vote::Conflict(awaited.get()),
         Vote::Unavailable => PartRefusal::Unavailable,
         Vote::Overloaded => PartRefusal::Overloaded,
         Vote::ReadsTooLarge => PartRefusal::ReadsTooLarge,
@@ -150,8 +151,9 @@ fn vote_in(from: part_vote::Vote) -> Result<Vote, ParseError> {
         }
         part_vote::Vote::Failed(failed) => Vote::Failed(failed_in(failed)?),
         part_vote::Vote::DiskFull(node) => Vote::DiskFull(NodeId::new(node)),
+        part_vote::Vote::LogFull(node) => Vote::LogFull(NodeId::new(node)),
+        part_vote::Vote::Conflict(awaited) => Vote::Conflict(ShardId::new(awaited)),
         part_vote::Vote::Refused(refusal) => match PartRefusal::try_from(refusal) {
-            Ok(PartRefusal::Conflict) => Vote::Conflict,
             Ok(PartRefusal::Overloaded) => Vote::Overloaded,
             Ok(PartRefusal::ReadsTooLarge) => Vote::ReadsTooLarge,
             Ok(PartRefusal::TooLarge) => Vote::TooLarge,

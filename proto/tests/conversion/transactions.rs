@@ -24,6 +24,8 @@ const ATTEMPT: AttemptId = AttemptId {
 };
 const POSITION: LogPosition = LogPosition {
     shard: ShardId::new(5),
+    recovered: Epoch::new(7),
+    epoch: Epoch::new(8),
     seq: Seq::new(6),
 };
 const COMMITTED: Verdict = Verdict::Committed {
@@ -38,7 +40,7 @@ fn span(start: &'static str, end: Option<&'static str>) -> KeyRange {
     }
 }
 
-fn records() -> [TransactionRecord; 5] {
+fn records() -> [TransactionRecord; 6] {
     let effect = |value, expires| {
         let key = "a".into();
         Effects::from_iter([Effect {
@@ -75,6 +77,7 @@ fn records() -> [TransactionRecord; 5] {
         }),
         resolve(COMMITTED),
         resolve(Verdict::Aborted),
+        resolve(Verdict::Undecided { at: POSITION }),
         TransactionRecord::Forget {
             attempt: ATTEMPT,
             resolves: vec![POSITION],
@@ -93,10 +96,11 @@ fn stored_records_keep_their_encoding() {
         encoded.each_ref().map(hex),
         [
             "0a2e0a0808011002180320041201681a050a016110011a030a016222060a01631201642a060301610176073203000161",
-            "121c0a0808011002180320041201681801220b0a030a0161120408051006",
-            "1a120a0808011002180320041204080510061801",
+            "12200a0808011002180320041201681801220f0a030a016112080805100618072008",
+            "1a160a080801100218032004120808051006180720081801",
             "1a0a0a080801100218032004",
-            "22100a080801100218032004120408051006",
+            "1a140a08080110021803200422080805100618072008",
+            "22140a08080110021803200412080805100618072008",
         ]
     );
     assert_eq!(
@@ -147,12 +151,13 @@ proptest! {
         let votes = [
             Vote::Prepared(prepared),
             Vote::Failed(failed),
-            Vote::Conflict,
+            Vote::Conflict(ShardId::new(3)),
             Vote::Unavailable,
             Vote::Overloaded,
             Vote::ReadsTooLarge,
             Vote::TooLarge,
             Vote::DiskFull(NodeId::new(2)),
+            Vote::LogFull(NodeId::new(2)),
         ];
         let votes = votes.map(|vote| TransactionBody::Vote { attempt, part_no: 1, vote });
         let others = [

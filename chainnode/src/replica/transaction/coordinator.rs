@@ -33,6 +33,8 @@ const VOTE_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 pub(super) const VOTE_TIMEOUT_MAX: Duration = Duration::from_secs(4);
 /// Additional time for the votes, for each byte of a transaction: about 2 s for the largest.
 const VOTE_TIME_PER_BYTE: Duration = Duration::from_nanos(250);
+/// Delay of a vote or a timer, from which a refusal names that as its cause.
+const LATE_AFTER: Duration = Duration::from_millis(200);
 /// The longest part of a key that a refusal shows, in bytes.
 const KEY_SHOWN_BYTES_MAX: usize = 64;
 
@@ -63,8 +65,10 @@ pub(super) struct Attempt {
     /// The start of the part that the last attempt could not reach; `None` after a conflict. This
     /// attempt locks nothing else until that part has voted.
     unreachable: Option<Bytes>,
-    /// The shard of the last conflict.
-    contended: ShardId,
+    /// The start of the part with the last conflict, and the refusal that describes that.
+    conflict: Option<(Bytes, Refusal)>,
+    /// The time at which the latest prepare was sent.
+    sent_at: Mono,
     /// The memory of the transaction, and of the rows that its parts have read, in bytes.
     bytes: usize,
     found_bytes: usize,
@@ -153,7 +157,7 @@ impl Attempt {
         let unsent = (0..)
             .zip(&mut self.parts)
             .skip(first)
-            .filter(|(_, (_, it))| *it == Progress::Unsent);
+            .filter(|(_, (_, progress))| *progress == Progress::Unsent);
         for (part_no, (part, progress)) in unsent.take(count) {
             *progress = Progress::Sent;
             let prepare = PreparePart {
@@ -175,26 +179,48 @@ impl Attempt {
             Duration::ZERO
         };
         self.timeout_at = now.plus(wait + self.vote_timeout);
+        self.sent_at = now;
     }
 
-    /// Returns the start of a part whose vote is outstanding.
+    /// Returns true if a vote is outstanding.
+    fn awaits_vote(&self) -> bool {
+        (self.parts.iter()).any(|(_, progress)| *progress == Progress::Sent)
+    }
+
+    /// Returns the start of a part whose vote is outstanding. The home's own comes first, because
+    /// all parts seem silent to a head that is cut off.
     fn silent_part(&self) -> Option<&Bytes> {
-        let silent = self
-            .parts
-            .iter()
-            .find(|(_, progress)| *progress == Progress::Sent);
-        silent.map(|(part, _)| &part.span.start)
+        let home = self.transaction.home_key();
+        let silent = (self.parts.iter()).filter(|(_, progress)| *progress == Progress::Sent);
+        let first = silent.min_by_key(|(part, _)| !part.span.contains(&home));
+        first.map(|(part, _)| &part.span.start)
     }
 
     /// Returns the reason why the request has not been decided in time.
-    fn failure(&self) -> Refusal {
-        let Some(key) = &self.unreachable else {
-            let shard = self.contended;
-            return Refusal::Locked { shard };
-        };
-        let key = printable(&key[..key.len().min(KEY_SHOWN_BYTES_MAX)]).into();
-        Refusal::ShardUnavailable { key }
+    fn failure(&self, now: Mono) -> Refusal {
+        let home = self.transaction.home_key();
+        // This head has missed its timer, and so may have missed the votes.
+        if now.since(self.due_at()) >= LATE_AFTER {
+            return unavailable(&home);
+        }
+        let is_late = now.since(self.sent_at) >= LATE_AFTER;
+        let late = self.silent_part().filter(|_| is_late);
+        match (&self.unreachable, &self.conflict) {
+            (Some(key), _) => unavailable(key),
+            (None, Some((key, locked))) if late.is_none_or(|late| late == key) => locked.clone(),
+            (None, _) => unavailable(late.unwrap_or(&home)),
+        }
     }
+
+    /// Returns the time at which the attempt or its request ends without a further vote.
+    fn due_at(&self) -> Mono {
+        self.timeout_at.min(self.give_up_at)
+    }
+}
+
+fn unavailable(key: &[u8]) -> Refusal {
+    let key = printable(&key[..key.len().min(KEY_SHOWN_BYTES_MAX)]).into();
+    Refusal::ShardUnavailable { key }
 }
 
 impl Replica {
@@ -249,7 +275,8 @@ impl Replica {
             vote_timeout: VOTE_TIMEOUT_MIN + VOTE_TIME_PER_BYTE * bytes as u32,
             is_ordered: false,
             unreachable: None,
-            contended: shard,
+            conflict: None,
+            sent_at: now,
         };
         self.begin_attempt(now, attempt, out);
         Ok(())
@@ -376,11 +403,12 @@ impl Replica {
                 let is_too_large = attempt.found_bytes + overhead > limits::BATCH_BYTES_MAX;
                 is_too_large.then_some(Refusal::ReadsTooLarge)
             }
-            Vote::Failed(_) | Vote::Conflict | Vote::Unavailable => None,
+            Vote::Failed(_) | Vote::Conflict(_) | Vote::Unavailable => None,
             Vote::Overloaded => Some(Refusal::Overloaded { shard }),
             Vote::ReadsTooLarge => Some(Refusal::ReadsTooLarge),
             Vote::TooLarge => Some(Refusal::PartTooLarge { shard }),
             Vote::DiskFull(node) => Some(Refusal::ReadOnly { node: *node }),
+            Vote::LogFull(node) => Some(Refusal::LogFull { node: *node }),
         };
         if attempt.found_bytes > 0 && attempts.bytes > 2 * self.memory.pending {
             refusal.get_or_insert(Refusal::Overloaded {
@@ -389,8 +417,14 @@ impl Replica {
         }
         let (part, progress) = &mut attempt.parts[usize::from(part_no)];
         let unreachable = (vote == Vote::Unavailable).then(|| part.span.start.clone());
-        let (is_conflict, is_prepared) =
-            (vote == Vote::Conflict, matches!(vote, Vote::Prepared(_)));
+        let (is_conflict, is_prepared) = (
+            matches!(vote, Vote::Conflict(_)),
+            matches!(vote, Vote::Prepared(_)),
+        );
+        if let Vote::Conflict(awaited) = vote {
+            let locked = Refusal::Locked { shard, awaited };
+            attempt.conflict = Some((part.span.start.clone(), locked));
+        }
         *progress = Progress::Voted(vote);
         if let Some(refusal) = refusal {
             return attempt.refuse(refusal, out);
@@ -399,7 +433,6 @@ impl Replica {
             return self.postpone(now, attempt, key, out);
         }
         if is_conflict {
-            attempt.contended = shard;
             self.abort(&mut attempt, None, out);
             return self.begin_attempt(now, attempt, out);
         }
@@ -407,16 +440,17 @@ impl Replica {
             let count = if attempt.is_ordered { 1 } else { usize::MAX };
             attempt.send_prepares(now, 0, count, out);
         }
-        match attempt.silent_part() {
-            Some(_) => self.transactions.head.attempts.insert(attempt),
-            None => self.decide(now, batch, attempt, out),
+        if attempt.awaits_vote() {
+            self.transactions.head.attempts.insert(attempt);
+        } else {
+            self.decide(now, batch, attempt, out);
         }
     }
 
     /// Refuses the requests whose time is up, and replaces the attempts that are over.
     pub(super) fn poll_attempts(&mut self, now: Mono, out: &mut Outputs) {
         let attempts = self.transactions.head.attempts.by_no.values();
-        let due = attempts.filter(|attempt| attempt.timeout_at.min(attempt.give_up_at) <= now);
+        let due = attempts.filter(|attempt| attempt.due_at() <= now);
         for no in Vec::from_iter(due.map(|attempt| attempt.id.no)) {
             let Some(mut attempt) = self.transactions.head.attempts.remove(no) else {
                 continue;
@@ -428,7 +462,7 @@ impl Replica {
                 self.abort(&mut attempt, Some(key), out);
             }
             if attempt.give_up_at <= now {
-                let failure = attempt.failure();
+                let failure = attempt.failure(now);
                 attempt.refuse(failure, out);
             } else {
                 // A division that is still to come must not meet the new attempt.

@@ -93,8 +93,9 @@ impl Sender {
 impl From<&Refusal> for Vote {
     fn from(refusal: &Refusal) -> Self {
         match refusal {
-            Refusal::Locked { .. } => Self::Conflict,
-            Refusal::Overloaded { .. } | Refusal::LogFull { .. } => Self::Overloaded,
+            Refusal::Locked { awaited, .. } => Self::Conflict(*awaited),
+            Refusal::Overloaded { .. } => Self::Overloaded,
+            Refusal::LogFull { node } => Self::LogFull(*node),
             Refusal::ReadOnly { node } => Self::DiskFull(*node),
             Refusal::ReadsTooLarge => Self::ReadsTooLarge,
             Refusal::PartTooLarge { .. } => Self::TooLarge,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
-use catena_proto::ids::Seq;
+use catena_proto::ids::{Seq, ShardId};
 use catena_proto::time::Mono;
 
 use crate::replica::{Mutant, Replica};
@@ -71,6 +71,20 @@ impl Replica {
     pub(crate) fn page_obstacle(&self, range: &KeyRange, reverse: bool) -> Option<&Bytes> {
         let locked = self.locked_key(range, self.commit(), reverse);
         locked.filter(|_| !self.has_mutant(Mutant::PageIgnoresLock))
+    }
+
+    /// Returns the shard that must act to release the exclusive lock on `key`.
+    pub(crate) fn awaited_for_key(&self, key: &[u8]) -> ShardId {
+        self.awaited_shard(self.transactions.table.claims.exclusive_on(key).min())
+    }
+
+    /// Returns the shard that must act to release the locks of the prepare at `holder`: its home,
+    /// unless this shard has yet to commit the prepare or its resolve.
+    pub(super) fn awaited_shard(&self, holder: Option<Seq>) -> ShardId {
+        let table = &self.transactions.table;
+        let voted = holder.filter(|seq| *seq <= self.commit() && table.is_open(*seq));
+        let prepare = voted.and_then(|seq| table.prepare_at(seq));
+        prepare.map_or(self.id.shard, |prepare| prepare.attempt.shard)
     }
 
     fn blocks_reads(&self, prepare: Seq, up_to: Seq) -> bool {

@@ -167,7 +167,7 @@ impl Replica {
     fn enqueue(&mut self, rank: Rank, waiter: Waiter, blocker: Option<Blocker>, out: &mut Outputs) {
         let shard = self.id.shard;
         if blocker.is_some() && !may_wait(&waiter.work) {
-            return self.refuse_waiter(waiter.work, Refusal::Locked { shard }, out);
+            return self.refuse_locked(waiter, out);
         }
         let queue = &mut self.transactions.head.queue;
         let share = if blocker.is_some() { 2 } else { 1 };
@@ -313,7 +313,6 @@ impl Replica {
 
     /// Refuses the waiters whose time is up.
     pub(super) fn expire_waiters(&mut self, now: Mono, out: &mut Outputs) {
-        let shard = self.id.shard;
         for rank in self
             .transactions
             .head
@@ -321,9 +320,18 @@ impl Replica {
             .find(|waiter| waiter.until <= now)
         {
             if let Some(waiter) = self.transactions.head.queue.cancel(rank) {
-                self.refuse_waiter(waiter.work, Refusal::Locked { shard }, out);
+                self.refuse_locked(waiter, out);
             }
         }
+    }
+
+    /// Refuses a request that cannot have its locks, and names the shard that the oldest awaits.
+    fn refuse_locked(&mut self, waiter: Waiter, out: &mut Outputs) {
+        let table = &self.transactions.table;
+        let holders = table.claims.conflicts(&waiter.locks);
+        let awaited = self.awaited_shard(holders.filter(|seq| table.is_open(*seq)).min());
+        let shard = self.id.shard;
+        self.refuse_waiter(waiter.work, Refusal::Locked { shard, awaited }, out);
     }
 
     fn refuse_waiter(&mut self, work: Work, refusal: Refusal, out: &mut Outputs) {

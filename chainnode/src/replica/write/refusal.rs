@@ -166,14 +166,16 @@ pub enum Refusal {
     },
     /// The request has waited for locks until its deadline. It was not executed.
     #[error(
-        "shard {shard} waited in vain for a key that a transaction has locked: retry, and see \
-         `catena status` if this persists"
+        "chain {awaited} has not finished a transaction that locks a key in shard {shard}: retry, \
+         and see `catena why chain/{awaited}` if this persists"
     )]
     Locked {
-        /// The shard that refused the request.
+        /// The shard of the locked key.
         shard: ShardId,
+        /// The shard that must act to release the lock.
+        awaited: ShardId,
     },
-    /// Another shard of a transaction did not prepare in time. The request was not executed.
+    /// A shard of a transaction did not prepare in time. The request was not executed.
     #[error(
         "the shard of the key \"{key}\" is not available to the transaction: retry, and see \
          `catena status` if this persists"
@@ -196,9 +198,7 @@ impl Refusal {
     pub fn to_client_error(&self) -> errors::Refusal {
         let reason = match self {
             Self::NotInCharge { .. } | Self::OutOfRange { .. } => Reason::WrongChain,
-            Self::NotReady { .. } | Self::ReadAgain | Self::ShardUnavailable { .. } => {
-                Reason::NotReady
-            }
+            Self::NotReady { .. } | Self::ReadAgain => Reason::NotReady,
             Self::Overloaded { .. } | Self::LogFull { .. } => Reason::Overloaded,
             Self::UnknownSession => Reason::UnknownSession,
             Self::ForeignSession => Reason::PermissionDenied,
@@ -206,7 +206,10 @@ impl Refusal {
             Self::SessionsExhausted { .. } | Self::SlotsExhausted { .. } => {
                 Reason::SessionsExhausted
             }
-            Self::DeadlinePassed | Self::Locked { .. } => Reason::Deadline,
+            // Clients do not repeat these just before their timeout, which would hide the outcome.
+            Self::DeadlinePassed | Self::Locked { .. } | Self::ShardUnavailable { .. } => {
+                Reason::Deadline
+            }
             Self::CrossShard { .. } | Self::TransactionsNeedLevel => Reason::CrossShard,
             Self::ReadsTooLarge
             | Self::TooManyForLevel

@@ -75,7 +75,9 @@ impl ReadPath {
     ) -> Result<(), Refusal> {
         waits.pause = None;
         if clock::now() >= deadline {
-            return Err(locked(shard.id, &range.start));
+            let replica = shard.replica.read();
+            let key = replica.locked_key(range, replica.last(), false);
+            return Err(locked(shard.id, &replica, key.unwrap_or(&range.start)));
         }
         // The locks have turned over twice, so no blocked home holds them.
         if waits.count >= WAITS_BEFORE_PAUSE {
@@ -100,10 +102,14 @@ impl ReadPath {
         let is_locked = |replica: &Replica| replica.is_locked(key, seq);
         let deadline = deadline_for(is_locked(&shard.replica.read()), deadline);
         let waited = self.wait_while(shard, view, seq, deadline, is_locked).await;
-        match waited {
-            Err(_) if is_locked(&shard.replica.read()) => Err(locked(shard.id, key)),
-            waited => waited,
-        }
+        waited.map_err(|late| {
+            let replica = shard.replica.read();
+            if is_locked(&replica) {
+                locked(shard.id, &replica, key)
+            } else {
+                late
+            }
+        })
     }
 
     /// Like [`Self::wait_for_key`], for all keys of a range.
@@ -120,7 +126,8 @@ impl ReadPath {
         let waited = self.wait_while(shard, view, seq, deadline, is_locked).await;
         waited.map_err(|late| {
             let replica = shard.replica.read();
-            (replica.locked_key(range, seq, false)).map_or(late, |key| locked(shard.id, key))
+            let key = replica.locked_key(range, seq, false);
+            key.map_or(late, |key| locked(shard.id, &replica, key))
         })
     }
 }
@@ -134,10 +141,11 @@ fn deadline_for(is_locked: bool, deadline: Mono) -> Mono {
     }
 }
 
-fn locked(shard: ShardId, key: &[u8]) -> Refusal {
+fn locked(shard: ShardId, replica: &Replica, key: &[u8]) -> Refusal {
+    let awaited = replica.awaited_for_key(key);
     let why = format!(
-        "the read waited in vain for a transaction that has locked \"{}\" in shard {shard}: retry, \
-         and see `catena status` if this persists",
+        "chain {awaited} has not finished a transaction that locks \"{}\" in shard {shard}: retry, \
+         and see `catena why chain/{awaited}` if this persists",
         printable(&key[..key.len().min(64)])
     );
     Refusal::new(Reason::Deadline, why)

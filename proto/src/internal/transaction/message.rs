@@ -99,8 +99,8 @@ pub enum Vote {
     Prepared(Prepared),
     /// A condition failed at a committed position, which settles a transaction that stops there.
     Failed(FailedCondition),
-    /// Another request holds or awaits a lock that the part needs.
-    Conflict,
+    /// Another request holds or awaits a lock that the part needs, until this shard finishes it.
+    Conflict(ShardId),
     /// The replica is not a serving head of all the part's keys.
     Unavailable,
     /// The shard has too much work in flight.
@@ -111,6 +111,8 @@ pub enum Vote {
     TooLarge,
     /// The part would add data, and this member's disk is full (D1).
     DiskFull(NodeId),
+    /// This member's log has no room for any record (D1).
+    LogFull(NodeId),
 }
 
 /// The evaluation of a locked part.

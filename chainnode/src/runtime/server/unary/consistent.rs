@@ -113,7 +113,7 @@ impl KvService {
             let subranges = self.snapshot_subranges(&call.range, by).await?;
             let attempt = async {
                 let nodes = self.serving_nodes(&subranges, &failures)?;
-                let parts = self.take_parts(call, &subranges, &nodes, pauses, by.deadline);
+                let parts = self.take_parts(call, &subranges, &nodes, pauses, give_up_at);
                 self.send_parts(call, parts.await?, &nodes, pages).await
             };
             let Err(setback) = attempt.await else {
