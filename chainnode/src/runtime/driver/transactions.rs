@@ -26,14 +26,23 @@ const LOCATE_EVERY: Duration = Duration::from_millis(100);
 /// A replica on some node.
 type Address = (NodeId, ShardId);
 
+/// A pause that this node has asked for.
+struct Pause {
+    head: Address,
+    /// The first key of the paused range.
+    start: Bytes,
+    /// The signal to the scan, until the pause has begun.
+    begun: Option<oneshot::Sender<()>>,
+}
+
 /// The work of transactions that the driver has yet to do.
 #[derive(Default)]
 pub(super) struct Exchange {
     /// The replicas' requests, in order, each with its shard.
     pub(super) outputs: Vec<(ShardId, TransactionOutput)>,
     inputs: BTreeMap<ShardId, Vec<TransactionInput>>,
-    /// The pauses of this node's scans, each with its head and, until it begins, its signal.
-    pauses: BTreeMap<u64, (Address, Option<oneshot::Sender<()>>)>,
+    /// The pauses of this node's scans.
+    pauses: BTreeMap<u64, Pause>,
     /// The chains whose members were recently asked for a route, and when.
     located: BTreeMap<ShardId, Mono>,
 }
@@ -126,12 +135,8 @@ impl Driver {
             }
             TransactionBody::Route(chain) => drop(self.ctx.topology.learn_newer(&chain)),
             TransactionBody::Paused(id) => {
-                if let Some(begun) = self
-                    .exchange
-                    .pauses
-                    .get_mut(&id)
-                    .and_then(|pause| pause.1.take())
-                {
+                let pause = self.exchange.pauses.get_mut(&id);
+                if let Some(begun) = pause.and_then(|pause| pause.begun.take()) {
                     // The scan may have ended.
                     let _ = begun.send(());
                 }
@@ -169,15 +174,23 @@ impl Driver {
 
     /// Asks the head of `range` to pause its writes. `begun` is dropped if it has no known head.
     pub(super) fn pause(&mut self, id: u64, range: KeyRange, begun: oneshot::Sender<()>) {
-        if let Some(head) = self.head_of(&range.start) {
-            self.exchange.pauses.insert(id, (head, Some(begun)));
-            self.send_transaction(head.1, head, TransactionBody::Pause { id, range });
-        }
+        let (start, begun) = (range.start.clone(), Some(begun));
+        let Some(head) = self.head_of(&start) else {
+            return self.locate(&start);
+        };
+        (self.exchange.pauses).insert(id, Pause { head, start, begun });
+        self.send_transaction(head.1, head, TransactionBody::Pause { id, range });
     }
 
+    /// Ends a pause. One that never began may have followed an outdated route. The scan would not
+    /// correct that, since any member serves its reads.
     pub(super) fn resume(&mut self, id: u64) {
-        if let Some((head, _)) = self.exchange.pauses.remove(&id) {
-            self.send_transaction(head.1, head, TransactionBody::Resume(id));
+        let Some(Pause { head, start, begun }) = self.exchange.pauses.remove(&id) else {
+            return;
+        };
+        self.send_transaction(head.1, head, TransactionBody::Resume(id));
+        if begun.is_some() {
+            self.locate(&start);
         }
     }
 }
