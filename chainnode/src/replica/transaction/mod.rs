@@ -23,13 +23,16 @@ pub(super) mod parts;
 mod queue;
 pub(super) mod status;
 pub(super) mod table;
+#[cfg(test)]
+mod tests;
 mod waiting;
 
 use std::time::Duration;
 
 use catena_proto::ids::{Epoch, NodeId, Seq};
 use catena_proto::internal::transaction::{
-    OpenRecord, TransactionBody, TransactionMessage, TransactionPayload, TransactionRecord, Vote,
+    LogPosition, OpenRecord, TransactionBody, TransactionMessage, TransactionPayload,
+    TransactionRecord, Vote,
 };
 use catena_proto::op::{Command, Outcome};
 use catena_proto::record::{Record, SessionChange};
@@ -306,6 +309,24 @@ impl Replica {
             self.add(batch, record);
         }
         batch.next.prev()
+    }
+
+    /// Like [`Self::proof_of_term`], for a position that other shards log. It adds a record in any
+    /// case, because a backup leaves out some others, and a restore would wait for them (T13).
+    fn named_proof_of_term(&mut self, batch: &mut Batch) -> LogPosition {
+        let record = empty_record(batch);
+        self.add(batch, record);
+        self.position_at(batch.next.prev())
+    }
+
+    /// Returns the position of a record that this head has logged in this epoch.
+    fn position_at(&self, seq: Seq) -> LogPosition {
+        LogPosition {
+            shard: self.id.shard,
+            recovered: self.chain().map_or(Epoch::ZERO, |chain| chain.recovered),
+            epoch: self.epoch(),
+            seq,
+        }
     }
 }
 

@@ -198,3 +198,29 @@ impl Queue {
         self.waiters.into_values()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::ids::{NodeId, ShardId};
+
+    use super::*;
+
+    #[test]
+    fn a_waiter_that_is_blocked_again_keeps_nothing_of_its_reads() {
+        let (node, shard) = (NodeId::new(1), ShardId::new(1));
+        let work = Work::Pause(Sender { node, shard }, 1);
+        let waiter = Waiter {
+            reads: 3,
+            search_from: Some(Seq::new(5)),
+            ..Waiter::new(work, LockSet::default(), Mono::ZERO, 0)
+        };
+        let mut queue = Queue::default();
+        queue.insert(Rank::LAST, waiter);
+        queue.on_rows(Rank::LAST, Err(Refusal::ReadAgain));
+        assert_eq!(queue.oldest_search(), Some(Seq::new(5)));
+        queue.block(Rank::LAST, Blocker::Prepare(Seq::new(7)));
+        let waiter = queue.get(Rank::LAST).expect("it waits");
+        assert_eq!((waiter.rows.is_some(), waiter.reads), (false, 0));
+        assert_eq!(queue.oldest_search(), None);
+    }
+}

@@ -1,0 +1,153 @@
+//! Cases that need inputs or state which scenario scripts do not offer.
+
+use catena_proto::config::KeyRange;
+use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::internal::transaction::{
+    AttemptId, PreparePart, TransactionBody, TransactionMessage,
+};
+use catena_proto::op::{Command, Outcome};
+
+use super::io::TransactionInput;
+use crate::replica::{Input, Refusal, Replica};
+use crate::sim::{World, execute, parse_request};
+
+/// The shard of the keys from `m` on, which node 2 holds.
+const OTHER: ShardId = ShardId::new(2);
+
+fn play(world: &mut World, script: &str) {
+    for command in script.split("; ") {
+        execute(world, command).expect("a valid command");
+    }
+    assert_eq!(world.oracle.violation(), None);
+}
+
+fn two_shards() -> World {
+    let mut world = World::default();
+    play(&mut world, "shards m; nodes 1,2; chain 1; s2 chain 2");
+    world
+}
+
+/// Returns the replica of the first shard.
+fn head(world: &mut World) -> &mut Replica {
+    let node = world.nodes.get_mut(&1).expect("node 1");
+    node.replica.as_mut().expect("node 1 runs")
+}
+
+fn waiters(world: &mut World) -> usize {
+    head(world).transactions.head.queue.len()
+}
+
+fn last_reply(world: &World) -> Option<&Result<Outcome, Refusal>> {
+    world.replies.last().map(|(_, reply)| reply)
+}
+
+/// Delivers a message from the other shard to the first.
+fn receive(world: &mut World, body: TransactionBody) {
+    let (from, sender) = (NodeId::new(2), OTHER);
+    let message = TransactionMessage { sender, body };
+    let input = TransactionInput::Message { from, message };
+    world.step(1, Input::Transactions(vec![input]));
+}
+
+/// Delivers a part of one fixed attempt, whose home is the other shard.
+fn receive_part(world: &mut World, part_no: u16, operation: &str) {
+    let words = Vec::from_iter(["transaction"].into_iter().chain(operation.split(' ')));
+    let Some((_, Command::Transaction(part))) = parse_request(&words) else {
+        panic!("not an operation: {operation}");
+    };
+    let attempt = AttemptId {
+        shard: OTHER,
+        origin: head(world).origin(),
+        no: 1,
+    };
+    let prepare = PreparePart {
+        attempt,
+        home: "z".into(),
+        part_no,
+        part,
+        age: None,
+        stops_at_failure: true,
+    };
+    receive(world, TransactionBody::Prepare(prepare));
+}
+
+/// Returns two shards with a lock on `e`, whose home is stopped.
+fn with_blocked_lock() -> World {
+    let mut world = two_shards();
+    play(&mut world, "pause 2");
+    receive_part(&mut world, 0, "put e 1");
+    play(&mut world, "stabilize");
+    world
+}
+
+#[test]
+fn a_shard_prepares_only_one_of_two_parts_that_have_waited_for_rows() {
+    let mut world = two_shards();
+    play(&mut world, "rows 1 held");
+    receive_part(&mut world, 0, "incr e 1");
+    receive_part(&mut world, 1, "incr h 1");
+    assert_eq!(waiters(&mut world), 2);
+    play(&mut world, "rows 1 now");
+    let locks = [b"e", b"h"].map(|key| head(&mut world).is_locked(key, Seq::new(u64::MAX)));
+    assert_eq!(locks, [true, false]);
+    play(&mut world, "run 1000; settled");
+}
+
+#[test]
+fn rows_that_arrive_while_the_log_is_full_are_used_once_it_has_room() {
+    let mut world = two_shards();
+    play(&mut world, "rows 1 held");
+    play(&mut world, "at 1 transaction incr a 1 + put x 1; stabilize");
+    world.step(1, Input::LogFull(true));
+    play(&mut world, "rows 1 now; stabilize");
+    assert_eq!(last_reply(&world), None);
+    world.step(1, Input::LogFull(false));
+    play(&mut world, "run 200; completed 1; settled");
+}
+
+#[test]
+fn a_full_log_of_a_participant_is_named_and_leaves_no_lock() {
+    let mut world = two_shards();
+    world.within(OTHER, |world| world.step(2, Input::LogFull(true)));
+    play(
+        &mut world,
+        "at 1 transaction del a + del x; run 100; settled",
+    );
+    let node = NodeId::new(2);
+    assert_eq!(last_reply(&world), Some(&Err(Refusal::LogFull { node })));
+}
+
+#[test]
+fn writes_behind_a_blocked_lock_leave_room_for_other_transactions() {
+    let mut world = with_blocked_lock();
+    head(&mut world).memory.pending = 100_000;
+    for _ in 0..20 {
+        play(&mut world, &format!("at 1 put e {}", "v".repeat(10_000)));
+    }
+    let refused = last_reply(&world);
+    assert!(matches!(refused, Some(Err(Refusal::Overloaded { .. }))));
+    play(&mut world, "at 1 transaction incr a 1 + range b..c");
+    play(&mut world, "stabilize; completed 21");
+}
+
+#[test]
+fn a_pause_does_not_wait_behind_a_stalled_lock() {
+    let mut world = with_blocked_lock();
+    for (id, expected) in [(1, 1), (2, 0)] {
+        let range = KeyRange::all();
+        receive(&mut world, TransactionBody::Pause { id, range });
+        assert_eq!(waiters(&mut world), expected, "pause {id}");
+        play(&mut world, "run 3000");
+    }
+}
+
+#[test]
+fn a_wait_for_a_silent_shard_ends_like_a_wait_for_a_lock() {
+    let (key, shard, awaited) = ("x".into(), OTHER, OTHER);
+    let refusals = [
+        Refusal::ShardUnavailable { key },
+        Refusal::Locked { shard, awaited },
+    ];
+    let [silent, locked] = refusals.map(|refusal| refusal.to_client_error().reason);
+    assert_eq!(silent, locked);
+}
