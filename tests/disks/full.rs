@@ -15,10 +15,10 @@ use crate::wire::{Connection, Value};
 /// Two log segments, the margin, the reserve and some 80 MiB of data.
 const DISK_BYTES: u64 = 200 << 20;
 const VALUE_BYTES: usize = 2 << 20;
-const FOREIGN: &str = "foreign";
+pub(crate) const FOREIGN: &str = "foreign";
 
 /// Moves the data directories of these nodes to small file systems.
-fn on_small_disks(cluster: &mut Cluster, ids: &[u64]) -> Vec<SmallDisk> {
+pub(crate) fn on_small_disks(cluster: &mut Cluster, ids: &[u64]) -> Vec<SmallDisk> {
     let move_one = |id: &u64| {
         cluster.kill(*id);
         let dir = cluster.node(*id).dir.clone();
@@ -44,7 +44,7 @@ fn free_bytes(dir: &Path) -> u64 {
 }
 
 /// Appends to a foreign file until the file system has no byte left.
-fn fill_to_zero(dir: &Path) {
+pub(crate) fn fill_to_zero(dir: &Path) {
     let mut options = std::fs::File::options();
     let file = options.create(true).append(true).open(dir.join(FOREIGN));
     let mut file = file.expect("a file");

@@ -3,6 +3,7 @@
 //! - `mounted`: the behavior of the faulty disk itself;
 //! - `engines`: a power cut while a storage engine creates its directory;
 //! - `full_member`: the control plane and a member whose disk fills up;
+//! - `full_shard`: transactions across shards, one of which has a full disk;
 //! - `hung_store`: a snapshot store on a mount that hangs;
 //! - `logs`: durability of the node's log across power cuts;
 //! - `full`: nodes on small file systems that fill up;
@@ -25,6 +26,7 @@ mod wire;
 mod engines;
 mod full;
 mod full_member;
+mod full_shard;
 mod hung_store;
 mod logs;
 mod mounted;

@@ -20,6 +20,7 @@ pub(crate) mod nodes;
 pub(crate) mod previous_release;
 mod processes;
 mod resp;
+mod sdk;
 pub(crate) mod segments;
 pub(crate) mod tools;
 

@@ -1,7 +1,9 @@
 //! Commands, transactions and scripts whose keys are in several shards.
 
+use catena_testkit::wait_until;
+
 use crate::concurrency::beside;
-use crate::harness::Cluster;
+use crate::harness::{Cluster, catena};
 use crate::wire::{Connection, Value};
 
 const SPLIT_KEYS: &[&str] = &["resp/0/m"];
@@ -86,4 +88,83 @@ fn no_reader_sees_a_part_of_a_write_across_shards() {
             assert!(counts.is_sorted(), "{counts:?}");
         }
     });
+}
+
+/// Returns writes to both shards, each with keys of its own. The shard of the first key varies.
+fn spanning_writes() -> [Vec<&'static str>; 5] {
+    [
+        vec!["MSET a 1 z 1"],
+        vec!["MSET y 1 b 1"],
+        vec!["MULTI", "SET c 1", "SET x 1", "EXEC"],
+        vec!["MULTI", "INCR w", "INCR d", "EXEC"],
+        vec![r#"EVAL "redis.call('set', 'e', 1) return redis.call('set', 'v', 1)" 0"#],
+    ]
+}
+
+const COUNT_WRITTEN: &str = "EXISTS a b c d e v w x y z";
+
+#[test]
+#[ignore = "slow"]
+fn writes_across_shards_change_nothing_while_one_shard_is_down() {
+    let flags = [
+        "--nodes",
+        "2",
+        "--replicas",
+        "1",
+        "--split-keys",
+        SPLIT_KEYS[0],
+    ];
+    let mut cluster = Cluster::start(&flags);
+    let [up, down] = [1, 2].map(|shard| cluster.with_role(shard, "solo"));
+    let addr = cluster.resp_addr(up);
+    let mut own = Connection::open_when_serving(addr);
+    assert_eq!(own.run("MSET f 1 u 1"), Value::ok());
+    cluster.kill(down);
+    let errors = std::thread::scope(|scope| {
+        let writers = spanning_writes().map(|lines| {
+            scope.spawn(move || last_reply(&mut Connection::open(addr), &lines).expect_error("UN"))
+        });
+        assert_eq!(own.run("INCR f"), Value::Integer(2));
+        writers.map(|writer| writer.join().expect("an error reply"))
+    });
+    // On a busy machine, a refusal can arrive too late.
+    let names_shard = |error: &String| {
+        error.starts_with("UNAVAILABLE") && error.contains("is not available to the transaction")
+    };
+    assert!(errors.iter().any(names_shard), "{errors:?}");
+    assert_eq!(own.run("DEL a b c d e"), Value::Integer(0));
+
+    cluster.restart(down);
+    wait_until("the shard is back", || own.run("GET u") == Value::bulk("1"));
+    assert_eq!(own.run(COUNT_WRITTEN), Value::Integer(0));
+    for lines in spanning_writes() {
+        last_reply(&mut own, &lines);
+    }
+    assert_eq!(own.run(COUNT_WRITTEN), Value::Integer(10));
+}
+
+#[test]
+fn writes_across_shards_are_refused_below_level_4() {
+    let mut program = catena();
+    program.env("CATENA_TESTING_LEVEL", "3");
+    let flags = [
+        "--masters",
+        "1",
+        "--nodes",
+        "1",
+        "--split-keys",
+        SPLIT_KEYS[0],
+    ];
+    let cluster = Cluster::start_with_program(program, &flags);
+    let mut own = Connection::open_when_serving(cluster.resp_addr(1));
+    for lines in spanning_writes() {
+        let error = last_reply(&mut own, &lines).expect_error("CROSSSLOT");
+        assert!(error.contains("finish the cluster's upgrade"), "{error}");
+    }
+    assert_eq!(own.run(COUNT_WRITTEN), Value::Integer(0));
+
+    // These commands are split instead.
+    last_reply(&mut own, &["MSET a 1 b 2", "SET z 3"]);
+    assert_eq!(own.run("MGET z a"), Value::bulks(&["3", "1"]));
+    assert_eq!(own.run("DEL a b z"), Value::Integer(3));
 }

@@ -1,12 +1,16 @@
-//! Grants on the keys and ranges of a transaction, whose other shards trust its coordinator.
+//! Grants on the keys and ranges of a transaction or a consistent scan, whose other shards trust
+//! the first.
 
 use catena_client::{Batch, BatchOutcome, Client, Expect, KeyRange, SecurityFailure};
+use catena_proto::errors::Reason;
+use catena_proto::wire;
 use catena_testkit::wait_until;
 
+use crate::client::reason;
 use crate::cluster::{NODES, SecureCluster};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_needs_the_grants_on_every_key_and_range() {
+async fn transactions_and_consistent_scans_need_the_grants_on_every_key_and_range() {
     let cluster = SecureCluster::start();
     wait_until("the cluster has transactions", || {
         let status = cluster.as_admin(&["status", "--output", "json"]);
@@ -15,7 +19,7 @@ async fn a_transaction_needs_the_grants_on_every_key_and_range() {
     let token = cluster.add_user("alice", "--read r/ --write w/ --read-write b/");
     let client = Client::builder([cluster.addr(NODES[0])])
         .ca_file(cluster.path("ca.pem"))
-        .token(token);
+        .token(token.clone());
     let client = client.connect().await.expect("connected");
     // The home key is in the first shard, and the other prefixes are in the second.
     let home = || {
@@ -59,4 +63,39 @@ async fn a_transaction_needs_the_grants_on_every_key_and_range() {
         }
     }
     assert_eq!(cluster.admin("get b/count"), count.to_string());
+    scan_needs_its_grant_until_it_ends(&cluster, &client, &token).await;
+}
+
+async fn scan_needs_its_grant_until_it_ends(cluster: &SecureCluster, client: &Client, token: &str) {
+    for command in [&["scan", "--snapshot"][..], &["export", "-"]] {
+        let refused = cluster.with_token(token, command).ended(7);
+        assert!(!refused.text().contains("b/count"), "{refused:?}");
+    }
+    // The rows of the first shard exceed all buffers.
+    for key in (0..12).map(|no| format!("b/a{no}")).chain(["b/z".into()]) {
+        client.put(key, vec![0; 1 << 20]).await.expect("put");
+    }
+    let command = ["scan", "--snapshot", "--keys-only", "--prefix", "b/"];
+    let keys = cluster.with_token(token, &command).ended(0).text();
+    assert!(
+        keys.starts_with("b/a0\n") && keys.contains("\nb/z\n"),
+        "{keys}"
+    );
+
+    let request = wire::ScanRequest {
+        start_key: "b/".into(),
+        end_key: Some("b0".into()),
+        consistent: true,
+        ..Default::default()
+    };
+    let mut kv = cluster.bearer(token).kv(&cluster.addr(NODES[0]));
+    let mut pages = kv.scan(request).await.expect("allowed").into_inner();
+    let mut page = pages.message().await;
+    assert!(matches!(&page, Ok(Some(first)) if first.consistent));
+    cluster.admin("role revoke alice --read-write b/");
+    while let Ok(Some(current)) = page {
+        assert!(current.rows.iter().all(|row| row.key != "b/z"));
+        page = pages.message().await;
+    }
+    assert_eq!(reason(&page), Some(Reason::PermissionDenied));
 }

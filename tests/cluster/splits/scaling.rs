@@ -5,11 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use catena_client::{Client, Options};
 use catena_proto::rng::Rng;
-use catena_testkit::{WAIT_TIMEOUT, http, require, wait_until};
+use catena_testkit::{http, require, wait_until};
 use serde_json::{Value, json};
-use tokio::runtime::Runtime;
 
 use crate::harness::Cluster;
 use crate::harness::contents::Contents;
@@ -79,13 +77,7 @@ fn half_of_a_hot_shard_moves_to_idle_nodes_without_a_failed_request() {
     }
     let cluster = Cluster::start(&["--masters", "1", "--nodes", "6"]);
     cluster.wait_healthy();
-    let runtime = Runtime::new().expect("a runtime");
-    let options = Options {
-        timeout: WAIT_TIMEOUT,
-        ..Options::default()
-    };
-    let connecting = Client::connect(cluster.ready().endpoints.clone(), options);
-    let client = runtime.block_on(connecting).expect("a cluster");
+    let (runtime, client) = cluster.patient_client();
     let stop = Arc::new(AtomicBool::new(false));
     let writers = [1, 2, 3, 4].map(|seed| {
         let (client, stop) = (client.clone(), Arc::clone(&stop));

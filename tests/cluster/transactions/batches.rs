@@ -12,7 +12,7 @@ use catena_client::{
     Batch, BatchOutcome, Cause, Client, Consistency, Error, Expect, KeyChange, KeyRange, Options,
     Seq, WatchRange,
 };
-use catena_proto::wire::{self, kv_client::KvClient};
+use catena_proto::wire;
 use catena_testkit::{WAIT_TIMEOUT, eventually, eventually_some, soon};
 use tokio::runtime::Runtime;
 
@@ -216,9 +216,7 @@ async fn watches_see_each_part(client: &Client) {
 async fn plain_grpc_retry_runs_once(cluster: &Cluster, client: &Client) {
     let mut nodes = Vec::new();
     for node in cluster.node_ids() {
-        let address = format!("http://{}", cluster.node(node).addr);
-        let endpoint = tonic::transport::Channel::from_shared(address).unwrap();
-        nodes.push(KvClient::new(endpoint.connect().await.unwrap()));
+        nodes.push(cluster.kv(node).await);
     }
     let keys = ["m/plain", "a/plain", "z/plain"];
     let open = wire::OpenSessionRequest {

@@ -5,3 +5,4 @@ mod operations;
 mod restores;
 mod scans;
 mod transact;
+mod upgrades;

@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use catena_client::{Batch, Client, Options};
-use catena_proto::wire::{self, kv_client::KvClient};
-use catena_testkit::{WAIT_TIMEOUT, http, require, wait_until};
+use catena_client::{Batch, Client};
+use catena_proto::wire;
+use catena_testkit::{require, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::runtime::Runtime;
-use tonic::transport::Channel;
 
 use crate::harness::contents::Contents;
 use crate::harness::{Cluster, signal};
@@ -21,13 +20,7 @@ fn start(flags: &[&str]) -> (Cluster, Runtime, Client) {
     wait_until("the cluster is at level 4", || {
         status(&cluster)["level"].as_u64() >= Some(4)
     });
-    let runtime = Runtime::new().expect("a runtime");
-    let options = Options {
-        timeout: WAIT_TIMEOUT,
-        ..Options::default()
-    };
-    let connecting = Client::connect(cluster.ready().endpoints.clone(), options);
-    let client = runtime.block_on(connecting).expect("a cluster");
+    let (runtime, client) = cluster.patient_client();
     (cluster, runtime, client)
 }
 
@@ -37,13 +30,6 @@ fn status(cluster: &Cluster) -> Value {
 
 fn why(cluster: &Cluster, target: &str) -> String {
     cluster.run(&["why", target]).text()
-}
-
-fn metric(cluster: &Cluster, node: u64, name: &str) -> f64 {
-    let page = http::get(&cluster.node(node).http, "/metrics").body;
-    let mut values = page.lines().filter_map(|line| line.strip_prefix(name));
-    let value = values.find_map(|rest| rest.trim().parse().ok());
-    value.unwrap_or_else(|| panic!("node {node} has no metric {name}"))
 }
 
 #[test]
@@ -57,9 +43,7 @@ fn a_batch_that_cannot_span_shards_keeps_only_its_own_shard_from_being_split() {
     runtime.block_on(async {
         let batch = Batch::new().put("x/1", "1").put("y/1", "1");
         client.batch(batch).await.expect("the SDK's batch");
-        let address = format!("http://{}", cluster.node(1).addr);
-        let endpoint = Channel::from_shared(address).expect("an address");
-        let mut grpc = KvClient::new(endpoint.connect_lazy());
+        let mut grpc = cluster.kv(1).await;
         let append = |key: &'static str| wire::BatchChange {
             key: key.into(),
             op: Some(wire::batch_change::Op::Append("1".into())),
@@ -133,15 +117,15 @@ fn locks_behind_a_stopped_home_raise_an_alarm_until_it_returns() {
             }
         })
     }));
-    let prepares = || metric(&cluster, other, "catena_transaction_open_prepares");
+    let prepares = || cluster.gauge(other, "catena_transaction_open_prepares");
     wait_until("transactions are decided", || {
-        metric(&cluster, home, "catena_transactions_decided_total") > 0.0
+        cluster.gauge(home, "catena_transactions_decided_total") > 0.0
     });
     wait_until("the home stops while the other shard has a lock", || {
         signal(cluster.pid(home), Signal::STOP);
         wait_until("the locks are released, or stay", || {
             prepares() == 0.0
-                || metric(&cluster, other, "catena_transaction_oldest_lock_seconds") > 1.0
+                || cluster.gauge(other, "catena_transaction_oldest_lock_seconds") > 1.0
         });
         let is_locked = prepares() > 0.0;
         if !is_locked {
@@ -150,6 +134,19 @@ fn locks_behind_a_stopped_home_raise_an_alarm_until_it_returns() {
         is_locked
     });
     stop.store(true, Ordering::Relaxed);
+
+    let blames_home = |args: &[&str]| {
+        let mut error = String::new();
+        wait_until(&format!("{args:?} names the home"), || {
+            error = cluster.run(&[args, &["--timeout", "1s"]].concat()).stderr;
+            error.contains("chain 1 has not finished a transaction")
+        });
+        error
+    };
+    let error = blames_home(&["scan", "--snapshot", "--prefix", "z/"]);
+    let locked = error.split('"').nth(1).expect("the locked key");
+    blames_home(&["get", locked]);
+    blames_home(&["del", locked]);
 
     let line = "shard 2 has locked keys that wait for chain 1";
     let has_alarm = || {

@@ -8,13 +8,15 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use catena_client::{Batch, Cause, Client, Options, ScanRange, ScanRow};
+use catena_client::{Batch, Cause, Client, ScanRange, ScanRow};
 use catena_proto::level::Level;
+use catena_proto::wire::{self, kv_client::KvClient};
 use catena_testkit::{WAIT_TIMEOUT, wait_until};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
+use tonic::transport::Channel;
 
 use crate::harness::Cluster;
 
@@ -22,21 +24,18 @@ use crate::harness::Cluster;
 const ACCOUNTS: [&str; 6] = ["a", "b", "i", "j", "q", "r"];
 
 fn start(nodes: &str, replicas: &str, split_keys: &str) -> (Cluster, Runtime, Client) {
-    let flags =
-        format!("--masters 1 --nodes {nodes} --replicas {replicas} --split-keys {split_keys}");
-    let cluster = Cluster::start(&flags.split(' ').collect::<Vec<_>>());
+    let mut flags = vec!["--masters", "1", "--nodes", nodes, "--replicas", replicas];
+    if !split_keys.is_empty() {
+        flags.extend(["--split-keys", split_keys]);
+    }
+    let cluster = Cluster::start(&flags);
     cluster.wait_healthy();
     wait_until("the cluster is at the newest level", || {
         (cluster.status()).is_some_and(|status| status["level"] == json!(Level::NEWEST))
     });
     cluster.run(&["controller", "pause", "placement"]).ended(0);
-    let options = Options {
-        timeout: WAIT_TIMEOUT,
-        ..Options::default()
-    };
-    let runtime = Runtime::new().unwrap();
-    let client = runtime.block_on(Client::connect(cluster.ready().endpoints.clone(), options));
-    (cluster, runtime, client.unwrap())
+    let (runtime, client) = cluster.patient_client();
+    (cluster, runtime, client)
 }
 
 /// Writers that keep some accounts locked at nearly all times.
@@ -145,6 +144,67 @@ fn scans_see_no_partial_transfer_across_a_split_and_without_masters() {
         check_printed_sum(&cluster, &["scan", "--snapshot", "--output", "json"]);
         transfers.finish(&runtime);
     }
+}
+
+/// Returns the head of each chain, according to one node's routes.
+async fn known_heads(kv: &mut KvClient<Channel>) -> Vec<u64> {
+    let routes = kv.routes(wire::RoutesRequest::default()).await;
+    let chains = routes.map(|routes| routes.into_inner().chains);
+    let chains = chains.unwrap_or_default().into_iter();
+    chains.map(|chain| chain.members[0].node_id).collect()
+}
+
+/// Returns the sum of all accounts, from a consistent scan at one node.
+async fn sum_at(kv: &mut KvClient<Channel>) -> i64 {
+    let mut request = tonic::Request::new(wire::ScanRequest {
+        consistent: true,
+        ..Default::default()
+    });
+    request.set_timeout(WAIT_TIMEOUT);
+    let pages = kv.scan(request).await.unwrap().into_inner();
+    let pages: Vec<_> = pages.try_collect().await.unwrap();
+    let rows = pages.iter().flat_map(|page| &page.rows);
+    let amounts = rows.map(|row| str::from_utf8(&row.value).unwrap().parse::<i64>().unwrap());
+    amounts.sum()
+}
+
+#[test]
+#[ignore = "slow"]
+fn scans_outlast_a_failover_even_at_a_node_that_has_missed_it() {
+    let (mut cluster, runtime, client) = start("3", "2", "");
+    let [head, tail] = ["head", "tail"].map(|role| cluster.with_role(1, role));
+    let spare = 6 - head - tail;
+    cluster.json(&["node", "drain", &spare.to_string()]);
+    cluster.json(&["chain", "split", "1", "--at", "h"]);
+    cluster.json(&["chain", "split", "2", "--at", "p"]);
+    cluster.wait_healthy();
+    let mut kv = runtime.block_on(cluster.kv(spare));
+    wait_until("the spare knows the splits", || {
+        runtime.block_on(known_heads(&mut kv)) == [head; 3]
+    });
+    cluster.stop_node(spare);
+
+    let transfers = Transfers::start(&runtime, &client);
+    transfers.check_sums(&runtime, &client);
+    cluster.kill(head);
+    transfers.check_sums(&runtime, &client);
+    check_printed_sum(&cluster, &["export", "-", "--snapshot"]);
+
+    // The old head serves reads again, and the spare still sends its pauses there.
+    cluster.restart(head);
+    cluster.wait_healthy();
+    cluster.kill_master(1);
+    let empty = tempfile::tempdir().unwrap();
+    let store = format!("file://{}", empty.path().display());
+    cluster.restart_changed(spare, &[("--snapshot-store", &store)]);
+    cluster.wait_listening(spare);
+    let mut kv = runtime.block_on(cluster.kv(spare));
+    assert_eq!(runtime.block_on(known_heads(&mut kv)), [head; 3]);
+    wait_until("the scans have found the new head", || {
+        assert_eq!(runtime.block_on(sum_at(&mut kv)), 0);
+        runtime.block_on(known_heads(&mut kv)) == [tail; 3]
+    });
+    transfers.finish(&runtime);
 }
 
 #[test]
