@@ -11,7 +11,7 @@ use crate::ids::{
     DiskId, Epoch, Incarnation, LinkId, LogTime, NodeId, Origin, RequestNo, RoundNo, Seq,
     SessionId, ShardId, SlotNo,
 };
-use crate::internal::transaction::{OpenRecord, TransactionMessage};
+use crate::internal::transaction::{LogPosition, OpenRecord, TransactionMessage};
 use crate::op::Outcome;
 use crate::record::Group;
 
@@ -268,6 +268,8 @@ pub struct StatePage {
     pub sessions: Vec<SessionState>,
     /// The open records of transactions as of `applied`. Only the first chunk carries them.
     pub transactions: Vec<OpenRecord>,
+    /// The dependencies of the records up to `applied` (T13). Only the first chunk carries them.
+    pub dependencies: Vec<LogPosition>,
     /// The approximate size of all chunks in bytes, for progress reporting; 0 if unknown.
     pub state_bytes: u64,
 }

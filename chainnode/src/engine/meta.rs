@@ -1,5 +1,5 @@
 //! Encoding of the metadata key space: the format version, and each shard's progress, sessions,
-//! open transactions, expiry index, unfinished wipe and unfinished handovers.
+//! open transactions, dependencies, expiry index, unfinished wipe and unfinished handovers.
 //!
 //! A key is a tag followed by big-endian numbers, so that a shard's sessions are adjacent and
 //! ordered, each before its owner and its slots. An entry is `crc32 | payload`; the checksum also
@@ -11,6 +11,7 @@ use catena_proto::config::KeyRange;
 use catena_proto::ids::{
     Epoch, Incarnation, LogTime, Origin, RequestNo, Seq, SessionId, ShardId, SlotNo,
 };
+use catena_proto::internal::transaction::LogPosition;
 use catena_proto::op::Outcome;
 use catena_proto::record::{decode_outcome, encode_outcome};
 
@@ -33,6 +34,8 @@ const OWNER_SUFFIX: u8 = 0;
 /// The session under whose key the open transactions lie, so that a split copies them and a wipe
 /// removes them with the sessions. No log position yields this ID.
 const TRANSACTIONS: SessionId = SessionId::new(u64::MAX);
+/// Like [`TRANSACTIONS`], for the dependencies.
+const DEPENDENCIES: SessionId = SessionId::new(u64::MAX - 1);
 
 /// The key under which catena 0.2 counted table ingestions. Only the migration reads it.
 pub(super) const INGESTION_COUNTER: &[u8] = &[5];
@@ -52,6 +55,8 @@ pub(super) enum MetaKey {
     Slot(ShardId, SessionId, SlotNo),
     /// The open prepare or decision at a position. Written only at level 4.
     Transaction(ShardId, Seq),
+    /// The latest position in `named` that the records of `shard` name. Written only at level 4.
+    Dependency { shard: ShardId, named: ShardId },
     /// A wipe that has begun and not finished.
     Wipe(ShardId),
     /// Expiry entries that `child` has yet to take from the index of `source` after a split.
@@ -84,6 +89,10 @@ impl MetaKey {
             Self::Transaction(shard, seq) => {
                 key = transactions_prefix(shard);
                 key.put_u64(seq.get());
+            }
+            Self::Dependency { shard, named } => {
+                key = dependencies_prefix(shard);
+                key.put_u64(named.get());
             }
             Self::Wipe(shard) => {
                 key.put_u8(TAG_WIPE);
@@ -120,6 +129,9 @@ impl MetaKey {
                     return Some(Self::Owner(shard, session));
                 } else if session == TRANSACTIONS && key.len() == size_of::<Seq>() {
                     Self::Transaction(shard, Seq::new(key.try_get_u64().ok()?))
+                } else if session == DEPENDENCIES && key.len() == size_of::<ShardId>() {
+                    let named = ShardId::new(key.try_get_u64().ok()?);
+                    Self::Dependency { shard, named }
                 } else {
                     Self::Slot(shard, session, SlotNo::new(key.try_get_u16().ok()?))
                 }
@@ -152,6 +164,11 @@ pub(super) fn sessions_prefix(shard: ShardId) -> Vec<u8> {
 /// Returns the prefix of the open transactions of a shard.
 pub(super) fn transactions_prefix(shard: ShardId) -> Vec<u8> {
     MetaKey::Session(shard, TRANSACTIONS).encode()
+}
+
+/// Returns the prefix of the dependencies of a shard.
+pub(super) fn dependencies_prefix(shard: ShardId) -> Vec<u8> {
+    MetaKey::Session(shard, DEPENDENCIES).encode()
 }
 
 /// Returns the prefix of all unfinished wipes.
@@ -211,6 +228,9 @@ pub(super) fn corrupt(key: &[u8]) -> EngineError {
         }
         Some(MetaKey::Transaction(shard, seq)) => {
             format!("the transaction at {seq} of shard {shard}")
+        }
+        Some(MetaKey::Dependency { shard, named }) => {
+            format!("the dependency of shard {shard} on shard {named}")
         }
         Some(MetaKey::Wipe(shard)) => format!("the unfinished wipe of shard {shard}"),
         Some(MetaKey::Handover { child, source }) => {
@@ -293,6 +313,24 @@ pub(super) fn encode_used(used: LogTime) -> [u8; 8] {
 /// Decodes a session's last use; `None` if it is malformed.
 pub(super) fn decode_used(from: &[u8]) -> Option<LogTime> {
     Some(LogTime::new(u64::from_le_bytes(from.try_into().ok()?)))
+}
+
+/// Encodes a dependency without its shard, which is in the key.
+pub(super) fn encode_dependency(position: LogPosition) -> Vec<u8> {
+    let (recovered, epoch) = (position.recovered.get(), position.epoch.get());
+    let numbers = [recovered, epoch, position.seq.get()];
+    numbers.map(u64::to_le_bytes).concat()
+}
+
+/// Decodes a dependency on `shard`; `None` if it is malformed.
+pub(super) fn decode_dependency(shard: ShardId, mut from: &[u8]) -> Option<LogPosition> {
+    let position = LogPosition {
+        shard,
+        recovered: Epoch::new(from.try_get_u64_le().ok()?),
+        epoch: Epoch::new(from.try_get_u64_le().ok()?),
+        seq: Seq::new(from.try_get_u64_le().ok()?),
+    };
+    from.is_empty().then_some(position)
 }
 
 /// Decodes a session's owner; `None` if it is malformed.
@@ -444,150 +482,4 @@ pub(super) fn decode_wipe(mut from: Bytes) -> Option<KeyRange> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use proptest::prelude::*;
-
-    fn slot(outcome: Outcome) -> SlotRow {
-        SlotRow {
-            session: SessionId::new(7),
-            slot: SlotNo::new(3),
-            no: RequestNo::new(9),
-            seq: Seq::new(11),
-            outcome,
-        }
-    }
-
-    #[test]
-    fn every_outcome_round_trips() {
-        let version = Seq::new(u64::MAX);
-        let session = SessionId::new(1);
-        for outcome in [
-            Outcome::Written { version },
-            Outcome::Deleted {
-                version,
-                existed: true,
-            },
-            Outcome::Deleted {
-                version,
-                existed: false,
-            },
-            Outcome::CasFailed { actual: None },
-            Outcome::CasFailed {
-                actual: Some(version),
-            },
-            Outcome::Incremented { version, value: -5 },
-            Outcome::NotANumber,
-            Outcome::Overflow,
-            Outcome::ValueTooLarge,
-            Outcome::SessionOpened { session },
-            Outcome::SessionClosed,
-            Outcome::ConditionFailed {
-                condition: u16::MAX,
-                actual: None,
-            },
-            Outcome::Otherwise {
-                version: Seq::new(7),
-                condition: 3,
-                actual: None,
-            },
-            Outcome::ConditionFailed {
-                condition: 0,
-                actual: Some(version),
-            },
-        ] {
-            let row = slot(outcome);
-            let bytes = encode_slot(&row);
-            assert_eq!(decode_slot(row.session, row.slot, &bytes), Some(row));
-            assert_eq!(
-                decode_slot(row.session, row.slot, &bytes[..bytes.len() - 1]),
-                None
-            );
-            assert_eq!(
-                decode_slot(row.session, row.slot, &[&bytes[..], &[0]].concat()),
-                None
-            );
-        }
-    }
-
-    #[test]
-    fn keys_round_trip_and_sort_a_session_before_its_slots() {
-        let (shard, session) = (ShardId::new(2), SessionId::new(5));
-        let keys = [
-            MetaKey::Format,
-            MetaKey::Progress(shard),
-            MetaKey::Session(shard, session),
-            MetaKey::Slot(shard, session, SlotNo::new(0)),
-            MetaKey::Slot(shard, session, SlotNo::new(u16::MAX)),
-            MetaKey::Session(shard, session.next()),
-            MetaKey::Wipe(shard),
-            MetaKey::Handover {
-                child: ShardId::new(3),
-                source: shard,
-            },
-        ];
-        for pair in keys.windows(2) {
-            assert!(pair[0].encode() < pair[1].encode(), "{pair:?}");
-        }
-        for key in keys {
-            assert_eq!(MetaKey::decode(&key.encode()), Some(key));
-        }
-        assert_eq!(prefix_end(&[1, 255, 255]), Some(vec![2]));
-        assert_eq!(prefix_end(&[255]), None);
-    }
-
-    #[test]
-    fn expiry_keys_sort_by_deadline_and_round_trip() {
-        let index_key = |ms, key: &[u8]| expiry_key(ShardId::new(2), LogTime::new(ms), key);
-        assert!(index_key(255, b"z") < index_key(256, b"a"));
-        assert!(index_key(256, b"a").starts_with(&expiry_prefix(ShardId::new(2))));
-        let back = decode_expiry_key(&index_key(256, b"key").into());
-        assert_eq!(back, Some((LogTime::new(256), Bytes::from_static(b"key"))));
-    }
-
-    fn any_progress() -> impl Strategy<Value = Progress> {
-        let origin = proptest::option::of((any::<u64>(), any::<u64>()));
-        let cursor = proptest::option::of(proptest::collection::vec(any::<u8>(), 0..9));
-        let scan = proptest::option::of((cursor, any::<u64>()));
-        (any::<[u64; 3]>(), origin, scan).prop_map(
-            |([applied, log_time, merge_until], origin, scan)| Progress {
-                applied: Seq::new(applied),
-                applied_origin: origin.map(|(epoch, incarnation)| Origin {
-                    epoch: Epoch::new(epoch),
-                    incarnation: Incarnation::new(incarnation),
-                }),
-                log_time: LogTime::new(log_time),
-                merge_until: Seq::new(merge_until),
-                scan: scan.map(|(cursor, page_no)| TransferProgress {
-                    cursor: cursor.map(Bytes::from),
-                    page_no,
-                }),
-            },
-        )
-    }
-
-    proptest! {
-        #[test]
-        fn progress_round_trips(progress in any_progress()) {
-            prop_assert_eq!(decode_progress(encode_progress(&progress).into()), Some(progress));
-        }
-
-        #[test]
-        fn wipes_round_trip(start in any::<Vec<u8>>(), end in any::<Option<Vec<u8>>>()) {
-            let range = KeyRange { start: start.into(), end: end.map(Bytes::from) };
-            prop_assert_eq!(decode_wipe(encode_wipe(&range).into()), Some(range));
-        }
-
-        #[test]
-        fn decoders_never_panic(raw in proptest::collection::vec(any::<u8>(), 0..80)) {
-            let raw = Bytes::from(raw);
-            let _ = MetaKey::decode(&raw);
-            let _ = payload(b"k", &raw);
-            let _ = decode_progress(raw.clone());
-            let _ = decode_used(&raw);
-            let _ = decode_expiry_key(&raw);
-            let _ = decode_slot(SessionId::new(1), SlotNo::new(1), &raw);
-            let _ = decode_wipe(raw);
-        }
-    }
-}
+mod tests;

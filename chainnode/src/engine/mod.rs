@@ -35,7 +35,7 @@ use bytes::Bytes;
 use catena_proto::access::SessionOwner;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, RequestNo, Seq, SessionId, ShardId, SlotNo};
-use catena_proto::internal::transaction::OpenRecord;
+use catena_proto::internal::transaction::{LogPosition, OpenRecord};
 use catena_proto::load::SizeProfile;
 use catena_proto::message::StateRow;
 use catena_proto::op::{Outcome, Row};
@@ -150,6 +150,8 @@ pub enum SessionRowChange {
     Owner(SessionId, SessionOwner),
     /// The prepare or decision at this position is open and has these bytes, or has been closed.
     Transaction(Seq, Option<Bytes>),
+    /// A resolve or forget names this position. The latest one of each named shard is kept.
+    Dependency(LogPosition),
 }
 
 /// An atomic write to one shard.
@@ -348,6 +350,14 @@ pub trait View: Send {
     /// # Errors
     /// [`EngineError`].
     fn transactions(&self, _shard: ShardId) -> Result<Vec<OpenRecord>, EngineError> {
+        Ok(Vec::new())
+    }
+
+    /// Returns the positions that [`SessionRowChange::Dependency`] has kept, ordered by shard.
+    ///
+    /// # Errors
+    /// [`EngineError`].
+    fn dependencies(&self, _shard: ShardId) -> Result<Vec<LogPosition>, EngineError> {
         Ok(Vec::new())
     }
 }

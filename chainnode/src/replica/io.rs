@@ -13,7 +13,7 @@ use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{
     DiskId, Epoch, Incarnation, LinkId, LogGeneration, LogTime, NodeId, Origin, Seq, ShardId,
 };
-use catena_proto::internal::transaction::OpenRecord;
+use catena_proto::internal::transaction::{LogPosition, OpenRecord};
 use catena_proto::level::Level;
 use catena_proto::limits;
 use catena_proto::message::{Message, OriginSpan, SessionState, StatePage, StateRow};
@@ -456,6 +456,8 @@ pub enum Apply {
         sessions: Option<Vec<SessionState>>,
         /// The open records of transactions; empty except in the first chunk.
         transactions: Vec<OpenRecord>,
+        /// The dependencies of the state (T13); empty except in the first chunk.
+        dependencies: Vec<LogPosition>,
         /// The progress to store with the chunk. It has a cursor unless this is the last chunk.
         progress: Box<StateProgress>,
         /// The chunk's number.

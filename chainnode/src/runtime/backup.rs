@@ -63,14 +63,18 @@ fn replica_state(replica: &Replica, forced_thaw: Epoch, is_current: bool) -> Opt
     let (view, chain) = (replica.read_view(), replica.chain()?);
     // Like a recovery, a forced thaw may give other records the positions that the backup has.
     let thawed = Some(forced_thaw).filter(|thaw| chain.epoch >= *thaw);
-    Some(ReplicaState {
-        recovered: chain.recovered.max(thawed.unwrap_or_default()),
-        range: replica.data_range()?,
-        log_start: replica.retained_after(),
-        commit: view.commit,
-        applied: view.applied,
-        is_current,
-    })
+    let recovered = chain.recovered.max(thawed.unwrap_or_default());
+    // Every copy thus has all that the recovery has kept, and a restore waits for none of it (T13).
+    replica
+        .has_applied_before(recovered)
+        .then_some(ReplicaState {
+            recovered,
+            range: replica.data_range()?,
+            log_start: replica.retained_after(),
+            commit: view.commit,
+            applied: view.applied,
+            is_current,
+        })
 }
 
 impl BackupSource {
@@ -216,11 +220,15 @@ fn read_open_records(
     let wipes = storage.engine.wipes();
     let view = storage.engine.view()?;
     let (progress, records) = (view.progress(shard)?, view.transactions(shard)?);
+    let dependencies = view.dependencies(shard)?;
     let is_complete = progress.scan.is_none()
         && progress.merge_until <= progress.applied
         && storage.engine.wipes() == wipes;
-    let applied = progress.applied;
-    Ok(is_complete.then_some(OpenRecords { applied, records }))
+    Ok(is_complete.then_some(OpenRecords {
+        applied: progress.applied,
+        records,
+        dependencies,
+    }))
 }
 
 /// Reads rows from one snapshot. Returns `None` unless they are all as of its applied position.

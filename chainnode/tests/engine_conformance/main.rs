@@ -58,7 +58,8 @@ conforms! {
         both_halves_can_split_again_during_a_handover,
         a_wipe_of_one_half_leaves_the_other_its_keys,
         a_crash_keeps_all_of_a_split_or_none_and_the_handover_resumes;
-    transactions: a_split_copies_open_records_a_wipe_removes_them_and_a_restart_keeps_them;
+    transactions: a_split_copies_open_records_a_wipe_removes_them_and_a_restart_keeps_them,
+        dependencies_only_advance_and_pass_to_the_child_of_a_split;
     views: #[ignore = "slow"] a_view_does_not_change,
         #[ignore = "slow"] rows_and_progress_are_from_one_snapshot;
     crash: #[ignore = "slow"] a_killed_process_keeps_a_prefix,

@@ -1,4 +1,4 @@
-//! The open records of transactions, which an engine stores with a shard's sessions.
+//! The open records and dependencies of transactions, which an engine stores with a shard's sessions.
 
 use bytes::Bytes;
 use catena_chainnode::engine::{Batch, Engine, EngineKind, SessionRowChange};
@@ -11,6 +11,15 @@ use crate::fixtures::{SHARD, batch, has_disk, new_engine, progress, range, try_o
 
 const CHILD: ShardId = ShardId::new(2);
 
+const fn position(shard: u64, recovered: u64, seq: u64) -> LogPosition {
+    LogPosition {
+        shard: ShardId::new(shard),
+        recovered: Epoch::new(recovered),
+        epoch: Epoch::new(recovered + 1),
+        seq: Seq::new(seq),
+    }
+}
+
 fn decision(no: u64) -> OpenRecord {
     let (shard, seq) = (SHARD, Seq::new(no));
     let origin = Origin {
@@ -21,7 +30,7 @@ fn decision(no: u64) -> OpenRecord {
         attempt: AttemptId { no, shard, origin },
         home: Bytes::from_static(b"a"),
         branch: Branch::Changes,
-        parts: vec![(range(b"a", None), LogPosition { shard, seq })],
+        parts: vec![(range(b"a", None), position(1, 0, no))],
     });
     let bytes = record.encode();
     OpenRecord { seq, bytes }
@@ -69,4 +78,26 @@ pub(crate) fn a_split_copies_open_records_a_wipe_removes_them_and_a_restart_keep
     }
     assert_open(&*engine, SHARD, &[]);
     assert_open(&*engine, CHILD, &[256, 299]);
+}
+
+pub(crate) fn dependencies_only_advance_and_pass_to_the_child_of_a_split(kind: EngineKind) {
+    let (_dir, engine) = new_engine(kind);
+    let naming = |seq, named: &[LogPosition]| Batch {
+        sessions: Vec::from_iter(named.iter().copied().map(SessionRowChange::Dependency)),
+        ..batch(Vec::new(), seq)
+    };
+    let stored = |shard| {
+        let view = engine.view().expect("a view");
+        assert_eq!(view.sessions(shard).expect("sessions"), []);
+        view.dependencies(shard).expect("dependencies")
+    };
+    let first = [position(7, 0, 90), position(7, 0, 80), position(8, 0, 90)];
+    engine.apply(SHARD, naming(1, &first)).expect("a batch");
+    let last = naming(2, &[position(7, 0, 85), position(8, 5, 10)]);
+    let (lower, upper) = (range(b"", Some(b"m")), range(b"m", None));
+    engine.split(SHARD, last, CHILD, &upper).expect("a split");
+    let latest = [position(7, 0, 90), position(8, 5, 10)];
+    assert_eq!([SHARD, CHILD].map(stored), [latest; 2]);
+    engine.wipe(SHARD, &lower, progress(0)).expect("a wipe");
+    assert_eq!([SHARD, CHILD].map(stored), [Vec::new(), latest.to_vec()]);
 }

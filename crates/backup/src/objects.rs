@@ -12,7 +12,7 @@ use prost::Message;
 const MAGIC: &[u8; 7] = b"CATBKUP";
 /// The format version: the protocol level that introduced it.
 pub(crate) const FORMAT: u8 = 3;
-/// The format of a manifest with open transactions, which an older release would ignore.
+/// The format of a manifest with transactions, which an older release would ignore.
 const FORMAT_TRANSACTIONS: u8 = 4;
 /// The magic bytes, the format version and the checksum.
 const HEADER_BYTES: usize = MAGIC.len() + 1 + 4;
@@ -191,12 +191,15 @@ pub(crate) struct Manifest {
     /// The open prepares and decisions at one position between the copy's floor and its ceiling.
     #[prost(message, repeated, tag = "5")]
     pub(crate) open: Vec<OpenTransaction>,
+    /// The latest position in each shard that a resolve or forget up to that position names.
+    #[prost(message, repeated, tag = "6")]
+    pub(crate) dependencies: Vec<wire::LogPosition>,
 }
 
 impl Manifest {
     /// Returns the oldest format that can hold the manifest.
     pub(crate) const fn format(&self) -> u8 {
-        if self.open.is_empty() {
+        if self.open.is_empty() && self.dependencies.is_empty() {
             FORMAT
         } else {
             FORMAT_TRANSACTIONS

@@ -89,6 +89,7 @@ impl ShardState {
                 self.transactions.insert(*seq, bytes.clone());
             }
             SessionRowChange::Transaction(seq, None) => drop(self.transactions.remove(seq)),
+            SessionRowChange::Dependency(_) => unreachable!("the workload names no position"),
             SessionRowChange::Closed(session) => {
                 self.sessions.remove(session);
                 self.owners.remove(session);

@@ -384,11 +384,17 @@ fn decision(no: u64) -> Bytes {
         epoch: Epoch::new(1),
         incarnation: Incarnation::new(1),
     };
+    let prepare = LogPosition {
+        shard,
+        recovered: Epoch::ZERO,
+        epoch: origin.epoch,
+        seq,
+    };
     let decision = Decision {
         attempt: AttemptId { no, shard, origin },
         home: Bytes::from_static(b"a"),
         branch: Branch::Changes,
-        parts: vec![(KeyRange::all(), LogPosition { shard, seq })],
+        parts: vec![(KeyRange::all(), prepare)],
     };
     TransactionRecord::Decision(decision).encode()
 }

@@ -361,6 +361,7 @@ mod tests {
     use crate::access::SessionOwner;
     use crate::conversion::state_page::session_in;
     use crate::ids::{LogTime, RequestNo, SessionId, SlotNo};
+    use crate::internal::transaction::LogPosition;
     use crate::message::{SessionState, SlotState, StatePage, StateRow};
 
     const LINK: LinkId = LinkId {
@@ -409,6 +410,12 @@ mod tests {
     fn state_chunk_round_trips_and_corrupt_row_is_rejected() {
         let page = StatePage {
             transactions: Vec::new(),
+            dependencies: vec![LogPosition {
+                shard: ShardId::new(2),
+                recovered: Epoch::new(3),
+                epoch: Epoch::new(4),
+                seq: Seq::new(5),
+            }],
             link: LINK,
             page_no: 0,
             applied: Seq::new(9),

@@ -22,6 +22,7 @@ pub(super) fn page_out(page: StatePage) -> wire::StatePage {
         last: page.last,
         sessions: page.sessions.into_iter().map(session_out).collect(),
         transactions: page.transactions.into_iter().map(open_out).collect(),
+        dependencies: page.dependencies.into_iter().map(Into::into).collect(),
         checksum: 0,
         state_bytes: page.state_bytes,
         applied_origin: Some(wire::Origin {
@@ -65,6 +66,7 @@ pub(super) fn page_in(from: wire::StatePage) -> Result<StatePage, ParseError> {
             .into_iter()
             .map(open_in)
             .collect::<Result<_, _>>()?,
+        dependencies: from.dependencies.into_iter().map(Into::into).collect(),
         state_bytes: from.state_bytes,
     })
 }
@@ -103,6 +105,16 @@ pub fn page_checksum(page: &wire::StatePage) -> u32 {
     for open in &page.transactions {
         crc.update(&open.seq.to_le_bytes());
         crc.update(&open.record);
+    }
+    for named in &page.dependencies {
+        for part in [
+            named.shard_id,
+            named.recovered_epoch,
+            named.epoch,
+            named.seq,
+        ] {
+            crc.update(&part.to_le_bytes());
+        }
     }
     crc.finalize()
 }

@@ -7,7 +7,7 @@ use prost::Message as _;
 use super::chain::origin;
 use super::kv::bound;
 use super::{ParseError, counted, invalid, key};
-use crate::ids::{Seq, ShardId};
+use crate::ids::{Epoch, Seq, ShardId};
 use crate::internal::transaction::{
     AttemptId, Branch, Decision, LockMode, LockSet, LogPosition, OpenRecord, Prepare, RANGES_MAX,
     SHARDS_MAX, TransactionRecord, Verdict,
@@ -145,22 +145,23 @@ const fn branch(is_otherwise: bool) -> Branch {
 }
 
 pub(super) fn verdict_out(attempt: AttemptId, verdict: Verdict) -> wire::AttemptVerdict {
-    let (decision, otherwise) = match verdict {
-        Verdict::Aborted => (None, false),
-        Verdict::Committed { branch, decision } => {
-            (position_out(decision), branch == Branch::Otherwise)
-        }
+    let (decision, undecided_at) = match verdict {
+        Verdict::Aborted => (None, None),
+        Verdict::Undecided { at } => (None, position_out(at)),
+        Verdict::Committed { decision, .. } => (position_out(decision), None),
     };
     wire::AttemptVerdict {
         attempt: attempt_out(attempt),
         decision,
-        otherwise,
+        otherwise: verdict.branch() == Some(Branch::Otherwise),
+        undecided_at,
     }
 }
 
 pub(super) fn verdict_in(from: wire::AttemptVerdict) -> Result<Verdict, ParseError> {
     if from.decision.is_none() {
-        return Ok(Verdict::Aborted);
+        let undecided = |at: wire::LogPosition| Verdict::Undecided { at: at.into() };
+        return Ok(from.undecided_at.map_or(Verdict::Aborted, undecided));
     }
     Ok(Verdict::Committed {
         branch: branch(from.otherwise),
@@ -186,19 +187,34 @@ pub(super) fn attempt_in(from: Option<wire::AttemptId>) -> Result<AttemptId, Par
     })
 }
 
-pub(super) const fn position_out(position: LogPosition) -> Option<wire::LogPosition> {
-    Some(wire::LogPosition {
-        shard_id: position.shard.get(),
-        seq: position.seq.get(),
-    })
+impl From<LogPosition> for wire::LogPosition {
+    fn from(position: LogPosition) -> Self {
+        Self {
+            shard_id: position.shard.get(),
+            recovered_epoch: position.recovered.get(),
+            epoch: position.epoch.get(),
+            seq: position.seq.get(),
+        }
+    }
+}
+
+impl From<wire::LogPosition> for LogPosition {
+    fn from(from: wire::LogPosition) -> Self {
+        Self {
+            shard: ShardId::new(from.shard_id),
+            recovered: Epoch::new(from.recovered_epoch),
+            epoch: Epoch::new(from.epoch),
+            seq: Seq::new(from.seq),
+        }
+    }
+}
+
+pub(super) fn position_out(position: LogPosition) -> Option<wire::LogPosition> {
+    Some(position.into())
 }
 
 pub(super) fn position_in(from: Option<wire::LogPosition>) -> Result<LogPosition, ParseError> {
-    let from = from.ok_or(ParseError::Missing("position"))?;
-    Ok(LogPosition {
-        shard: ShardId::new(from.shard_id),
-        seq: Seq::new(from.seq),
-    })
+    from.map(Into::into).ok_or(ParseError::Missing("position"))
 }
 
 pub(super) fn span_out(range: KeyRange) -> Option<wire::KeySpan> {

@@ -1,5 +1,6 @@
 //! Restores of a continuous backup that was taken during transactions across shards.
 
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use catena_client::{Batch, Client, Options};
@@ -95,11 +96,7 @@ fn transfers_across_shards_keep_their_sum_in_every_restore() {
         cluster.wait_healthy();
     }
     wait_restorable(store, wall_ms());
-    let copies = |shard: u64| {
-        let clusters = std::fs::read_dir(store).expect("the store").flatten();
-        let directories = clusters.map(|entry| entry.path().join(format!("shard-{shard}/copies")));
-        directories.flat_map(std::fs::read_dir).flatten().count()
-    };
+    let copies = |shard: u64| objects(directory.path(), shard, "copies").len();
 
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let client = runtime.block_on(Client::connect(
@@ -138,4 +135,72 @@ fn transfers_across_shards_keep_their_sum_in_every_restore() {
         .iter()
         .filter_map(|row| row["value"].as_str()?.parse().ok());
     assert_eq!(balances(store, None), live.collect::<Vec<i64>>());
+}
+
+/// Returns the objects of one kind that a shard has in the backup of the only cluster.
+fn objects(store: &Path, shard: u64, kind: &str) -> Vec<PathBuf> {
+    let clusters = std::fs::read_dir(store).expect("the store").flatten();
+    let directories = clusters.map(|entry| entry.path().join(format!("shard-{shard}/{kind}")));
+    let entries = directories.flat_map(std::fs::read_dir).flatten().flatten();
+    entries.map(|entry| entry.path()).collect()
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_copy_from_a_transferred_replica_is_not_restored_ahead_of_another_shard() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (path, store) = (directory.path(), &directory.path().display().to_string());
+    let flags = "--masters 1 --nodes 3 --replicas 1 --split-keys b --backup-interval 200ms \
+                 --backup-full-interval 1s --backup-store";
+    let cluster = Cluster::start(&Vec::from_iter(flags.split(' ').chain([store.as_str()])));
+    cluster.wait_healthy();
+    for account in ["a", "b"] {
+        cluster.run(&["put", account, "10"]).ended(0);
+    }
+    wait_restorable(store, wall_ms());
+    let second_shard = || {
+        ["copies", "log"]
+            .map(|kind| objects(path, 2, kind))
+            .concat()
+    };
+    let uploaded = second_shard();
+
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    runtime.block_on(async {
+        let client = Client::connect(cluster.ready().endpoints.clone(), Options::default());
+        let client = client.await.expect("a client");
+        let transfer = Batch::new().increment("a", -1).increment("b", 1);
+        client.batch(transfer).await.expect("a transfer");
+    });
+    let members = [1, 2].map(|shard| {
+        let chain = cluster.json(&["chain", "show", &shard.to_string()]);
+        chain["members"][0]["node"].as_u64().expect("a member")
+    });
+    let spare = (1..=3).find(|node| !members.contains(node));
+    let [from, to] = [members[0], spare.expect("a spare")].map(|node| node.to_string());
+    cluster.json(&["chain", "move", "1", &from, &to]);
+    let moved_ms = wall_ms();
+    wait_until("the new tail has taken a full copy", || {
+        let started_ms = |copy: &PathBuf| -> Option<u64> {
+            copy.file_name()?.to_str()?.split('-').nth(2)?.parse().ok()
+        };
+        let copies = objects(path, 1, "copies");
+        copies.iter().any(|copy| started_ms(copy) > Some(moved_ms))
+    });
+    wait_restorable(store, wall_ms());
+    drop(cluster);
+
+    let values = || {
+        let restore = ["backup", "restore", store, "--partial", "--to-file", "-"];
+        let lines = finish(catena().args(restore), b"").ended(0).lines();
+        let value = |line: &Value| line["value"].as_str()?.parse().ok();
+        lines.iter().filter_map(value).collect::<Vec<i64>>()
+    };
+    assert_eq!(values(), [9, 11]);
+    for object in second_shard() {
+        if !uploaded.contains(&object) {
+            std::fs::remove_file(object).expect("an object");
+        }
+    }
+    assert_eq!(values(), [10, 10]);
 }

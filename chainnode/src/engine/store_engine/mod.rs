@@ -227,7 +227,7 @@ impl<S: Store> StoreEngine<S> {
         shard: ShardId,
         changes: &[SessionRowChange],
     ) -> Result<MetaEntries, EngineError> {
-        let mut entries = BTreeMap::new();
+        let mut entries = MetaEntries::new();
         for change in changes {
             match change {
                 SessionRowChange::Used(session, used) => {
@@ -245,6 +245,23 @@ impl<S: Store> StoreEngine<S> {
                 SessionRowChange::Transaction(seq, record) => {
                     let key = MetaKey::Transaction(shard, *seq).encode();
                     entries.insert(key, record.as_deref().map(<[u8]>::to_vec));
+                }
+                SessionRowChange::Dependency(position) => {
+                    let named = position.shard;
+                    let key = MetaKey::Dependency { shard, named }.encode();
+                    let held = match entries.get(&key) {
+                        Some(pending) => pending.clone().map(Bytes::from),
+                        None => {
+                            let raw = self.store.snapshot().get(Space::Meta, &key)?;
+                            raw.map(|raw| meta::payload(&key, &raw)).transpose()?
+                        }
+                    };
+                    let decode = |held: Bytes| {
+                        meta::decode_dependency(named, &held).ok_or_else(|| meta::corrupt(&key))
+                    };
+                    if held.map(decode).transpose()? < Some(*position) {
+                        entries.insert(key, Some(meta::encode_dependency(*position)));
+                    }
                 }
                 SessionRowChange::Closed(session) => {
                     let prefix = MetaKey::Session(shard, *session).encode();

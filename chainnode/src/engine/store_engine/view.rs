@@ -7,7 +7,7 @@ use bytes::Bytes;
 use catena_proto::access::SessionOwner;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, SessionId, ShardId};
-use catena_proto::internal::transaction::OpenRecord;
+use catena_proto::internal::transaction::{LogPosition, OpenRecord};
 
 use super::{span_of, walk_prefix};
 use crate::engine::meta::{self, MetaKey};
@@ -116,7 +116,7 @@ impl<R: Reads + Send> View for StoreView<R> {
                     session_of(&mut found, session).slots.push(row);
                 }
                 Some(MetaKey::Owner(..)) if meta::decode_owner(&payload).is_some() => {}
-                Some(MetaKey::Transaction(..)) => {}
+                Some(MetaKey::Transaction(..) | MetaKey::Dependency { .. }) => {}
                 _ => return Err(meta::corrupt(&key)),
             }
             Ok(ControlFlow::Continue(()))
@@ -154,6 +154,18 @@ impl<R: Reads + Send> View for StoreView<R> {
                 Ok(ControlFlow::Continue(()))
             },
         )?;
+        Ok(found)
+    }
+
+    fn dependencies(&self, shard: ShardId) -> Result<Vec<LogPosition>, EngineError> {
+        let (prefix, mut found) = (meta::dependencies_prefix(shard), Vec::new());
+        walk_prefix(&self.0, &prefix, &mut |key, raw| {
+            if let Some(MetaKey::Dependency { named, .. }) = MetaKey::decode(&key) {
+                let position = meta::decode_dependency(named, &meta::payload(&key, &raw)?);
+                found.push(position.ok_or_else(|| meta::corrupt(&key))?);
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
         Ok(found)
     }
 }

@@ -97,6 +97,7 @@ impl Replica {
             rows: Vec::new(),
             sessions: None,
             transactions: Vec::new(),
+            dependencies: Vec::new(),
             progress: Box::default(),
             page_no: FLUSH_CHUNK_NO,
         });

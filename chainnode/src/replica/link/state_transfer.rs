@@ -148,6 +148,7 @@ impl Replica {
             rows: page.rows,
             sessions: fresh.then_some(page.sessions),
             transactions: page.transactions,
+            dependencies: page.dependencies,
             progress,
             page_no: page.page_no,
         });

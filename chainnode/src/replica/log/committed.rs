@@ -14,6 +14,13 @@ impl Replica {
         self.log.start()
     }
 
+    /// Returns true if the state has every record of the log from before `epoch`.
+    pub(crate) fn has_applied_before(&self, epoch: Epoch) -> bool {
+        let next = Some(self.applied().next()).filter(|next| *next <= self.log.last());
+        let origin = next.and_then(|next| self.log.origins.at(next));
+        origin.is_none_or(|origin| origin.epoch >= epoch)
+    }
+
     /// Returns true if the replica is outside its chain, and its committed records belong to the
     /// chain's history: it has missed no recovery (M3), has a record from after `forced_thaw`, and
     /// is not being deleted or replaced.

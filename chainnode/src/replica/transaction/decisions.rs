@@ -96,10 +96,15 @@ impl Resolutions {
     }
 }
 
+/// Returns the verdict of the decision at `position`, which an earlier head may have logged.
 const fn committed(decision: &Decision, position: LogPosition) -> Verdict {
     Verdict::Committed {
         branch: decision.branch,
-        decision: position,
+        decision: LogPosition {
+            // T2: an attempt is decided in the epoch in which it began.
+            epoch: decision.attempt.origin.epoch,
+            ..position
+        },
     }
 }
 
@@ -244,15 +249,14 @@ impl Replica {
     /// T7: resolves the home's own part at once, since its record follows the decision in one log.
     /// The other parts hear of the decision after its commit.
     fn begin_resolution(&mut self, now: Mono, batch: &mut Batch, decision: &Decision, seq: Seq) {
-        let (shard, attempt) = (self.id.shard, decision.attempt);
+        let attempt = decision.attempt;
         let repeat_at = now.plus(REPEAT_EVERY);
-        let mut resolution = Resolution::new(decision, LogPosition { shard, seq }, repeat_at);
+        let mut resolution = Resolution::new(decision, self.position_at(seq), repeat_at);
         if !self.has_unlogged_split()
             && self.resolve(batch, attempt, resolution.verdict)
             && let Some(chain) = self.chain()
         {
-            let seq = batch.next.prev();
-            resolution.acknowledge(&chain.range, LogPosition { shard, seq });
+            resolution.acknowledge(&chain.range, self.position_at(batch.next.prev()));
         }
         let head = &mut self.transactions.head;
         for range in &resolution.remaining {
@@ -300,8 +304,7 @@ impl Replica {
         let mut resumed = Vec::new();
         for (seq, decision) in inherited.filter(|(seq, _)| *seq <= committed && table.is_open(*seq))
         {
-            let shard = self.id.shard;
-            let mut resolution = Resolution::new(decision, LogPosition { shard, seq }, now);
+            let mut resolution = Resolution::new(decision, self.position_at(seq), now);
             if !self.accepts_key(&decision.home) {
                 // T10: the other half of a split has a copy.
                 resolution.remaining.clear();
@@ -364,10 +367,11 @@ impl Replica {
         if is_active || !self.accepts_key(home) || self.is_outbox_full() {
             return;
         }
-        let shard = self.id.shard;
         let verdict = match self.transactions.table.decision(attempt) {
-            Some((seq, decision)) => committed(decision, LogPosition { shard, seq }),
-            None => Verdict::Aborted,
+            Some((seq, decision)) => committed(decision, self.position_at(seq)),
+            None => Verdict::Undecided {
+                at: self.named_proof_of_term(batch),
+            },
         };
         let response = from.respond(TransactionBody::Resolve { attempt, verdict });
         if self.has_mutant(Mutant::StatusBeforeCommit) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::Seq;
 use catena_proto::internal::transaction::{
-    AttemptId, LockMode, LockSet, LogPosition, Prepare, PreparePart, Prepared, RECORD_BYTES_MAX,
+    AttemptId, LockMode, LockSet, Prepare, PreparePart, Prepared, RECORD_BYTES_MAX,
     TransactionBody, TransactionRecord, Verdict, Vote,
 };
 use catena_proto::record::{Effects, Record};
@@ -156,7 +156,7 @@ impl Replica {
         let record = empty_record(batch);
         let seq = self.add_opening(batch, record, &bytes);
         Ok(Prepared {
-            position: LogPosition { shard, seq },
+            position: self.position_at(seq),
             found: evaluation.found,
             failed: evaluation.failed,
             branches,
@@ -176,7 +176,8 @@ impl Replica {
         attempt: AttemptId,
         verdict: Verdict,
     ) {
-        if verdict == Verdict::Aborted {
+        let is_aborted = verdict.branch().is_none();
+        if is_aborted {
             self.cancel_waiters(
                 |work| matches!(work, Work::Prepare(_, it) if it.attempt == attempt),
             );
@@ -186,25 +187,26 @@ impl Replica {
             return;
         };
         let has_resolved = self.resolve(batch, attempt, verdict);
-        if verdict == Verdict::Aborted || (!has_resolved && self.is_outbox_full()) {
+        if is_aborted || (!has_resolved && self.is_outbox_full()) {
             return;
         }
         // Without the locks, this may be a deposed head that has missed the prepare.
-        let seq = if self.has_mutant(Mutant::AckWithoutCommit) && !has_resolved {
-            self.commit()
+        let position = if has_resolved {
+            self.position_at(batch.next.prev())
+        } else if self.has_mutant(Mutant::AckWithoutCommit) {
+            self.position_at(self.commit())
         } else {
-            self.proof_of_term(batch)
+            self.named_proof_of_term(batch)
         };
-        let shard = self.id.shard;
         let resolved = TransactionBody::Resolved {
             attempt,
             range,
-            position: LogPosition { shard, seq },
+            position,
         };
         self.transactions
             .head
             .outbox
-            .push(seq, from.respond(resolved));
+            .push(position.seq, from.respond(resolved));
     }
 
     /// Logs the resolve of an attempt's open prepare. Returns false if there is none.
@@ -225,7 +227,7 @@ impl Replica {
             return false;
         };
         let effects: Effects = match verdict {
-            Verdict::Aborted => Effects::new(),
+            Verdict::Aborted | Verdict::Undecided { .. } => Effects::new(),
             Verdict::Committed { branch, .. } => {
                 let effects = prepare.effects[branch as usize].iter();
                 effects

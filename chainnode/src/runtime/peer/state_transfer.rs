@@ -193,8 +193,9 @@ fn read_chunk(
         bytes: limits::SCAN_PAGE_BYTES_MAX,
     };
     let page = view.page(&rest, limit, false)?;
-    let (sessions, transactions) = if read.page_no == 0 {
-        (read_sessions(&*view, shard)?, view.transactions(shard)?)
+    let (sessions, transactions, dependencies) = if read.page_no == 0 {
+        let (open, named) = (view.transactions(shard)?, view.dependencies(shard)?);
+        (read_sessions(&*view, shard)?, open, named)
     } else {
         Default::default()
     };
@@ -212,6 +213,7 @@ fn read_chunk(
         last: !page.more,
         sessions,
         transactions,
+        dependencies,
         state_bytes,
     })
 }

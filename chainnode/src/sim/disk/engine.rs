@@ -67,6 +67,8 @@ impl World {
                 rows,
                 sessions,
                 transactions,
+                // Only a backup reads them.
+                dependencies: _,
                 progress,
                 page_no,
             } => {

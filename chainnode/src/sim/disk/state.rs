@@ -163,6 +163,7 @@ pub(in crate::sim) fn page(state: &State, range: &KeyRange, read: &ChunkRead) ->
         } else {
             Vec::new()
         },
+        dependencies: Vec::new(),
         state_bytes: 0,
     }
 }

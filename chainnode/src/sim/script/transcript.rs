@@ -91,7 +91,7 @@ fn transaction(body: &TransactionBody) -> String {
             other => format!("Vote {attempt} {other:?}"),
         },
         TransactionBody::Resolve { attempt, verdict } => match verdict {
-            Verdict::Aborted => format!("Resolve {attempt} aborted"),
+            Verdict::Aborted | Verdict::Undecided { .. } => format!("Resolve {attempt} aborted"),
             Verdict::Committed { branch, .. } => format!("Resolve {attempt} {branch:?}"),
         },
         TransactionBody::Resolved { attempt, .. } => format!("Resolved {attempt}"),

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{NodeId, Seq, ShardId};
-use catena_proto::internal::transaction::TransactionRecord;
+use catena_proto::internal::transaction::{LogPosition, TransactionRecord};
 use catena_proto::record::Group;
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
@@ -31,6 +31,8 @@ pub(super) struct FullCopy {
     pub(super) previous: Option<CopyName>,
     /// The open prepares and decisions at some position between the floor and the ceiling.
     pub(super) open: BTreeMap<Seq, TransactionRecord>,
+    /// The positions that the resolves and forgets up to there name.
+    pub(super) dependencies: Vec<LogPosition>,
     end: Option<Vec<u8>>,
 }
 
@@ -158,6 +160,7 @@ impl Backup {
                 writer: NodeId::new(manifest.node),
                 previous: CopyName::parse(&manifest.previous),
                 open,
+                dependencies: manifest.dependencies.into_iter().map(Into::into).collect(),
                 end: manifest.end,
             }),
             _ => Err(self.store.corrupt(&path, "its list of parts is invalid")),

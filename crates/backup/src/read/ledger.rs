@@ -3,39 +3,23 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use catena_proto::ids::{Seq, ShardId};
+use catena_proto::ids::Seq;
 use catena_proto::internal::transaction::{
-    Decision, LogPosition, Prepare, TransactionRecord, Verdict,
+    Decision, Dependencies, LogPosition, Prepare, TransactionRecord,
 };
 use catena_proto::record::RecordView;
 
+use super::fetch::FullCopy;
+
 /// The records in a new span. Older spans double in size, so their number is logarithmic.
 const SPAN_RECORDS: u64 = 256;
-
-/// The highest position that some records name in each shard.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Named(BTreeMap<ShardId, Seq>);
-
-impl Named {
-    pub(super) fn extend(&mut self, positions: impl IntoIterator<Item = LogPosition>) {
-        for position in positions {
-            let highest = self.0.entry(position.shard).or_insert(position.seq);
-            *highest = position.seq.max(*highest);
-        }
-    }
-
-    pub(super) fn positions(&self) -> impl Iterator<Item = LogPosition> {
-        let position = |(&shard, &seq)| LogPosition { shard, seq };
-        self.0.iter().map(position)
-    }
-}
 
 /// The records in (`after`, `last`].
 #[derive(Clone, Debug)]
 pub(super) struct Span {
     pub(super) after: Seq,
     pub(super) last: Seq,
-    pub(super) named: Named,
+    pub(super) named: Dependencies,
     records: u64,
 }
 
@@ -44,8 +28,8 @@ pub(super) struct Span {
 pub(super) struct Ledger {
     /// Exact from the copy's ceiling on.
     open: BTreeMap<Seq, TransactionRecord>,
-    /// The positions that the copy's open decisions name.
-    pub(super) named_by_copy: Named,
+    /// The positions that the records in the copy name.
+    pub(super) named_by_copy: Dependencies,
     /// The positions that the log names, oldest span first.
     pub(super) spans: Vec<Span>,
     /// True if the copy or the log has any record of a transaction.
@@ -53,13 +37,14 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// Starts with the open records of a copy.
-    pub(super) fn new(open: BTreeMap<Seq, TransactionRecord>) -> Self {
-        let mut named_by_copy = Named::default();
-        named_by_copy.extend(open.values().flat_map(named_by));
+    /// Starts with the open records and the dependencies of a copy.
+    pub(super) fn new(copy: &FullCopy) -> Self {
+        let mut named_by_copy = Dependencies::default();
+        named_by_copy.extend(copy.open.values().flat_map(TransactionRecord::named));
+        named_by_copy.extend(copy.dependencies.iter().copied());
         Self {
-            has_records: !open.is_empty(),
-            open,
+            has_records: !copy.open.is_empty() || !copy.dependencies.is_empty(),
+            open: copy.open.clone(),
             named_by_copy,
             spans: Vec::new(),
         }
@@ -71,7 +56,7 @@ impl Ledger {
             return Ok(());
         };
         self.has_records = true;
-        self.add_to_span(view.seq, named_by(&record));
+        self.add_to_span(view.seq, record.named());
         // The half of a split without the home key may drop a decision: the other half keeps it
         // until a forget names its resolves.
         match view.transaction().and_then(|payload| payload.closes) {
@@ -81,7 +66,7 @@ impl Ledger {
         Ok(())
     }
 
-    fn add_to_span(&mut self, seq: Seq, named: Vec<LogPosition>) {
+    fn add_to_span(&mut self, seq: Seq, named: impl IntoIterator<Item = LogPosition>) {
         if (self.spans.last()).is_none_or(|span| span.records >= SPAN_RECORDS) {
             let are_alike = |three: &[Span]| three[0].records == three[2].records;
             while let Some(at) = self.spans.windows(3).position(are_alike) {
@@ -92,7 +77,7 @@ impl Ledger {
             self.spans.push(Span {
                 after: seq.prev(),
                 last: seq,
-                named: Named::default(),
+                named: Dependencies::default(),
                 records: 0,
             });
         }
@@ -130,35 +115,30 @@ pub(super) fn decode(view: &RecordView<'_>) -> Result<Option<TransactionRecord>,
     record.map(Some).map_err(malformed)
 }
 
-/// Returns the positions that a restore must include along with `record` (T13).
-pub(super) fn named_by(record: &TransactionRecord) -> Vec<LogPosition> {
-    match record {
-        TransactionRecord::Decision(decision) => decision.parts.iter().map(|part| part.1).collect(),
-        TransactionRecord::Resolve {
-            verdict: Verdict::Committed { decision, .. },
-            ..
-        } => vec![*decision],
-        TransactionRecord::Forget { resolves, .. } => resolves.clone(),
-        TransactionRecord::Prepare(_) | TransactionRecord::Resolve { .. } => Vec::new(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use catena_proto::ids::{Epoch, ShardId};
+
     use super::*;
 
     #[test]
     fn a_long_log_has_few_spans_that_cover_it() {
-        let (mut ledger, shard) = (Ledger::default(), ShardId::new(2));
+        let position = |seq| LogPosition {
+            shard: ShardId::new(2),
+            recovered: Epoch::ZERO,
+            epoch: Epoch::new(1),
+            seq,
+        };
+        let mut ledger = Ledger::default();
         for seq in (1..=100_000).map(Seq::new) {
-            ledger.add_to_span(seq, vec![LogPosition { shard, seq }]);
+            ledger.add_to_span(seq, [position(seq)]);
         }
         assert!(ledger.spans.len() <= 20, "{}", ledger.spans.len());
         let mut end = Seq::ZERO;
         for span in &ledger.spans {
             assert_eq!(span.after, end);
             end = span.last;
-            assert!(span.named.positions().eq([LogPosition { shard, seq: end }]));
+            assert!(span.named.positions().eq([position(end)]));
         }
         assert_eq!(end, Seq::new(100_000));
     }

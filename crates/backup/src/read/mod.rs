@@ -5,6 +5,7 @@
 //! [`BackupStore::for_reading`].
 
 mod cut;
+mod ends;
 mod fetch;
 mod histories;
 mod ledger;

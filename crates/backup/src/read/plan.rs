@@ -12,6 +12,7 @@ use catena_proto::split_policy::SplitPolicy;
 use futures::TryStreamExt;
 
 use super::cut::Cut;
+use super::ends::Thaws;
 use super::histories::NO_LATER_THAW;
 use super::shard_plan::{Planned, Request, ShardPlan};
 use super::{Backup, dedup, rights};
@@ -28,8 +29,6 @@ pub struct Plan {
     pub problems: Vec<BackupError>,
     /// The problems of objects that the plan does without, because older ones make up for them.
     pub bypassed: Vec<BackupError>,
-    /// Doubts about a backup that shows no transaction across shards, in case it had any.
-    pub warnings: Vec<String>,
     /// The shards that can be restored, in key order.
     pub shards: Vec<ShardPlan>,
     /// The shards of which nothing can be restored.
@@ -118,8 +117,12 @@ impl Backup {
         }
         // Shards that end in one log count as one, also if they do so only after the lowering.
         cuts.dedup_by(|next, cut| cut.absorb(next));
+        let thaws = Thaws {
+            before: layout.forced_thaw,
+            newest: newest.config.forced_thaw,
+        };
         let others = self.plan_outside(to_ms, range, &layout, until);
-        Box::pin(self.complete_transactions(&mut plan, cuts, range, others)).await?;
+        Box::pin(self.complete_transactions(&mut plan, cuts, range, thaws, others)).await?;
         plan.shards.dedup_by(|next, shard| shard.absorb(next));
         dedup(&mut plan.problems);
         dedup(&mut plan.bypassed);
@@ -206,7 +209,6 @@ impl Plan {
         Self {
             problems: Vec::new(),
             bypassed: Vec::new(),
-            warnings: Vec::new(),
             shards: Vec::new(),
             omitted: Vec::new(),
             settings,

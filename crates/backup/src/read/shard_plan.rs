@@ -198,7 +198,7 @@ impl Backup {
                     log_time: LogTime::ZERO,
                     decided: Arc::default(),
                 },
-                ledger: Ledger::new(manifest.open.clone()),
+                ledger: Ledger::new(manifest),
                 has_passed_target: false,
                 broken: None,
                 writer: manifest.writer,

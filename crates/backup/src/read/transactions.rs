@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use catena_proto::config::KeyRange;
 use catena_proto::ids::ShardId;
-use catena_proto::level::Level;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use super::cut::{Cut, Ends};
+use super::cut::Cut;
+use super::ends::{Ends, Thaws};
 use super::shard_plan::Planned;
 use super::{Backup, Plan};
 use crate::internal::SHARDS_AT_ONCE;
@@ -22,19 +22,13 @@ impl Backup {
         plan: &mut Plan,
         mut cuts: Vec<Cut>,
         range: &KeyRange,
+        thaws: Thaws,
         others: impl Future<Output = Result<Vec<(ShardId, Planned)>, BackupError>>,
     ) -> Result<(), BackupError> {
-        if plan.source.config.level >= Level::RELEASE_0_4 {
-            let ends = Ends::new(&cuts, &plan.omitted);
-            run_all(cuts.iter_mut().map(|cut| self.read_past(cut, &ends))).await?;
-            if !cuts.iter().any(Cut::has_transactions) {
-                plan.warnings.extend(unchecked(&cuts, &ends));
-            }
-        }
         let is_settled = match &cuts[..] {
             // Any prefix of one log has all of a transaction's changes to its keys, or none.
             [only] => only.ledger.prepares().next().is_none(),
-            _ => !cuts.iter().any(Cut::has_transactions),
+            _ => !cuts.iter().any(|cut| cut.ledger.has_records),
         };
         if !is_settled {
             let (mut omitted, mut elsewhere) = (plan.omitted.clone(), Vec::new());
@@ -47,13 +41,13 @@ impl Backup {
                     plan.problems.extend(planned.problems);
                 }
             }
-            let ends = self.lower_all(&mut cuts, &omitted, range).await?;
+            self.lower_all(&mut cuts, &omitted, range, thaws).await?;
             let has_dropped = apply_decisions(&mut cuts);
             // A shard outside the range that ends early matters only if it may hold the others back.
             if has_dropped || cuts.iter().any(|cut| cut.is_requested && cut.is_lowered) {
                 plan.problems.extend(elsewhere);
             }
-            let doubts = incomplete(&cuts, &omitted).chain(unchecked(&cuts, &ends));
+            let doubts = incomplete(&cuts, &omitted);
             plan.problems.extend(doubts.map(BackupError::NotCovered));
         }
         let requested = cuts.into_iter().filter(|cut| cut.is_requested);
@@ -68,14 +62,15 @@ impl Backup {
         cuts: &mut [Cut],
         omitted: &[ShardId],
         range: &KeyRange,
-    ) -> Result<Ends, BackupError> {
+        thaws: Thaws,
+    ) -> Result<(), BackupError> {
         loop {
-            let ends = Ends::new(cuts, omitted);
+            let ends = Ends::new(cuts, omitted, thaws);
             let changes = run_all(cuts.iter_mut().map(|cut| self.lower(cut, &ends, range)));
             if !changes.await?.contains(&true) {
                 let lowered = cuts.iter_mut().filter(|cut| cut.is_lowered);
                 run_all(lowered.map(|cut| self.update_ledger(cut))).await?;
-                return Ok(ends);
+                return Ok(());
             }
         }
     }
@@ -128,17 +123,4 @@ fn incomplete(cuts: &[Cut], omitted: &[ShardId]) -> impl Iterator<Item = String>
     });
     let describe = |shard| format!("transactions that involve shard {shard} may be incomplete");
     too_new.chain(omitted.iter().map(describe))
-}
-
-/// Describes the copies that may have part of a transaction, since the log before them is gone.
-fn unchecked(cuts: &[Cut], ends: &Ends) -> impl Iterator<Item = String> {
-    let intact = cuts.iter().filter(|cut| cut.lacks.is_none());
-    intact.filter_map(|cut| {
-        Some(format!(
-            "the backup of shard {} ends before the log of shard {} begins, so a transaction \
-             across shards from that time would be incomplete",
-            cut.unchecked_against(ends)?,
-            cut.plan.shard
-        ))
-    })
 }

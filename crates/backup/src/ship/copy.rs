@@ -14,7 +14,7 @@ use catena_proto::ids::{Seq, ShardId};
 use prost::Message;
 
 use super::log::LOST_SYNC;
-use super::{ReplicaState, Shipper};
+use super::{OpenRecords, ReplicaState, Shipper};
 use crate::catalog::Retained;
 use crate::names::{CopyId, CopyName, PartName, SegmentName, ShardObject, list_offset};
 use crate::objects::{Manifest, OpenTransaction, Part};
@@ -96,7 +96,7 @@ impl Shipper {
             let micros = bytes.saturating_mul(1_000_000) / self.options.bytes_per_s.max(1);
             tokio::time::sleep_until(began + Duration::from_micros(micros)).await;
         }
-        let (open_at, open) = self.read_open_records(shard, copy.id).await?;
+        let open = self.read_open_records(shard, copy.id).await?;
         if self.state.lock().resets != resets {
             return Ok(());
         }
@@ -104,15 +104,20 @@ impl Shipper {
         let name = CopyName {
             id: copy.id,
             // A copy whose ceiling is before a split therefore has the keys of both halves.
-            ceiling: applied.fold(copy.end_since.max(open_at), Seq::max),
+            ceiling: applied.fold(copy.end_since.max(open.applied), Seq::max),
             finished_ms: self.source.wall_ms(),
             bytes: copy.parts.iter().map(|part| part.bytes).sum(),
         };
         let parts = copy.parts.iter().map(|it| it.name.to_string()).collect();
+        let records = open.records.into_iter().map(|record| OpenTransaction {
+            seq: record.seq.get(),
+            record: record.bytes,
+        });
         self.progress(shard, |it| {
             let manifest = Manifest {
                 parts,
-                open,
+                open: records.collect(),
+                dependencies: open.dependencies.into_iter().map(Into::into).collect(),
                 end: copy.end,
                 node: self.node.get(),
                 previous: it
@@ -126,23 +131,19 @@ impl Shipper {
         self.finish_copy(shard).await
     }
 
-    /// Returns the open transactions for a copy's manifest, and their position. Those that were
-    /// opened before the floor are in no segment that a restore reads.
+    /// Returns the open transactions and the dependencies for a copy's manifest. The records before
+    /// the floor are in no segment that a restore reads.
     async fn read_open_records(
         &self,
         shard: ShardId,
         copy: CopyId,
-    ) -> Result<(Seq, Vec<OpenTransaction>), BackupError> {
+    ) -> Result<OpenRecords, BackupError> {
         let read = self.source.read_open_records(shard).await;
         let Some(open) = read.map_err(BackupError::Local)? else {
-            return Ok((Seq::ZERO, Vec::new()));
+            return Ok(OpenRecords::default());
         };
         self.check_snapshot(shard, copy, open.applied)?;
-        let records = open.records.into_iter().map(|record| OpenTransaction {
-            seq: record.seq.get(),
-            record: record.bytes,
-        });
-        Ok((open.applied, records.collect()))
+        Ok(open)
     }
 
     /// Checks that a snapshot at `applied`, which has just been read, can be part of `copy`.

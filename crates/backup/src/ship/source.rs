@@ -2,7 +2,7 @@
 
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Epoch, LogTime, Seq, ShardId};
-use catena_proto::internal::transaction::OpenRecord;
+use catena_proto::internal::transaction::{LogPosition, OpenRecord};
 use catena_proto::message::StateRow;
 use catena_proto::record::Group;
 use catena_proto::wire::RecordedOperation;
@@ -40,13 +40,15 @@ pub struct RowPage {
     pub more: bool,
 }
 
-/// The open prepares and decisions of a shard, from one snapshot.
-#[derive(Clone, Debug)]
+/// The open prepares and decisions of a shard, and its dependencies, from one snapshot.
+#[derive(Clone, Debug, Default)]
 pub struct OpenRecords {
     /// The position of the snapshot.
     pub applied: Seq,
     /// The records.
     pub records: Vec<OpenRecord>,
+    /// The latest position in each shard that a resolve or forget up to `applied` names.
+    pub dependencies: Vec<LogPosition>,
 }
 
 /// A failure to read a replica's log.

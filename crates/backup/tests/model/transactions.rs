@@ -21,6 +21,11 @@ const HOME_RESOLVE: usize = 4;
 const ALL: usize = usize::MAX;
 
 const FULL_INTERVAL_MS: u64 = 60_000;
+/// The error of a wrong clock.
+const SKEW_MS: u64 = 600_000;
+
+const EVERY_COPY_IS_AHEAD: &str = "every usable full copy of shard 1 has part of a transaction \
+                                   that the backup of shard 2 does not reach";
 
 fn put(key: String) -> Effect {
     Effect {
@@ -129,13 +134,117 @@ async fn a_restore_fails_if_every_copy_is_ahead_of_another_shard() {
     }
     let problems = rig.restore(None).await.0.problems;
     let problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
-    assert_eq!(
-        problems,
-        [
-            "every usable full copy of shard 1 has part of a transaction that the backup of shard 2 \
-          does not reach"
-        ]
-    );
+    assert_eq!(problems, [EVERY_COPY_IS_AHEAD]);
+}
+
+#[tokio::test]
+async fn a_copy_is_checked_against_a_shard_whose_clock_was_ahead() {
+    for (stalled, records, keys) in [
+        (OTHER, HOME_PREPARE, 0),
+        (SHARD, OTHER_PREPARE, 0),
+        (OTHER, HOME_RESOLVE, 2),
+    ] {
+        let (rig, node) = Rig::with_two_shards(1).await;
+        let mut transaction = transaction(1, &[1, 7]);
+        rig.advance(&mut transaction, records);
+        rig.wait(SKEW_MS);
+        rig.world.lock().write_to(stalled);
+        while node.ship_logs().await {}
+        rig.world.lock().stall(stalled);
+        rig.world.lock().now_ms -= SKEW_MS;
+        rig.advance(&mut transaction, ALL);
+        rig.copy_again(&node).await;
+        assert_eq!(created(&rig.latest().await, 1), keys, "after {records}");
+    }
+}
+
+#[tokio::test]
+async fn a_copy_is_checked_without_the_log_before_it() {
+    let (rig, node) = Rig::with_two_shards(1).await;
+    rig.world.lock().stall(OTHER);
+    rig.advance(&mut transaction(1, &[1, 7]), ALL);
+    settle(&node).await;
+    let expired = rig.objects_in("shard-1/");
+    rig.world.lock().write_to(SHARD);
+    rig.world.lock().now_ms -= SKEW_MS;
+    rig.copy_again(&node).await;
+    for object in expired {
+        std::fs::remove_file(object).expect("an object");
+    }
+    let problems = rig.restore(None).await.0.problems;
+    let problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
+    assert_eq!(problems, [EVERY_COPY_IS_AHEAD]);
+}
+
+#[tokio::test]
+async fn a_position_that_a_recovery_has_lost_holds_nothing_back() {
+    // The prepare and the resolve; the prepare, the decision, the resolve and the forget.
+    for (recovered, lost, healthy) in [(OTHER, 2, SHARD), (SHARD, 4, OTHER)] {
+        let (rig, node) = Rig::with_two_shards(1).await;
+        rig.advance(&mut transaction(1, &[1, 7]), ALL);
+        settle(&node).await;
+        rig.world.lock().lose_records(recovered, lost);
+        (0..5).for_each(|_| rig.world.lock().write_to(healthy));
+        settle(&node).await;
+        let live = rig.world.lock().rows_at(u64::MAX);
+        assert_eq!(created(&live, 1), 1);
+        assert_eq!(rig.latest().await, live);
+        rig.copy_again(&node).await;
+        assert_eq!(rig.latest().await, live);
+    }
+}
+
+#[tokio::test]
+async fn a_lost_record_does_not_stand_in_for_one_that_reuses_its_position() {
+    for (recovered, lost) in [(OTHER, 2), (SHARD, 4)] {
+        let (rig, node) = Rig::with_two_shards(1).await;
+        rig.advance(&mut transaction(1, &[1, 7]), ALL);
+        settle(&node).await;
+        rig.world.lock().hidden = Some(recovered);
+        rig.world.lock().lose_records(recovered, lost);
+        rig.advance(&mut transaction(2, &[1, 7]), ALL);
+        settle(&node).await;
+        let keys = async || {
+            let rows = rig.latest().await;
+            [1, 2].map(|no| created(&rows, no))
+        };
+        assert_eq!(keys().await, [2, 0], "shard {recovered}");
+        rig.copy_again(&node).await;
+        assert_eq!(keys().await, [2, 0], "shard {recovered}");
+        rig.world.lock().hidden = None;
+        settle(&node).await;
+        assert_eq!(keys().await, [1, 2], "shard {recovered}");
+    }
+}
+
+#[tokio::test]
+async fn a_position_after_a_recovery_is_not_lost_whatever_its_time() {
+    let (rig, node) = Rig::with_two_shards(1).await;
+    rig.world.lock().lose_records(OTHER, 1);
+    settle(&node).await;
+    rig.world.lock().stall(OTHER);
+    rig.world.lock().now_ms -= SKEW_MS;
+    rig.advance(&mut transaction(1, &[1, 7]), ALL);
+    while node.ship_logs().await {}
+    assert_eq!(created(&rig.latest().await, 1), 0);
+}
+
+#[tokio::test]
+async fn an_abort_is_left_out_with_the_lost_decision_that_it_contradicts() {
+    let (rig, node) = Rig::with_two_shards(1).await;
+    let mut transaction = transaction(1, &[1, 7]);
+    rig.advance(&mut transaction, HOME_RESOLVE);
+    settle(&node).await;
+    rig.world.lock().hidden = Some(SHARD);
+    rig.world.lock().lose_records(SHARD, 3);
+    rig.world.lock().abort(OTHER, &transaction);
+    settle(&node).await;
+    assert_eq!(created(&rig.latest().await, 1), 2);
+    rig.copy_again(&node).await;
+    assert_eq!(created(&rig.latest().await, 1), 2);
+    rig.world.lock().hidden = None;
+    settle(&node).await;
+    assert_eq!(created(&rig.latest().await, 1), 0);
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, KeyRange, Member, NodeInfo};
 use catena_proto::ids::{ClusterId, ConfigVersion, DiskId, Epoch, LogTime, NodeId, Seq, ShardId};
-use catena_proto::internal::transaction::TransactionRecord;
+use catena_proto::internal::transaction::{Dependencies, TransactionRecord};
 use catena_proto::level::Level;
 use catena_proto::message::StateRow;
 use catena_proto::op::Outcome;
@@ -35,6 +35,8 @@ struct State {
     end: Option<Bytes>,
     /// The open prepares and decisions.
     open: BTreeMap<Seq, TransactionRecord>,
+    /// The positions that the resolves and forgets name.
+    dependencies: Dependencies,
 }
 
 /// A chain. A child starts as a clone of its parent, so that positions index its vectors too.
@@ -99,6 +101,8 @@ pub(crate) struct World {
     transferred_at: BTreeMap<u64, usize>,
     /// A node that has left its chains.
     pub(crate) removed: Option<u64>,
+    /// A shard whose replicas no backup can read.
+    pub(crate) hidden: Option<ShardId>,
     /// The contents of each node's state file.
     files: BTreeMap<u64, Vec<u8>>,
 }
@@ -159,6 +163,7 @@ impl World {
             split_after_read: None,
             transferred_at: BTreeMap::new(),
             removed: None,
+            hidden: None,
             files: BTreeMap::new(),
         }
     }
@@ -317,6 +322,7 @@ impl World {
             end: lower.end.replace(at.clone()),
             log_time: lower.log_time,
             open: lower.open.clone(),
+            dependencies: lower.dependencies.clone(),
         };
         let mut child = Shard {
             start: at,
@@ -419,8 +425,13 @@ impl World {
     /// Recovers some chain from a member that lacks the last records.
     pub(crate) fn recover(&mut self) {
         let id = self.pick();
+        self.lose_records(id, 3);
+    }
+
+    /// Recovers a chain from a member that lacks the last `count` records.
+    pub(crate) fn lose_records(&mut self, id: ShardId, count: usize) {
         let shard = self.shard(id);
-        let kept = shard.log.len().saturating_sub(3).max(shard.split_at);
+        let kept = shard.log.len().saturating_sub(count).max(shard.split_at);
         shard.log.truncate(kept);
         shard.states.truncate(kept + 1);
         let log_start = shard.log_start.min(kept.saturating_sub(4));

@@ -4,13 +4,14 @@
 mod message;
 mod record;
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
 
 use crate::batch::{Batch, BatchError};
 use crate::call::Header;
-use crate::ids::{Origin, Seq, ShardId};
+use crate::ids::{Epoch, Origin, Seq, ShardId};
 use crate::internal::batch_overhead_bytes;
 use crate::limits;
 use crate::op::{Command, RequestId};
@@ -138,11 +139,16 @@ impl fmt::Display for AttemptId {
     }
 }
 
-/// A position in the log of a shard.
+/// A position in the log of a shard. Those of one shard are ordered by time, although a recovery
+/// or a forced thaw lets sequence numbers be reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogPosition {
     /// The shard that logged the record. A later child continues its positions.
     pub shard: ShardId,
+    /// The epoch of the chain's latest recovery with data loss (M3).
+    pub recovered: Epoch,
+    /// The epoch in which the record was logged.
+    pub epoch: Epoch,
     /// The record's position.
     pub seq: Seq,
 }
@@ -161,6 +167,12 @@ pub enum Branch {
 pub enum Verdict {
     /// The attempt changes nothing.
     Aborted,
+    /// The attempt changes nothing, because a query has found no decision (T8). A backup may still
+    /// have one that a recovery has lost.
+    Undecided {
+        /// A position of the home at which it had no decision.
+        at: LogPosition,
+    },
     /// Every part applies the effects of one branch.
     Committed {
         /// The branch that applies.
@@ -168,4 +180,36 @@ pub enum Verdict {
         /// The position of the decision.
         decision: LogPosition,
     },
+}
+
+impl Verdict {
+    /// Returns the branch that applies, or `None` if the attempt changes nothing.
+    #[must_use]
+    pub const fn branch(self) -> Option<Branch> {
+        match self {
+            Self::Committed { branch, .. } => Some(branch),
+            Self::Aborted | Self::Undecided { .. } => None,
+        }
+    }
+}
+
+/// The latest position in each shard that some records name. A restore that has those records must
+/// reach all of them (T13).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Dependencies(BTreeMap<ShardId, LogPosition>);
+
+impl Dependencies {
+    /// Returns the positions, ordered by shard.
+    pub fn positions(&self) -> impl Iterator<Item = LogPosition> {
+        self.0.values().copied()
+    }
+}
+
+impl Extend<LogPosition> for Dependencies {
+    fn extend<I: IntoIterator<Item = LogPosition>>(&mut self, positions: I) {
+        for position in positions {
+            let latest = self.0.entry(position.shard).or_insert(position);
+            *latest = position.max(*latest);
+        }
+    }
 }

@@ -115,4 +115,19 @@ impl TransactionRecord {
     pub const fn opens(&self) -> bool {
         matches!(self, Self::Prepare(_) | Self::Decision(_))
     }
+
+    /// Returns the positions that a restore must include along with this record (T13).
+    pub fn named(&self) -> impl Iterator<Item = LogPosition> {
+        let (parts, positions): (&[_], &[_]) = match self {
+            Self::Decision(decision) => (&decision.parts, &[]),
+            Self::Resolve {
+                verdict: Verdict::Committed { decision: at, .. } | Verdict::Undecided { at },
+                ..
+            } => (&[], std::slice::from_ref(at)),
+            Self::Forget { resolves, .. } => (&[], resolves),
+            Self::Prepare(_) | Self::Resolve { .. } => (&[], &[]),
+        };
+        let prepares = parts.iter().map(|(_, prepare)| prepare);
+        prepares.chain(positions).copied()
+    }
 }

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use catena_proto::ids::{LogTime, Seq, SessionId, SlotNo};
-use catena_proto::internal::transaction::{OpenRecord, TransactionPayload};
+use catena_proto::internal::transaction::{
+    Dependencies, OpenRecord, TransactionPayload, TransactionRecord,
+};
 use catena_proto::message::SessionState;
 use catena_proto::record::{Header, SessionChange};
 use foldhash::fast::FixedState;
@@ -22,6 +24,8 @@ pub(super) struct SessionRows {
     /// The records of transactions that open and close. Most do both within one batch, and are left
     /// out.
     transactions: BTreeMap<Seq, Option<Bytes>>,
+    /// The positions that the closing records name. Those of an open record are stored with it.
+    dependencies: Dependencies,
 }
 
 impl SessionRows {
@@ -68,6 +72,9 @@ impl SessionRows {
                     .insert(seq, Some(records.slice_ref(payload.bytes))),
             ),
             Some(opened) => {
+                let record = TransactionRecord::decode(records.slice_ref(payload.bytes));
+                let record = record.expect("records are checked before they enter the log");
+                self.dependencies.extend(record.named());
                 if self.transactions.remove(&opened).is_none() {
                     self.transactions.insert(opened, None);
                 }
@@ -85,6 +92,8 @@ impl SessionRows {
         changes.extend(self.slots.into_values().map(SessionRowChange::Slot));
         let transactions = self.transactions.into_iter();
         changes.extend(transactions.map(|(seq, bytes)| SessionRowChange::Transaction(seq, bytes)));
+        let dependencies = self.dependencies.positions();
+        changes.extend(dependencies.map(SessionRowChange::Dependency));
         changes
     }
 }

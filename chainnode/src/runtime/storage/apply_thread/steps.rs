@@ -9,7 +9,7 @@ use catena_proto::record::Effect;
 
 use super::session_rows::{opened, transferred};
 use super::{ApplyThread, ApplyWork, BATCH_BYTES, BatchBuilder};
-use crate::engine::{EngineError, Progress};
+use crate::engine::{EngineError, Progress, SessionRowChange};
 use crate::replica::{Apply, Input, is_own_key};
 
 impl ApplyThread {
@@ -70,14 +70,21 @@ impl ApplyThread {
                     rows,
                     sessions,
                     transactions,
+                    dependencies,
                     progress,
                     page_no,
                 } => {
                     let mut changes = transferred(sessions.as_deref().unwrap_or_default());
                     changes.extend(transactions.iter().map(opened));
+                    changes.extend(
+                        dependencies
+                            .iter()
+                            .copied()
+                            .map(SessionRowChange::Dependency),
+                    );
                     self.apply_chunk(shard, rows.clone(), changes, progress)?;
                     // If the flush finds no space, only the flush is repeated.
-                    (*rows, *sessions, *transactions) = Default::default();
+                    (*rows, *sessions, *transactions, *dependencies) = Default::default();
                     if progress.scan.is_none() {
                         // S2: a transferred state counts only once it is flushed.
                         self.flush()?;

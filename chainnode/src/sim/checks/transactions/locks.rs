@@ -123,10 +123,7 @@ impl Locks {
         own: &KeyRange,
         applied: &[Effect],
     ) -> Result<(), Violation> {
-        let branch = match verdict {
-            Verdict::Aborted => None,
-            Verdict::Committed { branch, .. } => Some(branch),
-        };
+        let branch = verdict.branch();
         let (mut has_released, mut expected) = (false, Vec::new());
         self.held.retain_mut(|(seq, part)| {
             if (part.attempt, Some(*seq)) != (attempt, opened) {

@@ -58,6 +58,9 @@ impl Source for Node {
 
     fn former_replica(&self, id: ShardId) -> Option<ReplicaState> {
         let mut world = self.world.lock();
+        if world.hidden == Some(id) {
+            return None;
+        }
         // Load keeps a lagging state moving.
         if world.has_faults && world.rng.one_in(4) {
             world.write_to(id);
@@ -94,14 +97,15 @@ impl Source for Node {
     fn read_open_records(&self, id: ShardId) -> BoxFuture<'_, Result<Option<OpenRecords>, String>> {
         let world = self.world.lock();
         let applied = world.applied(id, self.id);
-        let open = world.shards[&id].states[applied].open.iter();
-        let records = open.map(|(seq, record)| OpenRecord {
+        let state = &world.shards[&id].states[applied];
+        let records = state.open.iter().map(|(seq, record)| OpenRecord {
             seq: *seq,
             bytes: record.encode(),
         });
         let open = OpenRecords {
             applied: Seq::new(applied as u64),
             records: records.collect(),
+            dependencies: state.dependencies.positions().collect(),
         };
         Box::pin(async { Ok(Some(open)) })
     }

@@ -107,6 +107,17 @@ impl World {
         true
     }
 
+    /// Aborts the only open prepare of shard `id`, after a query that has found no decision.
+    pub(crate) fn abort(&mut self, id: ShardId, transaction: &Transaction) {
+        let at = self.last_position(self.owner(&transaction.home));
+        let opened = self.shards[&id].state().open.keys().next().copied();
+        let resolve = TransactionRecord::Resolve {
+            attempt: transaction.attempt,
+            verdict: Verdict::Undecided { at },
+        };
+        self.log(id, resolve, opened, Effects::new());
+    }
+
     fn prepare(&mut self, transaction: &mut Transaction) {
         let id = self.owner(&transaction.unprepared[0].key);
         let range = self.range(id);
@@ -182,13 +193,25 @@ impl World {
         let (mut builder, bytes) = (GroupBuilder::new(ORIGIN_NONE, seq), &record.encode());
         builder.set_wall_ms(stamp);
         builder.push_transaction(&logged, TransactionPayload { closes, bytes });
-        match closes {
-            Some(opened) => state.open.remove(&opened),
-            None => state.open.insert(seq, record),
-        };
+        if let Some(opened) = closes {
+            state.open.remove(&opened);
+            state.dependencies.extend(record.named());
+        } else {
+            state.open.insert(seq, record);
+        }
         shard.log.extend(builder.take());
         shard.states.push(state);
         self.record();
-        LogPosition { shard: id, seq }
+        self.last_position(id)
+    }
+
+    fn last_position(&self, id: ShardId) -> LogPosition {
+        let shard = &self.shards[&id];
+        LogPosition {
+            shard: id,
+            recovered: shard.recovered,
+            epoch: shard.recovered,
+            seq: Seq::new(shard.log.len() as u64),
+        }
     }
 }

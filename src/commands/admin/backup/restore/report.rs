@@ -194,7 +194,6 @@ fn warnings(plan: &Plan, args: &Args) -> Vec<String> {
     let mut warnings: Vec<_> = plan.problems.iter().map(ToString::to_string).collect();
     let omitted = plan.omitted.iter();
     warnings.extend(omitted.map(|shard| format!("no key of shard {shard} is restored")));
-    warnings.extend_from_slice(&plan.warnings);
     let bypassed = plan.bypassed.iter();
     warnings.extend(bypassed.map(|why| format!("{why}; an older copy and its log make up for it")));
     let ends = || plan.shards.iter().filter(|shard| shard.complete_ms > 0);
