@@ -111,6 +111,7 @@ pub const LEVELS: &[(Level, &[&str])] = &[
             "backup checkpoints in place of segments, for records that only advance log time",
             "runs of forks in a replica's metadata",
             "`MarkSingleShardBatches` in the masters' log, and its marks in their state",
+            "`CreateWithScaling` in the masters' log",
             "batches of more than 1,024 operations",
             "`AdoptSplits` in the log of masters that are not frozen, for a recovery after a forced thaw",
         ],

@@ -39,6 +39,7 @@ const DIRECTORIES: [(&str, usize); 4] = [
 /// proposed only at a later level and has a line in `catena_proto::level::LEVELS`.
 const ADDED_LATER: &[&str] = &[
     "Change::AdoptForcedThaw",
+    "Change::CreateWithScaling",
     "Change::MarkSingleShardBatches",
     // Catena 0.3 has it, but logs it only for an automatic split.
     "Controller::Scaling",

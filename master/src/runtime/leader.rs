@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catena_daemon::essential;
-use catena_proto::level::Level;
+use catena_proto::ids::ClusterId;
 use catena_proto::report::NodeFrame;
 use catena_proto::time::Mono;
 use catena_snapshots::SnapshotStore;
@@ -25,7 +25,7 @@ use super::{Bootstrap, clock, snapshots};
 use crate::control::limits::STALL_EXCLUDED_AFTER;
 use crate::control::{self, Explanation, Target};
 use crate::leader::{self, StepInput, TICK};
-use crate::state::{Applied, Change, Command, Controller, MasterState, ScalingChange};
+use crate::state::{Applied, Change, Command, Controller, MasterState};
 
 /// The maximum number of additional inbox events handled before the next step.
 const EVENTS_PER_STEP_MAX: usize = 512;
@@ -223,13 +223,7 @@ impl TermState {
     fn step(&mut self, state: &Arc<MasterState>, bootstrap: Option<&Bootstrap>) -> Mono {
         let now = clock::now();
         let bootstrap = bootstrap.filter(|_| state.config().is_none());
-        let create = bootstrap.map(|plan| Change::CreateCluster {
-            cluster: self.context.cluster,
-            split_keys: plan.split_keys.clone(),
-            replicas: plan.replicas,
-            nodes: plan.nodes,
-            settings: plan.settings.clone(),
-        });
+        let create = bootstrap.map(|plan| creation(self.context.cluster, plan));
         self.proposing.take_if(|proposing| proposing.is_finished());
         let input = StepInput {
             state,
@@ -241,9 +235,6 @@ impl TermState {
             is_proposing: self.proposing.is_some(),
         };
         let mut output = self.leader.step(input, &mut self.streams);
-        if bootstrap.is_some_and(|plan| plan.scaling) {
-            start_with_scaling(&mut output.commands);
-        }
         output.commands.retain(|command| {
             !matches!(command.change, Change::Thaw { .. }) || self.may_thaw(state, now)
         });
@@ -443,23 +434,70 @@ impl Drop for AbortOnDrop {
     }
 }
 
-/// Adds the commands that turn on automatic splitting, if `commands` create the cluster. The masters
-/// have agreed on this option, so they all support level 4.
-fn start_with_scaling(commands: &mut Vec<Command>) {
-    let is_creation = |command: &&Command| matches!(command.change, Change::CreateCluster { .. });
-    let Some(creation) = commands.iter().find(is_creation).cloned() else {
-        return;
+/// Returns the one change that creates a cluster with all options of `plan`.
+fn creation(cluster: ClusterId, plan: &Bootstrap) -> Change {
+    let creation = Change::CreateCluster {
+        cluster,
+        split_keys: plan.split_keys.clone(),
+        replicas: plan.replicas,
+        nodes: plan.nodes,
+        settings: plan.settings.clone(),
     };
-    let level = Level::RELEASE_0_4;
-    let enable = Change::SetScaling(ScalingChange {
-        enabled: Some(true),
-        ..ScalingChange::default()
-    });
-    commands.extend(
-        [Change::RaiseLevel { level }, enable].map(|change| Command {
-            cause: "the masters were started with --bootstrap and --scaling".to_owned(),
-            change,
-            ..creation.clone()
-        }),
-    );
+    if plan.scaling {
+        Change::CreateWithScaling(Box::new(creation))
+    } else {
+        creation
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::config::{ClusterConfig, Settings};
+    use catena_proto::level::Level;
+
+    use super::*;
+
+    const CLUSTER: ClusterId = ClusterId::new(7);
+
+    fn create(state: &mut MasterState, scaling: bool) -> Applied {
+        let plan = Bootstrap {
+            split_keys: Vec::new(),
+            replicas: 3,
+            nodes: 3,
+            settings: Settings::default(),
+            scaling,
+        };
+        state.apply(&Command {
+            at: clock::wall(),
+            by: Controller::System,
+            cause: "a test".to_owned(),
+            change: creation(CLUSTER, &plan),
+        })
+    }
+
+    #[test]
+    fn a_leader_that_crashes_after_its_first_command_leaves_scaling_on() {
+        let mut state = MasterState::new();
+        let Applied::Changed(delta) = create(&mut state, true) else {
+            panic!("no cluster was created");
+        };
+        assert!(state.is_scaling());
+        let mut config = ClusterConfig::empty(CLUSTER);
+        for item in &delta.items {
+            config.apply_item(item).expect("a valid item");
+        }
+        assert_eq!(config.level, Level::RELEASE_0_4);
+        assert!(config.split_policy.is_some_and(|policy| policy.enabled));
+    }
+
+    #[test]
+    fn an_existing_cluster_keeps_its_scaling_setting() {
+        for scaling in [false, true] {
+            let mut state = MasterState::new();
+            create(&mut state, scaling);
+            let before = state.clone();
+            assert_eq!(create(&mut state, !scaling), Applied::Kept);
+            assert_eq!((state.is_scaling(), state), (scaling, before));
+        }
+    }
 }

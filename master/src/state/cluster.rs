@@ -11,8 +11,8 @@ use catena_proto::ids::{ClusterId, ConfigVersion, Generation, NodeId, ShardId};
 use catena_proto::level::Level;
 use catena_proto::limits;
 
-use super::command::{Applied, Command, Refused};
-use super::{CONTROLLERS, CreationPlan, MasterState, SCALING, ShardRecord};
+use super::command::{Applied, Change, Command, Refused};
+use super::{CONTROLLERS, CreationPlan, MasterState, SCALING, ScalingChange, ShardRecord};
 use crate::state::bootstrap;
 
 impl MasterState {
@@ -87,6 +87,38 @@ impl MasterState {
         self.config = Some(Arc::new(config));
         self.plan = plan;
         self.log(command, "create-cluster", "cluster");
+        Ok(Applied::Changed(delta))
+    }
+
+    /// Creates the cluster and turns on automatic splitting in one step, which no crash can divide.
+    pub(super) fn create_with_scaling(
+        &mut self,
+        command: &Command,
+        creation: &Change,
+    ) -> Result<Applied, Refused> {
+        if !matches!(creation, Change::CreateCluster { .. }) {
+            return Err(Refused::Invalid("it creates no cluster".to_owned()));
+        }
+        let mut delta = match self.change(&Command {
+            change: creation.clone(),
+            ..command.clone()
+        })? {
+            Applied::Changed(delta) => delta,
+            kept => return Ok(kept),
+        };
+        let command =
+            &command.with_cause("the masters were started with --bootstrap and --scaling");
+        let enable = ScalingChange {
+            enabled: Some(true),
+            ..ScalingChange::default()
+        };
+        let raised = self.raise_level(command, Level::RELEASE_0_4);
+        for applied in [raised, self.set_scaling(command, &enable)?] {
+            if let Applied::Changed(later) = applied {
+                delta.to = later.to;
+                delta.items.extend(later.items);
+            }
+        }
         Ok(Applied::Changed(delta))
     }
 

@@ -103,6 +103,9 @@ pub enum Change {
         /// The initial settings.
         settings: Settings,
     },
+    /// Applies a [`Change::CreateCluster`]. If that creates the cluster, it starts at level 4 with
+    /// automatic splitting on. It is proposed only if all masters were started with that option.
+    CreateWithScaling(Box<Change>),
     /// Registers a node, or updates its addresses. With a new disk ID, the node is no longer the
     /// member that chains list with the old one (C4).
     RegisterNode {

@@ -221,6 +221,7 @@ fn touched(change: &Change) -> Touched<'_> {
         | Change::StopWaiting => Touched::Nothing,
         Change::Audited { change, .. } => touched(change),
         Change::CreateCluster { .. }
+        | Change::CreateWithScaling(_)
         | Change::RegisterNode { .. }
         | Change::WishNode { .. }
         | Change::ForgetNode { .. }

@@ -205,6 +205,7 @@ impl MasterState {
                 };
                 self.create_cluster(command, *cluster, plan, settings)
             }
+            Change::CreateWithScaling(creation) => self.create_with_scaling(command, creation),
             _ if self.config.is_none() => Err(Refused::Invalid(
                 "there is no cluster yet: start a master with `--bootstrap`".into(),
             )),
