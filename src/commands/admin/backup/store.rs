@@ -5,6 +5,8 @@
     reason = "runtime: checks a directory, and a progress timer"
 )]
 
+use std::io::{self, ErrorKind};
+use std::path::Path;
 use std::time::Duration;
 
 use catena_backup::read::Backup;
@@ -22,8 +24,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 const PROBLEMS_SHOWN_MAX: usize = 20;
 const DIRECTORY_HELP: &str = "check that the directory is mounted, and run the command as a user \
                               who may read everything in it, such as the nodes' user";
+const OUTAGE_HELP: &str = "a longer --timeout waits out a longer outage";
 const BUCKET_HELP: &str = "check the address, the permissions, and the AWS_*, AZURE_* or GOOGLE_* \
-                           variables; a longer --timeout waits out a longer outage";
+                           variables";
 
 /// The arguments that select a backup.
 #[derive(Debug, clap::Args)]
@@ -59,10 +62,12 @@ impl StoreArgs {
             |why: String, help| Failure::new(Exit::NotFound, "not_found", what, why, help);
         let help = "pass the `backup_store` of the nodes' config; it contains a directory for each cluster id";
         if let Some(dir) = catena_snapshots::directory_of(&self.store)
-            && let Err(why) = std::fs::read_dir(&dir)
+            && let Some(why) = lasting_error(lister(&dir), global.timeout)
+                .await
+                .map_err(|error| self.failure(what, &error))?
         {
             let help = match why.kind() {
-                std::io::ErrorKind::PermissionDenied => DIRECTORY_HELP,
+                ErrorKind::PermissionDenied => DIRECTORY_HELP,
                 _ => help,
             };
             return Err(not_found(
@@ -104,6 +109,7 @@ impl StoreArgs {
                     Some(_) => DIRECTORY_HELP,
                     None => BUCKET_HELP,
                 };
+                let help = format!("{help}; {OUTAGE_HELP}");
                 Failure {
                     retryable: true,
                     ..Failure::new(Exit::Unavailable, "unavailable", what, why, help)
@@ -117,6 +123,31 @@ impl StoreArgs {
             ),
         }
     }
+}
+
+/// Returns a function that opens `dir`, and may block.
+fn lister(dir: &Path) -> impl FnOnce() -> io::Result<()> + use<> {
+    let dir = dir.to_owned();
+    move || std::fs::read_dir(dir).map(drop)
+}
+
+/// Runs `open`, and returns its error if that shows a wrong path or user. Any other one may be an
+/// outage of the file system, which the requests to the store wait out.
+async fn lasting_error(
+    open: impl FnOnce() -> io::Result<()> + Send + 'static,
+    timeout: Duration,
+) -> Result<Option<io::Error>, BackupError> {
+    let (done, opened) = tokio::sync::oneshot::channel();
+    // The runtime would not shut down while a blocking task hangs.
+    let spawned = std::thread::Builder::new().spawn(move || done.send(open()));
+    spawned.map_err(|error| BackupError::Local(format!("cannot start a thread: {error}")))?;
+    let opened = tokio::time::timeout(timeout, opened).await;
+    let silent = |_| BackupError::Unavailable(format!("no response within {timeout:?}"));
+    let error = opened.map_err(silent)?.ok().and_then(Result::err);
+    Ok(error.filter(|error| {
+        use ErrorKind::{InvalidFilename, NotADirectory, NotFound, PermissionDenied};
+        [NotFound, NotADirectory, InvalidFilename, PermissionDenied].contains(&error.kind())
+    }))
 }
 
 /// Returns the failure that names a backup's problems.
@@ -178,5 +209,21 @@ mod tests {
             assert_eq!((failure.status, failure.code), (5, "unavailable"));
             assert_eq!(failure.help.contains("AWS_"), is_bucket, "{address}");
         }
+    }
+
+    #[tokio::test]
+    async fn an_outage_of_a_directory_is_not_taken_for_a_wrong_path() {
+        let is_lasting = async |error: io::Error| {
+            let found = lasting_error(move || Err(error), Duration::from_secs(60)).await;
+            found.expect("a response").is_some()
+        };
+        assert!(is_lasting(ErrorKind::NotFound.into()).await);
+        assert!(!is_lasting(ErrorKind::StaleNetworkFileHandle.into()).await);
+        assert!(!is_lasting(io::Error::other("Input/output error")).await);
+
+        let (_healed, hung) = std::sync::mpsc::channel::<()>();
+        let open = move || hung.recv().map_err(io::Error::other);
+        let found = lasting_error(open, Duration::from_millis(1)).await;
+        assert!(matches!(found, Err(BackupError::Unavailable(_))));
     }
 }
