@@ -36,6 +36,16 @@ impl Method {
         matches!(self, Self::Restore | Self::RestoreToFile)
     }
 
+    /// Returns the method's name in the progress output.
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Export => "an export",
+            Self::Scan => "a snapshot scan",
+            Self::Restore => "a restore",
+            Self::RestoreToFile => "a restore to a file",
+        }
+    }
+
     /// Returns the name of the method's check, which identifies it in the JSON output.
     pub(super) const fn promise(self) -> &'static str {
         match self {

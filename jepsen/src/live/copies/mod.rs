@@ -232,7 +232,7 @@ impl<'a> Copies<'a> {
             };
             let age_ms_max = age_ms_max.min(now_ms().saturating_sub(session.began_ms));
             let to_ms = now_ms() - rng.below(age_ms_max + 1);
-            // A failure is counted, and allowed.
+            // A failure is logged and counted, and allowed.
             let _ = Box::pin(self.attempt(method, to_ms, session, &mut rng)).await;
         }
     }
@@ -279,6 +279,13 @@ impl<'a> Copies<'a> {
             Err(NoCopy::Broken(why)) => Err(why),
             Err(NoCopy::Failed(why)) => {
                 attempts.failed += 1;
+                let age_s = began_ms.saturating_sub(to_ms) as f64 / 1000.0;
+                let time = method
+                    .is_restore()
+                    .then(|| format!(" as of {age_s:.1} s ago"));
+                let (name, time) = (method.name(), time.unwrap_or_default());
+                let reason = Vec::from_iter(why.lines().map(str::trim)).join("; ");
+                (session.report)(Progress::Part(format!("  {name}{time} failed: {reason}")));
                 return Err(why);
             }
         };
