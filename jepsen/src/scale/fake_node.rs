@@ -4,9 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use catena_proto::config::{
-    ChainConfig, ChainPhase, ClusterConfig, ConfigPosition, DeltaItem, Role,
-};
+use catena_proto::config::{ChainConfig, ChainPhase, ConfigPosition, DeltaItem, Role};
 use catena_proto::conversion::config::ParsedDelta;
 use catena_proto::ids::{
     ClusterId, DiskId, Epoch, Incarnation, NodeId, Seq, SettingsVersion, ShardId,
@@ -17,6 +15,8 @@ use catena_proto::report::{
     Report, SettingsReport,
 };
 use catena_proto::stats::RequestStats;
+
+use super::store::Snapshot;
 
 /// The config state of one fake node.
 #[derive(Debug)]
@@ -86,10 +86,11 @@ impl FakeNode {
     }
 
     /// Applies a full config from the snapshot store, if it is newer.
-    pub(super) fn apply_snapshot(&mut self, config: &ClusterConfig) {
+    pub(super) fn apply_snapshot(&mut self, snapshot: &Snapshot) {
+        let config = &snapshot.config;
         if config.position > self.position {
             self.chains.clear();
-            for chain in config.chains.values() {
+            for chain in snapshot.chains_of(self.node) {
                 self.apply_chain(chain);
             }
             self.settings = config.settings.version;

@@ -1,11 +1,12 @@
 //! A cached reader of the snapshot store, so that fake nodes parse each snapshot only once.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use catena_proto::config::{ClusterConfig, ConfigPosition};
-use catena_proto::ids::ClusterId;
+use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition};
+use catena_proto::ids::{ClusterId, NodeId, ShardId};
 use catena_proto::snapshot;
 use tokio::sync::Mutex;
 
@@ -22,6 +23,30 @@ pub(super) struct Store {
 pub(super) struct Snapshot {
     pub(super) config: Arc<ClusterConfig>,
     pub(super) bytes: usize,
+    /// The shards of each member, so that no node has to search all chains.
+    shards: Arc<BTreeMap<NodeId, Vec<ShardId>>>,
+}
+
+impl Snapshot {
+    fn new(config: ClusterConfig, bytes: usize) -> Self {
+        let mut shards: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
+        for chain in config.chains.values() {
+            for member in &chain.members {
+                shards.entry(member.node).or_default().push(chain.shard);
+            }
+        }
+        Self {
+            config: Arc::new(config),
+            bytes,
+            shards: Arc::new(shards),
+        }
+    }
+
+    /// Returns the chains that list `node`.
+    pub(super) fn chains_of(&self, node: NodeId) -> impl Iterator<Item = &ChainConfig> {
+        let shards = self.shards.get(&node).into_iter().flatten();
+        shards.filter_map(|shard| self.config.chains.get(shard))
+    }
 }
 
 impl Store {
@@ -41,10 +66,7 @@ impl Store {
         if known.is_none_or(|known| known < position) {
             let bytes = Bytes::from(tokio::fs::read(path).await.ok()?);
             let config = snapshot::decode(&bytes, Some(self.cluster)).ok()?;
-            *newest = Some(Snapshot {
-                config: Arc::new(config),
-                bytes: bytes.len(),
-            });
+            *newest = Some(Snapshot::new(config, bytes.len()));
         }
         newest
             .clone()

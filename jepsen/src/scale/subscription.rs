@@ -57,7 +57,7 @@ pub(super) async fn run(mut node: FakeNode, shared: Arc<FleetContext>) {
 
 async fn read_store(node: &mut FakeNode, shared: &FleetContext) {
     if let Some(read) = shared.store.after(node.position()).await {
-        node.apply_snapshot(&read.config);
+        node.apply_snapshot(&read);
         shared.meter.store(read.bytes);
     }
 }

@@ -30,6 +30,8 @@ catena_proto::named! {
         CopyAdmitted = "copy-admitted",
         /// The masters do not notice nodes that are ahead of them.
         RollbackIgnored = "rollback-ignored",
+        /// A node whose next push waits for the rate limit is never stale.
+        WaitingNodeExcused = "waiting-node-excused",
     }
 }
 
@@ -41,6 +43,7 @@ impl ControlMutant {
             Self::StaleDeadlineReset => Some(leader::Mutant::StaleDeadlineReset),
             Self::CopyAdmitted => Some(leader::Mutant::CopyAdmitted),
             Self::RollbackIgnored => Some(leader::Mutant::RollbackIgnored),
+            Self::WaitingNodeExcused => Some(leader::Mutant::WaitingNodeExcused),
             Self::StoreRolledBack | Self::ForeignSnapshot | Self::AppendWhileJoining => None,
         }
     }

@@ -319,6 +319,11 @@ pub const SCHEDULES: &[Schedule] = &[
         "the masters converge"
     ),
     schedule!(
+        Control(ControlMutant::WaitingNodeExcused),
+        "waiting-node-excused",
+        "a stale member is removed"
+    ),
+    schedule!(
         Client(ClientMutant::UnknownToldAsFailed),
         "unknown-told-as-failed",
         "linearizability"

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use super::limits::ALARM_DURATION_MIN;
+use super::limits::{ALARM_CHANGES_MAX, ALARM_DURATION_MIN};
 use super::observe::history::{AlarmKind, History, wall_distance};
 use crate::state::{Change, WallMs};
 
@@ -39,11 +39,13 @@ impl Alarms {
                     && wall_distance(wall, **begun) >= ALARM_DURATION_MIN
             })
             .map(|(alarm, _)| alarm.clone())
+            .take(ALARM_CHANGES_MAX)
             .collect();
         let begun = self
             .wanted
             .into_iter()
-            .filter(|(alarm, _)| !history.open.contains_key(alarm));
+            .filter(|(alarm, _)| !history.open.contains_key(alarm))
+            .take(ALARM_CHANGES_MAX);
         let alarm = |subject: String, what: &str| Change::Note {
             subject,
             what: what.to_owned(),

@@ -75,9 +75,12 @@ pub const TRANSFERS_MIN: usize = 16;
 /// Moves may use one in this many of the concurrent state transfers. The rest are reserved for
 /// repairs.
 pub const MOVES_DIVISOR: usize = 4;
-/// The maximum number of sync status changes proposed in one round. When ten thousand chains start,
-/// a failover then waits for about a second of commands instead of all of them.
+/// The maximum number of sync status changes proposed in one round, with up to 8,000 chains. When
+/// they all start, a failover then waits for about a second of commands instead of all of them.
 pub const SYNC_UPDATES_MAX: usize = 1_000;
+/// The maximum number of holds and alarms that begin, and that end, in one round. Each searches the
+/// event log on every master, and a failover waits for them.
+pub(crate) const ALARM_CHANGES_MAX: usize = 100;
 /// The time for which a chain, or the cluster, must be stable before zones and load are rebalanced.
 /// Chains must not move between the steps of a rolling restart.
 pub const REBALANCE_AFTER: Duration = Duration::from_secs(60);
@@ -173,6 +176,12 @@ const _: () = assert!(STALE_EXCLUDED_AFTER.as_secs() >= 3 * PUSH_RETRY_AFTER.as_
 const _: () = assert!(SPARE_AFTER.as_millis() > 2 * LEASE_MAX.as_millis());
 const _: () = assert!(SLOW_WAIT_FIRST.as_secs() > SPARE_AFTER.as_secs());
 const _: () = assert!(FLAP_WAIT_MAX.as_secs() < FLAP_WINDOW.as_secs());
+
+/// Returns the maximum number of sync status changes in one round. A round visits every chain, so a
+/// fixed number would make the start of a cluster quadratic.
+pub(crate) fn sync_updates_max(chains: usize) -> usize {
+    SYNC_UPDATES_MAX.max(chains / 8)
+}
 
 /// Returns the limit on concurrent state transfers, for repairs and moves together, in a cluster of
 /// `nodes` nodes.

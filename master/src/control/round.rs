@@ -46,6 +46,8 @@ pub(super) struct Round<'a> {
     pub(super) by: Controller,
     /// The nodes that are a member of any chain.
     pub(super) serving: BTreeSet<NodeId>,
+    /// The shards with a move, a reordering or a member that an operator wants. Most have none.
+    pub(super) pending: Vec<(ShardId, &'a ShardRecord)>,
     /// The nodes that refuse a push, or have been stale for longer than a push takes.
     late: BTreeSet<NodeId>,
     /// The nodes with full disks, each with the time for which it has been full.
@@ -74,7 +76,11 @@ impl<'a> Round<'a> {
             _ => None,
         });
         let too_slow = found.iter().filter(|d| is_too_slow(d, observed));
+        let pending = desired.shards().filter(|(_, record)| {
+            !(record.moves().is_empty() && record.order().is_empty() && record.wanted().is_empty())
+        });
         Some(Round {
+            pending: pending.map(|(shard, record)| (*shard, record)).collect(),
             full: full.collect(),
             too_slow: too_slow.filter_map(|d| Some((d.node()?, d))).collect(),
             desired,

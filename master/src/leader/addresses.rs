@@ -11,6 +11,7 @@ use catena_proto::limits::NODES_MAX;
 use catena_proto::report::NodeOpen;
 use catena_proto::time::Mono;
 
+use super::address_index::RegisteredAddresses;
 use super::subscribers::Subscribers;
 use crate::control::Observed;
 use crate::control::limits::LEADER_SEARCH_MAX;
@@ -35,6 +36,7 @@ pub(super) struct Addresses {
     refused: BTreeMap<NodeId, (AddressTaken, Mono)>,
     /// The subset of `refused` that the event log does not have yet.
     unlogged: BTreeMap<NodeId, AddressTaken>,
+    registered: RegisteredAddresses,
 }
 
 impl Addresses {
@@ -64,7 +66,7 @@ impl Addresses {
     }
 
     fn holder(
-        &self,
+        &mut self,
         state: &MasterState,
         (subscribers, observed): (&Subscribers, &Observed),
         now: Mono,
@@ -81,21 +83,21 @@ impl Addresses {
             return None;
         }
         // A subscriber's registration may not be applied yet.
-        let mut running = subscribers.iter().map(|subscriber| &subscriber.open);
-        if let Some(other) = running.find(|it| it.node != open.node && is_same(&it.addr)) {
-            return Some(other.node);
+        let mut running = subscribers.at_address(&open.addr);
+        if let Some(other) = running.find(|other| *other != open.node) {
+            return Some(other);
         }
         // Hosts with dynamic addresses may exchange them in a restart. A node that moves therefore
         // waits neither for one that is moving too, nor for one that is down and cannot be
         // forgotten, whose chains may need the moving node to continue.
         let config = state.config()?;
+        self.registered.follow(state);
         let is_move = own.is_some_and(|own| own.disk == open.disk);
         let has_left = |other: NodeId| {
             let is_down = subscribers.id_of(other).is_none() && !observed.is_unknown(other, now);
             self.refused.contains_key(&other) || is_down && is_member(config, other)
         };
-        let holders = config.nodes.values().filter(|info| is_same(&info.addr));
-        let mut holders = holders.map(|info| info.node);
+        let mut holders = self.registered.index.get(&open.addr);
         holders.find(|other| !(is_move && has_left(*other)))
     }
 

@@ -8,6 +8,7 @@ use catena_proto::ids::{Generation, NodeId};
 use catena_proto::report::{Deletion, MasterFrame};
 use catena_proto::time::Mono;
 
+use super::push_order::Priority;
 use super::{Leader, Sent, Transport};
 use crate::control;
 use crate::leader::push_tracker::{DuePush, catch_up_delta, full_delta};
@@ -15,6 +16,9 @@ use crate::state::{MasterState, WallMs};
 
 /// A subscription without other frames gets a heartbeat in the first step after this time.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of due pushes up to which they are sent without priorities, unless some are left from
+/// the last step. So few take a fraction of a second.
+const PUSHES_UNORDERED_MAX: usize = 32;
 
 impl Leader {
     /// Sends the pushes that are due, until the transport throttles them.
@@ -33,10 +37,8 @@ impl Leader {
         let newest = state.position();
         // Nodes at the same position get the same frame.
         let mut frames: BTreeMap<ConfigPosition, MasterFrame> = BTreeMap::new();
-        let mut due = self.pushes.due(newest);
-        let served = due.partition_point(|(node, _)| *node <= self.pushed_last);
-        due.rotate_left(served);
-        for (node, due) in due {
+        self.order_pushes(newest);
+        while let Some((node, due)) = self.push_order.peek() {
             let frame = match due {
                 DuePush::Since(held) => &*frames.entry(held).or_insert_with(|| {
                     catch_up_delta(state, held)
@@ -49,18 +51,37 @@ impl Leader {
             let ends = matches!(frame, MasterFrame::ReadSnapshot(_));
             let subscriber = self.subscribers.get_mut(node);
             if ends && subscriber.is_some_and(|subscriber| !subscriber.has_reported) {
+                self.push_order.advance();
                 continue;
             }
             if self.send(node, frame, now, transport) == Sent::Throttled {
-                return;
+                break;
             }
-            self.pushed_last = node;
+            self.push_order.advance();
             self.pushes.on_sent(node, newest);
-            self.observed.on_pushed(now, node, newest);
+            // A node that is sent to the store owes only what the store has.
+            let stored = state.snapshot_position();
+            let has_stored = matches!(due, DuePush::Since(held) if held >= stored);
+            let sent = if ends && !has_stored { stored } else { newest };
+            self.observed.on_pushed(now, node, sent);
             if ends {
                 self.close(now, node, transport);
             }
         }
+        (self.observed.backlog).set_waiting(self.push_order.waiting());
+    }
+
+    /// Queues the pushes that are due.
+    fn order_pushes(&mut self, newest: ConfigPosition) {
+        let (due, observed) = (self.pushes.due(newest), &self.observed);
+        let are_few = due.len() <= PUSHES_UNORDERED_MAX && observed.backlog.waiting().is_empty();
+        let is_overdue = |node, held| observed.node(node).is_some_and(|seen| held < seen.sent);
+        self.push_order.fill(due, |(node, due)| match *due {
+            _ if are_few => Priority::Concerned,
+            DuePush::Since(held) if is_overdue(*node, held) => Priority::Overdue,
+            DuePush::Since(held) if !observed.backlog.concerns(*node, held) => Priority::Routing,
+            DuePush::Since(_) | DuePush::Anew(_) => Priority::Concerned,
+        });
     }
 
     /// Requests the nodes' configs. A frozen state is not pushed, since nodes may hold newer ones.

@@ -4,13 +4,18 @@
 //! pushes configs. The runtime and the simulation supply time, the replicated state and a
 //! [`Transport`]. A new leader starts with no observations and trusts none of its predecessor's.
 
+mod address_index;
 mod addresses;
 mod frames;
 mod mutant;
 pub mod node_tables;
+mod push_order;
 pub mod push_tracker;
+mod rest;
 mod rollback;
 mod subscribers;
+#[cfg(test)]
+mod tests;
 
 use std::time::Duration;
 
@@ -23,7 +28,9 @@ use catena_proto::time::Mono;
 pub(crate) use self::addresses::AddressTaken;
 use self::addresses::Addresses;
 pub use self::mutant::Mutant;
+use self::push_order::PushOrder;
 use self::push_tracker::{PushTracker, is_large_config};
+use self::rest::Rest;
 use self::rollback::{Rollback, Verdict};
 use self::subscribers::Subscribers;
 pub use self::subscribers::{Rejection, SubscriptionId};
@@ -96,8 +103,9 @@ pub struct Leader {
     subscribers: Subscribers,
     addresses: Addresses,
     pushes: PushTracker,
-    /// The node that got the last push. After throttling, pushes resume with the next node.
-    pushed_last: NodeId,
+    push_order: PushOrder,
+    /// `None` if something has happened since the last step, or that step left work.
+    rest: Option<Rest>,
     rollout: RolloutController,
     rollback: Rollback,
     mutant: Option<Mutant>,
@@ -115,7 +123,8 @@ impl Leader {
             subscribers: Subscribers::default(),
             addresses: Addresses::default(),
             pushes: PushTracker::default(),
-            pushed_last: NodeId::ZERO,
+            push_order: PushOrder::default(),
+            rest: None,
             rollout: RolloutController::default(),
             rollback: Rollback::default(),
             mutant,
@@ -159,6 +168,7 @@ impl Leader {
         now: Mono,
         open: &NodeOpen,
     ) -> Result<(), AddressTaken> {
+        self.rest = None;
         let seen = (&self.subscribers, &self.observed);
         self.addresses.check(state, seen, now, open)
     }
@@ -189,6 +199,7 @@ impl Leader {
         if self.has_mutant(Mutant::StaleDeadlineReset) {
             self.ages = DiscrepancyAges::default();
         }
+        self.rest = None;
         self.observed.on_open(now, &open);
         self.pushes.on_open(open.node, open.position);
         if let Some(previous) = self.subscribers.insert(now, id, open) {
@@ -202,6 +213,11 @@ impl Leader {
         let Some(subscriber) = self.subscribers.get_mut(node).filter(|s| s.id == id) else {
             return;
         };
+        self.rest.take_if(|_| {
+            let seen = self.observed.node(node);
+            !matches!((&frame, seen), (NodeFrame::Report(report), Some(seen))
+                if rest::is_routine(seen, report, now))
+        });
         match frame {
             NodeFrame::Report(report) => {
                 subscriber.has_reported = true;
@@ -239,6 +255,7 @@ impl Leader {
         if let Some(id) = self.subscribers.remove(node) {
             transport.close(id);
         }
+        self.rest = None;
         self.pushes.on_close(node);
         self.observed.on_closed(now, node);
     }
@@ -247,6 +264,7 @@ impl Leader {
     /// frames that are due.
     pub fn step(&mut self, input: StepInput<'_>, transport: &mut impl Transport) -> StepOutput {
         let StepInput { state, now, .. } = input;
+        let subscribed = self.subscribers.len();
         let rollback = match self.has_mutant(Mutant::RollbackIgnored) {
             true => Verdict::Current,
             false => self.rollback.check(&input, &self.observed),
@@ -258,7 +276,12 @@ impl Leader {
             self.observed.record_lost(config, now);
             self.observed.record_load(config, now);
         }
-        let found = control::compare(state, &self.observed, now);
+        self.observed.backlog.record_changes(state);
+        let mut found = control::compare(state, &self.observed, now);
+        if self.has_mutant(Mutant::WaitingNodeExcused) {
+            let waiting = self.observed.backlog.waiting();
+            found.retain(|one| (one.lagging_node()).is_none_or(|node| !waiting.contains(&node)));
+        }
         self.ages.record_observed(&found, &self.observed, now);
         // An outdated state leads to no commands, pushes or deletions.
         let is_current = matches!(rollback, Verdict::Current);
@@ -280,14 +303,21 @@ impl Leader {
         let deletions = control::deletions(state, allowed, &self.ages, now);
         self.send_heartbeats(deletions, now, transport);
         let is_idle = is_current
-            && found.is_empty()
             && commands.is_empty()
             && !input.is_proposing
-            && state.rollout().is_none();
-        let next_at = match is_idle {
-            true => self.idle_until(now),
-            false => now.next(TICK),
+            && state.rollout().is_none()
+            && self.observed.backlog.waiting().is_empty();
+        let next_at = if is_idle && found.is_empty() {
+            self.idle_until(now)
+        } else {
+            now.next(TICK)
         };
+        self.rest = None;
+        // A subscription that this step has closed is news for the next one.
+        if is_idle && state.frozen().is_none() && self.subscribers.len() == subscribed {
+            let chains = state.config().map_or(0, |config| config.chains.len());
+            self.begin_rest(&found, chains, now);
+        }
         StepOutput {
             commands,
             found,

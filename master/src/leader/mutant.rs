@@ -14,4 +14,6 @@ pub enum Mutant {
     CopyAdmitted,
     /// Nodes that are ahead of the masters go unnoticed.
     RollbackIgnored,
+    /// A node whose next push waits for the rate limit is never stale.
+    WaitingNodeExcused,
 }

@@ -140,9 +140,11 @@ impl PushTracker {
 /// the snapshot and subscribes again for the rest.
 #[must_use]
 pub fn catch_up_delta(state: &MasterState, held: ConfigPosition) -> Option<Delta> {
-    let items = state.items_since(held)?;
     let stored = state.snapshot_position();
-    if items > ITEMS_MAX && stored > held && 2 * state.items_since(stored)? <= items {
+    if stored > held
+        && state.has_items_since(held, ITEMS_MAX + 1)
+        && state.has_items_since(held, 2 * state.items_since(stored)?)
+    {
         return None;
     }
     state.delta_since(held)

@@ -4,10 +4,11 @@
 //! than the leader's state therefore proves that this state has been rolled back. The leader then
 //! freezes it, and it is reconciled with the nodes as after a restore.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use catena_proto::config::ClusterConfig;
-use catena_proto::ids::NodeId;
+use catena_proto::ids::{Epoch, NodeId, ShardId};
 use catena_proto::level::Level;
 use catena_proto::time::Mono;
 
@@ -57,8 +58,11 @@ impl Rollback {
             return Verdict::Current;
         }
         let mut verdict = Verdict::Current;
+        // The config's map is too slow for a lookup per replica.
+        let chains = config.chains.values();
+        let epochs = chains.map(|chain| (chain.shard, chain.epoch)).collect();
         for (node, seen) in observed.nodes().filter(|(_, seen)| seen.is_connected()) {
-            let Some(evidence) = evidence(config, node, seen) else {
+            let Some(evidence) = evidence(config, &epochs, node, seen) else {
                 continue;
             };
             // Without a chain on either side there is nothing to reconcile.
@@ -85,7 +89,12 @@ impl Rollback {
 }
 
 /// Describes in what way a node is ahead of `config`, if it is.
-fn evidence(config: &ClusterConfig, node: NodeId, seen: &ObservedNode) -> Option<String> {
+fn evidence(
+    config: &ClusterConfig,
+    epochs: &BTreeMap<ShardId, Epoch>,
+    node: NodeId,
+    seen: &ObservedNode,
+) -> Option<String> {
     if seen.acked > config.position {
         let (theirs, ours) = (seen.acked, config.position);
         return Some(format!(
@@ -95,7 +104,7 @@ fn evidence(config: &ClusterConfig, node: NodeId, seen: &ObservedNode) -> Option
     }
     let mut replicas = seen.last.iter().flat_map(|last| &last.report.replicas);
     replicas.find_map(|replica| {
-        let ours = config.chains.get(&replica.shard)?.epoch;
+        let ours = *epochs.get(&replica.shard)?;
         let (shard, theirs) = (replica.shard, replica.epoch);
         (theirs > ours).then(|| {
             format!("node {node} has shard {shard} at epoch {theirs}, the masters at {ours}")

@@ -11,6 +11,7 @@ use catena_proto::ids::{Incarnation, NodeId};
 use catena_proto::report::NodeOpen;
 use catena_proto::time::Mono;
 
+use super::address_index::AddressIndex;
 use crate::control::ObservedNode;
 
 /// The minimum time from a process's first subscription attempt until it is declared a duplicate.
@@ -75,7 +76,10 @@ struct Challenger {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Subscribers(BTreeMap<NodeId, Subscriber>);
+pub(super) struct Subscribers {
+    by_node: BTreeMap<NodeId, Subscriber>,
+    by_address: AddressIndex,
+}
 
 impl Subscribers {
     /// Checks that no other live process is subscribed under the node ID in `open`. `seen` is the
@@ -88,7 +92,7 @@ impl Subscribers {
     ) -> Result<(), Rejection> {
         let node = open.node;
         let seen = seen.filter(|seen| !seen.is_silent(now));
-        let Some((holder, seen)) = self.0.get_mut(&node).zip(seen) else {
+        let Some((holder, seen)) = self.by_node.get_mut(&node).zip(seen) else {
             return Ok(());
         };
         if holder.open.disk != open.disk {
@@ -133,23 +137,37 @@ impl Subscribers {
             has_reported: false,
             challengers: BTreeMap::new(),
         };
-        let previous = self.0.insert(subscriber.open.node, subscriber);
-        previous.map(|previous| previous.id)
+        let node = subscriber.open.node;
+        let previous = self.remove(node);
+        self.by_address.insert(&subscriber.open.addr, node);
+        self.by_node.insert(node, subscriber);
+        previous
     }
 
     pub(super) fn remove(&mut self, node: NodeId) -> Option<SubscriptionId> {
-        self.0.remove(&node).map(|subscriber| subscriber.id)
+        let subscriber = self.by_node.remove(&node)?;
+        self.by_address.remove(&subscriber.open.addr, node);
+        Some(subscriber.id)
+    }
+
+    /// Returns the subscribed nodes that advertise `addr`.
+    pub(super) fn at_address(&self, addr: &str) -> impl Iterator<Item = NodeId> {
+        self.by_address.get(addr)
     }
 
     pub(super) fn id_of(&self, node: NodeId) -> Option<SubscriptionId> {
-        self.0.get(&node).map(|subscriber| subscriber.id)
+        self.by_node.get(&node).map(|subscriber| subscriber.id)
     }
 
     pub(super) fn get_mut(&mut self, node: NodeId) -> Option<&mut Subscriber> {
-        self.0.get_mut(&node)
+        self.by_node.get_mut(&node)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.by_node.len()
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Subscriber> {
-        self.0.values()
+        self.by_node.values()
     }
 }

@@ -11,6 +11,7 @@ use catena_proto::report::NodeFrame;
 use catena_proto::time::Mono;
 use catena_snapshots::SnapshotStore;
 use futures::StreamExt;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tonic::Status;
@@ -19,6 +20,7 @@ use super::audit::Operator;
 use super::context::MasterContext;
 use super::inbox::LeaderEvent;
 use super::plan::{ChangeRequest, HasPosition, PendingRequest, Plan, chains, nodes, split};
+use super::subscriptions::push_limiter;
 use super::subscriptions::streams::{self, Streams};
 use super::view::{self, LeaderView};
 use super::{Bootstrap, clock, snapshots};
@@ -33,6 +35,10 @@ const EVENTS_PER_STEP_MAX: usize = 512;
 /// the cluster, most of a core remains for Raft and the connections.
 const PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// Like [`PAUSE_FACTOR`], while the leader has no news. The leader bounds this time itself.
+const REST_FACTOR: u32 = 200;
+/// The duration from which a step leaves its worker's other tasks, such as Raft, to another thread.
+const STEP_BLOCKS_FROM: Duration = Duration::from_millis(10);
 /// The number of a step's commands that are proposed concurrently. Raft keeps their order and
 /// batches them.
 const PROPOSALS_IN_FLIGHT_MAX: usize = 64;
@@ -123,7 +129,10 @@ impl LeaderTask {
                 snapshots::write(Arc::clone(&self.context), store),
             ))
         });
-        let mut pause_until = now;
+        let (mut pause_until, mut rest_until) = (now, now);
+        let mut state = Arc::clone(&states.borrow());
+        let mut took = Duration::ZERO;
+        let may_block = Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
         let mut step_at = now.next(TICK);
         while *leading.borrow() == term {
             tokio::select! {
@@ -146,14 +155,28 @@ impl LeaderTask {
                 step_at = pause_until;
                 continue;
             }
-            let state = Arc::clone(&states.borrow_and_update());
-            step_at = active.step(&state, self.bootstrap.as_ref());
+            let newest = Arc::clone(&states.borrow_and_update());
+            if began < rest_until
+                && Arc::ptr_eq(&state, &newest)
+                && let Some(check_at) = active.rest(began)
+            {
+                step_at = check_at.min(rest_until);
+                continue;
+            }
+            state = newest;
+            let mut step = || active.step(&state, self.bootstrap.as_ref());
+            step_at = if may_block && took >= STEP_BLOCKS_FROM {
+                tokio::task::block_in_place(step)
+            } else {
+                step()
+            };
             let ended = clock::now();
-            active
-                .streams
-                .limiter
-                .adjust(active.leader.observed(), ended.since(began), ended);
-            pause_until = ended.plus(PAUSE_MAX.min(ended.since(began) * PAUSE_FACTOR));
+            took = ended.since(began);
+            let chains = state.config().map_or(0, |config| config.chains.len());
+            let excess = push_limiter::step_excess(took, chains);
+            (active.streams.limiter).adjust(active.leader.observed(), excess, ended);
+            pause_until = ended.plus(PAUSE_MAX.min(took * PAUSE_FACTOR));
+            rest_until = ended.plus(took * REST_FACTOR);
         }
         drop(snapshots);
         tracing::info!(?term, "lost leadership");
@@ -216,6 +239,16 @@ impl TermState {
             LeaderEvent::ChangeRequest(request) => self.plan_request(request),
             LeaderEvent::View(reply) => self.viewers.push(reply),
             LeaderEvent::Explain(target, reply) => self.explainers.push((target, reply)),
+        }
+    }
+
+    /// Lets the leader rest in place of a step, unless a request waits for one. Returns the time of
+    /// the next call.
+    fn rest(&mut self, now: Mono) -> Option<Mono> {
+        if self.postponed.is_empty() && self.viewers.is_empty() && self.explainers.is_empty() {
+            self.leader.rest(now, &mut self.streams)
+        } else {
+            None
         }
     }
 

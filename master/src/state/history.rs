@@ -77,7 +77,7 @@ impl History {
     /// Returns one merged delta from `held` to the newest position, or `None` if no kept delta
     /// starts at `held`.
     pub(super) fn since(&self, held: ConfigPosition) -> Option<Delta> {
-        let merged = self.merged(held)?;
+        let merged = self.merged(held, usize::MAX)?;
         let (_, last) = self.deltas.last()?;
         Some(Delta {
             cluster: last.cluster,
@@ -89,17 +89,26 @@ impl History {
 
     /// Returns the number of items in the delta that `since` would return, without building it.
     pub(super) fn items_since(&self, held: ConfigPosition) -> Option<usize> {
-        self.merged(held).map(|merged| merged.len())
+        self.merged(held, usize::MAX).map(|merged| merged.len())
     }
 
-    fn merged(&self, held: ConfigPosition) -> Option<Merged<'_>> {
+    pub(super) fn has_items_since(&self, held: ConfigPosition, count: usize) -> bool {
+        (self.merged(held, count)).is_some_and(|merged| merged.len() >= count)
+    }
+
+    /// Merges the deltas since `held`, newest first, until the result has `items_max` items.
+    fn merged(&self, held: ConfigPosition, items_max: usize) -> Option<Merged<'_>> {
         self.deltas
             .get(&held.version)
             .filter(|first| first.base == held)?;
         let mut merged = Merged::default();
         let newest_first = self.deltas.values().rev();
-        for delta in newest_first.take_while(|d| d.base.version >= held.version) {
-            delta.items.iter().rev().for_each(|item| merged.add(item));
+        let deltas = newest_first.take_while(|d| d.base.version >= held.version);
+        for item in deltas.flat_map(|delta| delta.items.iter().rev()) {
+            if merged.len() >= items_max {
+                break;
+            }
+            merged.add(item);
         }
         Some(merged)
     }
@@ -147,12 +156,13 @@ impl<'a> Merged<'a> {
         };
     }
 
-    fn items(&self) -> impl Iterator<Item = &'a DeltaItem> {
-        let maps = [&self.chains, &self.parents, &self.learners, &self.nodes];
-        maps.into_iter()
-            .flat_map(BTreeMap::values)
-            .copied()
-            .chain(self.settings)
+    const fn maps(&self) -> [&BTreeMap<u64, &'a DeltaItem>; 4] {
+        [&self.chains, &self.parents, &self.learners, &self.nodes]
+    }
+
+    /// Returns the items of the kinds that a config has only once.
+    fn singletons(&self) -> impl Iterator<Item = &'a DeltaItem> {
+        (self.settings.into_iter())
             .chain(self.masters)
             .chain(self.candidate)
             .chain(self.level)
@@ -161,12 +171,13 @@ impl<'a> Merged<'a> {
     }
 
     fn len(&self) -> usize {
-        self.items().count()
+        self.maps().map(BTreeMap::len).iter().sum::<usize>() + self.singletons().count()
     }
 
     /// Returns the items with chains first and settings after them.
     fn into_items(self) -> Vec<DeltaItem> {
-        self.items().cloned().collect()
+        let keyed = self.maps().into_iter().flat_map(BTreeMap::values).copied();
+        keyed.chain(self.singletons()).cloned().collect()
     }
 }
 

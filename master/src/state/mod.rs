@@ -336,6 +336,12 @@ impl MasterState {
         }
     }
 
+    /// Returns true if [`MasterState::delta_since`] has at least `count` items. It stops counting
+    /// there.
+    pub(crate) fn has_items_since(&self, held: ConfigPosition, count: usize) -> bool {
+        self.history.has_items_since(held, count)
+    }
+
     /// Returns the record of a shard, or `None` if its chain does not exist.
     #[must_use]
     pub fn shard(&self, shard: ShardId) -> Option<&ShardRecord> {
@@ -345,6 +351,17 @@ impl MasterState {
     /// Returns the records of all shards, ordered by ID.
     pub fn shards(&self) -> impl Iterator<Item = (&ShardId, &ShardRecord)> {
         self.shards.iter()
+    }
+
+    /// Returns each chain with its record, ordered by ID. It is cheaper than a lookup per chain.
+    pub(crate) fn chains_with_records(&self) -> impl Iterator<Item = (&ChainConfig, &ShardRecord)> {
+        let chains = self.config.iter().flat_map(|config| &config.chains);
+        let mut records = self.shards.iter().peekable();
+        chains.filter_map(move |(shard, chain)| {
+            while records.next_if(|(other, _)| *other < shard).is_some() {}
+            let (_, record) = records.next_if(|(other, _)| *other == shard)?;
+            Some((chain, record))
+        })
     }
 
     /// Returns the newest events, oldest first; at most [`event::EVENTS_MAX`].

@@ -23,6 +23,9 @@ fn a_reconnect_storm_keeps_the_push_rate_of_the_leader_bounded() {
         let found = found.and_then(|line: &Value| line[name].as_u64());
         found.unwrap_or_else(|| panic!("no {name} of {part}: {parts:#?}"))
     };
+    let of_start = |name: &str| parts[0][name].as_f64().expect(name);
+    assert!(of_start("serving_seconds") <= of_start("seconds"));
+    assert!(of_start("nodes_cpu_s") > 0.0 && of_start("master_cores") > 0.0);
     assert!(measured("start", "subscriptions_opened") >= NODES);
     assert_eq!(measured("quiet", "subscriptions_opened"), 0);
     assert!(measured("reconnect", "subscriptions_opened") >= NODES);

@@ -39,6 +39,9 @@ pub(super) struct Links {
     made: u64,
     /// The message delay of each node.
     pub(super) delays: BTreeMap<u64, Duration>,
+    /// The rate limit of pushes, as the least time between two, and the time of the last one.
+    pub(super) push_interval: Duration,
+    pushed_at: Mono,
 }
 
 impl Links {
@@ -104,7 +107,7 @@ impl Links {
     }
 }
 
-/// The leader's transport over the simulated links at one instant. It has no rate limit.
+/// The leader's transport over the simulated links at one instant.
 pub(super) struct Sender<'a> {
     pub(super) links: &'a mut Links,
     pub(super) now: Mono,
@@ -112,6 +115,12 @@ pub(super) struct Sender<'a> {
 
 impl Transport for Sender<'_> {
     fn send(&mut self, to: SubscriptionId, frame: &MasterFrame) -> Sent {
+        if !matches!(frame, MasterFrame::Alive | MasterFrame::Delete(_)) {
+            if self.now.since(self.links.pushed_at) < self.links.push_interval {
+                return Sent::Throttled;
+            }
+            self.links.pushed_at = self.now;
+        }
         self.links
             .send_to_node(to.0, self.now, ToNode::Frame(frame.clone()));
         Sent::Queued

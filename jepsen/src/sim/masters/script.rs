@@ -13,6 +13,7 @@
 //! | `mode N normal\|deaf\|nack\|unwritable\|flapping` | sets how a node handles configs |
 //! | `copy N` | a second process subscribes from a copy of the node's directory |
 //! | `delay N MS`, `commits MS` | sets the delay of a node's messages, or of a commit |
+//! | `pushes MS` | limits the leader to one push in that time |
 //! | `load N none\|usual` | sets whether a node gets requests |
 //! | `store down\|up\|empty\|garbage\|back` | changes the snapshot store |
 //! | `backup masters`, `restore masters` | takes a backup; starts new masters from it |
@@ -104,6 +105,7 @@ impl Masters {
                 let delay = Duration::from_millis(ms.parse().ok()?);
                 self.links.delays.insert(n.parse().ok()?, delay);
             }
+            ["pushes", ms] => self.links.push_interval = Duration::from_millis(ms.parse().ok()?),
             ["commits", ms] => self.commit_delay = Duration::from_millis(ms.parse().ok()?),
             ["op", "remove", n] => self.operator_removes(world, shard, n.parse().ok()?),
             ["op", "add", n] => {

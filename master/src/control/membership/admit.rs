@@ -27,6 +27,10 @@ pub(crate) fn run(round: &mut Round<'_>) {
     let mut dropped = drop_useless(round);
     drop_slow(round, &mut dropped);
     append(round);
+    let is_short = |found: &Discrepancy| matches!(found, Discrepancy::Short { .. });
+    if round.pending.is_empty() && !round.found.iter().any(is_short) {
+        return;
+    }
     let mut budget = TransferBudget::of(round, dropped);
     wanted(round, &mut budget);
     fill(round, Need::Repair, &mut budget);
@@ -92,8 +96,8 @@ fn append(round: &mut Round<'_>) {
 /// Adds the nodes that an operator requested as learners, regardless of the chain's length.
 fn wanted(round: &mut Round<'_>, budget: &mut TransferBudget) {
     let wanted: Vec<(ShardId, NodeId)> = round
-        .desired
-        .shards()
+        .pending
+        .iter()
         .flat_map(|(shard, record)| record.wanted().iter().map(|node| (*shard, *node)))
         .collect();
     for (shard, node) in wanted {
@@ -105,8 +109,8 @@ fn wanted(round: &mut Round<'_>, budget: &mut TransferBudget) {
 /// Adds the target of each pending move as a learner, before the old member leaves.
 fn successors(round: &mut Round<'_>, budget: &mut TransferBudget) {
     let moves: Vec<(ShardId, NodeId, NodeId)> = round
-        .desired
-        .shards()
+        .pending
+        .iter()
         .filter_map(|(shard, _)| round.shard(*shard))
         .flat_map(|(chain, record)| {
             let moves = record.moves().iter();

@@ -1,10 +1,10 @@
 //! Finds the discrepancies that concern membership: failed or stale nodes, broken links, changes of
 //! sync status, short chains, and the progress of learners.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, Member};
-use catena_proto::ids::{Epoch, NodeId};
+use catena_proto::ids::{DiskId, Epoch, NodeId};
 use catena_proto::limits::LEASE_MAX;
 use catena_proto::report::{RANGE_CEDED, ReplicaReport, ReplicaRole};
 use catena_proto::time::Mono;
@@ -24,7 +24,9 @@ pub(crate) fn compare(
     observed: &Observed,
     now: Mono,
 ) -> Vec<Discrepancy> {
+    let nodes = config.nodes.values();
     let comparison = Comparison {
+        disks: nodes.map(|info| (info.node, info.disk)).collect(),
         desired,
         config,
         observed,
@@ -34,15 +36,12 @@ pub(crate) fn compare(
     comparison.nodes(&mut found);
     let links = broken_links(config, observed, now).into_iter();
     found.extend(links.map(|(low, high)| Discrepancy::LinkBroken { low, high }));
-    let chains = || {
-        let chains = config.chains.values();
-        chains.filter_map(|chain| Some((chain, desired.shard(chain.shard)?)))
-    };
-    for (chain, record) in chains() {
+    let chains: Vec<_> = desired.chains_with_records().collect();
+    for (chain, record) in &chains {
         comparison.members(chain, record, &mut found);
     }
     let behind: BTreeSet<NodeId> = found.iter().filter_map(Discrepancy::lagging_node).collect();
-    for (chain, record) in chains() {
+    for (chain, record) in chains {
         comparison.length(chain, record, &behind, &mut found);
         comparison.learners(chain, record, &mut found);
     }
@@ -51,6 +50,8 @@ pub(crate) fn compare(
 }
 
 struct Comparison<'a> {
+    /// The disk of each registered node. The config's map is too slow for a lookup per member.
+    disks: BTreeMap<NodeId, DiskId>,
     desired: &'a MasterState,
     config: &'a ClusterConfig,
     observed: &'a Observed,
@@ -111,7 +112,7 @@ impl Comparison<'_> {
         serves: bool,
         found: &mut Vec<Discrepancy>,
     ) {
-        let wanted = self.desired.position();
+        let wanted = self.observed.position_due(node, self.desired.position());
         let serves = serves && !self.desired.has_mutant(Mutant::AckedIsEffective);
         if seen.acked < wanted || (serves && seen.effective < wanted) {
             found.push(Discrepancy::Stale {
@@ -137,7 +138,11 @@ impl Comparison<'_> {
             return None;
         }
         let held = replica.map_or(Epoch::ZERO, |replica| replica.epoch);
-        (held < chain.epoch).then_some(Discrepancy::ReplicaStale {
+        let is_due = || {
+            let due = (self.observed).position_due(member.node, self.desired.position());
+            !self.observed.backlog.has_changed(chain.shard, due)
+        };
+        (held < chain.epoch && is_due()).then_some(Discrepancy::ReplicaStale {
             node: member.node,
             shard: chain.shard,
             wanted: chain.epoch,
@@ -147,19 +152,21 @@ impl Comparison<'_> {
 
     fn members(&self, chain: &ChainConfig, record: &ShardRecord, found: &mut Vec<Discrepancy>) {
         let shard = chain.shard;
-        if let Some(PendingSplit { parent, child }) = split::creating(self.desired, shard) {
+        if let Some(PendingSplit { parent, child }) = record.pending_split()
+            && child == shard
+        {
             found.push(Discrepancy::Splitting { parent, child });
         }
         for member in &chain.members {
             let node = member.node;
-            if let Some(info) = self.config.nodes.get(&node)
-                && info.disk != member.disk
+            if let Some(&registered) = self.disks.get(&node)
+                && registered != member.disk
             {
                 found.push(Discrepancy::WrongDisk {
                     shard,
                     node,
                     named: member.disk,
-                    registered: info.disk,
+                    registered,
                 });
                 continue;
             }
@@ -273,7 +280,9 @@ impl Comparison<'_> {
                 wanted,
             });
         }
-        if split::expects_fork(self.desired, self.observed, shard, self.now) {
+        if record.pending_split().is_some()
+            && split::expects_fork(self.desired, self.observed, shard, self.now)
+        {
             return;
         }
         let mut living = record.in_sync().iter().filter(|node| {

@@ -16,7 +16,7 @@ use crate::control::limits::{
     STALE_EXCLUDED_AFTER, THROTTLE_PATIENCE, UNFORKED_EXCLUDED_AFTER, out_of_service_max,
 };
 use crate::control::observe::failure_detector::{
-    Unconfirmed, choose_link_end, confirming_peer, is_lost_to_all_peers,
+    Unconfirmed, choose_link_end, confirming_peers, lost_to_all_peers,
 };
 use crate::control::observe::history::wall_distance;
 use crate::control::round::Round;
@@ -114,20 +114,24 @@ fn dead(round: &mut Round<'_>) -> Vec<Suspect> {
         }
         return Vec::new();
     }
+    let mut judged: BTreeSet<NodeId> = gone.iter().map(|(node, _, _)| *node).collect();
+    if is_early {
+        judged = lost_to_all_peers(round.config, round.observed, judged, round.now);
+        if round.desired.has_mutant(Mutant::LostNodeAwaited) {
+            judged.clear();
+        }
+    }
+    let mut confirmations = confirming_peers(round.config, round.observed, &judged, round.now);
     let mut suspects = Vec::new();
     for (node, sign, age) in gone {
-        let is_lost = || {
-            is_lost_to_all_peers(round.config, round.observed, node, round.now)
-                && !round.desired.has_mutant(Mutant::LostNodeAwaited)
-        };
         let may_be_throttled = sign == AbsenceReason::Silent
             && round.health(node).is_throttled
             && age < THROTTLE_PATIENCE;
-        if may_be_throttled || (is_early && !is_lost()) {
+        let Some(confirmation) = confirmations.remove(&node).filter(|_| !may_be_throttled) else {
             continue;
-        }
+        };
         let missed = format!("node {node} {}", sign.as_str());
-        match confirming_peer(round.config, round.observed, node, round.now) {
+        match confirmation {
             Ok(by) => suspects.push(Suspect {
                 node,
                 why: format!("{missed}, and node {by} reports a broken link to it"),
@@ -262,7 +266,9 @@ fn full(round: &Round<'_>) -> Vec<Suspect> {
 /// is slow to push must not blame the node. Silent nodes are left to failure detection.
 fn had_time_to_accept(round: &Round<'_>, node: NodeId) -> bool {
     round.observed.node(node).is_some_and(|seen| {
-        let has_it = seen.acked >= round.desired.position();
+        // An acknowledgment precedes the report that shows whether the config is in effect.
+        let due = round.observed.position_due(node, round.desired.position());
+        let has_it = (seen.last.as_ref()).is_some_and(|last| last.report.acked >= due);
         let unanswered = seen.unanswered_since;
         let long = unanswered.is_some_and(|at| round.now.since(at) >= STALE_EXCLUDED_AFTER);
         let refuses = seen.refusal.is_some();

@@ -3,15 +3,16 @@
 //! This runs even while the membership controller is paused: it only records facts.
 
 use crate::control::discrepancy::Discrepancy;
-use crate::control::limits::SYNC_UPDATES_MAX;
+use crate::control::limits::sync_updates_max;
 use crate::control::round::Round;
 use crate::state::Change;
 
 /// Proposes the sync status changes that members report, and starts serving each new chain whose
 /// members are all in sync.
 pub(crate) fn run(round: &mut Round<'_>) {
+    let updates_max = sync_updates_max(round.config.chains.len());
     for discrepancy in round.found {
-        if round.action_count() >= SYNC_UPDATES_MAX {
+        if round.action_count() >= updates_max {
             return;
         }
         let change = match discrepancy {

@@ -9,7 +9,7 @@ use catena_proto::ids::NodeId;
 use catena_proto::report::LinkReport;
 use catena_proto::time::Mono;
 
-use super::observed::Observed;
+use super::observed::{Observed, ObservedNode};
 
 /// Returns the nodes that are a member of any chain.
 pub(crate) fn in_service(config: &ClusterConfig) -> BTreeSet<NodeId> {
@@ -39,17 +39,48 @@ pub(crate) fn confirming_peer(
     suspect: NodeId,
     now: Mono,
 ) -> Result<NodeId, Unconfirmed> {
+    confirm_among(config, observed, suspect, observed.nodes(), now)
+}
+
+/// Returns [`confirming_peer`] for each of `suspects`, with one pass over the reports.
+pub(crate) fn confirming_peers(
+    config: &ClusterConfig,
+    observed: &Observed,
+    suspects: &BTreeSet<NodeId>,
+    now: Mono,
+) -> BTreeMap<NodeId, Result<NodeId, Unconfirmed>> {
+    if suspects.is_empty() {
+        return BTreeMap::new();
+    }
+    let mut peers: BTreeMap<_, _> = suspects.iter().map(|node| (*node, Vec::new())).collect();
+    for (peer, seen) in observed.nodes() {
+        for link in seen.last.iter().flat_map(|last| &last.report.links) {
+            if let Some(of_suspect) = peers.get_mut(&link.fellow) {
+                of_suspect.push((peer, seen));
+            }
+        }
+    }
+    let confirm = |(node, peers)| (node, confirm_among(config, observed, node, peers, now));
+    peers.into_iter().map(confirm).collect()
+}
+
+fn confirm_among<'a>(
+    config: &ClusterConfig,
+    observed: &Observed,
+    suspect: NodeId,
+    peers: impl IntoIterator<Item = (NodeId, &'a ObservedNode)>,
+    now: Mono,
+) -> Result<NodeId, Unconfirmed> {
     let last_sign = observed.last_sign(suspect);
     let mut found = None;
-    for (peer, seen) in observed.nodes() {
-        let registered = config.nodes.contains_key(&peer);
-        if peer == suspect || !registered || !seen.is_reporting(now) {
-            continue;
-        }
+    for (peer, seen) in peers {
         let newer = seen.last.as_ref().is_some_and(|r| r.at > last_sign);
         let Some(link) = seen.link(suspect).filter(|_| newer) else {
             continue;
         };
+        if peer == suspect || !config.nodes.contains_key(&peer) || !seen.is_reporting(now) {
+            continue;
+        }
         if link.alive {
             return Err(Unconfirmed::StillReachable(peer));
         }
@@ -86,34 +117,41 @@ pub(super) fn lost_nodes(
         let reports_promptly = seen.health().is_some_and(|health| !health.is_overloaded);
         (reports_promptly && is_simultaneous && is_silent).then_some(link.fellow)
     });
-    let mut lost: BTreeSet<NodeId> = suspects.collect();
-    lost.retain(|node| {
-        observed.is_reporting(*node, now)
-            && is_lost_to_all_peers(config, observed, *node, now)
-            && confirming_peer(config, observed, *node, now).is_ok()
-    });
-    lost
+    let suspects = suspects.filter(|node| observed.is_reporting(*node, now));
+    let lost = lost_to_all_peers(config, observed, suspects.collect(), now);
+    let confirmed = confirming_peers(config, observed, &lost, now).into_iter();
+    confirmed
+        .filter_map(|(node, peer)| peer.is_ok().then_some(node))
+        .collect()
 }
 
-/// Returns true if every other member of the suspect's chains reports that it has lost it.
-pub(crate) fn is_lost_to_all_peers(
+/// Returns those of `suspects` that every other member of their chains reports as lost.
+pub(crate) fn lost_to_all_peers(
     config: &ClusterConfig,
     observed: &Observed,
-    suspect: NodeId,
+    mut suspects: BTreeSet<NodeId>,
     now: Mono,
-) -> bool {
+) -> BTreeSet<NodeId> {
     let link_silence = Duration::from_millis(config.settings.link_silence_ms);
-    let chains = config.chains.values();
-    let chains = chains.filter(|chain| chain.position(suspect).is_some());
-    let members = chains.flat_map(|chain| &chain.members);
-    let mut peers = members.filter(|member| member.node != suspect);
-    peers.all(|peer| {
-        let seen = observed
-            .node(peer.node)
-            .filter(|seen| seen.is_reporting(now));
+    let has_lost = |peer: NodeId, suspect: NodeId| {
+        let seen = observed.node(peer).filter(|seen| seen.is_reporting(now));
         let link = seen.and_then(|seen| seen.link(suspect));
         link.is_some_and(|link| link.is_lost(link_silence))
-    })
+    };
+    for chain in config.chains.values() {
+        if suspects.is_empty() {
+            break;
+        }
+        let members = || chain.members.iter().map(|member| member.node);
+        for node in members() {
+            if suspects.contains(&node)
+                && !members().all(|peer| peer == node || has_lost(peer, node))
+            {
+                suspects.remove(&node);
+            }
+        }
+    }
+    suspects
 }
 
 fn are_neighbors(config: &ClusterConfig, a: NodeId, b: NodeId) -> bool {

@@ -9,6 +9,7 @@ mod held_configs;
 pub(super) mod history;
 mod load_history;
 mod observed;
+mod push_backlog;
 mod shard_load;
 pub(super) mod slow;
 

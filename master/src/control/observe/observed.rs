@@ -17,6 +17,7 @@ use catena_proto::time::Mono;
 
 use super::held_configs::HeldConfigs;
 use super::load_history::LoadHistory;
+use super::push_backlog::PushBacklog;
 use crate::control::limits::{
     COMMITS_PER_SECOND_MAX, PUSH_RETRY_AFTER, RATE_SPAN_MIN, SILENT_AFTER,
 };
@@ -29,6 +30,7 @@ pub struct Observed {
     /// The configs that nodes returned after a restore.
     held_configs: HeldConfigs,
     load_history: LoadHistory,
+    pub(crate) backlog: PushBacklog,
 }
 
 /// The state of a node's stream to this leader.
@@ -236,6 +238,7 @@ impl Observed {
             nodes: BTreeMap::new(),
             held_configs: HeldConfigs::default(),
             load_history: LoadHistory::default(),
+            backlog: PushBacklog::default(),
         }
     }
 
@@ -279,6 +282,14 @@ impl Observed {
     pub fn last_sign(&self, node: NodeId) -> Mono {
         self.node(node)
             .map_or(self.leader_since, |seen| seen.last_sign)
+    }
+
+    /// Returns the config position that `node` should have reached. That is `newest`, unless its push
+    /// waits for the rate limit: a leader that is slow to push must not blame the node.
+    pub(crate) fn position_due(&self, node: NodeId, newest: ConfigPosition) -> ConfigPosition {
+        let waits = self.backlog.waiting().contains(&node);
+        let seen = waits.then(|| self.node(node)).flatten();
+        seen.map_or(newest, |seen| seen.sent.max(seen.acked).min(newest))
     }
 
     /// Records a subscription. A restart invalidates the node's earlier reports. Its unacknowledged

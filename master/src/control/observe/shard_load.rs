@@ -32,10 +32,11 @@ impl Observed {
 
     fn member_load(&self, chain: &ChainConfig, member: &Member) -> Option<&ShardLoad> {
         let seen = self.node(member.node)?;
+        let load = seen.load()?.shard(chain.shard)?;
         let is_current = seen.is_connected()
             && seen.disk == member.disk
             && seen.replica(chain.shard)?.epoch == chain.epoch;
-        seen.load()?.shard(chain.shard).filter(|_| is_current)
+        is_current.then_some(load)
     }
 }
 

@@ -39,6 +39,8 @@ pub(crate) struct LoadModel<'a> {
     config: &'a ClusterConfig,
     observed: &'a Observed,
     loads: BTreeMap<NodeId, Load>,
+    /// The zone of each node that has one. The config's map is too slow for a lookup per member.
+    zones: BTreeMap<NodeId, &'a str>,
     balance: Balance,
     /// The nodes that could join another chain, those in the fewest chains first.
     available: Vec<NodeId>,
@@ -50,32 +52,31 @@ pub(crate) struct LoadModel<'a> {
 impl<'a> LoadModel<'a> {
     pub(crate) fn of(desired: &'a MasterState, observed: &'a Observed, now: Mono) -> Option<Self> {
         let config = desired.config()?;
+        let zoned = config.nodes.values().filter(|info| !info.zone.is_empty());
         let mut model = Self {
             desired,
             config,
             observed,
             loads: BTreeMap::new(),
+            zones: zoned.map(|info| (info.node, info.zone.as_str())).collect(),
             balance: Balance::new(desired, config, observed),
             available: Vec::new(),
             settled: Vec::new(),
             stable: true,
         };
         let followed: BTreeSet<_> = config.learners.iter().map(|l| l.shard).collect();
-        for (shard, record) in desired.shards() {
-            let Some(chain) = config.chains.get(shard) else {
-                continue;
-            };
+        for (chain, record) in desired.chains_with_records() {
             model.count(chain, record);
             let wanted = !record.moves().is_empty()
                 || !record.order().is_empty()
                 || chain.members.iter().any(|m| desired.is_draining(m.node))
                 // A split is no repair, unless it has lost a member.
-                || (desired.pending_split(*shard).is_some()
+                || (record.pending_split().is_some()
                     && chain.members.len() >= desired.replicas_wanted());
             let is_full_length = chain.phase == ChainPhase::Serving
                 && chain.members.len() >= desired.replicas_wanted()
                 && all_in_sync_except(chain, record, None)
-                && !followed.contains(shard);
+                && !followed.contains(&chain.shard);
             match (wanted, is_full_length) {
                 (false, true) => model.settled.push(chain),
                 (false, false) => model.stable = false,
@@ -127,8 +128,7 @@ impl<'a> LoadModel<'a> {
 
     /// Returns the node's zone, or `None` if it has none. Such a node shares a zone with no other.
     fn zone(&self, node: NodeId) -> Option<&'a str> {
-        let zone = self.config.nodes.get(&node)?.zone.as_str();
-        (!zone.is_empty()).then_some(zone)
+        self.zones.get(&node).copied()
     }
 
     /// Returns true if no chain is being repaired. Chains with pending moves are ignored.
@@ -169,7 +169,8 @@ impl<'a> LoadModel<'a> {
     /// or it has filled another member's gap and no further node can join.
     pub(super) fn stuck(&self) -> Vec<Discrepancy> {
         let mut found = Vec::new();
-        for (shard, record) in self.desired.shards() {
+        let records = self.desired.shards();
+        for (shard, record) in records.filter(|(_, record)| !record.moves().is_empty()) {
             let Some(chain) = self.config.chains.get(shard) else {
                 continue;
             };
@@ -205,18 +206,19 @@ impl<'a> LoadModel<'a> {
     }
 
     fn shared_zone(&self, chain: &ChainConfig) -> Option<Discrepancy> {
-        let mut zones: BTreeSet<&str> = BTreeSet::new();
+        let mut zones: Vec<&str> = Vec::new();
         let mut second = None;
         for member in &chain.members {
-            if let Some(zone) = self.zone(member.node)
-                && !zones.insert(zone)
-            {
-                second = Some((member.node, zone));
+            if let Some(zone) = self.zone(member.node) {
+                if zones.contains(&zone) {
+                    second = Some((member.node, zone));
+                }
+                zones.push(zone);
             }
         }
         let (from, zone) = second?;
         let targets = self.available.iter().copied().filter(|node| {
-            let other = self.zone(*node).is_some_and(|zone| !zones.contains(zone));
+            let other = self.zone(*node).is_some_and(|zone| !zones.contains(&zone));
             other && self.may_join(chain, *node)
         });
         let cost = |node: &NodeId| self.balance.cost_of_replica(chain.shard, *node);
@@ -321,11 +323,11 @@ impl<'a> LoadModel<'a> {
             if most < carried + 2 || !self.available.contains(&to) {
                 return None;
             }
-            let chains = self.settled.iter().filter(|c| self.may_join(c, to));
-            let from = chains.flat_map(|chain| {
+            let from = self.settled.iter().flat_map(|chain| {
                 let members = chain.members.iter().map(|m| m.node);
                 let enough = members.filter(|from| self.load(*from).chains >= carried + 2);
-                let sources = enough.filter(|from| self.may_replace(chain, *from, to));
+                let sources = enough
+                    .filter(|from| self.may_join(chain, to) && self.may_replace(chain, *from, to));
                 sources.map(|from| (self.load(from).chains, chain.shard, from))
             });
             let (_, shard, from) =

@@ -62,13 +62,13 @@ pub(super) fn run(round: &mut Round<'_>) {
 /// Removes a leaving member once the chain has its desired length without it, all in sync.
 fn remove_replaced(round: &mut Round<'_>) {
     for chain in round.config.chains.values() {
-        let Some(record) = round.desired.shard(chain.shard) else {
-            continue;
-        };
         let is_full_length = chain.members.len() > round.desired.replicas_wanted();
         if !is_full_length && !round.desired.has_mutant(Mutant::DrainRemovesFirst) {
             continue;
         }
+        let Some(record) = round.desired.shard(chain.shard) else {
+            continue;
+        };
         let members = || chain.members.iter().map(|m| m.node);
         let leaves = members().find(|node| !round.desired.is_staying(chain, record, *node));
         // The node was replaced here before an operator undrained it. It gets its share elsewhere.
@@ -130,8 +130,8 @@ fn cancel_stuck_moves(round: &mut Round<'_>) {
 /// Takes the next step of each pending reordering: removes one member, which rejoins as the tail.
 fn reorder(round: &mut Round<'_>) {
     let orders: Vec<(ShardId, Vec<NodeId>)> = round
-        .desired
-        .shards()
+        .pending
+        .iter()
         .filter(|(_, record)| !record.order().is_empty())
         .map(|(shard, record)| (*shard, record.order().to_vec()))
         .collect();
@@ -166,11 +166,12 @@ fn reorder(round: &mut Round<'_>) {
 
 /// Starts the rebalancing steps whose discrepancies have lasted long enough, within the budget.
 fn begin(round: &mut Round<'_>) {
-    let busy = round.desired.shards().filter(|(shard, record)| {
-        let follows = !round.config.learners_of(**shard).is_empty();
-        follows || !record.moves().is_empty() || !record.order().is_empty()
-    });
-    let mut in_flight = busy.count();
+    let placed = round.pending.iter();
+    let placed =
+        placed.filter(|(_, record)| !record.moves().is_empty() || !record.order().is_empty());
+    let followed = round.config.learners.iter().map(|learner| learner.shard);
+    let busy: BTreeSet<ShardId> = placed.map(|(shard, _)| *shard).chain(followed).collect();
+    let mut in_flight = busy.len();
     let capacity = moves_max(round.config.nodes.len()).saturating_sub(in_flight);
     for (cause, step) in full_disk::moves(round, capacity) {
         round.mark_changed(step.shard());

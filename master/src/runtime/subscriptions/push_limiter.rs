@@ -23,6 +23,8 @@ const LATE_MIN: usize = 3;
 const LATE_ONE_IN: usize = 20;
 /// The duration of a leader step that indicates overload, because it leaves Raft too little CPU.
 const STEP_DURATION_MAX: Duration = Duration::from_millis(200);
+/// The time that a step may take for each chain in addition. Fewer pushes would not shorten it.
+const STEP_DURATION_PER_CHAIN: Duration = Duration::from_micros(20);
 /// The minimum interval between changes of the backoff factor.
 const BACKOFF_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum backoff factor. It still allows 15 pushes a second.
@@ -59,6 +61,11 @@ fn are_acks_late(observed: &Observed, now: Mono) -> bool {
         late += usize::from(waits.is_some_and(|waits| waits >= LATE_AFTER));
     }
     late >= LATE_MIN && late * LATE_ONE_IN >= nodes
+}
+
+/// Returns the part of a step's duration that the size of the cluster does not explain.
+pub(crate) fn step_excess(took: Duration, chains: usize) -> Duration {
+    took.saturating_sub(STEP_DURATION_PER_CHAIN * u32::try_from(chains).unwrap_or(u32::MAX))
 }
 
 /// A rate limiter for bytes.

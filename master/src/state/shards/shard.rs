@@ -54,6 +54,11 @@ impl ShardRecord {
         self.single_shard_batch_at
     }
 
+    /// Returns the pending split of which the shard is one half.
+    pub(crate) const fn pending_split(&self) -> Option<PendingSplit> {
+        self.split
+    }
+
     /// Returns the members that are in sync in their current membership period (M2).
     #[must_use]
     pub const fn in_sync(&self) -> &BTreeSet<NodeId> {

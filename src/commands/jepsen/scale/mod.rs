@@ -44,8 +44,9 @@ The masters are real processes; the nodes are simulated and store no data. The p
   change     every chain changes, and the leader is killed halfway through
 
 For each phase, reports the time until every node has the newest config, the messages and bytes
-sent, and the masters' CPU time, memory and connections. Then reports the size of the masters' state
-and the cost of one change. `catena jepsen crowd` is an alias.
+sent, the masters' CPU time, memory and connections, and the CPU time of the simulated nodes. The
+leader's cores in the quiet phase are its idle load. Then reports the time until all chains served,
+the size of the masters' state and the cost of one change. `catena jepsen crowd` is an alias.
 
 Exit status:
   0  every node received every change
@@ -57,7 +58,7 @@ Examples:
   catena jepsen scale --nodes 100 --shards 1000 --output json")]
 pub(crate) struct ScaleArgs {
     /// Number of simulated nodes, each with its own connection and subscription
-    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(3..=8_000))]
+    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(3..=10_000))]
     nodes: u32,
     /// Number of shards, each with a chain of three members
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=20_000))]
@@ -68,6 +69,18 @@ pub(crate) struct ScaleArgs {
     /// Length of the quiet phase in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3_600))]
     seconds: u64,
+    /// Last phase to run
+    #[arg(long, value_name = "PHASE", value_enum, default_value_t = Phase::Change)]
+    until: Phase,
+}
+
+/// A phase of the test, in the order in which they run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Phase {
+    Start,
+    Quiet,
+    Reconnect,
+    Change,
 }
 
 /// Runs the scale test. Exits with 0 only if every node received every change.
@@ -162,12 +175,19 @@ impl Run<'_> {
         note(&format!("starting {} nodes at once\n", self.args.nodes));
         let timer = PhaseTimer::start(self.testbed);
         let crowd = start();
-        self.wait_until_converged(&crowd).await?;
-        phases.push(timer.stop("start", self.testbed, &crowd));
+        let serving_after = self.wait_until_converged(&crowd).await?;
+        let start = timer.stop("start", self.testbed, &crowd);
+        phases.push(start.with_serving_time(serving_after));
+        if self.args.until == Phase::Start {
+            return Ok((phases, self.state_size().await?));
+        }
 
         let timer = PhaseTimer::start(self.testbed);
         tokio::time::sleep(Duration::from_secs(self.args.seconds)).await;
         phases.push(timer.stop("quiet", self.testbed, &crowd));
+        if self.args.until == Phase::Quiet {
+            return Ok((phases, self.state_size().await?));
+        }
 
         note("disconnecting every node\n");
         let timer = PhaseTimer::start(self.testbed);
@@ -175,6 +195,9 @@ impl Run<'_> {
         tokio::time::sleep(Duration::from_secs(self.args.seconds)).await;
         self.wait_until_converged(&crowd).await?;
         phases.push(timer.stop("reconnect", self.testbed, &crowd));
+        if self.args.until == Phase::Reconnect {
+            return Ok((phases, self.state_size().await?));
+        }
 
         note("changing every chain, and killing the leader halfway through\n");
         for controller in catena_master::state::CONTROLLERS {
@@ -275,19 +298,24 @@ impl Run<'_> {
         Err(failed("the masters have no leader"))
     }
 
-    /// Waits until every chain serves, and every node has the leader's newest config.
-    async fn wait_until_converged(&self, crowd: &FakeFleet) -> Result<(), Failure> {
+    /// Waits until every chain serves, and every node has the leader's newest config. Returns the
+    /// time until every chain served.
+    async fn wait_until_converged(&self, crowd: &FakeFleet) -> Result<Duration, Failure> {
         let started_at = Instant::now();
+        let mut serving_after = None;
         let mut reported_at = started_at;
         loop {
             let (oldest, latest) = crowd.versions();
             let serving = crowd.serving();
-            if serving == u64::from(self.args.shards) && oldest == latest {
+            if serving == u64::from(self.args.shards)
+                && let serving_after = *serving_after.get_or_insert(started_at.elapsed())
+                && oldest == latest
+            {
                 let (_, status) = self.leader().await?;
                 let position = status.config.and_then(|config| config.position);
                 let newest = position.map_or(0, |position| position.version);
                 if crowd.versions().0.get() >= newest {
-                    return Ok(());
+                    return Ok(serving_after);
                 }
             }
             if started_at.elapsed() > PHASE_TIMEOUT {

@@ -17,6 +17,9 @@ pub(super) struct PhaseReport {
     part: &'static str,
     /// The time until the newest config was in effect on every node.
     seconds: f64,
+    /// The time until every chain's head knew that it serves; only for the start.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    serving_seconds: Option<f64>,
     messages_down: u64,
     messages_down_peak_per_s: u64,
     bytes_down: u64,
@@ -29,16 +32,28 @@ pub(super) struct PhaseReport {
     masters_cpu_s: f64,
     /// The CPU time of the busiest master, which is the leader.
     master_cpu_s: f64,
+    /// The average number of cores that the leader used.
+    master_cores: f64,
+    /// The CPU time of this process, which runs the simulated nodes.
+    nodes_cpu_s: Option<f64>,
     /// The largest peak memory of any master since its start, in bytes.
     master_memory_bytes: Option<u64>,
     /// The largest number of open sockets of any master at the end of the phase.
     master_connections: Option<usize>,
 }
 
+impl PhaseReport {
+    pub(super) const fn with_serving_time(mut self, time: Duration) -> Self {
+        self.serving_seconds = Some(time.as_secs_f64());
+        self
+    }
+}
+
 /// The measurement of a running phase.
 pub(super) struct PhaseTimer {
     started: Instant,
     masters: Vec<(u32, CpuSample)>,
+    nodes: CpuSample,
 }
 
 impl PhaseTimer {
@@ -47,6 +62,7 @@ impl PhaseTimer {
         Self {
             started: Instant::now(),
             masters: masters.map(|pid| (pid, CpuSample::now(&[pid]))).collect(),
+            nodes: CpuSample::now(&[]),
         }
     }
 
@@ -58,6 +74,9 @@ impl PhaseTimer {
     ) -> PhaseReport {
         let used = |(pid, before): &(u32, CpuSample)| CpuSample::now(&[*pid]).since(before).servers;
         let used: Vec<Duration> = self.masters.iter().filter_map(used).collect();
+        let nodes_cpu = CpuSample::now(&[]).since(&self.nodes).client;
+        let seconds = self.started.elapsed().as_secs_f64();
+        let master_cpu_s = used.iter().max().map_or(0.0, Duration::as_secs_f64);
         let pids = pids(testbed);
         let Traffic {
             down,
@@ -71,7 +90,8 @@ impl PhaseTimer {
         } = crowd.traffic();
         PhaseReport {
             part,
-            seconds: self.started.elapsed().as_secs_f64(),
+            seconds,
+            serving_seconds: None,
             messages_down: down,
             messages_down_peak_per_s: down_peak,
             bytes_down: down_bytes,
@@ -81,7 +101,9 @@ impl PhaseTimer {
             bytes_from_store: store_bytes,
             subscriptions_opened: opened,
             masters_cpu_s: used.iter().sum::<Duration>().as_secs_f64(),
-            master_cpu_s: used.iter().max().map_or(0.0, Duration::as_secs_f64),
+            master_cpu_s,
+            master_cores: master_cpu_s / seconds,
+            nodes_cpu_s: nodes_cpu.as_ref().map(Duration::as_secs_f64),
             master_memory_bytes: pids.iter().copied().filter_map(peak_memory_bytes).max(),
             master_connections: pids.into_iter().filter_map(open_sockets).max(),
         }
@@ -117,8 +139,11 @@ pub(super) fn write(
         return output.json(&StateLine { part, state_size });
     }
     output.table(&HEADERS, phases.iter().map(row).collect())?;
+    if let Some(seconds) = phases.iter().find_map(|phase| phase.serving_seconds) {
+        output.line(format!("\nAll chains served after {seconds:.1} s.").as_bytes())?;
+    }
     let text = format!(
-        "\nMasters' state: {:.1} MB ({} bytes per chain, {} per node, the rest is history); \
+        "Masters' state: {:.1} MB ({} bytes per chain, {} per node, the rest is history); \
          each node holds {:.1} MB of it.\nOne chain change: {} bytes in each master's log, {} \
          bytes to each node, {} entries copied in memory.",
         mb(state_size.state_bytes),
@@ -132,7 +157,7 @@ pub(super) fn write(
     output.line(text.as_bytes())
 }
 
-const HEADERS: [&str; 11] = [
+const HEADERS: [&str; 13] = [
     "phase",
     "seconds",
     "messages",
@@ -142,6 +167,8 @@ const HEADERS: [&str; 11] = [
     "MB from store",
     "masters' CPU s",
     "leader's CPU s",
+    "leader's cores",
+    "nodes' CPU s",
     "memory MB",
     "connections",
 ];
@@ -159,6 +186,8 @@ fn row(part: &PhaseReport) -> Vec<String> {
         megabytes(part.bytes_from_store),
         format!("{:.1}", part.masters_cpu_s),
         format!("{:.1}", part.master_cpu_s),
+        format!("{:.3}", part.master_cores),
+        or_dash(part.nodes_cpu_s.map(|seconds| format!("{seconds:.1}"))),
         or_dash(part.master_memory_bytes.map(megabytes)),
         or_dash(part.master_connections.map(|count| count.to_string())),
     ]
