@@ -26,7 +26,7 @@ use crate::limits::{
     CLOSE_TIMEOUT, LATE_AFTER, PIPE_REQUEST_BYTES_MAX, REQUEST_OVERHEAD_BYTES_MAX,
 };
 use crate::node::Node;
-use crate::pipe::Request;
+use crate::pipe::{Call, Request};
 use crate::plan::retry::{AttemptError, Kind};
 use crate::request::Consistency;
 use crate::response::Value;
@@ -35,16 +35,34 @@ use crate::session::RequestIdGuard;
 use crate::unary::invalid_response;
 use crate::{Cause, Error};
 
+/// A read whose first attempt has failed.
+pub(crate) struct Retry {
+    pub(crate) op: Operation,
+    pub(crate) is_unary: bool,
+}
+
 impl ClientContext {
     /// Reads a key.
-    pub(crate) async fn get(
+    pub(crate) fn get(
         &self,
         key: Bytes,
         consistency: Consistency,
+    ) -> impl Future<Output = Result<Option<Value>, Error>> {
+        self.get_from(key, consistency, None)
+    }
+
+    /// Starts a read, or continues `retry`.
+    pub(crate) async fn get_from(
+        &self,
+        key: Bytes,
+        consistency: Consistency,
+        retry: Option<Box<Retry>>,
     ) -> Result<Option<Value>, Error> {
         check_key(&key)?;
-        let mut op = self.begin(Kind::Repeatable);
-        let mut unary = false;
+        let (mut op, mut unary) = match retry {
+            Some(retry) => (retry.op, retry.is_unary),
+            None => (self.begin(Kind::Repeatable), false),
+        };
         loop {
             // A redirect to a unary call does not count as a failed attempt.
             let failed = op.attempts().saturating_sub(usize::from(unary));
@@ -81,26 +99,10 @@ impl ClientContext {
                 {
                     too_stale(freshness.applied)
                 }
-                Ok(CallResponse::Row { row, freshness }) => {
-                    Topology::mark_available(chain, node.id());
-                    self.observe(chain, shard, row.version.max(freshness.applied));
-                    return Ok(Some(Value {
-                        value: detach(row.value),
-                        version: row.version,
-                        ttl: row.ttl,
-                        shard,
-                        freshness: (consistency != Consistency::Linearizable).then_some(freshness),
-                    }));
-                }
-                Ok(CallResponse::Absent { freshness }) => {
-                    Topology::mark_available(chain, node.id());
-                    self.observe(chain, shard, freshness.applied);
-                    return Ok(None);
-                }
-                Ok(CallResponse::Refused(refusal)) => AttemptError::Refused(Box::new(refusal)),
-                Ok(CallResponse::Outcome(_)) => {
-                    invalid_response("the node returned a write outcome for a read")
-                }
+                Ok(response) => match self.value_of(response, (chain, node), shard, consistency) {
+                    Ok(value) => return Ok(value.map(detach)),
+                    Err(failure) => failure,
+                },
                 Err(failure) => failure,
             };
             let step = self
@@ -108,6 +110,36 @@ impl ClientContext {
                 .await?;
             unary = step == Step::Unary;
         }
+    }
+
+    /// Returns the value in the response of `shard` to a get, and records its position.
+    #[inline]
+    pub(crate) fn value_of(
+        &self,
+        response: CallResponse,
+        (chain, node): (&ChainHandle, &Node),
+        shard: ShardId,
+        consistency: Consistency,
+    ) -> Result<Option<Value>, AttemptError> {
+        let (row, freshness) = match response {
+            CallResponse::Row { row, freshness } => (Some(row), freshness),
+            CallResponse::Absent { freshness } => (None, freshness),
+            CallResponse::Refused(refusal) => return Err(AttemptError::Refused(Box::new(refusal))),
+            CallResponse::Outcome(_) | CallResponse::Page(_) => {
+                let message = "the node returned an unexpected response to a get";
+                return Err(invalid_response(message));
+            }
+        };
+        Topology::mark_available(chain, node.id());
+        let version = row.as_ref().map_or(Seq::ZERO, |row| row.version);
+        self.observe(chain, shard, version.max(freshness.applied));
+        Ok(row.map(|row| Value {
+            value: row.value,
+            version,
+            ttl: row.ttl,
+            shard,
+            freshness: (consistency != Consistency::Linearizable).then_some(freshness),
+        }))
     }
 
     /// Writes one key.
@@ -295,7 +327,7 @@ impl ClientContext {
     }
 
     /// Sends one attempt on the node's pipe. `span` is the time from now to its deadline.
-    fn pipe_call<'a>(
+    pub(crate) fn pipe_call<'a>(
         &'a self,
         chain: &'a ChainHandle,
         node: &'a Node,
@@ -303,18 +335,22 @@ impl ClientContext {
         weight: usize,
         span: Range<Instant>,
     ) -> impl Future<Output = Result<CallResponse, AttemptError>> + use<'a> {
-        let route = Route {
-            shard: chain.shard,
-            epoch: chain.epoch,
-        };
-        let request = Request {
-            route,
-            body,
-            weight,
-            late_at: span.start + LATE_AFTER,
-            deadline: span.end,
-        };
-        let mut call = node.pipe(&self.topology.env().io).call(request);
+        let request = pipe_request(chain, body, weight, span);
+        let call = node.pipe(&self.topology.env().io).call(request);
+        self.finish_call(chain, node, call)
+    }
+
+    /// Waits for the response to a call on a pipe of `node`.
+    #[allow(
+        clippy::manual_async_fn,
+        reason = "an `async fn` would store the call twice"
+    )]
+    pub(crate) fn finish_call<'a>(
+        &'a self,
+        chain: &'a ChainHandle,
+        node: &'a Node,
+        mut call: Call<'a>,
+    ) -> impl Future<Output = Result<CallResponse, AttemptError>> + use<'a> {
         async move {
             let result = match poll_fn(|context| call.poll_until_late(context)).await {
                 Some(result) => result,
@@ -358,6 +394,23 @@ impl ClientContext {
     }
 }
 
+/// Returns one attempt for a pipe. `span` is the time from now to its deadline.
+pub(crate) fn pipe_request<'a>(
+    chain: &ChainHandle,
+    body: CallBodyRef<'a>,
+    weight: usize,
+    span: Range<Instant>,
+) -> Request<'a> {
+    let (shard, epoch) = (chain.shard, chain.epoch);
+    Request {
+        route: Route { shard, epoch },
+        body,
+        weight,
+        late_at: span.start + LATE_AFTER,
+        deadline: span.end,
+    }
+}
+
 /// Converts a response on the pipe to the result of a write in `shard`.
 fn written(shard: ShardId, response: CallResponse) -> Result<WriteResponse, AttemptError> {
     match response {
@@ -367,7 +420,7 @@ fn written(shard: ShardId, response: CallResponse) -> Result<WriteResponse, Atte
             found: None,
         }),
         CallResponse::Refused(refusal) => Err(AttemptError::Refused(Box::new(refusal))),
-        CallResponse::Row { .. } | CallResponse::Absent { .. } => {
+        CallResponse::Row { .. } | CallResponse::Absent { .. } | CallResponse::Page(_) => {
             Err(invalid_response("the node returned a row for a write"))
         }
     }
@@ -381,13 +434,12 @@ fn too_stale(applied: Seq) -> AttemptError {
 }
 
 /// Copies a small value out of its frame, so that the value does not keep the whole frame alive.
-fn detach(value: Bytes) -> Bytes {
+fn detach(mut value: Value) -> Value {
     const COPIED_BYTES_MAX: usize = 4 << 10;
-    if value.len() <= COPIED_BYTES_MAX {
-        Bytes::copy_from_slice(&value)
-    } else {
-        value
+    if value.value.len() <= COPIED_BYTES_MAX {
+        value.value = Bytes::copy_from_slice(&value.value);
     }
+    value
 }
 
 /// Validates a command. Returns its routing key and an upper bound on its encoded size.
@@ -455,7 +507,7 @@ fn check_ranges(ranges: &[KeyRange]) -> Result<(), Error> {
     Err(Error::Failed(Cause::Invalid(why)))
 }
 
-fn check_key(key: &Bytes) -> Result<(), Error> {
+pub(crate) fn check_key(key: &Bytes) -> Result<(), Error> {
     if key.is_empty() || key.len() > KEY_BYTES_MAX {
         return Err(Error::Failed(Cause::Invalid(format!(
             "the key has {} bytes; 1 to {KEY_BYTES_MAX} are allowed",

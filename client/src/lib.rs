@@ -77,6 +77,7 @@ mod consistent_scan;
 mod context;
 mod error;
 mod execute;
+mod get_each;
 mod io_task;
 mod limits;
 mod lock;
@@ -89,6 +90,7 @@ mod response;
 mod routing;
 mod scan;
 mod session;
+mod short_scan;
 mod transaction;
 mod unary;
 mod watch;
@@ -119,3 +121,10 @@ pub use response::{Counter, Deleted, Location, Previous, ScanRow, Swap, Value, W
 pub use scan::Scan;
 pub use transaction::Transaction;
 pub use watch::{Watch, WatchEvent, WatchRange};
+
+/// Items for other crates of the workspace, which the compatibility promises do not cover.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::connector::LocalPipe;
+    pub use crate::get_each::get_each;
+}

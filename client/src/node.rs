@@ -8,7 +8,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use catena_proto::config::NodeInfo;
 use catena_proto::ids::{ClusterId, NodeId};
@@ -59,11 +59,11 @@ pub(crate) struct Environment {
 
 /// A lock-free sequence of seeds for jitter, derived from one random seed.
 #[derive(Debug)]
-pub(crate) struct Seeds(std::sync::atomic::AtomicU64);
+pub(crate) struct Seeds(AtomicU64);
 
 impl Seeds {
     pub(crate) const fn new(first: u64) -> Self {
-        Self(std::sync::atomic::AtomicU64::new(first))
+        Self(AtomicU64::new(first))
     }
 
     pub(crate) fn next(&self) -> u64 {
@@ -82,6 +82,8 @@ pub(crate) struct Node {
     watches: Channel,
     /// Limits concurrent unary calls.
     pub(crate) unary_permits: Semaphore,
+    /// The client's uptime until which short scans bypass the pipes, in milliseconds.
+    pub(crate) streams_scans_until_ms: AtomicU64,
     /// The number of attempts whose response is late.
     late: AtomicUsize,
     /// Held by the one of them that has the routes refreshed: the last period of such refreshes.
@@ -109,6 +111,7 @@ impl Node {
     /// Creates the handle. Connections are established on first use.
     pub(crate) fn new(info: NodeInfo, env: &Environment) -> Result<Self, Error> {
         let dialer = Dialer::new(&env.connector, &info.addr)?;
+        let is_local = env.connector.is_local(info.node);
         let connection = |_| Connection {
             pipe: Arc::new(Pipe::new(&env.options, Arc::clone(&env.sweep))),
             dial: Dial {
@@ -116,6 +119,7 @@ impl Node {
                 cluster: env.cluster,
                 changed: Arc::clone(&env.changed),
                 seed: env.seeds.next(),
+                is_local,
             },
             job: Mutex::new(None),
         };
@@ -135,6 +139,7 @@ impl Node {
                 })
                 .lazy(),
             unary_permits: Semaphore::new(UNARY_IN_FLIGHT_MAX),
+            streams_scans_until_ms: AtomicU64::new(0),
             late: AtomicUsize::new(0),
             refreshing: tokio::sync::Mutex::default(),
         })
@@ -143,6 +148,11 @@ impl Node {
     /// Returns the node's ID.
     pub(crate) const fn id(&self) -> NodeId {
         self.info.node
+    }
+
+    /// Returns true if the client runs in the node's process.
+    pub(crate) fn is_local(&self) -> bool {
+        (self.connections.iter()).any(|connection| connection.dial.is_local)
     }
 
     /// Returns the pipe for the next request, and starts connecting it if necessary.
@@ -186,8 +196,12 @@ impl Node {
 
     /// Returns a key that sorts connected nodes first, and those that are late or down last.
     pub(crate) fn rank(&self) -> (bool, bool, bool) {
-        let is_late = self.late.load(Ordering::Relaxed) > 0;
-        (self.is_down(), is_late, !self.is_up())
+        (self.is_down(), self.is_late(), !self.is_up())
+    }
+
+    /// Returns true if the response to any attempt is late.
+    pub(crate) fn is_late(&self) -> bool {
+        self.late.load(Ordering::Relaxed) > 0
     }
 
     /// Requests that broken pipes be reconnected.

@@ -1,16 +1,21 @@
 //! The way from a node's listeners to the cluster. Their SDK clients get the routes from this node,
-//! and never contact a master.
+//! and never contact a master. Their pipes to this node stay within the process.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use catena_chainnode::runtime::LocalPipes;
+use catena_client::internal::LocalPipe;
 use catena_client::{ByteStream, Client, Connector, Options, Transport};
 use catena_proto::access::Identity;
-use catena_proto::ids::ClusterId;
+use catena_proto::codec::Frame;
+use catena_proto::errors::Refusal;
+use catena_proto::ids::{ClusterId, NodeId};
 use catena_security::Security;
-use catena_transport::Delegate;
+use catena_transport::{Delegate, PipeHandler, PipeRequests};
 use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use tonic::codegen::http::HeaderMap;
@@ -19,12 +24,15 @@ use tonic::transport::{Channel, Endpoint, Error};
 use super::config::node::NodeStartup;
 
 /// The cluster as this node reaches it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct LocalCluster {
     pub(super) id: ClusterId,
     /// The node's own gRPC port.
     pub(super) endpoint: SocketAddr,
     pub(super) security: Security,
+    pub(super) node: NodeId,
+    /// Set once the node has started.
+    pub(super) pipes: Arc<OnceLock<LocalPipes>>,
 }
 
 impl LocalCluster {
@@ -33,6 +41,8 @@ impl LocalCluster {
             id: start.common.cluster,
             endpoint: dialable(start.common.listen),
             security: security.clone(),
+            node: start.node,
+            pipes: Arc::default(),
         }
     }
 
@@ -41,7 +51,11 @@ impl LocalCluster {
         &self,
         caller: Option<&Identity>,
     ) -> impl Fn(Options) -> BoxFuture<'static, Result<Client, catena_client::Error>> + use<> {
-        let transport = NodeTransport(Delegate::new(&self.security, caller));
+        let transport = NodeTransport {
+            delegate: Delegate::new(&self.security, caller),
+            node: self.node,
+            pipes: Arc::clone(&self.pipes),
+        };
         let connector = Connector::with_transport(Arc::new(transport));
         let (cluster, endpoint) = (Some(self.id), self.endpoint.to_string());
         move |options| connector.connect_boxed(endpoint.clone(), Options { cluster, ..options })
@@ -57,15 +71,19 @@ fn dialable(addr: SocketAddr) -> SocketAddr {
     }
 }
 
-struct NodeTransport(Delegate);
+struct NodeTransport {
+    delegate: Delegate,
+    node: NodeId,
+    pipes: Arc<OnceLock<LocalPipes>>,
+}
 
 impl Transport for NodeTransport {
     fn lazy_channel(&self, endpoint: &Endpoint) -> Channel {
-        self.0.lazy_channel(endpoint)
+        self.delegate.lazy_channel(endpoint)
     }
 
     fn connect(&self, endpoint: &Endpoint) -> BoxFuture<'static, Result<Channel, Error>> {
-        self.0.connect(endpoint)
+        self.delegate.connect(endpoint)
     }
 
     fn connect_pipe(
@@ -74,13 +92,35 @@ impl Transport for NodeTransport {
         timeout: Duration,
     ) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>> {
         Box::pin(
-            self.0
+            self.delegate
                 .connect_pipe(addr, timeout)
                 .map_ok(|stream| Box::new(stream) as _),
         )
     }
 
     fn authenticate(&self, headers: &mut HeaderMap) {
-        self.0.name_caller(headers);
+        self.delegate.name_caller(headers);
+    }
+
+    fn local_node(&self) -> Option<NodeId> {
+        Some(self.node)
+    }
+
+    fn open_local_pipe(&self) -> Option<Box<dyn LocalPipe>> {
+        let mut headers = HeaderMap::new();
+        self.authenticate(&mut headers);
+        Some(Box::new(NodePipe(self.pipes.get()?.open(&headers)?)))
+    }
+}
+
+struct NodePipe(Box<dyn PipeHandler + Send>);
+
+impl LocalPipe for NodePipe {
+    fn poll_response(
+        &mut self,
+        requests: &mut PipeRequests<'_>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame, Refusal>>> {
+        self.0.poll_response(requests, context)
     }
 }

@@ -9,6 +9,7 @@ use prometheus_client::registry::Registry;
 
 use super::config::backup::BackupConfig;
 use super::config::node::NodeStartup;
+use super::local_cluster::LocalCluster;
 use super::service_manager::notify;
 use super::signals::StopSignals;
 use super::start_failure::{DUPLICATE_HELP, start_failure, unassigned};
@@ -22,9 +23,10 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     let mut stop = StopSignals::of_daemon(security.clone())?;
     let what = format!("node {}", start.node);
     tracing::info!(advertise = start.advertise, zone = start.zone, dir = %start.common.dir.display(), "starting {what}");
+    let cluster = LocalCluster::new(&start, &security);
     let binding = async {
-        let resp = resp::BoundListener::bind(&start, &security);
-        tokio::try_join!(resp, etcd::BoundListener::bind(&start, &security))
+        let resp = resp::BoundListener::bind(&start, &cluster);
+        tokio::try_join!(resp, etcd::BoundListener::bind(&start, &cluster))
     };
     let (resp, etcd) = tokio::select! {
         bound = binding => bound?,
@@ -65,6 +67,7 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
         started = starting => started.map_err(|why| failed_to_start(&what, &why))?,
         () = stop.next() => return Ok(()),
     };
+    cluster.pipes.get_or_init(|| node.local_pipes());
     let resp = resp.map(|bound| bound.start(node.is_cut_off()));
     let etcd = etcd.map(|bound| bound.start(node.is_cut_off()));
     tracing::info!(addr = %node.addr, http = %node.http, "{what} is listening");

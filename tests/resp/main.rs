@@ -13,6 +13,7 @@ mod harness;
 mod bounds;
 mod bulk;
 mod concurrency;
+mod costs;
 mod failures;
 mod interop;
 mod introspection;

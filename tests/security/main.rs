@@ -18,6 +18,7 @@ mod cluster;
 mod console;
 mod errors;
 mod grants;
+mod local_pipe;
 mod readiness;
 mod resp;
 mod revocation;

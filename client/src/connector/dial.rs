@@ -27,7 +27,7 @@ use tonic::codegen::http::HeaderMap;
 use tonic::codegen::{Service, StdError};
 use tonic::transport::{self, Endpoint, Uri};
 
-use super::{ByteStream, Channel, Connector, Secure, tls, without_scheme};
+use super::{ByteStream, Channel, Connector, LocalPipe, Secure, tls, without_scheme};
 use crate::limits::{
     CONNECT_TIMEOUT, LOOKUP_WAIT, PROBE_INTERVAL, PROBE_TIMEOUT, REFUSED_RECONNECT_DELAY,
     TCP_KEEPALIVE, TLS_READ_BUFFER_BYTES,
@@ -130,6 +130,11 @@ impl Dialer {
             (None, None) => Box::pin(self.plain().connect_with_connector(tcp_connector())).await?,
         };
         Ok(Channel::new(self.clone(), transport))
+    }
+
+    /// Opens a pipe to the node in whose process the client runs, if that node accepts it.
+    pub(crate) fn open_local_pipe(&self) -> Option<Box<dyn LocalPipe>> {
+        self.connector.transport.as_ref()?.open_local_pipe()
     }
 
     /// Connects for a pipe without HTTP/2. Returns `None` if the TLS handshake has chosen HTTP/2.

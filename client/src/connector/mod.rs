@@ -22,7 +22,7 @@ pub(crate) use self::dial::{DialedSocket, Dialer};
 pub(crate) use self::progress::Progress;
 use self::reload::Reloading;
 use self::tls::Tls;
-pub use self::transport::{ByteStream, Transport};
+pub use self::transport::{ByteStream, LocalPipe, Transport};
 use crate::Error;
 use crate::limits::{HANDSHAKE_TIMEOUT, RELOAD_INTERVAL};
 

@@ -2,8 +2,13 @@
 
 use std::io;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::Bytes;
+use catena_proto::codec::Frame;
+use catena_proto::errors::Refusal;
+use catena_proto::ids::NodeId;
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::codegen::http::HeaderMap;
@@ -16,6 +21,17 @@ use crate::{Client, Options};
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
+
+/// The node's end of a pipe within one process.
+pub trait LocalPipe: Send {
+    /// Takes frames from `requests` while it has room, and returns the next frame of responses.
+    /// An error or `None` ends the pipe.
+    fn poll_response(
+        &mut self,
+        requests: &mut dyn FnMut(&mut Context<'_>) -> Poll<Option<Bytes>>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame, Refusal>>>;
+}
 
 /// A way to connect to nodes and to authenticate calls.
 pub trait Transport: Send + Sync {
@@ -34,9 +50,24 @@ pub trait Transport: Send + Sync {
 
     /// Adds the credentials to the headers of a call.
     fn authenticate(&self, headers: &mut HeaderMap);
+
+    /// Returns the node in whose process the client runs.
+    fn local_node(&self) -> Option<NodeId> {
+        None
+    }
+
+    /// Opens a pipe to that node. After `None`, the client connects to its port instead.
+    fn open_local_pipe(&self) -> Option<Box<dyn LocalPipe>> {
+        None
+    }
 }
 
 impl Connector {
+    /// Returns true if the client runs in the process of `node`.
+    pub(crate) fn is_local(&self, node: NodeId) -> bool {
+        (self.transport.as_ref()).is_some_and(|transport| transport.local_node() == Some(node))
+    }
+
     /// Returns a connector that leaves TLS and credentials to `transport`.
     #[doc(hidden)]
     #[must_use]

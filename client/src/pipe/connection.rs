@@ -1,6 +1,7 @@
 //! The connection task of a pipe: connects, receives responses, and reconnects with backoff.
 //!
 //! A pipe is a socket of its own (`socket`), or a gRPC call if the other end offers nothing else.
+//! A client inside a node reaches that node by function calls (`local`).
 
 #![allow(clippy::disallowed_methods, reason = "runtime: reconnect backoff")]
 
@@ -21,7 +22,7 @@ use tonic::codegen::StdError;
 use tonic::codegen::http::uri::PathAndQuery;
 
 use super::frames::Frames;
-use super::{Pipe, socket};
+use super::{Pipe, local, socket};
 use crate::SecurityFailure;
 use crate::connector::Dialer;
 use crate::error::located;
@@ -39,6 +40,8 @@ pub(crate) struct Dial {
     pub(crate) changed: Arc<watch::Sender<u64>>,
     /// The seed for backoff jitter.
     pub(crate) seed: u64,
+    /// True if the client runs in the node's process.
+    pub(crate) is_local: bool,
 }
 
 impl Dial {
@@ -139,6 +142,11 @@ impl ConnectionEnd {
 
 /// Serves one connection. Without `has_greeted`, it uses gRPC at once.
 async fn run(pipe: &Arc<Pipe>, dial: &Dial, has_greeted: Option<&mut bool>) -> ConnectionEnd {
+    if dial.is_local
+        && let Some(node) = dial.dialer.open_local_pipe()
+    {
+        return local::run(pipe, dial, node).await;
+    }
     if let Some(has_greeted) = has_greeted {
         let end = match connect(pipe, dial, Box::pin(dial.dialer.dial_socket())).await {
             Ok(Some(dialed)) => socket::run(pipe, dial, dialed, has_greeted).await,

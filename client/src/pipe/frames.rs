@@ -46,6 +46,11 @@ impl Frames {
             yielded: false,
         }
     }
+
+    /// Makes the next poll pack a frame without waiting for further requests.
+    pub(super) const fn skip_yield(&mut self) {
+        self.yielded = true;
+    }
 }
 
 impl Stream for Frames {

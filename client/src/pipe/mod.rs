@@ -7,6 +7,7 @@
 mod connection;
 mod frames;
 mod in_flight;
+mod local;
 mod socket;
 
 use std::future::Future;
@@ -18,13 +19,14 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use catena_proto::call::CallResponse;
 use catena_proto::conversion::ParseError;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 pub(crate) use connection::{Dial, keep_connected, root_cause};
 pub(crate) use in_flight::Request;
 use in_flight::{InFlight, Ticket};
+use local::Local;
 
 use crate::Options;
 use crate::plan::retry::AttemptError;
@@ -47,6 +49,7 @@ pub(crate) struct Pipe {
     wakeup: Notify,
     /// Asks the client's timer to call [`Self::expire`] sooner than it has planned.
     sweep: Arc<Notify>,
+    local: Local,
 }
 
 impl Pipe {
@@ -63,6 +66,7 @@ impl Pipe {
             wanted: AtomicBool::new(false),
             wakeup: Notify::new(),
             sweep,
+            local: Local::default(),
         }
     }
 
@@ -71,6 +75,36 @@ impl Pipe {
         Call {
             pipe: self,
             stage: Stage::New(request),
+        }
+    }
+
+    /// Sends requests together, and returns their futures. A node in this process serves them
+    /// before this returns, unless they must wait.
+    pub(crate) fn send_all<'a>(
+        &'a self,
+        requests: impl Iterator<Item = Request<'a>>,
+    ) -> Vec<Result<Call<'a>, AttemptError>> {
+        let (mut in_flight, mut needs_sweep) = (self.in_flight.lock(), false);
+        let submit = |request: Request<'a>| {
+            // The first poll of the call registers its waker.
+            let stage = Stage::Waiting(in_flight.submit(&request, Waker::noop())?);
+            needs_sweep |= in_flight.needs_earlier_expiry(request.deadline.min(request.late_at));
+            Ok(Call { pipe: self, stage })
+        };
+        let calls = requests.map(submit).collect();
+        self.finish_submitting(in_flight, needs_sweep);
+        if !self.drive_local() {
+            let writer = self.in_flight.lock().take_writer();
+            writer.into_iter().for_each(Waker::wake);
+        }
+        calls
+    }
+
+    fn finish_submitting(&self, in_flight: MutexGuard<'_, InFlight>, needs_sweep: bool) {
+        (self.batching).store(in_flight.frame_has_room(), Ordering::Relaxed);
+        drop(in_flight);
+        if needs_sweep {
+            self.sweep.notify_one();
         }
     }
 
@@ -214,16 +248,10 @@ impl Future for Call<'_> {
                     Ok(ticket) => ticket,
                     Err(failure) => return Poll::Ready(Err(failure)),
                 };
-                this.pipe
-                    .batching
-                    .store(in_flight.frame_has_room(), Ordering::Relaxed);
                 let writer = in_flight.take_writer();
                 let needs_sweep =
                     in_flight.needs_earlier_expiry(request.deadline.min(request.late_at));
-                drop(in_flight);
-                if needs_sweep {
-                    this.pipe.sweep.notify_one();
-                }
+                this.pipe.finish_submitting(in_flight, needs_sweep);
                 this.stage = Stage::Waiting(ticket);
                 if let Some(writer) = writer {
                     writer.wake();

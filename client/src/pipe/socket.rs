@@ -194,6 +194,7 @@ mod tests {
             cluster: ClusterId::new(1),
             changed: Arc::default(),
             seed: 0,
+            is_local: false,
         };
         let (key, shard, epoch) = (Bytes::from("key"), ShardId::new(1), Epoch::new(1));
         let mut call = pipe.call(Request {

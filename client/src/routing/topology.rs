@@ -16,7 +16,7 @@ use catena_proto::limits::SHARDS_MAX;
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
-use crate::limits::AVOID_DURATION;
+use crate::limits::{AVOID_DURATION, BACKLOG_STEP};
 use crate::node::{Environment, Node};
 use crate::pipe::Pipe;
 use crate::plan::routes::{Learned, RouteTable};
@@ -34,6 +34,8 @@ pub(crate) struct ChainHandle {
     head: NodeId,
     /// The chain's members, head first. Those with an unknown address are omitted.
     members: Vec<MemberState>,
+    /// The index of the member in whose process the client runs.
+    local: Option<usize>,
     pub(crate) sessions: Arc<Sessions>,
     rotation: Rotation,
     least_backlog: LeastBacklog,
@@ -93,6 +95,10 @@ impl ChainHandle {
     }
 
     fn next_member(&self, now_ms: u64) -> usize {
+        let keeps_up = |index: &usize| self.members[*index].keeps_up(now_ms);
+        if let Some(local) = self.local.filter(keeps_up) {
+            return local;
+        }
         self.rotation
             .next(&self.members, MemberState::is_batching, |last| {
                 self.least_backlog
@@ -128,6 +134,13 @@ impl MemberState {
         }
         let is_candidate = self.avoided_until.load(Ordering::Relaxed) <= now_ms;
         is_candidate.then(|| self.node.pipes().map(Pipe::outstanding).sum())
+    }
+
+    /// Returns true if the member in this process is healthy. Once requests wait there, such as
+    /// for its disk, the other members share them.
+    fn keeps_up(&self, now_ms: u64) -> bool {
+        let keeps_up = |pipe: &Pipe| !pipe.is_down() && pipe.local_backlog() < BACKLOG_STEP;
+        self.avoided_until.load(Ordering::Relaxed) <= now_ms && !self.node.is_late() && self.node.pipes().all(keeps_up)
     }
 
     fn serves(&self, now_ms: u64) -> bool {
@@ -421,16 +434,14 @@ impl State {
                     avoided_until: AtomicU64::new(0),
                 })
             };
+            let members = Vec::from_iter(config.members.iter().filter_map(|m| member(&m.node)));
             let chain = Arc::new(ChainHandle {
                 shard: config.shard,
                 epoch: config.epoch,
                 range,
                 head: config.members.first().map_or(NodeId::ZERO, |m| m.node),
-                members: config
-                    .members
-                    .iter()
-                    .filter_map(|m| member(&m.node))
-                    .collect(),
+                local: members.iter().position(|member| member.node.is_local()),
+                members,
                 sessions: held.map_or_else(Arc::default, |chain| Arc::clone(&chain.sessions)),
                 rotation: Rotation::default(),
                 least_backlog: LeastBacklog::default(),

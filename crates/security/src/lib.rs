@@ -45,4 +45,5 @@ pub use self::trust::{Holder, Peer, Presented};
 #[doc(hidden)]
 pub mod internal {
     pub use crate::caller::check_writes_within;
+    pub use crate::process::present_own_certificate;
 }

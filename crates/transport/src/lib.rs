@@ -6,6 +6,7 @@
 //!          ─▶ grpc or http (access check per call) ─▶ admission (limits per call) ─▶ service
 //!          ─▶ etcd (credentials per call) ─▶ service
 //!          ─▶ pipe or resp (access check per connection) ─▶ service
+//! client in this process ─▶ local_pipe (the same check) ─▶ service
 //! ```
 //!
 //! This crate knows nothing about what the services do.
@@ -28,6 +29,7 @@ mod http;
 mod http2;
 mod keepalive;
 mod listener;
+mod local_pipe;
 mod pipe;
 mod pool;
 mod resp;
@@ -54,8 +56,9 @@ pub use self::resp::{Login, RespConnection, RespLimits, RespService, serve_resp}
 pub use self::routes::Routes;
 pub use self::stream::Stream;
 
-/// Items for the `catena` binary, which the compatibility promises do not cover.
+/// Items for other crates of the workspace, which the compatibility promises do not cover.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::etcd::{Credentials, EtcdLimits, EtcdService, PortState, serve_etcd};
+    pub use crate::local_pipe::open_local_pipe;
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use catena_proto::access::Rule;
 use catena_proto::codec::{Frame, PipeMessage, PipeSocket};
 use catena_proto::errors::{Reason, Refusal};
-use catena_security::{Caller, TlsMode};
+use catena_security::Caller;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tonic::codegen::http::HeaderMap;
@@ -66,8 +66,7 @@ pub async fn serve_pipe<H: PipeHandler>(
         let _call = call.inspect_err(|why| on_refusal(why.reason))?;
         socket.send_open(&HeaderMap::new());
         let mut pipe = OpenPipe {
-            revocation: (security.tls() != TlsMode::Off)
-                .then(|| Revocation::new(&security, revision, caller.clone(), true)),
+            revocation: Revocation::of_pipe(&security, revision, &caller),
             handler: open(caller),
             socket: &mut socket,
             failure: None,

@@ -3,7 +3,7 @@
 use std::task::{Context, Poll};
 
 use catena_proto::errors::Refusal;
-use catena_security::{Caller, Security};
+use catena_security::{Caller, Security, TlsMode};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 
@@ -37,6 +37,12 @@ impl Revocation {
             caller,
             is_pipe,
         }
+    }
+
+    /// Returns the check of a pipe; `None` if TLS is off, because nothing can be revoked then.
+    pub(crate) fn of_pipe(security: &Security, revision: u64, caller: &Caller) -> Option<Self> {
+        (security.tls() != TlsMode::Off)
+            .then(|| Self::new(security, revision, caller.clone(), true))
     }
 
     /// Checks the caller if anything has changed, and registers a wakeup for the next change.

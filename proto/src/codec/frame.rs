@@ -46,6 +46,18 @@ impl Frame {
         bytes.into()
     }
 
+    /// Like [`Self::to_bytes`], and copies nothing unless the frame has large values.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn into_bytes(self) -> Bytes {
+        if self.large.is_empty() {
+            return self.plain.into();
+        }
+        let mut bytes = Vec::with_capacity(self.bytes());
+        self.write_to(&mut bytes);
+        bytes.into()
+    }
+
     /// Returns the encoded message as slices, without copying. Some slices may be empty.
     pub fn slices(&self) -> impl Iterator<Item = &[u8]> {
         let mut done = 0;

@@ -70,8 +70,9 @@ impl BoundListener {
     /// Binds the port for etcd clients, if the node has one.
     pub(super) async fn bind(
         start: &NodeStartup,
-        security: &Security,
+        cluster: &LocalCluster,
     ) -> Result<Option<Self>, Failure> {
+        let security = &cluster.security;
         let Some(etcd) = &start.etcd else {
             return Ok(None);
         };
@@ -107,8 +108,7 @@ impl BoundListener {
                 .and_then(|name| name.parse().ok()),
         });
         // A node that names itself as the caller has rights on the listeners' rows alone.
-        let connect =
-            LocalCluster::new(start, security).connector(Some(&Identity::Node(start.node)));
+        let connect = cluster.connector(Some(&Identity::Node(start.node)));
         Ok(Some(Self {
             socket,
             limits: EtcdLimits {

@@ -30,6 +30,7 @@ use self::stores::Stores;
 use super::advertise;
 use super::client_port::REDIS;
 use super::config::node::NodeStartup;
+use super::local_cluster::LocalCluster;
 use crate::cli::exit::Failure;
 
 /// Maximum connections, as in Redis. They also get at most an eighth of the file descriptors: the
@@ -70,8 +71,9 @@ impl BoundListener {
     /// Binds the port for Redis clients, if the node has one. Changes nothing in the data directory.
     pub(super) async fn bind(
         start: &NodeStartup,
-        security: &Security,
+        cluster: &LocalCluster,
     ) -> Result<Option<Self>, Failure> {
+        let security = &cluster.security;
         let bound = REDIS.bind(start, start.resp_listen, start.resp_optional);
         let Some((socket, addr)) = bound.await? else {
             return Ok(None);
@@ -83,7 +85,7 @@ impl BoundListener {
         };
         let (clients, users) = (limits.clients_max, (files / 128).clamp(1, USERS_MAX));
         tracing::info!(%addr, clients, users, "port for Redis clients");
-        let stores = Arc::new(Stores::new(start, security, users));
+        let stores = Arc::new(Stores::new(cluster.clone(), users));
         let grpc = (start.common.listen, start.advertise.as_str());
         let (host, port) = advertise::address(start.resp_advertise.as_deref(), addr, grpc);
         let rejected = Arc::default();

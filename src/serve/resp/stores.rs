@@ -11,12 +11,10 @@ use std::time::Duration;
 use catena_client::Client;
 use catena_proto::access::Identity;
 use catena_resp::Store;
-use catena_security::Security;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::serve::config::node::NodeStartup;
 use crate::serve::local_cluster::LocalCluster;
 
 /// Time without a command before a user's client may make room for another's. It exceeds the time
@@ -50,16 +48,11 @@ struct Upstream {
 
 impl Stores {
     /// Creates the stores of a node. Each connects when it is first used.
-    pub(super) fn new(start: &NodeStartup, security: &Security, users_max: usize) -> Self {
-        let cluster = LocalCluster::new(start, security);
-        Self::of(cluster, &Identity::Node(start.node), users_max)
-    }
-
-    fn of(cluster: LocalCluster, node: &Identity, users_max: usize) -> Self {
+    pub(super) fn new(cluster: LocalCluster, users_max: usize) -> Self {
         Self {
             anonymous: Upstream::new(&cluster, None),
             // A node that names itself as the caller has rights on the internal rows alone.
-            internal: Upstream::new(&cluster, Some(node)),
+            internal: Upstream::new(&cluster, Some(&Identity::Node(cluster.node))),
             cluster,
             users: Mutex::default(),
             users_max,
@@ -153,7 +146,8 @@ impl Upstream {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use catena_proto::ids::ClusterId;
+    use catena_proto::ids::{ClusterId, NodeId};
+    use catena_security::Security;
 
     use super::*;
 
@@ -164,8 +158,10 @@ mod tests {
             id: ClusterId::new(1),
             endpoint: (Ipv4Addr::LOCALHOST, 1).into(),
             security: Security::default(),
+            node: NodeId::new(1),
+            pipes: Arc::default(),
         };
-        let stores = Stores::of(cluster, &identity("node/1"), 2);
+        let stores = Stores::new(cluster, 2);
         let of = |user| stores.of_user(&identity(user));
         let [alice, bob] = ["user/alice", "user/bob"].map(|user| of(user).expect("room"));
         assert!(Arc::ptr_eq(&alice, &of("user/alice").expect("cached")));

@@ -31,6 +31,7 @@ use crate::engine::{EngineError, EngineKind};
 use crate::runtime::access::AccessStore;
 use crate::runtime::base::clock;
 use crate::runtime::config::settings::SettingsStore;
+use crate::runtime::server::pipe::LocalPipes;
 use crate::runtime::state::lifecycle::Fatal;
 use crate::runtime::state::topology::Topology;
 use crate::runtime::state::work::Work;
@@ -159,6 +160,7 @@ pub struct RunningNode {
     pub addr: SocketAddr,
     /// The bound HTTP address.
     pub http: SocketAddr,
+    pipes: LocalPipes,
     stop: watch::Sender<bool>,
     threads: Vec<std::thread::JoinHandle<()>>,
     server: tokio::task::JoinHandle<()>,
@@ -259,13 +261,16 @@ impl Node {
         let extras = (limits.http_routes, limits.metrics);
         let health =
             services::start_http(&parts, &configs, http_socket, extras, stopping.clone()).await?;
-        let server = services::serve_grpc(&parts, configs, config.masters, grpc, health, stopping);
+        let (ctx, masters) = (parts.server_context(), config.masters);
+        let pipes = LocalPipes::new(&ctx);
+        let server = services::serve_grpc(&parts, ctx, configs, masters, grpc, health, stopping);
         let server = essential::spawn("grpc server", server);
         threads.push(tasks::start_spare_thread(&parts, options)?);
         Ok(RunningNode {
             ctx: parts.shutdown_context(),
             addr,
             http,
+            pipes,
             stop,
             threads,
             server,
@@ -297,6 +302,13 @@ impl RunningNode {
     #[must_use]
     pub fn is_cut_off(&self) -> watch::Receiver<bool> {
         self.ctx.lifecycle.is_cut_off.subscribe()
+    }
+
+    /// Returns the source of pipes for clients in this process.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn local_pipes(&self) -> LocalPipes {
+        self.pipes.clone()
     }
 
     /// Returns true if the node failed on a corrupt state that its next start rebuilds from healthy

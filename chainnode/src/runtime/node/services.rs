@@ -22,11 +22,11 @@ use crate::runtime::base::limits::STREAMS_MAX;
 use crate::runtime::config::store::ConfigStore;
 use crate::runtime::peer::inbound::ChainService;
 use crate::runtime::server::forward::Forwarder;
-use crate::runtime::server::listener;
 use crate::runtime::server::measured::Measured;
 use crate::runtime::server::pipe::PipeService;
 use crate::runtime::server::unary::kv::KvService;
 use crate::runtime::server::unary::small_calls::SmallCalls;
+use crate::runtime::server::{ServerContext, listener};
 
 /// The HTTP/2 frame size. Each HTTP/2 frame is one socket write, so a pipe frame or a typical link
 /// frame should fit into one.
@@ -88,6 +88,7 @@ pub(super) async fn start_http(
 /// Returns the gRPC server, which runs until `stop` is set.
 pub(super) fn serve_grpc(
     parts: &Components,
+    ctx: Arc<ServerContext>,
     configs: Arc<ConfigStore>,
     masters: Vec<String>,
     socket: TcpListener,
@@ -98,7 +99,6 @@ pub(super) fn serve_grpc(
     let admission = Admission::new(format!("node {}", parts.identity.node), move || {
         metrics.record_refusal(Reason::Overloaded.as_str());
     });
-    let ctx = parts.server_context();
     let pipe = PipeService(Arc::clone(&ctx));
     let forwarder = Forwarder::new(
         parts.identity,

@@ -47,12 +47,8 @@ impl<'a> Loader<'a> {
 
     /// Charges the rows and `extra_bytes` to the budget.
     pub(super) fn charge(&mut self, extra_bytes: usize) -> Result<(), Failure> {
-        let bytes = self.rows.bytes() + batch_overhead_bytes(self.rows.len()) + extra_bytes;
-        match self.rows.bytes() > REPLY_BYTES_MAX {
-            true => Err(Failure::TooLarge),
-            false if self.charge.try_set(bytes) => Ok(()),
-            false => Err(Failure::NoMemory(bytes)),
-        }
+        let extra_bytes = batch_overhead_bytes(self.rows.len()) + extra_bytes;
+        charge_rows(&mut self.charge, self.rows.bytes(), extra_bytes)
     }
 
     /// Reads rows concurrently from any member.
@@ -167,19 +163,40 @@ impl<'a> Loader<'a> {
         moment: Moment,
         sent_to_head_ms: Option<i64>,
     ) -> Result<(), Failure> {
-        let deadlines = &self.store.0.deadlines;
-        let row = value.map(|value| Row {
-            expiry: match (value.ttl, sent_to_head_ms) {
-                (None, _) => Expiry::Never,
-                (Some(ttl), Some(sent_ms)) => deadlines.of_head(&key, value.version, ttl, sent_ms),
-                (Some(ttl), None) => {
-                    deadlines.of_replica(&key, value.version, ttl, now_us() / 1000)
-                }
-            },
-            value: value.value,
-            version: value.version,
-        });
+        let row = value.map(|value| self.store.row_of(&key, value, sent_to_head_ms));
         self.rows.insert(key, row, moment);
         self.charge(0)
+    }
+}
+
+/// Charges rows of `row_bytes` and `extra_bytes` to the budget.
+pub(super) fn charge_rows(
+    charge: &mut Charge,
+    row_bytes: usize,
+    extra_bytes: usize,
+) -> Result<(), Failure> {
+    let bytes = row_bytes + extra_bytes;
+    if row_bytes > REPLY_BYTES_MAX {
+        Err(Failure::TooLarge)
+    } else if charge.try_set(bytes) {
+        Ok(())
+    } else {
+        Err(Failure::NoMemory(bytes))
+    }
+}
+
+impl Store {
+    /// Returns the row for a value from any member, or from a batch that was sent to the head.
+    pub(super) fn row_of(&self, key: &Bytes, value: Value, sent_to_head_ms: Option<i64>) -> Row {
+        let (deadlines, version) = (&self.0.deadlines, value.version);
+        Row {
+            expiry: match (value.ttl, sent_to_head_ms) {
+                (None, _) => Expiry::Never,
+                (Some(ttl), Some(sent_ms)) => deadlines.of_head(key, version, ttl, sent_ms),
+                (Some(ttl), None) => deadlines.of_replica(key, version, ttl, now_us() / 1000),
+            },
+            value: value.value,
+            version,
+        }
     }
 }

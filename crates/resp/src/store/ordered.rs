@@ -4,16 +4,18 @@
 //! before the reads began was current at that beginning, so any number of such reads take effect
 //! together. The first other row may follow them. The reads after it are repeated.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
+use catena_client::internal::get_each;
+use catena_client::{Client, Seq};
+use catena_proto::internal::batch_overhead_bytes;
 
 use super::failure::Failure;
-use super::load::Loader;
+use super::load::charge_rows;
 use super::{Executor, now_us};
 use crate::limits::{CONCURRENT_READS_MAX, GROUP_BYTES_MAX};
+use crate::memory::Charge;
 use crate::reply::Reply;
-use crate::transaction::{self, Moment, Rows, Unit};
+use crate::transaction::{self, Row, Unit};
 
 /// The number of reads that a connection starts together. It grows while they all take effect and
 /// their values are small, so that little is read in vain or held in memory.
@@ -67,84 +69,160 @@ impl Executor {
         replies: &mut Vec<Reply>,
         bytes: &mut usize,
     ) -> Result<(), Failure> {
-        if units.iter().all(|unit| unit.first_row().is_none()) {
-            reply_to(units, &Rows::default(), replies);
+        let keys = Vec::from_iter(keys_of(units));
+        if keys.is_empty() {
+            reply_to(units, &[], replies);
             return Ok(());
         }
         let client = self.store.client().await?;
-        let mut first = Loader::new(self, client);
-        first.load(rows_of(units)).await?;
-        *bytes = first.rows.bytes();
-        let ordered = count_ordered(units, |row| first.rows.moment(row) == Some(Moment::Start));
-        reply_to(&units[..ordered], &first.rows, replies);
-        let rest = &units[ordered..];
-        if rest.is_empty() || replies.len() < ordered || *bytes > GROUP_BYTES_MAX {
+        let first = self.read_pass(client, &keys).await?;
+        *bytes = first.bytes;
+        let ordered = count_ordered(first.reads.iter().map(|read| read.was_current));
+        let is_complete = reply_to(units, &first.reads[..ordered], replies);
+        if ordered == keys.len() || !is_complete || *bytes > GROUP_BYTES_MAX {
             return Ok(());
         }
         // The first pass has raised the committed version. A missing key has no version, so it
         // counts as unchanged if both passes miss it.
-        let mut second = Loader::new(self, client);
-        Box::pin(second.load(rows_of(rest))).await?;
-        let ordered = count_ordered(rest, |row| {
-            second.rows.moment(row) == Some(Moment::Start)
-                || [&first, &second]
-                    .iter()
-                    .all(|pass| pass.rows.get(row) == Some(None))
-        });
-        reply_to(&rest[..ordered], &second.rows, replies);
+        let second = Box::pin(self.read_pass(client, &keys[ordered..])).await?;
+        let is_unchanged = |(old, new): (&Read, &Read)| {
+            new.was_current || (old.row.is_none() && new.row.is_none())
+        };
+        let pairs = first.reads[ordered..].iter().zip(&second.reads);
+        let ordered = count_ordered(pairs.map(is_unchanged));
+        reply_to(&units[replies.len()..], &second.reads[..ordered], replies);
         Ok(())
     }
-}
 
-fn rows_of(units: &[Unit]) -> Vec<Bytes> {
-    let rows = units.iter().filter_map(Unit::first_row).cloned();
-    match units {
-        [_] => rows.collect(),
-        _ => rows.collect::<BTreeSet<_>>().into_iter().collect(),
+    /// Reads rows of one shard concurrently, within the memory budget.
+    async fn read_pass(&self, client: &Client, keys: &[&Bytes]) -> Result<Pass, Failure> {
+        // A single read has no others to be ordered with.
+        let location = (keys.len() > 1)
+            .then(|| self.store.locate(keys[0]))
+            .flatten();
+        let start = location.map(|at| (at.shard, self.store.committed(at)));
+        let mut pass = Pass {
+            reads: vec![Read::default(); keys.len()],
+            bytes: 0,
+            charge: Charge::new(&self.resources.budget),
+        };
+        let mut newest = Seq::ZERO;
+        let reading = get_each(client, keys, |index, value| {
+            let (key, read) = (keys[index], &mut pass.reads[index]);
+            pass.bytes += key.len();
+            if let Some(value) = value {
+                if let Some((_, committed)) = start.filter(|(shard, _)| *shard == value.shard) {
+                    read.was_current = value.version <= committed;
+                    newest = newest.max(value.version);
+                }
+                pass.bytes += value.value.len();
+                read.row = Some(self.store.row_of(key, value, None));
+            }
+            charge_rows(
+                &mut pass.charge,
+                pass.bytes,
+                batch_overhead_bytes(keys.len()),
+            )
+        });
+        reading.await?;
+        if let Some(at) = location {
+            self.store.note_committed(at, newest);
+        }
+        Ok(pass)
     }
 }
 
-/// Returns the number of leading units whose reads can be given times in their order.
-fn count_ordered(units: &[Unit], was_current: impl Fn(&[u8]) -> bool) -> usize {
-    let mut changed: Option<Bytes> = None;
-    let is_ordered = |unit: &&Unit| match (unit.first_row(), &changed) {
-        (None, _) => true,
-        (Some(row), Some(changed)) => row == changed,
-        (Some(row), None) => {
-            changed = Some(row.clone()).filter(|row| !was_current(row));
-            true
-        }
-    };
-    units.iter().take_while(is_ordered).count()
+/// The results of concurrent reads, in the order of their keys.
+struct Pass {
+    reads: Vec<Read>,
+    /// The size of the keys and values.
+    bytes: usize,
+    charge: Charge,
 }
 
-/// Adds the replies of units, up to the first that needs the head for a TTL or an expired row.
-fn reply_to(units: &[Unit], rows: &Rows, replies: &mut Vec<Reply>) {
+#[derive(Clone, Default)]
+struct Read {
+    row: Option<Row>,
+    /// True if the row is known to have been current when the pass began.
+    was_current: bool,
+}
+
+/// Returns the rows to read. Consecutive units with the same row share one read.
+fn keys_of(units: &[Unit]) -> impl Iterator<Item = &Bytes> {
+    let mut last = None;
+    let rows = units.iter().filter_map(Unit::first_row);
+    rows.filter(move |row| last.replace(*row) != Some(*row))
+}
+
+/// Returns the number of leading reads that can be given times in their order.
+fn count_ordered(mut were_current: impl ExactSizeIterator<Item = bool>) -> usize {
+    let count = were_current.len();
+    let changed = were_current.position(|was_current| !was_current);
+    changed.map_or(count, |index| index + 1)
+}
+
+/// Adds the replies of the units that `reads` cover, which are in the order of [`keys_of`]. Returns
+/// false if it stops sooner: at the size limit, or at a unit that needs the head for a TTL or an
+/// expired row.
+fn reply_to(units: &[Unit], reads: &[Read], replies: &mut Vec<Reply>) -> bool {
     let (now_us, mut bytes) = (now_us(), 0);
+    let (mut reads, mut last_key, mut row) = (reads.iter(), None, None);
     for unit in units {
-        let Some(reply) = transaction::read(unit, rows, now_us) else {
-            return;
+        if let Some(key) = unit.first_row()
+            && last_key.replace(key) != Some(key)
+        {
+            let Some(read) = reads.next() else {
+                break;
+            };
+            row = read.row.as_ref();
+        }
+        let Some(reply) = transaction::read(unit, row, now_us) else {
+            return false;
         };
         bytes += reply.weight();
         replies.push(reply);
         if bytes > GROUP_BYTES_MAX {
-            return;
+            return false;
         }
     }
+    true
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::commands::{Call, VERSION};
+    use crate::transaction::Expiry;
 
     #[test]
     fn reads_after_a_changed_row_are_not_in_order() {
-        // The row `n` is newer than the start of the reads.
-        for (rows, ordered) in [("abc", 3), ("abn", 3), ("anb", 2), ("nnan", 2), ("na", 1)] {
-            let read = |row| Unit::Call(Call::of_rows(&VERSION, [Bytes::from(vec![row])]));
-            let units: Vec<_> = rows.bytes().map(read).collect();
-            assert_eq!(count_ordered(&units, |row| row != b"n"), ordered, "{rows}");
+        // The row `n` is newer than the start of the reads, and `-` reads no row.
+        for (rows, ordered) in [
+            ("abc", "abc"),
+            ("abn", "abn"),
+            ("anb", "an"),
+            ("nnan", "nn"),
+            ("na", "n"),
+            ("-aa-ab-n-n-a", "-aa-ab-n-n-"),
+        ] {
+            let unit = |row| match row {
+                b'-' => Unit::Ready(Reply::Integer(row.into())),
+                _ => Unit::Call(Call::of_rows(&VERSION, [Bytes::from(vec![row])])),
+            };
+            let read = |key: &Bytes| Read {
+                row: Some(Row {
+                    value: Bytes::new(),
+                    version: Seq::new(key[0].into()),
+                    expiry: Expiry::Never,
+                }),
+                was_current: key != "n",
+            };
+            let units = Vec::from_iter(rows.bytes().map(unit));
+            let (reads, mut replies) = (Vec::from_iter(keys_of(&units).map(read)), Vec::new());
+            let count = count_ordered(reads.iter().map(|read| read.was_current));
+            assert!(reply_to(&units, &reads[..count], &mut replies));
+            let expected = ordered.bytes().map(|row| Reply::Integer(row.into()));
+            assert_eq!(replies, Vec::from_iter(expected), "{rows}");
         }
     }
 }

@@ -109,9 +109,19 @@ pub(crate) fn run(
     })
 }
 
-/// Runs a point read. Returns `None` if it needs a transaction, for a TTL or an expired row.
-pub(crate) fn read(unit: &Unit, rows: &Rows, now_us: i64) -> Option<Reply> {
-    let mut buffer = Buffer::new(rows, now_us);
+/// Runs a point read, whose row is `row` if it names one. Returns `None` if it needs a transaction,
+/// for a TTL or an expired row.
+pub(crate) fn read(unit: &Unit, row: Option<&Row>, now_us: i64) -> Option<Reply> {
+    // A buffer would cost a `GET` as much as the read itself.
+    if matches!(unit, Unit::Call(call) if call.spec().name == "get") {
+        let is_alive = row.is_none_or(|row| !matches!(row.expiry, Expiry::Soon | Expiry::Passed));
+        return is_alive.then(|| row.map(|row| row.value.clone()).into());
+    }
+    let mut rows = Rows::default();
+    if let Some(key) = unit.first_row() {
+        rows.insert(key.clone(), row.cloned(), Moment::Start);
+    }
+    let mut buffer = Buffer::new(&rows, now_us);
     let reply = run_unit(unit, &mut buffer, &mut None).ok()?;
     let has_expired = unit.first_row().is_some_and(|row| rows.has_expired(row));
     (buffer.needs.is_empty() && !has_expired).then_some(reply)

@@ -282,6 +282,15 @@ impl Security {
     }
 }
 
+/// Returns the credentials that a connection from this process to its own port would show.
+#[must_use]
+pub fn present_own_certificate(security: &Security) -> Presented {
+    let keyring = security.keyring().filter(|_| security.dials_tls());
+    keyring.map_or(Presented::Plaintext, |keyring| {
+        security.identify(Some(&keyring.own.cert))
+    })
+}
+
 /// Detects the revocation of the certificate at the other end of a connection between processes.
 /// Expiry and a change of CA do not count: an established link is never cut for them.
 #[derive(Debug)]

@@ -12,6 +12,7 @@ mod misses;
 mod pending;
 mod queue_delay;
 mod reads;
+mod scans;
 mod service;
 mod tally;
 
@@ -43,6 +44,7 @@ use self::held::HeldWrites;
 use self::misses::Misses;
 use self::pending::{PendingWrite, PendingWrites};
 use self::queue_delay::QueueDelay;
+use self::scans::Scans;
 use self::tally::{Tally, Ticket};
 use super::ServerContext;
 use super::budget::Charge;
@@ -57,6 +59,7 @@ use crate::runtime::state::misrouted::{check_cluster_id, check_protocol_range};
 use crate::runtime::state::replies::ReplyQueue;
 use crate::runtime::state::work::Work;
 
+pub use self::service::LocalPipes;
 pub(crate) use self::service::PipeService;
 
 /// Incoming frames processed before the ready responses are sent.
@@ -126,6 +129,7 @@ struct Connection {
     /// Reads that wait for a commit. They block no other request.
     commit_waits: FuturesUnordered<BoxFuture<'static, (Get, Result<(), Refusal>)>>,
     misses: Misses,
+    scans: Scans,
     held: HeldWrites,
     replies: Vec<Reply>,
     responses: ResponseQueue,
@@ -170,6 +174,7 @@ impl PipeHandler for Connection {
         }
         let was_full = self.misses.is_full();
         self.poll_misses(context);
+        self.poll_scans(context);
         // Poll the reads that have just started to wait, to register their wakers.
         self.poll_commit_waits(context);
         if !self.responses.queue.is_empty() {
@@ -177,7 +182,7 @@ impl PipeHandler for Connection {
         }
         let is_reading =
             !(self.reads.is_empty() && self.commit_waits.is_empty() && self.misses.is_empty());
-        if !self.is_receiving && self.pending.is_empty() && !is_reading {
+        if !self.is_receiving && self.pending.is_empty() && !is_reading && self.scans.is_empty() {
             return Poll::Ready(self.ended.take().map(Err));
         }
         let has_room_again = was_full && !self.misses.is_full();
@@ -212,6 +217,7 @@ impl Connection {
             responses: ResponseQueue::default(),
             charge: Charge::default(),
             misses: Misses::default(),
+            scans: Scans::default(),
             held: HeldWrites::default(),
             ended: None,
             opened: false,
@@ -276,6 +282,7 @@ impl Connection {
             let action = match &call.body {
                 CallBody::Get { key, .. } => Action::Get(key),
                 CallBody::Command { command, .. } => Action::Command(command),
+                CallBody::Scan(scan) => Action::Scan(&scan.range),
             };
             if let Err(refusal) = permissions.check(action) {
                 self.refuse(ticket, refusal);
@@ -305,6 +312,7 @@ impl Connection {
                         deadline,
                     });
                 }
+                CallBody::Scan(scan) => self.start_scan(ticket, shard, scan, deadline),
                 CallBody::Command { command, .. }
                     if batch_of(&command).is_some_and(|batch| !batch.reads.is_empty()) =>
                 {
@@ -536,6 +544,7 @@ fn refuse_oversized(response: CallResponse) -> CallResponse {
 fn value_bytes(response: &CallResponse) -> usize {
     match response {
         CallResponse::Row { row, .. } => row.value.len(),
+        CallResponse::Page(page) => scans::page_bytes(page),
         CallResponse::Refused(_) | CallResponse::Absent { .. } | CallResponse::Outcome(_) => 0,
     }
 }
@@ -544,6 +553,7 @@ fn value_bytes(response: &CallResponse) -> usize {
 fn response_bytes(response: &CallResponse) -> usize {
     match response {
         CallResponse::Row { row, .. } => row.value.len() + RESPONSE_OVERHEAD_BYTES,
+        CallResponse::Page(page) => scans::page_bytes(page) + RESPONSE_OVERHEAD_BYTES,
         CallResponse::Refused(refusal) => {
             let nodes = refusal
                 .nodes

@@ -1,16 +1,17 @@
 //! The `KvStream` service, as tonic would generate it but with frames of plain bytes, and the
-//! same pipe on a socket of its own.
+//! same pipe on a socket of its own and within the process.
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use catena_proto::codec::{Frame, FrameCodec, PIPE_MESSAGE_BYTES_MAX, PIPE_PATH};
 use catena_proto::wire;
 use catena_security::Caller;
+use catena_transport::internal::open_local_pipe;
 use catena_transport::{Admission, PIPE_CLOSE_TIMEOUT, PipeHandler, serve_pipe};
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream, StreamExt};
@@ -47,6 +48,26 @@ impl PipeService {
             () = serve_pipe(socket, &admission, open, refused) => {}
             () = overdue => {}
         }
+    }
+}
+
+/// The source of pipes for clients in the node's process. It does not keep the node from stopping.
+#[derive(Clone, Debug)]
+pub struct LocalPipes(Weak<ServerContext>);
+
+impl LocalPipes {
+    pub(crate) fn new(ctx: &Arc<ServerContext>) -> Self {
+        Self(Arc::downgrade(ctx))
+    }
+
+    /// Opens a pipe for the caller that `headers` name. Returns `None` if the node is stopping or
+    /// refuses that caller. The owner must drop the pipe once it has ended.
+    #[must_use]
+    #[inline(never)]
+    pub fn open(&self, headers: &http::HeaderMap) -> Option<Box<dyn PipeHandler + Send>> {
+        let ctx = (self.0.upgrade()).filter(|ctx| !ctx.lifecycle.is_stopping())?;
+        let open = |caller| Connection::new(Arc::clone(&ctx), caller, false);
+        open_local_pipe(&ctx.security, headers, open)
     }
 }
 

@@ -154,7 +154,7 @@ impl Executor {
     /// Returns the reply of a unit in a group that failed. One such as `PING` still succeeds.
     pub(super) fn fail(&self, unit: &Unit, failure: &Failure) -> Reply {
         let needs_no_row = unit.is_point_read() && unit.first_row().is_none();
-        let reply = needs_no_row.then(|| transaction::read(unit, &Rows::default(), now_us()));
+        let reply = needs_no_row.then(|| transaction::read(unit, None, now_us()));
         reply
             .flatten()
             .unwrap_or_else(|| failure.reply(&self.resources.counters))

@@ -1,0 +1,97 @@
+//! Reads of several keys whose first attempts share one route, one lock and one frame.
+
+use bytes::Bytes;
+use catena_proto::conversion::frames::CallBodyRef;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+
+use crate::context::{ClientContext, Operation, Step};
+use crate::execute::{Retry, check_key, pipe_request};
+use crate::limits::REQUEST_OVERHEAD_BYTES_MAX;
+use crate::node::Node;
+use crate::plan::retry::{AttemptError, Kind};
+use crate::request::Consistency::Linearizable;
+use crate::routing::topology::ChainHandle;
+use crate::{Client, Error, Value};
+
+/// Reads keys concurrently and linearizably, and calls `on_value` with the index and the value of
+/// each, in any order. It is fastest if all keys are in one shard. A value may keep its whole frame
+/// alive, so it is not for storing.
+///
+/// # Errors
+/// The first error of a read or of `on_value`.
+pub async fn get_each<E: From<Error>>(
+    client: &Client,
+    keys: &[&Bytes],
+    mut on_value: impl FnMut(usize, Option<Value>) -> Result<(), E>,
+) -> Result<(), E> {
+    let shared = client.shared();
+    let op = shared.begin(Kind::Repeatable);
+    let (now, env) = (op.now(), shared.topology.env());
+    let chain = keys.first().and_then(|key| shared.topology.chain_for(key));
+    let target = chain.as_deref().and_then(|chain| {
+        let node = chain.reader_of(env.options.read_from, 0, shared.millis(now), |_| true)?;
+        Some((chain, &**node))
+    });
+    let (mut failed, mut sent) = (Vec::new(), 0);
+    if let Some((chain, node)) = target {
+        let belongs = |key: &&&Bytes| check_key(key).is_ok() && chain.range.contains(key);
+        sent = keys.iter().take_while(belongs).count();
+        let until = op.patient_deadline(now);
+        let requests = keys[..sent].iter().map(|key| {
+            let weight = key.len() + REQUEST_OVERHEAD_BYTES_MAX;
+            pipe_request(chain, CallBodyRef::Get(key, None), weight, now..until)
+        });
+        let calls = node.pipe(&env.io).send_all(requests);
+        for (index, call) in calls.into_iter().enumerate() {
+            // A node in this process responds at once, so nothing else would make this task yield.
+            tokio::task::consume_budget().await;
+            let response = match call {
+                Ok(call) => shared.finish_call(chain, node, call).await,
+                Err(failure) => {
+                    node.want();
+                    Err(failure)
+                }
+            };
+            let value = response.and_then(|response| {
+                shared.value_of(response, (chain, node), chain.shard, Linearizable)
+            });
+            match value {
+                Ok(value) => on_value(index, value)?,
+                Err(failure) => failed.push((index, Some((failure, chain, node)))),
+            }
+        }
+    }
+    failed.extend((sent..keys.len()).map(|index| (index, None)));
+    if failed.is_empty() {
+        return Ok(());
+    }
+    let op = &op;
+    let read = |(index, failure): (usize, _)| async move {
+        (index, shared.get_alone(keys[index], op, failure).await)
+    };
+    let mut reads: FuturesUnordered<_> = failed.into_iter().map(read).collect();
+    while let Some((index, value)) = reads.next().await {
+        on_value(index, value?)?;
+    }
+    Ok(())
+}
+
+impl ClientContext {
+    /// Reads a key that was not sent with the others of `part_of`, or whose attempt has failed.
+    async fn get_alone(
+        &self,
+        key: &Bytes,
+        part_of: &Operation,
+        failure: Option<(AttemptError, &ChainHandle, &Node)>,
+    ) -> Result<Option<Value>, Error> {
+        let mut retry = None;
+        if let Some((failure, chain, node)) = failure {
+            let mut op = self.begin_nested(Kind::Repeatable, part_of);
+            let step = self.handle_failure(&mut op, failure, key, chain, node.id());
+            let is_unary = step.await? == Step::Unary;
+            retry = Some(Box::new(Retry { op, is_unary }));
+        }
+        self.get_from(key.clone(), Linearizable, retry).await
+    }
+}

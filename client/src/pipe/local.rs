@@ -1,0 +1,149 @@
+//! A pipe to the node in whose process the client runs. Frames pass to the node's handler by a
+//! function call, so neither end needs a system call, and the node needs no task.
+
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, Waker};
+
+use catena_proto::codec::Frame;
+use parking_lot::{Mutex, MutexGuard};
+use tokio_stream::Stream;
+
+use super::Pipe;
+use super::connection::{ConnectionEnd, Dial};
+use super::frames::Frames;
+use crate::connector::LocalPipe;
+use crate::error::located;
+use crate::plan::retry::describe;
+
+/// Frames of responses that are taken from the node before other tasks may run.
+const FRAMES_AT_ONCE: usize = 4;
+
+/// The in-process connection of a pipe, if it has one. The pipe's task drives it, and so may a
+/// caller that has queued all its requests.
+#[derive(Default)]
+pub(super) struct Local {
+    connection: Mutex<Option<Box<Connection>>>,
+    /// The requests that had no response when the node last ran out of work.
+    backlog: AtomicUsize,
+}
+
+impl fmt::Debug for Local {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Local").finish_non_exhaustive()
+    }
+}
+
+struct Connection {
+    node: Box<dyn LocalPipe>,
+    frames: Frames,
+    /// The waker of the pipe's task. The node always gets this one, because a caller may be gone
+    /// by the time at which a response is ready.
+    task: Waker,
+    woken: Vec<Waker>,
+    /// The reason why the connection has ended.
+    end: Option<String>,
+}
+
+impl Pipe {
+    /// Lets the node serve the queued requests on this thread. Returns false if the pipe has no
+    /// in-process connection, or another thread is driving it.
+    pub(super) fn drive_local(&self) -> bool {
+        let slot = self.local.connection.try_lock();
+        slot.is_some_and(|mut slot| self.drive(&mut slot, true))
+    }
+
+    /// Returns the number of requests that the node in this process could not serve at once.
+    pub(crate) fn local_backlog(&self) -> usize {
+        self.local.backlog.load(Ordering::Relaxed)
+    }
+
+    fn drive(&self, slot: &mut MutexGuard<'_, Option<Box<Connection>>>, is_urgent: bool) -> bool {
+        // A panic drops the connection, so nobody continues from a broken state.
+        let Some(mut connection) = slot.take() else {
+            return false;
+        };
+        if connection.end.is_none() {
+            connection.exchange(self, is_urgent);
+            (self.local.backlog).store(self.outstanding(), Ordering::Relaxed);
+        }
+        **slot = Some(connection);
+        true
+    }
+}
+
+impl Connection {
+    /// Passes frames in both directions. With `is_urgent`, it does not wait for further requests.
+    fn exchange(&mut self, pipe: &Pipe, is_urgent: bool) {
+        let mut context = Context::from_waker(&self.task);
+        for _ in 0..FRAMES_AT_ONCE {
+            // True once the node has taken all requests, and the next one will wake the task.
+            let mut is_drained = false;
+            let mut requests = |context: &mut Context<'_>| {
+                if is_urgent {
+                    self.frames.skip_yield();
+                }
+                let frame = Pin::new(&mut self.frames).poll_next(context);
+                is_drained = frame.is_pending();
+                frame.map(|frame| frame.map(Frame::into_bytes))
+            };
+            self.end = match self.node.poll_response(&mut requests, &mut context) {
+                Poll::Pending => return,
+                Poll::Ready(Some(Ok(frame))) => {
+                    let completed = pipe.complete(&frame.into_bytes(), &mut self.woken);
+                    completed.err().map(|error| error.to_string())
+                }
+                Poll::Ready(Some(Err(refusal))) => Some(describe(&refusal)),
+                Poll::Ready(None) => Some("the node closed the connection".into()),
+            };
+            if self.end.is_some() {
+                break;
+            } else if is_urgent && is_drained && pipe.outstanding() == 0 {
+                return;
+            }
+        }
+        self.task.wake_by_ref();
+    }
+}
+
+/// Closes the connection when its task ends. The node cannot stop while it is open.
+struct CloseOnDrop<'a>(&'a Local);
+
+impl Drop for CloseOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.connection.lock().take();
+        self.0.backlog.store(0, Ordering::Relaxed);
+    }
+}
+
+/// Serves a pipe until the node ends it.
+pub(super) async fn run(pipe: &Arc<Pipe>, dial: &Dial, node: Box<dyn LocalPipe>) -> ConnectionEnd {
+    let _close = CloseOnDrop(&pipe.local);
+    let task = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+    *pipe.local.connection.lock() = Some(Box::new(Connection {
+        node,
+        frames: Frames::new(Arc::clone(pipe), dial.cluster),
+        task,
+        woken: Vec::new(),
+        end: None,
+    }));
+    dial.opened(pipe);
+    let reason = poll_fn(|context| {
+        let mut slot = pipe.local.connection.lock();
+        if let Some(connection) = &mut *slot {
+            connection.task.clone_from(context.waker());
+        }
+        pipe.drive(&mut slot, false);
+        match &*slot {
+            Some(connection) => connection.end.clone().map_or(Poll::Pending, Poll::Ready),
+            None => Poll::Ready("the node's handler panicked".into()),
+        }
+    });
+    ConnectionEnd::Disconnected(located(dial.dialer.addr(), &reason.await))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,56 @@
+//! The cost of a read through the listener, counted rather than timed.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use catena_testkit::wait_until;
+
+use crate::harness::{Cluster, Process};
+use crate::wire::{Connection, Value, encode};
+
+/// Returns the inodes of the sockets that a node has connected to its own gRPC port.
+fn sockets_to_itself(node: &Process) -> BTreeSet<String> {
+    let (_, port) = node.addr.rsplit_once(':').expect("an address");
+    let port = format!(":{:04X}", port.parse::<u16>().expect("a port"));
+    let files = fs::read_dir(format!("/proc/{}/fd", node.pid)).expect("the node runs");
+    let targets = files.filter_map(|file| fs::read_link(file.ok()?.path()).ok());
+    let open = BTreeSet::from_iter(targets.map(|target| target.display().to_string()));
+    let table = fs::read_to_string("/proc/net/tcp").expect("the table of sockets");
+    let rows = table
+        .lines()
+        .map(|line| Vec::from_iter(line.split_whitespace()));
+    rows.filter(|row| row[2].ends_with(&port))
+        .map(|row| format!("socket:[{}]", row[9]))
+        .filter(|socket| open.contains(socket))
+        .collect()
+}
+
+#[test]
+fn a_member_serves_the_reads_of_its_listener_once_and_without_a_socket() {
+    const KEYS: usize = 16;
+    const ROUNDS: usize = 40;
+    let cluster = Cluster::start(&["--masters", "0"]);
+    let (node, others) = (3, [1, 2]);
+    let mut connection = Connection::open(cluster.resp_addr(node));
+    let keys = Vec::from_iter((0..KEYS).map(|index| format!("key{index}")));
+    for key in &keys {
+        assert_eq!(connection.call(&["SET", key, key]), Value::ok());
+    }
+    let sockets = sockets_to_itself(cluster.node(node));
+    assert!(!sockets.is_empty(), "the routes come over gRPC");
+    let pipeline = Vec::from_iter(keys.iter().flat_map(|key| encode(&["GET", key])));
+    let mut read_all = || {
+        connection.send_raw(&pipeline);
+        for key in &keys {
+            assert_eq!(connection.read(), Value::bulk(key));
+        }
+    };
+    let reads = |node| cluster.gauge(node, "catena_reads_total");
+    // Reads avoid a member for a while after it had no lease.
+    wait_until("a run of reads stays at the listener's node", || {
+        let before = (reads(node), others.map(reads));
+        (0..ROUNDS).for_each(|_| read_all());
+        (reads(node) - (KEYS * ROUNDS) as f64, others.map(reads)) == before
+    });
+    assert!(sockets_to_itself(cluster.node(node)).is_subset(&sockets));
+}
