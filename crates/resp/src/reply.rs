@@ -165,7 +165,18 @@ fn line(kind: u8, text: &[u8], out: &mut BytesMut) {
 }
 
 fn bulk(value: &[u8], out: &mut BytesMut) {
-    header(b'$', value.len(), out);
+    // The formatter of `header` would cost more than copying a small value.
+    let mut head = *b"$00000000000000000000\r\n";
+    let (mut start, mut length) = (head.len() - 2, value.len());
+    loop {
+        start -= 1;
+        (head[start], length) = (b'0' + (length % 10) as u8, length / 10);
+        if length == 0 {
+            break;
+        }
+    }
+    head[start - 1] = b'$';
+    out.put_slice(&head[start - 1..]);
     out.put_slice(value);
     out.put_slice(b"\r\n");
 }

@@ -125,7 +125,8 @@ pub(crate) fn find(name: &[u8]) -> Option<&'static Spec> {
     let lower = lower.get_mut(..name.len())?;
     lower.copy_from_slice(name);
     lower.make_ascii_lowercase();
-    let found = COMMANDS.binary_search_by(|spec| spec.name.as_bytes().cmp(lower));
+    // Most names differ in their first byte, which is not worth a call of `memcmp`.
+    let found = COMMANDS.binary_search_by(|spec| spec.name.bytes().cmp(lower.iter().copied()));
     found.ok().map(|index| &COMMANDS[index])
 }
 

@@ -296,7 +296,7 @@ impl Connection {
     /// Sends a reply at once. No unit may be pending.
     fn send(&mut self, outcome: Outcome) {
         let reply = outcome.unwrap_or_else(|error| error);
-        self.tally.on_reply(&reply);
+        self.tally.on_reply(&reply, Instant::now());
         self.wire.send(&reply, self.session.protocol);
     }
 
@@ -304,7 +304,7 @@ impl Connection {
         let mut has_waited = false;
         loop {
             while let Some(Unit::Ready(reply)) = self.pending.front() {
-                self.tally.on_reply(reply);
+                self.tally.on_reply(reply, Instant::now());
                 self.wire.send(reply, self.session.protocol);
                 self.pending.pop_front();
             }
@@ -319,8 +319,10 @@ impl Connection {
             };
             match &self.executor {
                 Ok(executor) => {
-                    for reply in executor.run(&mut self.pending, &mut self.window).await {
-                        self.tally.on_reply(&reply);
+                    let replies = executor.run(&mut self.pending, &mut self.window).await;
+                    let now = Instant::now();
+                    for reply in replies {
+                        self.tally.on_reply(&reply, now);
                         self.wire.send(&reply, self.session.protocol);
                     }
                 }

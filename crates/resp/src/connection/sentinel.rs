@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::select_ok;
+use tokio::time::Instant;
 
 use super::Connection;
 use crate::INTERNAL_PREFIX;
@@ -149,7 +150,7 @@ impl Connection {
             ))));
             return Ok(());
         }
-        self.tally.on_reply(&Reply::OK);
+        self.tally.on_reply(&Reply::OK, Instant::now());
         let subscribed = Vec::from_iter(self.session.subscriptions.of(command).iter().cloned());
         let names = if names.is_empty() { &subscribed } else { names };
         if names.is_empty() {

@@ -167,11 +167,17 @@ impl Wire {
         patience: Duration,
         mut poll: impl FnMut(&mut Self, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> io::Result<T> {
-        if let Poll::Ready(result) = poll_fn(|context| Poll::Ready(poll(self, context))).await {
+        let is_unlimited = |wire: &Self| {
+            let holds_memory = wire.output_charge.is_counted() || wire.input_charge.is_counted();
+            !holds_memory && patience == Duration::MAX
+        };
+        // This poll may finish without a timer, or free the memory.
+        if !is_unlimited(self)
+            && let Poll::Ready(result) = poll_fn(|context| Poll::Ready(poll(self, context))).await
+        {
             return result;
         }
-        let holds_memory = self.output_charge.is_counted() || self.input_charge.is_counted();
-        if !holds_memory && patience == Duration::MAX {
+        if is_unlimited(self) {
             self.stall = None;
             return poll_fn(|context| poll(self, context)).await;
         }

@@ -85,7 +85,9 @@ impl Totals {
             _ => return,
         };
         self.hits.fetch_add(hits, Relaxed);
-        self.misses.fetch_add(keys.saturating_sub(hits), Relaxed);
+        if keys > hits {
+            self.misses.fetch_add(keys - hits, Relaxed);
+        }
     }
 }
 
@@ -162,7 +164,7 @@ impl Tally {
     }
 
     /// Counts the reply of the oldest queued unit or, if there is none, of the last command.
-    pub(crate) fn on_reply(&mut self, reply: &Reply) {
+    pub(crate) fn on_reply(&mut self, reply: &Reply, now: Instant) {
         let oldest = self.queued.pop_front();
         let (arrival, lookup) = oldest.unwrap_or_else(|| (self.current.take(), Lookup::None));
         self.totals.add_lookups(&lookup, reply);
@@ -170,7 +172,7 @@ impl Tally {
             && let Some(totals) = self.totals.of(spec)
         {
             totals.calls.fetch_add(1, Relaxed);
-            let time_us = arrived.elapsed().as_micros() as u64;
+            let time_us = (now - arrived).as_micros() as u64;
             totals.time_us.fetch_add(time_us, Relaxed);
             if matches!(reply, Reply::Error(_)) {
                 totals.failed.fetch_add(1, Relaxed);

@@ -133,7 +133,7 @@ impl Parser {
             }
         }
         while self.args_left > 0 {
-            if !self.argument(input, limits)? {
+            if !self.small_argument(input) && !self.argument(input, limits)? {
                 return Ok(None);
             }
             self.args_left -= 1;
@@ -180,6 +180,21 @@ impl Parser {
             Some(..=0x7fff_ffff) => malformed("unauthenticated multibulk length"),
             _ => malformed("invalid multibulk length"),
         }
+    }
+
+    /// Consumes the next argument in one step if it is small, valid and complete, as most are.
+    fn small_argument(&mut self, input: &mut BytesMut) -> bool {
+        let Some((argument, rest)) = split_small_argument(input) else {
+            return false;
+        };
+        let held_bytes = self.held_bytes + argument.len() + ARGUMENT_OVERHEAD_BYTES;
+        if self.partial.is_some() || self.skipped.is_some() || held_bytes > COMMAND_BYTES_MAX {
+            return false;
+        }
+        (self.held_bytes, self.searched) = (held_bytes, 0);
+        self.args.push(Bytes::copy_from_slice(argument));
+        input.advance(input.len() - rest.len());
+        true
     }
 
     /// Consumes input for the current argument. Returns true when it is complete.
@@ -272,6 +287,21 @@ impl Parser {
             }
         }
     }
+}
+
+/// Splits off a bulk string of 1 to 9,999 bytes, which all [`Limits`] allow.
+fn split_small_argument(input: &[u8]) -> Option<(&[u8], &[u8])> {
+    let [b'$', b'1'..=b'9', ..] = input else {
+        return None;
+    };
+    let digits = input[1..].iter().take(4);
+    let (count, length) = (digits.take_while(|byte| byte.is_ascii_digit()))
+        .fold((0, 0), |(count, length), digit| {
+            (count + 1, 10 * length + usize::from(digit - b'0'))
+        });
+    let content = input[1 + count..].strip_prefix(b"\r\n")?;
+    let (argument, rest) = content.split_at_checked(length)?;
+    Some((argument, rest.strip_prefix(b"\r\n")?))
 }
 
 /// Splits an inline command into words, with Redis's quoting. Returns `None` if a quote is not

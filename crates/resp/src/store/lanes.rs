@@ -24,9 +24,9 @@ use crate::limits::{GROUP_BYTES_MAX, GROUP_OPS_MAX, RETRY_TIMEOUT};
 use crate::reply::Reply;
 use crate::transaction::{Rows, Unit};
 
-/// Rows in use from which overwrites of different rows share commits. With fewer, waiting for a
-/// lane would cost more time than it saves.
-const BUSY_ROWS_MIN: usize = 16;
+/// Claims from which overwrites of different rows share commits. With fewer, waiting for a lane
+/// would cost more time than it saves.
+const BUSY_CLAIMS_MIN: usize = 16;
 /// Lanes for those overwrites in each shard. Several keep the chain's pipeline full.
 const SHARED_LANES: u64 = 3;
 
@@ -68,6 +68,8 @@ pub(super) struct Lanes {
 struct State {
     /// The lane of each claimed row, and the number of claims.
     claimed: HashMap<u64, (u64, usize)>,
+    /// The claims of all rows.
+    claim_count: usize,
     /// The waiting jobs of the lanes that have any.
     waiting: HashMap<u64, VecDeque<Job>>,
     lanes_created: u64,
@@ -85,6 +87,12 @@ struct Gathering {
 }
 
 impl State {
+    /// Returns true if overwrites should share commits. A row counts once for each of its jobs, or
+    /// the node would seem idle as soon as they do share.
+    const fn is_busy(&self) -> bool {
+        self.claim_count >= BUSY_CLAIMS_MIN
+    }
+
     /// Claims the rows that no other lane has, and removes the others from `rows`.
     fn claim(&mut self, lane: u64, rows: &mut Vec<u64>) {
         rows.retain(|row| {
@@ -92,11 +100,13 @@ impl State {
             *claims += usize::from(*owner == lane);
             *owner == lane
         });
+        self.claim_count += rows.len();
     }
 
     fn release(&mut self, rows: &[u64]) {
         for row in rows {
             if let Entry::Occupied(mut entry) = self.claimed.entry(*row) {
+                self.claim_count -= 1;
                 entry.get_mut().1 -= 1;
                 if entry.get().1 == 0 {
                     entry.remove();
@@ -165,7 +175,7 @@ impl Lanes {
         // On a busy node, overwrites of any rows share commits, by claiming a row that stands for
         // their shard.
         if let (None, Some(shard), [row]) = (lane, shard, &mut claims[..])
-            && state.claimed.len() >= BUSY_ROWS_MIN
+            && state.is_busy()
         {
             *row = self.hasher.hash_one((shard, *row % SHARED_LANES));
             lane = owner(row);
@@ -203,9 +213,7 @@ impl Executor {
         let count = units.len();
         // A unit that spans shards stays out of the shared lanes, which it could hold up.
         let is_overwrite = units.iter().all(Unit::is_overwrite);
-        let shards = is_overwrite.then(|| self.store.shards_named_by(&units));
-        let shards = shards.filter(|shards| shards.len() == 1);
-        let shard = shards.and_then(|shards| shards.into_keys().next());
+        let shard = (is_overwrite.then(|| self.store.only_shard(&units))).flatten();
         let (lane, claims) = match self.store.0.lanes.admit(&mut units, shard) {
             Admission::First(lane, claims) => (lane, claims),
             Admission::Queued(done) => {
@@ -218,6 +226,12 @@ impl Executor {
                 });
             }
         };
+        // Most commands of a busy node only wait, and need no room for a transaction.
+        Box::pin(self.run_first(lane, claims, units)).await
+    }
+
+    /// Executes the first of `units` in a new lane.
+    async fn run_first(&self, lane: u64, claims: Vec<u64>, mut units: Vec<Unit>) -> Done {
         let mut turn = Turn {
             executor: self,
             lane,
@@ -351,4 +365,35 @@ async fn drive(
         }
     }
     turn.put_back(unstarted);
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::commands::{Call, find};
+    use crate::keyspace::Database;
+
+    #[test]
+    fn overwrites_keep_sharing_commits_after_those_that_ran_alone_have_ended() {
+        let (lanes, mut keys) = (Lanes::default(), 0..);
+        let mut start_lanes = |count| {
+            let first = |key: u32| {
+                let args = ["set", &key.to_string(), ""].map(|arg| Bytes::from(arg.to_owned()));
+                let spec = find(b"set").expect("a command");
+                let call = Call::new(spec, args.into(), Database::default()).expect("valid");
+                match lanes.admit(&mut vec![Unit::Call(call)], Some(ShardId::new(1))) {
+                    Admission::First(_, claims) => Some(claims),
+                    Admission::Queued(_) => None,
+                }
+            };
+            Vec::from_iter(keys.by_ref().take(count).filter_map(first))
+        };
+        let alone = start_lanes(BUSY_CLAIMS_MIN);
+        assert_eq!(alone.len(), BUSY_CLAIMS_MIN);
+        assert_eq!(start_lanes(200).len() as u64, SHARED_LANES);
+        lanes.state.lock().release(&alone.concat());
+        assert_eq!(start_lanes(200).len(), 0);
+    }
 }

@@ -209,7 +209,7 @@ impl Executor {
             units.drain(..replies.len());
             return replies;
         }
-        let done = Box::pin(self.run_in_lane(units.drain(..count).collect())).await;
+        let done = self.run_in_lane(units.drain(..count).collect()).await;
         done.rest
             .into_iter()
             .rev()

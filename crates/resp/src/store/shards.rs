@@ -32,9 +32,23 @@ impl Store {
         self.shards_of(rows.into_iter())
     }
 
+    /// Returns the shard that has all rows that the units name, if there is one.
+    pub(super) fn only_shard(&self, units: &[Unit]) -> Option<ShardId> {
+        let mut ends: Option<(&Bytes, &Bytes)> = None;
+        for unit in units {
+            unit.visit_rows(&mut |row, _| {
+                let widen = |(first, last)| (row.min(first), row.max(last));
+                ends = Some(ends.map_or((row, row), widen));
+            });
+        }
+        let (first, last) = ends?;
+        let at = self.locate(first)?;
+        (std::ptr::eq(first, last) || self.locate(last) == Some(at)).then_some(at.shard)
+    }
+
     /// Returns the number of leading units that name the same shards, or none.
     pub(super) fn count_in_same_shards(&self, units: &[Unit]) -> usize {
-        if units.len() == 1 || self.shards_named_by(units).len() <= 1 {
+        if units.len() == 1 || self.only_shard(units).is_some() {
             return units.len();
         }
         let mut group = None;
