@@ -3,9 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use catena_bench::Workload;
 use clap::value_parser;
 
 use crate::BoxError;
+use crate::report::loads;
 use crate::systems::System;
 
 /// Measure Catena's performance goals beside etcd, Redis and Kvrocks
@@ -19,7 +21,11 @@ Examples:
   target/release/examples/peers --catena target/release/catena --etcd etcd --redis redis-server \\
       --kvrocks kvrocks --h2load h2load --out docs/performance
   target/release/examples/peers --catena target/release/catena --redis redis-server --only clients
-  target/release/examples/peers --catena target/release/catena --only large --large-keys 3000000")]
+  target/release/examples/peers --catena target/release/catena --only large --large-keys 3000000
+  target/release/examples/peers --catena target/release/catena --kvrocks kvrocks \\
+      --only large,kvrocks --large-keys 5000000 --large-memory-mib 128
+  target/release/examples/peers --catena target/release/catena --redis redis-server \\
+      --only ycsb --ycsb e")]
 pub(crate) struct Args {
     /// The `catena` binary, built with `--release`
     #[arg(long)]
@@ -51,6 +57,13 @@ pub(crate) struct Args {
     /// Number of keys in the groups `large` and `kvrocks`
     #[arg(long, default_value_t = 10_000_000, value_name = "KEYS", value_parser = value_parser!(u64).range(1..))]
     pub(crate) large_keys: u64,
+    /// Memory of each node and of Kvrocks in the groups `large` and `kvrocks` [default: their own
+    /// defaults]
+    #[arg(long, value_name = "MIB", value_parser = value_parser!(u64).range(128..1 << 30))]
+    pub(crate) large_memory_mib: Option<u64>,
+    /// Comma-separated workloads of the group `ycsb`, from a to f [default: all]
+    #[arg(long, value_delimiter = ',', value_name = "LETTER", value_parser = ycsb_workload)]
+    ycsb: Vec<Workload>,
     /// Skip the plots, and the measurements of latency against throughput
     #[arg(long)]
     pub(crate) no_plots: bool,
@@ -104,7 +117,18 @@ fn seconds(text: &str) -> Result<Duration, &'static str> {
         .ok_or("expected a number from 0.01 to 86400")
 }
 
+fn ycsb_workload(letter: &str) -> Result<Workload, &'static str> {
+    let mut all = loads::YCSB.into_iter().map(|(workload, _)| workload);
+    all.find(|workload| workload.name().strip_prefix("ycsb-") == Some(letter))
+        .ok_or("expected a letter from a to f")
+}
+
 impl Args {
+    /// Returns true if the workload of YCSB is selected.
+    pub(crate) fn includes_workload(&self, workload: Workload) -> bool {
+        self.ycsb.is_empty() || self.ycsb.contains(&workload)
+    }
+
     /// Returns true if the group is selected.
     pub(crate) fn includes(&self, group: Group) -> bool {
         self.only.is_empty() || self.only.contains(&group)

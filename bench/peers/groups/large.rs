@@ -2,6 +2,7 @@
 //!
 //! All gets come before the puts, so that both groups read the data as it was loaded.
 
+use std::path::Path;
 use std::time::Duration;
 
 use catena_bench::{Distribution, Keys, Workload};
@@ -37,20 +38,43 @@ pub(super) async fn measure(run: &mut Run<'_>) -> Result<(), BoxError> {
     if kvrocks.is_none() && !args.includes(Group::Large) {
         return Ok(());
     }
-    let large = Servers::start(System::Catena, catena, &[]).await?;
+    let large = start(System::Catena, catena, args.large_memory_mib).await?;
     fill(run, &large, rows(args.large_keys, Distribution::Uniform)).await?;
     if args.includes(Group::Large) {
-        let small = Servers::start(System::Catena, catena, &[]).await?;
+        let small = start(System::Catena, catena, args.large_memory_mib).await?;
         fill(run, &small, rows(args.keys, Distribution::Uniform)).await?;
         against_small(run, &large, &small).await?;
     }
     if let Some(binary) = kvrocks {
-        let kvrocks = Servers::start(System::Kvrocks, binary, &[]).await?;
+        let kvrocks = start(System::Kvrocks, binary, args.large_memory_mib).await?;
         let keys = Keys::new(args.large_keys, false, Distribution::Uniform);
         fill(run, &kvrocks, keys.clone()).await?;
         against_kvrocks(run, &large, &kvrocks, &keys).await?;
     }
     Ok(())
+}
+
+/// Starts Catena or Kvrocks, with `memory_mib` for each node.
+async fn start(
+    system: System,
+    binary: &Path,
+    memory_mib: Option<u64>,
+) -> Result<Servers, BoxError> {
+    let flags = match memory_mib {
+        None => String::new(),
+        // `catena dev` divides its budget among the three nodes.
+        Some(mib) if system == System::Catena => format!("--memory-budget {}MiB", 3 * mib),
+        // The memtables are those of Catena, and the block cache gets all the rest.
+        Some(mib) => {
+            let memtable_mib = (mib / 16).min(64);
+            format!(
+                "--rocksdb.write_buffer_size {memtable_mib} --rocksdb.max_write_buffer_number 2 \
+                 --rocksdb.block_cache_size {}",
+                mib - 2 * memtable_mib
+            )
+        }
+    };
+    Servers::start(system, binary, &Vec::from_iter(flags.split_whitespace())).await
 }
 
 /// Loads the keys, and fills the caches.

@@ -29,9 +29,9 @@ pub(super) async fn measure(run: &mut Run<'_>) -> Result<(), BoxError> {
     }
     // The workloads that insert come last, as YCSB recommends, so the others see the same data.
     for inserts in [false, true] {
-        let workloads = loads::YCSB
-            .iter()
-            .filter(|(workload, _)| workload.inserts() == inserts);
+        let workloads = loads::YCSB.iter().filter(|(workload, _)| {
+            workload.inserts() == inserts && args.includes_workload(*workload)
+        });
         let scenarios = Vec::from_iter(workloads.map(|(it, _)| (it.name(), scenario(*it))));
         run.rounds(&on_each(&all, &scenarios), Duration::ZERO)
             .await?;

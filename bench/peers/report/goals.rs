@@ -1,5 +1,6 @@
 //! The performance goals. Each is a ratio with a floor, which a release should meet, and an aim.
 
+use catena_bench::Workload;
 use serde::Serialize;
 
 use super::loads;
@@ -64,16 +65,19 @@ pub(crate) fn evaluate(results: &Results, args: &Args) -> Vec<Goal> {
     let kvrocks = |load| (load, (load, System::Kvrocks));
     let etcd = |ours, theirs| (ours, (theirs, System::Etcd));
     let (large, small) = (grouped(args.large_keys as f64), grouped(args.keys as f64));
-    let uniform = format!("Gets over {large} keys vs. {small}, uniform");
-    let zipf = format!("Gets over {large} keys vs. {small}, Zipf");
-    let set = format!("Puts over {large} keys, Redis listener vs. Kvrocks");
-    let get = format!("Gets over {large} keys, Redis listener vs. Kvrocks");
+    let memory = (args.large_memory_mib).map_or_else(String::new, |mib| format!(" in {mib} MiB"));
+    let large = format!("{large} keys{memory}");
+    let uniform = format!("Gets over {large} vs. {small}, uniform");
+    let zipf = format!("Gets over {large} vs. {small}, Zipf");
+    let set = format!("Puts over {large}, Redis listener vs. Kvrocks");
+    let get = format!("Gets over {large}, Redis listener vs. Kvrocks");
     #[rustfmt::skip]
     let goals = vec![
-        goal(&uniform, itself(loads::LARGE_UNIFORM, loads::SMALL_UNIFORM), Rate, Some((0.2, 0.5))),
+        goal(&uniform, itself(loads::LARGE_UNIFORM, loads::SMALL_UNIFORM), Rate, Some((0.3, 0.5))),
         goal(&zipf, itself(loads::LARGE_ZIPF, loads::SMALL_ZIPF), Rate, Some((0.4, 0.7))),
         goal(&set, kvrocks(loads::LISTENER_PUT), Rate, Some((0.5, 1.0))),
         goal(&get, kvrocks(loads::LISTENER_GET), Rate, Some((0.5, 1.0))),
+        goal("YCSB E vs. Redis", redis(Workload::YcsbE.name()), Rate, Some((1.0, 2.0))),
         goal("Puts vs. Redis, 256 clients, separate",
             redis(loads::PUT_SEPARATE), Rate, Some((1.7, 2.5))),
         goal("Gets vs. Redis, 256 clients, separate",

@@ -32,6 +32,7 @@ pub(crate) fn all(results: &Results, args: &Args) -> Value {
         "seconds": args.seconds.as_secs_f64(),
         "keys": args.keys,
         "large_keys": args.large_keys,
+        "large_memory_mib": args.large_memory_mib,
         "goals": goals::evaluate(results, args),
         "ycsb": ycsb,
         "loads": Vec::from_iter(loads),

@@ -48,7 +48,7 @@ impl Drop for Servers {
 
 impl Servers {
     /// Starts a system from its binary, and waits until it accepts writes. `flags` are added to the
-    /// command line of `catena dev`.
+    /// command line of `catena dev` or Kvrocks.
     pub(crate) async fn start(
         system: System,
         binary: &Path,
@@ -66,7 +66,7 @@ impl Servers {
             System::Catena => servers.start_catena(binary, flags).await?,
             System::Etcd => servers.start_etcd(binary)?,
             System::Redis => servers.start_redis(binary)?,
-            System::Kvrocks => servers.start_kvrocks(binary)?,
+            System::Kvrocks => servers.start_kvrocks(binary, flags)?,
         }
         let started = Instant::now();
         while let Err(why) = super::client::probe(&servers).await {
@@ -193,9 +193,13 @@ impl Servers {
         Ok(())
     }
 
-    fn start_kvrocks(&mut self, binary: &Path) -> Result<(), BoxError> {
+    fn start_kvrocks(&mut self, binary: &Path, flags: &[&str]) -> Result<(), BoxError> {
         let mut command = self.resp_server(binary, free_port()?)?;
-        self.spawn(command.args(["--rocksdb.write_options.sync", "yes"]))
+        self.spawn(
+            command
+                .args(["--rocksdb.write_options.sync", "yes"])
+                .args(flags),
+        )
     }
 
     /// Adds an endpoint, and returns a command with the options that Redis and Kvrocks share.
