@@ -233,7 +233,10 @@ impl Runs {
     pub(super) fn within(&self, span: Span<'_>, reverse: bool) -> Within<'_> {
         let part = |run: &Run| {
             let before = |key| run.search(key).unwrap_or_else(|at| at);
-            before(span.start)..span.end.map_or(run.slots.len(), before)
+            // The range of a short scan often ends after all keys, which saves a search.
+            let last = run.slots.last().map(|slot| run.entry(slot).key());
+            let end = span.end.filter(|end| Some(*end) <= last);
+            before(span.start)..end.map_or(run.slots.len(), before)
         };
         let runs = self.0.iter().rev();
         Within {

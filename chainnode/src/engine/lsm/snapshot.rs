@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::ops::ControlFlow;
 use std::sync::atomic;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use catena_proto::config::key_after;
 
 use super::super::EngineError;
@@ -12,10 +12,13 @@ use super::super::store::{Reads, Space, Span, Visit};
 use super::error::Error;
 use super::gaps::GAP_TOMBSTONES_MIN;
 use super::keys::{self, KeySpan};
-use super::sstable::Cell;
+use super::sstable::{COPIED_BYTES_MAX, Cell};
 use super::state::{State, Storage};
 use super::version::Merge;
 use crate::engine::memtable::{Entry, Within};
+
+/// The smallest and the largest buffer of [`Copies`], in bytes. Each is twice the previous one.
+const COPY_BUFFER_BYTES: (usize, usize) = (512, 8 << 10);
 
 /// A snapshot. Its tables stay on disk until it is dropped.
 pub(in super::super) struct LsmSnapshot<'a> {
@@ -56,6 +59,7 @@ impl Reads for LsmSnapshot<'_> {
             reverse,
             tombstones_left: tombstones_max,
             visited: 0,
+            copies: Copies::default(),
         };
         let stopped = walk.run(keys::span(space, span), visit);
         let visited = &self.storage.entries_visited;
@@ -71,6 +75,26 @@ struct Walk<'a> {
     reverse: bool,
     tombstones_left: usize,
     visited: u64,
+    copies: Copies,
+}
+
+/// Copies of a walk's keys and values. Neighbors share an allocation.
+#[derive(Default)]
+struct Copies {
+    buffer: BytesMut,
+    buffer_bytes: usize,
+}
+
+impl Copies {
+    fn of(&mut self, bytes: &[u8]) -> Bytes {
+        if self.buffer.capacity() < bytes.len() {
+            let (min, max) = COPY_BUFFER_BYTES;
+            self.buffer_bytes = (2 * self.buffer_bytes).clamp(min, max);
+            self.buffer = BytesMut::with_capacity(self.buffer_bytes.max(bytes.len()));
+        }
+        self.buffer.extend_from_slice(bytes);
+        self.buffer.split().freeze()
+    }
 }
 
 impl Walk<'_> {
@@ -133,7 +157,7 @@ impl Walk<'_> {
             }
             self.record(&run, keys, false);
             (run.count, run.follows_gap) = (0, false);
-            let (key, value) = entry.into_pair();
+            let (key, value) = entry.into_pair(&mut self.copies);
             if visit(key, value)?.is_break() {
                 return Ok(ControlFlow::Break(None));
             }
@@ -235,11 +259,15 @@ impl Newest<'_> {
     }
 
     /// Returns the key and value of an entry that is not a tombstone.
-    fn into_pair(self) -> (Bytes, Bytes) {
+    fn into_pair(self, copies: &mut Copies) -> (Bytes, Bytes) {
         let (key, value) = match self {
             Self::Buffered(entry) => entry.shared(),
             Self::Stored(Cell { key, value }) => {
-                (Bytes::copy_from_slice(&key[1..]), value.into_bytes())
+                let key = copies.of(&key[1..]);
+                match value.get() {
+                    Some(small) if small.len() <= COPIED_BYTES_MAX => (key, Some(copies.of(small))),
+                    _ => (key, value.into_bytes()),
+                }
             }
         };
         (key, value.unwrap_or_default())

@@ -52,7 +52,7 @@ const PINNED_DIVISOR: u64 = 8;
 const BORROWED_DIVISOR: u64 = 3;
 /// Largest value, in bytes, that a read copies out of its block. Up to this size a copy costs no
 /// more than a reference to the block.
-const COPIED_BYTES_MAX: usize = 1024;
+pub(super) const COPIED_BYTES_MAX: usize = 1024;
 
 /// The manifest's record of a table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

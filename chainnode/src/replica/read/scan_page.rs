@@ -57,8 +57,8 @@ pub fn merge(
     merge_through(rows, covered, overlay, limit, reverse)
 }
 
-/// Like [`merge`], for engine rows that cover their range up to and including the key `covered`,
-/// which need not be among the rows. `None` means that the rows cover the whole range.
+/// Like [`merge`], for engine rows in scan order that cover their range up to and including the key
+/// `covered`, which need not be among the rows. `None` means that the rows cover the whole range.
 ///
 /// # Errors
 /// [`MissingBase`].
@@ -69,28 +69,11 @@ pub fn merge_through(
     limit: PageLimit,
     reverse: bool,
 ) -> Result<ReadPage, MissingBase> {
-    let mut rows: BTreeMap<Bytes, Row> = rows.into_iter().collect();
-    for (key, state) in overlay {
-        let beyond = covered
-            .as_ref()
-            .is_some_and(|last| if reverse { key < *last } else { key > *last });
-        if beyond {
-            continue;
-        }
-        let row = match state {
-            KeyState::Committed(row) => row,
-            KeyState::Pieces(deltas) => deltas.resolve(rows.remove(&key))?,
-            KeyState::InEngine | KeyState::WaitFor(_) => continue,
-        };
-        match row {
-            Some(row) => rows.insert(key, row),
-            None => rows.remove(&key),
-        };
-    }
-    let mut ordered: Vec<(Bytes, Row)> = rows.into_iter().collect();
-    if reverse {
-        ordered.reverse();
-    }
+    let mut ordered = if overlay.is_empty() {
+        rows
+    } else {
+        overlaid(rows, covered.as_ref(), overlay, reverse)?
+    };
     let mut bytes = 0;
     let fits = ordered.iter().enumerate().take_while(|(at, (key, row))| {
         bytes += key.len() + row.value.len();
@@ -109,6 +92,36 @@ pub fn merge_through(
         rows: ordered,
         resume: covered,
     })
+}
+
+/// Returns `rows` with the overlay's changes up to the key `covered`, in scan order.
+fn overlaid(
+    rows: Vec<(Bytes, Row)>,
+    covered: Option<&Bytes>,
+    overlay: Vec<(Bytes, KeyState)>,
+    reverse: bool,
+) -> Result<Vec<(Bytes, Row)>, MissingBase> {
+    let mut rows: BTreeMap<Bytes, Row> = rows.into_iter().collect();
+    for (key, state) in overlay {
+        let beyond = covered.is_some_and(|last| if reverse { key < *last } else { key > *last });
+        if beyond {
+            continue;
+        }
+        let row = match state {
+            KeyState::Committed(row) => row,
+            KeyState::Pieces(deltas) => deltas.resolve(rows.remove(&key))?,
+            KeyState::InEngine | KeyState::WaitFor(_) => continue,
+        };
+        match row {
+            Some(row) => rows.insert(key, row),
+            None => rows.remove(&key),
+        };
+    }
+    let mut ordered: Vec<(Bytes, Row)> = rows.into_iter().collect();
+    if reverse {
+        ordered.reverse();
+    }
+    Ok(ordered)
 }
 
 /// Returns the limit for the engine's page: one more row for each key that the overlay deletes. A

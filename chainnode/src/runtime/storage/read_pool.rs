@@ -23,8 +23,8 @@ const QUEUED_JOBS_MAX: usize = 8192;
 /// later.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Queueing time after which a point read gets another thread. Threads are not added sooner because
-/// most rows are in the page cache, where more threads than cores only add context switches.
+/// Queueing time after which a client's read gets another thread. Threads are not added sooner
+/// because most rows are in the page cache, where more threads than cores only add context switches.
 const ADD_THREAD_AFTER: Duration = Duration::from_millis(4);
 
 /// A kind of work with its own queue and threads.
@@ -45,14 +45,18 @@ pub(crate) enum Lane {
 impl Lane {
     const COUNT: usize = Self::Admin as usize + 1;
 
+    /// Returns true for the lanes of clients' reads, most of which take microseconds.
+    const fn adds_threads_late(self) -> bool {
+        matches!(self, Self::Point | Self::Scan)
+    }
+
     /// Returns the number of threads that start without waiting for [`ADD_THREAD_AFTER`].
     fn threads_eager(self) -> usize {
-        match self {
-            Self::Point => Handle::current()
-                .metrics()
-                .num_workers()
-                .min(self.threads_max()),
-            _ => self.threads_max(),
+        if self.adds_threads_late() {
+            let workers = Handle::current().metrics().num_workers();
+            workers.min(self.threads_max())
+        } else {
+            self.threads_max()
         }
     }
 
@@ -129,7 +133,7 @@ impl ReadPool {
             let _ = sender.send(in_time.then(job).ok_or(PoolError::Deadline));
         };
         let ticket = self.submit(lane, Box::new(job))?;
-        while lane == Lane::Point && clock::until(deadline) > ADD_THREAD_AFTER {
+        while lane.adds_threads_late() && clock::until(deadline) > ADD_THREAD_AFTER {
             if let Ok(result) = tokio::time::timeout(ADD_THREAD_AFTER, &mut result).await {
                 return result.unwrap_or(Err(PoolError::Aborted));
             }
@@ -252,26 +256,28 @@ mod tests {
     #[tokio::test]
     async fn a_queued_job_is_dropped_at_its_deadline_or_with_its_caller() {
         let pool = ReadPool::default();
-        let _held = occupy(&pool, Lane::Scan);
+        let _held = occupy(&pool, Lane::Repair);
         let captured = Arc::new(());
         let job = || {
             let captured = Arc::clone(&captured);
             move || drop(captured)
         };
         let soon = clock::now().plus(Duration::from_millis(5));
-        let late = pool.run(Lane::Scan, soon, job()).await;
+        let late = pool.run(Lane::Repair, soon, job()).await;
         assert_eq!(late, Err(PoolError::Deadline));
-        assert_eq!(pool.run(Lane::Scan, never(), job()).now_or_never(), None);
+        assert_eq!(pool.run(Lane::Repair, never(), job()).now_or_never(), None);
         assert_eq!(Arc::strong_count(&captured), 1);
-        assert_eq!(pool.pending(), Lane::Scan.threads_max());
+        assert_eq!(pool.pending(), Lane::Repair.threads_max());
     }
 
     #[tokio::test]
-    async fn a_point_read_behind_a_slow_one_gets_a_thread_of_its_own() {
+    async fn a_get_or_scan_behind_a_slow_one_gets_a_thread_of_its_own() {
         let pool = ReadPool::default();
-        let _held = occupy(&pool, Lane::Point);
-        let deadline = clock::now().plus(Duration::from_secs(30));
-        assert_eq!(pool.run(Lane::Point, deadline, || 1).await, Ok(1));
+        for lane in [Lane::Point, Lane::Scan] {
+            let _held = occupy(&pool, lane);
+            let deadline = clock::now().plus(Duration::from_secs(30));
+            assert_eq!(pool.run(lane, deadline, || 1).await, Ok(1));
+        }
     }
 
     #[tokio::test]
