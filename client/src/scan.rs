@@ -46,6 +46,8 @@ pub struct Scan {
     unrouted_restart: Option<ShardId>,
     /// True until the first page has arrived.
     is_fresh: bool,
+    /// True once a node has failed the scan. It then uses streams, which follow splits and forward.
+    has_failed: bool,
     progress: Progress,
 }
 
@@ -78,6 +80,8 @@ struct ShardScan {
 enum PageResult {
     Page(ScanPage),
     ShardDone,
+    /// All rows that the scan takes from this range, which may be none.
+    AllOf(KeyRange, ScanPage),
 }
 
 impl Scan {
@@ -96,6 +100,7 @@ impl Scan {
             unreported_loss: None,
             unrouted_restart: None,
             is_fresh: true,
+            has_failed: false,
             progress: Progress::default(),
         }
     }
@@ -163,11 +168,27 @@ impl Scan {
                     return Ok(true);
                 }
                 Ok(PageResult::ShardDone) => {
-                    self.finish_shard(&remaining);
+                    if let Some(current) = self.current.take() {
+                        self.finish_shard(current.range, &remaining);
+                    }
+                    continue;
+                }
+                Ok(PageResult::AllOf(range, page)) => {
+                    let has_rows = !page.rows.is_empty();
+                    if has_rows {
+                        self.take(page, &remaining);
+                    }
+                    if self.remaining.is_some() {
+                        self.finish_shard(range, &remaining);
+                    }
+                    if has_rows {
+                        return Ok(true);
+                    }
                     continue;
                 }
                 Err(failure) => failure,
             };
+            self.has_failed |= opened_at.is_some();
             let is_lost = self.holds_snapshot();
             let current = self.current.take();
             let chain = current.as_ref().map(|current| Arc::clone(&current.chain));
@@ -246,32 +267,35 @@ impl Scan {
             let why = format!("the range of shard {shard} is not known yet");
             return Err(AttemptError::NotSent(why.into()));
         }
+        let now = Instant::now();
         // No other member can continue a snapshot, so a slow page is no reason to abandon it.
         let until = if self.holds_snapshot() {
             op.deadline()
         } else {
-            op.patient_deadline(Instant::now())
+            op.patient_deadline(now)
         };
+        let mut unopened = None;
+        if self.current.is_none() {
+            // A split does not end a scan that has begun: its version is in both halves.
+            if self.is_fresh {
+                check_one_shard(shared, &self.request, remaining)?;
+            }
+            let (chain, node, call) = route(shared, &self.request, remaining, op)?;
+            *opened_at = Some(node.id());
+            if !self.has_failed
+                && let Some(page) = (shared.scan_on_pipe(&chain, &node, &call, now..until)).await?
+            {
+                accept(shared, &chain, &page, &call.range, call.reverse)?;
+                return Ok(PageResult::AllOf(call.range, page));
+            }
+            unopened = Some((chain, node, call));
+        }
         let wait = async {
-            let current = match &mut self.current {
-                Some(current) => current,
-                none => {
-                    // A split does not end a scan that has begun: its version is in both halves.
-                    if self.is_fresh {
-                        check_one_shard(shared, &self.request, remaining)?;
-                    }
-                    none.insert(
-                        open(
-                            shared,
-                            &self.request,
-                            remaining,
-                            op,
-                            &self.progress,
-                            opened_at,
-                        )
-                        .await?,
-                    )
-                }
+            if let Some((chain, node, call)) = unopened {
+                self.current = Some(open(shared, chain, node, call, &self.progress).await?);
+            }
+            let Some(current) = &mut self.current else {
+                return Ok(PageResult::ShardDone);
             };
             let page = current.pages.message().await;
             let Some(page) = page.map_err(|status| from_status(&current.node, &status))? else {
@@ -284,10 +308,13 @@ impl Scan {
             }
             let page =
                 ScanPage::try_from(page).map_err(|error| invalid_page(&error.to_string()))?;
-            check_order(&page, remaining, self.request.reverse)?;
-            let versions = page.rows.iter().map(|row| row.row.version);
-            let newest = versions.fold(page.freshness.applied, Seq::max);
-            shared.observe(&current.chain, page.shard, newest);
+            accept(
+                shared,
+                &current.chain,
+                &page,
+                remaining,
+                self.request.reverse,
+            )?;
             Ok(PageResult::Page(page))
         };
         let mut wait = Box::pin(wait);
@@ -351,18 +378,15 @@ impl Scan {
             .filter(|remaining| !remaining.is_empty());
     }
 
-    /// Advances to the next shard after the current one is exhausted.
-    fn finish_shard(&mut self, remaining: &KeyRange) {
-        let Some(current) = self.current.take() else {
-            return;
-        };
+    /// Advances to the next shard after the part `done` of `remaining` is exhausted.
+    fn finish_shard(&mut self, done: KeyRange, remaining: &KeyRange) {
         let rest = if self.request.reverse {
             Some(KeyRange {
                 start: remaining.start.clone(),
-                end: Some(current.range.start),
+                end: Some(done.start),
             })
         } else {
-            current.range.end.map(|start| KeyRange {
+            done.end.map(|start| KeyRange {
                 start,
                 end: remaining.end.clone(),
             })
@@ -406,15 +430,13 @@ fn check_one_shard(
     Ok(())
 }
 
-/// Opens a scan stream on a member of the next shard, and records the member in `opened_at`.
-async fn open(
+/// Returns the next shard, the member to read from, and the call for its part of `remaining`.
+fn route(
     shared: &ClientContext,
     request: &ScanRange,
     remaining: &KeyRange,
     op: &Operation,
-    progress: &Progress,
-    opened_at: &mut Option<NodeId>,
-) -> Result<ShardScan, AttemptError> {
+) -> Result<(Arc<ChainHandle>, Arc<Node>, ScanCall), AttemptError> {
     let unknown =
         || AttemptError::NotSent("the chain that holds the range is not known yet".into());
     let chain = next_chain(shared, remaining, request.reverse).ok_or_else(unknown)?;
@@ -424,17 +446,27 @@ async fn open(
         .reader_of(from, op.attempts(), now_ms, |node| op.may_use(node))
         .ok_or_else(unknown)?
         .clone();
-    *opened_at = Some(node.id());
-    let range = intersect(remaining, &chain.range);
     let call = ScanCall {
         header: shared.header(),
-        range: range.clone(),
+        range: intersect(remaining, &chain.range),
         limit: request.limit,
         reverse: request.reverse,
         stale: shared.topology.stale(&chain, request.consistency),
         keys_only: request.keys_only,
         one_moment: request.one_moment,
     };
+    Ok((chain, node, call))
+}
+
+/// Opens a scan stream.
+async fn open(
+    shared: &ClientContext,
+    chain: Arc<ChainHandle>,
+    node: Arc<Node>,
+    call: ScanCall,
+    progress: &Progress,
+) -> Result<ShardScan, AttemptError> {
+    let (now_ms, range) = (shared.millis(Instant::now()), call.range.clone());
     let needs_0_2 = call.one_moment || call.stale.is_some_and(|bound| bound.seen > Seq::ZERO);
     let request = routed(tonic::Request::new(wire::ScanRequest::from(call)), &chain);
     let response = node.kv().scan(progress.track(request)).await;
@@ -453,6 +485,21 @@ async fn open(
             Err(failure)
         }
     }
+}
+
+/// Checks a page of `range`, and records the newest position that it shows.
+fn accept(
+    shared: &ClientContext,
+    chain: &ChainHandle,
+    page: &ScanPage,
+    range: &KeyRange,
+    reverse: bool,
+) -> Result<(), AttemptError> {
+    check_order(page, range, reverse)?;
+    let versions = page.rows.iter().map(|row| row.row.version);
+    let newest = versions.fold(page.freshness.applied, Seq::max);
+    shared.observe(chain, page.shard, newest);
+    Ok(())
 }
 
 /// Returns the intersection of two ranges, which may be empty.

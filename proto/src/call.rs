@@ -96,6 +96,8 @@ pub enum CallBody {
         /// The command.
         command: Command,
     },
+    /// A scan within one shard, of at most 1,000 rows. Its `header` and `one_moment` are not sent.
+    Scan(Box<ScanCall>),
 }
 
 /// The response to a [`Call`].
@@ -117,6 +119,8 @@ pub enum CallResponse {
     Outcome(Outcome),
     /// The request failed.
     Refused(Refusal),
+    /// All rows of a scan.
+    Page(Box<ScanPage>),
 }
 
 /// Metadata of every unary request.

@@ -257,6 +257,11 @@ async fn every_request_needs_the_grants_on_all_keys_that_it_touches() {
                 .next()
                 .await
                 .map(drop),
+            client
+                .scan(ScanRange::prefix(format!("{prefix}/")).limited(1))
+                .next()
+                .await
+                .map(drop),
             client.put(key(), "1").await.map(drop),
             client.batch(Batch::new().delete(key())).await.map(drop),
             client.increment(key(), 1).await.map(drop),
@@ -265,7 +270,7 @@ async fn every_request_needs_the_grants_on_all_keys_that_it_touches() {
                 .await
                 .map(drop),
         ];
-        let expected = [read, read, write, write, read && write, read && write];
+        let expected = [read, read, read, write, write, read && write, read && write];
         assert_eq!(observed.map(is_allowed), expected, "{prefix}/ with the SDK");
     }
 }

@@ -14,6 +14,7 @@ use catena_proto::wire;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cluster::{Cluster, SHARD, channel};
+use crate::short_scans::scan_from;
 
 const KEY: Bytes = Bytes::from_static(b"key");
 /// Unary calls in flight at once, and the rounds of them.
@@ -47,7 +48,7 @@ async fn unary_calls(addr: SocketAddr, is_put: bool) {
     }
 }
 
-async fn lone_gets(addr: SocketAddr) {
+async fn lone_reads(addr: SocketAddr, read: CallBodyRef<'_>) {
     let socket = tokio::net::TcpStream::connect(addr).await;
     let (mut socket, mut queue) = (
         PipeSocket::new(socket.expect("connected")),
@@ -59,7 +60,7 @@ async fn lone_gets(addr: SocketAddr) {
             shard: SHARD,
             epoch: Epoch::new(2),
         };
-        queue.push(CallId::new(id), route, CallBodyRef::Get(&KEY, None));
+        queue.push(CallId::new(id), route, read);
         socket.send_frame(
             &queue
                 .pack(Default::default(), |_| Some(0))
@@ -92,6 +93,8 @@ fn a_request_allocates_a_bounded_number_of_times_however_it_arrives() {
         (0..3).map(run).min().expect("three runs")
     };
     let puts = |addr| runtime().block_on(unary_calls(addr, true));
+    let gets = |addr| runtime().block_on(lone_reads(addr, CallBodyRef::Get(&KEY, None)));
+    let scans = |addr| runtime().block_on(lone_reads(addr, CallBodyRef::Scan(&scan_from("", 9))));
     let costs = [
         ("unary put", per_request(puts, head), 38),
         ("forwarded put", per_request(puts, tail), 39),
@@ -100,11 +103,8 @@ fn a_request_allocates_a_bounded_number_of_times_however_it_arrives() {
             per_request(|addr| runtime().block_on(unary_calls(addr, false)), head),
             31,
         ),
-        (
-            "lone get",
-            per_request(|addr| runtime().block_on(lone_gets(addr)), head),
-            5,
-        ),
+        ("lone get", per_request(gets, head), 5),
+        ("short scan", per_request(scans, head), 14),
     ];
     assert!(costs.iter().all(|(_, cost, max)| cost <= max), "{costs:?}");
 }

@@ -7,6 +7,7 @@
 
 mod cluster;
 mod costs;
+mod short_scans;
 
 use catena_chainnode::engine::EngineKind;
 use catena_proto::call::CallResponse;

@@ -127,6 +127,48 @@ async fn scans_visit_shards_in_order_both_ways_and_page_by_page() {
     assert!(read(&client, ScanRange::all().limited(0)).await.is_empty());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn short_scans_use_the_pipe_across_shards_and_a_stream_for_a_large_page() {
+    let cluster = Cluster::start(1, &["k05", "k10", "k11"]);
+    cluster.world().pipes_scans = true;
+    let client = cluster.client(Options::default()).await;
+    // The shard from `k10` has no rows.
+    let numbers = (0..30).filter(|number| *number != 10);
+    let keys: Vec<String> = numbers.map(|number| format!("k{number:02}")).collect();
+    for key in &keys {
+        client.put(key.clone(), key.clone()).await.expect("put");
+    }
+    let piped = || std::mem::take(&mut cluster.world().node(1).piped_scans);
+    let from = |start: &'static str| ScanRange::between(start, None);
+    assert_eq!(read(&client, from("k03").limited(9)).await, keys[3..12]);
+    assert_eq!(piped(), 4);
+    let before = ScanRange::between("", Some("k12".into())).reversed();
+    assert_eq!(
+        read(&client, before.limited(3)).await,
+        ["k11", "k09", "k08"]
+    );
+    assert_eq!(piped(), 3);
+    assert_eq!(read(&client, from("k28").limited(9)).await, keys[27..]);
+    assert_eq!(piped(), 1);
+    for long in [from("k11"), from("k11").limited(1001)] {
+        assert_eq!(read(&client, long).await, keys[10..]);
+        assert_eq!(piped(), 0);
+    }
+    assert_eq!(read(&client, from("k11").limited(99)).await, keys[10..]);
+    assert_eq!(piped(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_scans_on_its_pipe_is_asked_only_once() {
+    let cluster = Cluster::start(1, &[]);
+    let client = cluster.client(Options::default()).await;
+    client.put("k", "k").await.expect("put");
+    for _ in 0..3 {
+        assert_eq!(read(&client, ScanRange::all().limited(5)).await, ["k"]);
+    }
+    assert_eq!(cluster.world().node(1).piped_scans, 1);
+}
+
 async fn read(client: &Client, range: ScanRange) -> Vec<String> {
     let mut scan = client.scan(range);
     let mut keys = Vec::new();

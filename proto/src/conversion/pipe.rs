@@ -6,11 +6,14 @@ use bytes::Bytes;
 
 use super::batch::{command, left, left_ms};
 use super::expect::expect;
-use super::kv::request;
-use super::{ParseError, key, one_of, value};
+use super::kv::{bound, request};
+use super::{ParseError, invalid, key, one_of, value};
 use crate::call::{Call, CallBody, CallId, CallResponse, Freshness, StaleBound};
+use crate::call::{Header, ScanCall};
+use crate::config::KeyRange;
 use crate::errors::Refusal;
 use crate::ids::{Epoch, Seq, SessionId, ShardId};
+use crate::internal::SHORT_SCAN_ROWS_MAX;
 use crate::op::{Command, Outcome, Row, WriteOp};
 use crate::wire;
 
@@ -27,6 +30,16 @@ impl From<Call> for wire::Request {
                 key_part = key;
                 Op::Get(wire::PipeGet {
                     stale: stale.map(wire::Stale::from),
+                })
+            }
+            CallBody::Scan(scan) => {
+                key_part = scan.range.start;
+                Op::Scan(wire::PipeScan {
+                    end_key: scan.range.end,
+                    limit: (scan.limit).map_or(0, |rows| rows.try_into().unwrap_or(u32::MAX)),
+                    reverse: scan.reverse,
+                    stale: scan.stale.map(wire::Stale::from),
+                    keys_only: scan.keys_only,
                 })
             }
             CallBody::Command { request, command } => {
@@ -84,13 +97,14 @@ impl TryFrom<wire::Request> for Call {
     fn try_from(from: wire::Request) -> Result<Self, ParseError> {
         use wire::request::Op;
         let members = "`get`, `put`, `delete`, `cas`, `increment`, `append`, `open_session`, \
-                       `close_session` or `batch`";
+                       `close_session`, `batch` or `scan`";
         let op = one_of("op", from.op, members)?;
         let body = match op {
             Op::Get(get) => CallBody::Get {
                 key: key(from.key)?,
                 stale: get.stale.map(StaleBound::from),
             },
+            Op::Scan(scan) => CallBody::Scan(Box::new(parse_scan(from.key, scan)?)),
             Op::OpenSession(_) => CallBody::Command {
                 request: None,
                 command: Command::OpenSession,
@@ -121,6 +135,26 @@ impl TryFrom<wire::Request> for Call {
     }
 }
 
+fn parse_scan(start: Bytes, scan: wire::PipeScan) -> Result<ScanCall, ParseError> {
+    let limit = u64::from(scan.limit);
+    if !(1..=SHORT_SCAN_ROWS_MAX).contains(&limit) {
+        let fix = format!("a scan on a pipe has 1 to {SHORT_SCAN_ROWS_MAX} rows, so use `Kv.Scan`");
+        return Err(invalid("limit", format!("it is {limit}; {fix}")));
+    }
+    Ok(ScanCall {
+        header: Header::default(),
+        range: KeyRange {
+            start: bound("key", start)?,
+            end: scan.end_key.map(|end| bound("end_key", end)).transpose()?,
+        },
+        limit: Some(limit),
+        reverse: scan.reverse,
+        stale: scan.stale.map(StaleBound::from),
+        keys_only: scan.keys_only,
+        one_moment: false,
+    })
+}
+
 fn parse_write_op(op: wire::request::Op) -> Result<WriteOp, ParseError> {
     use wire::request::Op;
     Ok(match op {
@@ -136,7 +170,7 @@ fn parse_write_op(op: wire::request::Op) -> Result<WriteOp, ParseError> {
         Op::Append(suffix) => WriteOp::Append {
             suffix: value("append", suffix)?,
         },
-        Op::Get(_) | Op::OpenSession(_) | Op::CloseSession(_) | Op::Batch(_) => {
+        Op::Get(_) | Op::OpenSession(_) | Op::CloseSession(_) | Op::Batch(_) | Op::Scan(_) => {
             return Err(ParseError::Missing("op"));
         }
     })
@@ -160,6 +194,7 @@ pub fn response(id: CallId, response: CallResponse) -> wire::Response {
         }),
         CallResponse::Outcome(outcome) => Wire::Outcome(outcome.into()),
         CallResponse::Refused(refusal) => Wire::Error(Box::new((&refusal).into())),
+        CallResponse::Page(page) => Wire::Page((*page).into()),
     };
     wire::Response {
         id: id.get(),
@@ -193,5 +228,6 @@ pub fn parse_response(result: Option<wire::response::Result>) -> Result<CallResp
         },
         Wire::Outcome(outcome) => CallResponse::Outcome(Outcome::try_from(outcome)?),
         Wire::Error(error) => CallResponse::Refused(Refusal::from(*error)),
+        Wire::Page(page) => CallResponse::Page(Box::new(page.try_into()?)),
     })
 }

@@ -15,6 +15,9 @@ pub const ETCD_NAMESPACES: &str = "etcd/*/";
 /// After a restore, new versions start at a multiple of this, and at least this far above every
 /// position in the backup. The margin covers the writes that were acknowledged and then lost.
 pub const VERSION_MARGIN: u64 = 1_000_000_000_000;
+/// Maximum limit of a scan on a pipe, in rows. More small rows would not fit into its response, and
+/// make up for the cost of a stream.
+pub const SHORT_SCAN_ROWS_MAX: u64 = 1000;
 
 /// Returns the rights with which a node's listeners keep their own rows.
 #[must_use]

@@ -23,6 +23,7 @@ proptest! {
             let body = match &call.body {
                 CallBody::Get { key, stale } => CallBodyRef::Get(key, stale.as_ref()),
                 CallBody::Command { request, command } => CallBodyRef::Command(command, request.as_ref()),
+                CallBody::Scan(scan) => CallBodyRef::Scan(scan),
             };
             let route = Route { shard: call.shard, epoch: call.epoch.unwrap_or(Epoch::ZERO) };
             queue.push(call.id, route, body);

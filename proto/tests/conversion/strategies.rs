@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
 use catena_proto::call::{Call, CallBody, CallId, CallResponse, Freshness, Header, StaleBound};
+use catena_proto::call::{ScanCall, ScanPage, ScanRow};
 use catena_proto::codec::Frame;
 use catena_proto::config::{
     Candidate, ChainConfig, ChainPhase, ClusterConfig, ConfigPosition, DeltaItem, KeyRange,
@@ -362,8 +363,22 @@ fn call_body() -> impl Strategy<Value = CallBody> {
         let command = Command::Batch(batch);
         CallBody::Command { request, command }
     });
+    let range = (bytes(8), prop::option::of(bytes(8)));
+    let scan = (range, 1..=1000_u64, stale(), any::<[bool; 2]>());
+    let scan = scan.prop_map(|((start, end), limit, stale, [reverse, keys_only])| {
+        CallBody::Scan(Box::new(ScanCall {
+            header: Header::default(),
+            range: KeyRange { start, end },
+            limit: Some(limit),
+            reverse,
+            stale,
+            keys_only,
+            one_moment: false,
+        }))
+    });
     prop_oneof![
         (key(), stale()).prop_map(|(key, stale)| CallBody::Get { key, stale }),
+        scan,
         write,
         several,
         Just(plain(Command::OpenSession)),
@@ -447,7 +462,17 @@ pub(crate) fn refusal() -> impl Strategy<Value = Refusal> {
 }
 
 pub(crate) fn response() -> impl Strategy<Value = CallResponse> {
+    let scan_row = (key(), row()).prop_map(|(key, row)| ScanRow { key, row });
+    let rows = prop::collection::vec(scan_row, 0..4);
+    let page = (any::<u64>(), rows, freshness()).prop_map(|(shard, rows, freshness)| {
+        CallResponse::Page(Box::new(ScanPage {
+            shard: ShardId::new(shard),
+            rows,
+            freshness,
+        }))
+    });
     prop_oneof![
+        page,
         (row(), freshness()).prop_map(|(row, freshness)| CallResponse::Row { row, freshness }),
         freshness().prop_map(|freshness| CallResponse::Absent { freshness }),
         outcome().prop_map(CallResponse::Outcome),

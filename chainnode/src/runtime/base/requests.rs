@@ -59,8 +59,10 @@ impl Op {
 
     /// Returns the operation of a call on a pipe.
     pub(crate) const fn of(call: &CallBody) -> Self {
-        let CallBody::Command { command, .. } = call else {
-            return Self::Get;
+        let command = match call {
+            CallBody::Get { .. } => return Self::Get,
+            CallBody::Scan(_) => return Self::Scan,
+            CallBody::Command { command, .. } => command,
         };
         match command {
             Command::Write { op, .. } => match op {

@@ -7,17 +7,16 @@ use catena_proto::call::{Freshness, StaleBound};
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::Seq;
+use catena_proto::internal::SHORT_SCAN_ROWS_MAX;
 use catena_proto::time::Mono;
 
 use super::ReadPath;
 use super::locks::LockWaits;
 use super::point::{at_least, holds, missing_base};
-use crate::engine::View;
+use crate::engine::{PageStep, View};
 use crate::replica::{
     KeyState, PageLimit, ReadPage, ReadView, Replica, merge_through, rows_to_read,
 };
-use crate::runtime::base::clock;
-use crate::runtime::base::limits::TIMEOUT_DEFAULT;
 use crate::runtime::state::topology::Shard;
 use crate::runtime::storage::read_pool::Lane;
 
@@ -101,28 +100,13 @@ impl ReadPath {
         'attempts: for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
             let mut views = Vec::with_capacity(ranges.len());
             for (shard, range) in ranges {
-                let (before, outside) = {
-                    let replica = shard.replica.read();
-                    (replica.read_view(), first_outside(&replica, range))
-                };
-                // The range changes only with the epoch, which is checked again below.
-                self.check_inside(shard, outside)?;
-                views.push(before);
+                views.push(self.view_before(shard, range)?);
             }
             let engine = self.storage.engine.view();
             let engine = engine.map_err(|e| self.on_engine_error(&e))?;
             let mut snapshots = Vec::with_capacity(ranges.len());
             for ((shard, range), before) in ranges.iter().zip(&views) {
-                let snapshot = {
-                    let replica = shard.replica.read();
-                    replica.overlay_covers(before.applied).then(|| Snapshot {
-                        view: replica.read_view(),
-                        overlay: replica.overlay_range(range),
-                        locked: replica.page_obstacle(range, reverse).cloned(),
-                    })
-                };
-                self.check_still_synced(shard, before)?;
-                let Some(snapshot) = snapshot else {
+                let Some(snapshot) = self.overlay_since(shard, before, range, reverse)? else {
                     continue 'attempts;
                 };
                 snapshots.push(snapshot);
@@ -130,6 +114,74 @@ impl ReadPath {
             return Ok(Some((engine, snapshots)));
         }
         Ok(None)
+    }
+
+    /// Returns the replica's view before that of the engine is taken.
+    fn view_before(&self, shard: &Shard, range: &KeyRange) -> Result<ReadView, Refusal> {
+        let (before, outside) = {
+            let replica = shard.replica.read();
+            (replica.read_view(), first_outside(&replica, range))
+        };
+        // The range changes only with the epoch, which `overlay_since` checks again.
+        self.check_inside(shard, outside).map(|()| before)
+    }
+
+    /// Returns the snapshot that completes an engine view taken after `before`, or `None` if the
+    /// overlay no longer reaches back to that.
+    fn overlay_since(
+        &self,
+        shard: &Shard,
+        before: &ReadView,
+        range: &KeyRange,
+        reverse: bool,
+    ) -> Result<Option<Snapshot>, Refusal> {
+        let snapshot = {
+            let replica = shard.replica.read();
+            replica.overlay_covers(before.applied).then(|| Snapshot {
+                view: replica.read_view(),
+                overlay: replica.overlay_range(range),
+                locked: replica.page_obstacle(range, reverse).cloned(),
+            })
+        };
+        self.check_still_synced(shard, before).map(|()| snapshot)
+    }
+
+    /// Reads the engine's rows for a page, and the snapshot that completes them. Blocks.
+    fn rows_and_snapshot(
+        &self,
+        shard: &Shard,
+        range: &KeyRange,
+        limit: PageLimit,
+        reverse: bool,
+    ) -> Result<(PageStep, Snapshot), Refusal> {
+        let failed = |error| self.on_engine_error(&error);
+        // The range of a short scan is often open-ended. With the rows read first, only the few keys
+        // of the overlay among them are copied.
+        if limit.rows as u64 <= SHORT_SCAN_ROWS_MAX {
+            let before = self.view_before(shard, range)?;
+            let engine = self.storage.engine.view().map_err(failed)?;
+            let page = engine.page_step(range, limit, reverse, PAGE_TOMBSTONES_MAX);
+            let page = page.map_err(failed)?;
+            let (rows, resume) = (Vec::new(), page.resume.clone());
+            let covered = ReadPage { rows, resume }.covered(range.clone(), reverse);
+            // Keys that the overlay deletes would leave the page short.
+            if let Some(snapshot) = self.overlay_since(shard, &before, &covered, reverse)?
+                && (page.resume.is_none()
+                    || rows_to_read(limit, &snapshot.overlay).rows == limit.rows)
+            {
+                return Ok((page, snapshot));
+            }
+        }
+        let taken = self.snapshot(&[(shard, range)], reverse)?;
+        let Some((engine, snapshot)) = taken.and_then(|(engine, mut of)| Some((engine, of.pop()?)))
+        else {
+            let message =
+                "cannot take a snapshot because the state changes too fast; try another member";
+            return Err(Refusal::new(Reason::NotReady, message));
+        };
+        let to_read = rows_to_read(limit, &snapshot.overlay);
+        let page = engine.page_step(range, to_read, reverse, PAGE_TOMBSTONES_MAX);
+        Ok((page.map_err(failed)?, snapshot))
     }
 
     /// Reads the first page of `rest`, which is the unread part of a snapshot. Returns the page and
@@ -163,7 +215,8 @@ impl ReadPath {
     /// Reads a page of a scan in the read pool.
     ///
     /// Like a read of one key, it waits for the records that were pending in its range when it
-    /// arrived. A stale one does not wait for them, and returns its age.
+    /// arrived. A stale one does not wait for them, and returns its age. `deadline` ends that
+    /// wait, and `late` those for the pool and for locks.
     pub(crate) async fn page(
         self: &Arc<Self>,
         shard: &Arc<Shard>,
@@ -171,13 +224,11 @@ impl ReadPath {
         limit: PageLimit,
         reverse: bool,
         stale: Option<StaleBound>,
-        deadline: Mono,
+        (deadline, late): (Mono, Mono),
     ) -> Result<(ReadPage, Freshness), Refusal> {
         self.metrics.reads.inc();
         shard.mark_read();
         shard.meter.on_read(&range.start);
-        // A scan streams past its call's deadline for as long as its client reads.
-        let late = deadline.max(clock::now().plus(TIMEOUT_DEFAULT));
         let mut waits = LockWaits::default();
         loop {
             let admission = match stale {
@@ -217,13 +268,7 @@ impl ReadPath {
                 .locked_key(range, bound.seen, false)
                 .is_some();
         }
-        let taken = self.snapshot(&[(shard, range)], reverse)?;
-        let Some((engine, snapshot)) = taken.and_then(|(engine, mut of)| Some((engine, of.pop()?)))
-        else {
-            let why =
-                "cannot take a snapshot because the state changes too fast; try another member";
-            return Err(Refusal::new(Reason::NotReady, why));
-        };
+        let (page, snapshot) = self.rows_and_snapshot(shard, range, limit, reverse)?;
         let Snapshot {
             view,
             overlay,
@@ -236,10 +281,6 @@ impl ReadPath {
             }
             Admission::Lease(_) => Freshness::default(),
         };
-        let to_read = rows_to_read(limit, &overlay);
-        let page = engine.page_step(range, to_read, reverse, PAGE_TOMBSTONES_MAX);
-        drop(engine);
-        let page = page.map_err(|e| self.on_engine_error(&e))?;
         let rows = page.rows.into_iter();
         let rows = rows.map(|(key, row)| (key, row.into_row(view.log_time)));
         let page = merge_through(rows.collect(), page.resume, overlay, limit, reverse);

@@ -279,17 +279,7 @@ impl Kv for Node {
             return Err(world.wrong_chain(chain.clone()).to_status());
         }
         let shard = chain.shard;
-        let mut rows: Vec<ScanRow> = (world.data.iter())
-            .filter(|(key, _)| call.range.contains(key))
-            .map(|(key, row)| ScanRow {
-                key: key.clone(),
-                row: row.clone(),
-            })
-            .collect();
-        if call.reverse {
-            rows.reverse();
-        }
-        rows.truncate(call.limit.map_or(usize::MAX, |l| l as usize));
+        let rows = world.scan_rows(&call);
         let (send, receive) = mpsc::channel(1);
         let (page_rows, pause) = (world.scan_page_rows, world.scan_pause);
         drop(world);

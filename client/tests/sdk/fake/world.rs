@@ -46,6 +46,8 @@ pub struct NodeState {
     pub stale_reads: usize,
     pub writes: usize,
     pub unary: usize,
+    /// Scans that arrived on a pipe.
+    pub piped_scans: usize,
     pub route_requests: usize,
     pub frame_requests_max: usize,
     pub watches: usize,
@@ -68,6 +70,8 @@ pub struct World {
     /// Values larger than this many bytes are refused on the pipe with `USE_UNARY`.
     pub pipe_value_max: usize,
     pub scan_page_rows: usize,
+    /// False if nodes refuse scans on a pipe, as those of catena 0.3 do.
+    pub pipes_scans: bool,
     /// The time that a scan takes between two of its pages.
     pub scan_pause: Duration,
     /// True if nodes behave like catena 0.1.
@@ -100,6 +104,7 @@ impl World {
             opened_in: Vec::new(),
             pipe_value_max: 64 << 10,
             scan_page_rows: 10,
+            pipes_scans: false,
             scan_pause: Duration::ZERO,
             is_old: false,
             log: None,
@@ -158,6 +163,13 @@ impl World {
                 state.stale_reads += usize::from(stale.is_some());
             }
             CallBody::Command { .. } => state.writes += 1,
+            CallBody::Scan(_) => {
+                state.piped_scans += 1;
+                if !self.pipes_scans {
+                    let refusal = Refusal::new(Reason::Invalid, "`op` is not set");
+                    return Reply::Respond(CallResponse::Refused(refusal));
+                }
+            }
         }
         let fault = state
             .script
@@ -194,6 +206,7 @@ impl World {
                 ..
             } => Some(key),
             CallBody::Command { command, .. } => batch_of(command).and_then(Batch::first_key),
+            CallBody::Scan(scan) => Some(&scan.range.start),
         };
         let held = self.chains_of(node).iter().find(|c| match key {
             Some(key) => c.range.contains(key),
@@ -202,7 +215,7 @@ impl World {
         let Some(chain) = held.cloned() else {
             return CallResponse::Refused(Refusal::new(Reason::WrongChain, "no such shard"));
         };
-        let reads = matches!(call.body, CallBody::Get { .. });
+        let reads = !matches!(call.body, CallBody::Command { .. });
         let serves = match reads {
             true => chain.position(node).is_some(),
             false => chain.head().is_some_and(|m| m.node == node),
@@ -219,6 +232,7 @@ impl World {
                 CallResponse::Refused(Refusal::new(Reason::CrossShard, "keys of two shards"))
             }
             CallBody::Get { key, .. } => self.read(key),
+            CallBody::Scan(scan) => self.short_scan(chain, scan),
             CallBody::Command { request, command } => {
                 if *command == Command::OpenSession {
                     self.opened_in.push(chain.shard);
@@ -236,6 +250,37 @@ impl World {
     pub fn wrong_chain(&self, chain: ChainConfig) -> Refusal {
         Refusal::new(Reason::WrongChain, "retry at a member of this chain")
             .route(chain, self.infos.clone())
+    }
+
+    /// Returns the rows of a scan, in its order.
+    pub fn scan_rows(&self, scan: &ScanCall) -> Vec<ScanRow> {
+        let mut rows: Vec<ScanRow> = (self.data.iter())
+            .filter(|(key, _)| scan.range.contains(key))
+            .map(|(key, row)| ScanRow {
+                key: key.clone(),
+                row: row.clone(),
+            })
+            .collect();
+        if scan.reverse {
+            rows.reverse();
+        }
+        rows.truncate(scan.limit.map_or(usize::MAX, |limit| limit as usize));
+        rows
+    }
+
+    fn short_scan(&self, chain: ChainConfig, scan: &ScanCall) -> CallResponse {
+        if (chain.range.end.as_ref()).is_some_and(|end| scan.range.contains(end)) {
+            return CallResponse::Refused(self.wrong_chain(chain));
+        }
+        let rows = self.scan_rows(scan);
+        if rows.len() > self.scan_page_rows {
+            return CallResponse::Refused(Refusal::new(Reason::UseUnary, "too large for the pipe"));
+        }
+        CallResponse::Page(Box::new(ScanPage {
+            shard: chain.shard,
+            rows,
+            freshness: Freshness::default(),
+        }))
     }
 
     fn read(&self, key: &Bytes) -> CallResponse {

@@ -8,7 +8,7 @@ use prost::Message;
 
 use super::fields::{Fields, number_bytes, number_key, open_part, part_key, put_number};
 use super::{FrameItem, ParseError, unreadable};
-use crate::call::{Call, CallBody, CallId, StaleBound};
+use crate::call::{Call, CallBody, CallId, ScanCall, StaleBound};
 use crate::codec::{Frame, check_parts};
 use crate::ids::{Epoch, ShardId};
 use crate::limits::{
@@ -43,6 +43,8 @@ pub enum CallBodyRef<'a> {
     Get(&'a Bytes, Option<&'a StaleBound>),
     /// A command for the head, with a request ID if it runs in a session.
     Command(&'a Command, Option<&'a RequestId>),
+    /// A short scan: see [`CallBody::Scan`].
+    Scan(&'a ScanCall),
 }
 
 /// The chain to which a client addresses a call.
@@ -218,6 +220,7 @@ fn put_body_generic(out: &mut Vec<u8>, call_body: CallBodyRef<'_>) {
             request: request.copied(),
             command: command.clone(),
         },
+        CallBodyRef::Scan(scan) => CallBody::Scan(Box::new(scan.clone())),
     };
     // Zero fields are not encoded, so this writes only the body.
     let call = Call {

@@ -1,13 +1,14 @@
 //! The in-place codec for pipe and link frames, which bypasses the generated wire types.
 //!
 //! The encoding is that of `PipeRequest` and `PipeResponse` in `kv.proto`, and of `LinkFrame` in
-//! `chain.proto`. The fast path handles only linearizable gets, puts, their responses, `Forward`
-//! and `Commit`. All other messages, and all invalid ones, fall back to the generated types, so
-//! both paths have the same semantics and errors. See `docs/internals/data-path.md`.
+//! `chain.proto`. The fast path handles only linearizable gets, puts, their responses, pages,
+//! `Forward` and `Commit`. All other messages, and all invalid ones, fall back to the generated
+//! types, so both paths have the same semantics and errors. See `docs/internals/data-path.md`.
 
 mod calls;
 mod fields;
 mod link;
+mod pages;
 mod responses;
 
 pub use self::calls::{CallBodyRef, CallQueue, Calls, Route};

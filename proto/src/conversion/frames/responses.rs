@@ -7,6 +7,7 @@ use super::super::pipe;
 use super::fields::{
     Fields, number_bytes, number_key, open_part, part_bytes, part_key, put_number,
 };
+use super::pages::{page_bytes, parse_page, put_page};
 use super::{FrameItem, unreadable};
 use crate::call::{CallId, CallResponse, Freshness};
 use crate::codec::Frame;
@@ -21,6 +22,7 @@ const RESPONSES: u8 = part_key(1);
 const ID: u8 = number_key(1);
 const ROW: u8 = part_key(2);
 const OUTCOME: u8 = part_key(4);
+const PAGE: u8 = part_key(6);
 // `PipeRow` and `Outcome`
 const VALUE: u8 = part_key(1);
 const KIND: u8 = number_key(1);
@@ -58,6 +60,12 @@ pub fn put_response(frame: &mut Frame, id: CallId, response: &CallResponse) {
             );
             put_number(out, KIND, WRITTEN);
             put_number(out, VERSION, version.get());
+        }
+        CallResponse::Page(page) => {
+            let bytes = page_bytes(page);
+            open(out, PAGE, bytes);
+            out.reserve(bytes);
+            put_page(frame, page);
         }
         _ => {
             let response = pipe::response(id, response.clone());
@@ -104,6 +112,11 @@ impl Iterator for Responses<'_> {
 fn parse_fast(frame: &Bytes, mut fields: Fields<'_>) -> Option<(CallId, CallResponse)> {
     let id = CallId::new(fields.number(ID)?);
     let is_row = fields.has(ROW);
+    if !is_row && fields.has(PAGE) {
+        let page = parse_page(fields.part()?)?;
+        fields.end()?;
+        return Some((id, CallResponse::Page(Box::new(page))));
+    }
     let mut result = Fields((is_row || fields.has(OUTCOME)).then(|| fields.part())??);
     fields.end()?;
     let response = if is_row {

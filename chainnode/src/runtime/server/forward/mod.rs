@@ -171,7 +171,7 @@ impl Forwarder {
                 return Some(Ok(response.into()));
             }
             CallResponse::Refused(refusal) => refusal,
-            CallResponse::Row { .. } | CallResponse::Absent { .. } => {
+            CallResponse::Row { .. } | CallResponse::Absent { .. } | CallResponse::Page(_) => {
                 Refusal::interrupted("it returned a row for a write")
             }
         };
@@ -191,7 +191,7 @@ impl Forwarder {
             CallResponse::Row { row, freshness } => (Some(row), freshness),
             CallResponse::Absent { freshness } => (None, freshness),
             CallResponse::Refused(refusal) => return Some(Err(self.relay_refusal(to, refusal))),
-            CallResponse::Outcome(_) => return None,
+            CallResponse::Outcome(_) | CallResponse::Page(_) => return None,
         };
         Some(Ok(GetResponse {
             shard: chain.shard,

@@ -29,6 +29,7 @@ use crate::engine::PageLimit;
 use crate::replica::ReadPage;
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::{SCAN_PAGES_MAX, TIMEOUT_DEFAULT};
+use crate::runtime::base::metrics::Metrics;
 use crate::runtime::server::budget::Charge;
 use crate::runtime::state::audit::Stage;
 use crate::runtime::state::topology::Shard;
@@ -96,8 +97,22 @@ impl Default for ScanPermits {
     }
 }
 
+impl ScanPermits {
+    /// Admits a scan, which is in progress for as long as the permit is kept.
+    pub(crate) fn admit(&self, metrics: &Metrics) -> Result<OwnedSemaphorePermit, Refusal> {
+        let permit = Arc::clone(&self.scans).try_acquire_owned();
+        permit.map_err(|_| too_many(metrics, limits::SCANS_PER_NODE_MAX, "scans"))
+    }
+}
+
+fn too_many(metrics: &Metrics, most: usize, what: &str) -> Refusal {
+    metrics.record_refusal(Reason::Overloaded.as_str());
+    let message = format!("{most} {what} are in progress on this node; retry later");
+    Refusal::new(Reason::Overloaded, message).retry_after(RETRY_AFTER)
+}
+
 /// Returns the limits of a page of a scan that has `rows` rows left.
-pub(super) fn page_limit(rows: u64) -> PageLimit {
+pub(crate) fn page_limit(rows: u64) -> PageLimit {
     let rows = usize::try_from(rows).unwrap_or(usize::MAX);
     PageLimit {
         rows: rows.min(limits::SCAN_PAGE_ROWS_MAX),
@@ -111,18 +126,26 @@ pub(super) fn page_message(
     keys_only: bool,
     freshness: Freshness,
 ) -> wire::ScanResponse {
+    scan_page(shard, rows, keys_only, freshness).into()
+}
+
+pub(crate) fn scan_page(
+    shard: ShardId,
+    rows: Vec<(Bytes, Row)>,
+    keys_only: bool,
+    freshness: Freshness,
+) -> ScanPage {
     let rows = rows.into_iter().map(|(key, mut row)| {
         if keys_only {
             row.value = Bytes::new();
         }
         ScanRow { key, row }
     });
-    let page = ScanPage {
+    ScanPage {
         shard,
         rows: rows.collect(),
         freshness,
-    };
-    page.into()
+    }
 }
 
 /// The remainder of a scan within one chain.
@@ -216,11 +239,8 @@ impl KvService {
     where
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
-        let Ok(permit) = Arc::clone(&self.ctx.scan_permits.scans).try_acquire_owned() else {
-            let most = limits::SCANS_PER_NODE_MAX;
-            let why = format!("{most} scans are in progress on this node; retry later");
-            return Err(self.overloaded(why).to_status());
-        };
+        let permit = self.ctx.scan_permits.admit(&self.ctx.metrics);
+        let permit = permit.map_err(|refusal| refusal.to_status())?;
         let (pages, stream) = mpsc::channel(SCAN_PAGES_MAX);
         // The error has its own channel, so that it is delivered even if the page channel is full.
         let (final_status, end) = oneshot::channel();
@@ -250,16 +270,9 @@ impl KvService {
 
     pub(super) fn snapshot_permit(&self) -> Result<Arc<OwnedSemaphorePermit>, Refusal> {
         let permit = Arc::clone(&self.ctx.scan_permits.snapshots).try_acquire_owned();
-        permit.map(Arc::new).map_err(|_| {
-            let most = limits::SNAPSHOT_SCANS_PER_NODE_MAX;
-            let why = format!("{most} snapshot scans are in progress on this node; retry later");
-            self.overloaded(why)
-        })
-    }
-
-    fn overloaded(&self, why: String) -> Refusal {
-        self.ctx.metrics.record_refusal(Reason::Overloaded.as_str());
-        Refusal::new(Reason::Overloaded, why).retry_after(RETRY_AFTER)
+        let most = limits::SNAPSHOT_SCANS_PER_NODE_MAX;
+        let refusal = |_| too_many(&self.ctx.metrics, most, "snapshot scans");
+        permit.map(Arc::new).map_err(refusal)
     }
 
     /// Scans the local replica of one chain. Returns false if the client has disconnected.
@@ -281,10 +294,10 @@ impl KvService {
         }
         loop {
             let (range, limit) = (&rest.range, page_limit(rest.rows));
-            let read =
-                self.ctx
-                    .reads
-                    .page(&shard, range, limit, call.reverse, call.stale, deadline);
+            // A scan streams past its call's deadline for as long as its client reads.
+            let deadlines = (deadline, deadline.max(clock::now().plus(TIMEOUT_DEFAULT)));
+            let reads = &self.ctx.reads;
+            let read = reads.page(&shard, range, limit, call.reverse, call.stale, deadlines);
             let page = tokio::select! {
                 page = read => page?,
                 () = pages.closed() => return Ok(false),

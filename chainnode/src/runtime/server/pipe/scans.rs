@@ -1,0 +1,116 @@
+//! Short scans of a pipe. Each is one page of `ReadPath::page`, as in a stream.
+//!
+//! A scan runs on a task of its own, so a client that stops reading holds no permit and no pause.
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use catena_proto::access::Action;
+use catena_proto::call::{CallResponse, Freshness, ScanCall, ScanPage, ScanRow};
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::ShardId;
+use catena_proto::limits::{PIPE_FRAME_BYTES_MAX, SCANS_PER_NODE_MAX};
+use catena_proto::time::Mono;
+use tokio::task::JoinSet;
+
+use super::tally::Ticket;
+use super::{Connection, RESPONSE_OVERHEAD_BYTES, RETRY_AFTER};
+use crate::runtime::server::ServerContext;
+use crate::runtime::server::budget::Charge;
+use crate::runtime::server::unary::scans::{page_limit, scan_page};
+
+/// Maximum size of a page, in bytes. With its overhead, it fills half a frame.
+const PAGE_BYTES_MAX: usize = PIPE_FRAME_BYTES_MAX / 2 - RESPONSE_OVERHEAD_BYTES;
+/// The most bytes that a row adds to a page besides its key and value.
+const ROW_OVERHEAD_BYTES: usize = 36;
+
+/// A scan that has ended. Its page is paid for until the connection takes it.
+pub(super) struct Finished {
+    call: Ticket,
+    scan: Box<ScanCall>,
+    page: Result<(ScanPage, Charge), Refusal>,
+}
+
+/// The scans of one connection that have no response yet. Dropping them stops their tasks.
+pub(super) type Scans = JoinSet<Finished>;
+
+/// Returns an upper bound on the encoded size of a page's rows.
+pub(super) fn page_bytes(page: &ScanPage) -> usize {
+    let bytes = |ScanRow { key, row }: &ScanRow| key.len() + row.value.len() + ROW_OVERHEAD_BYTES;
+    page.rows.iter().map(bytes).sum()
+}
+
+impl Connection {
+    pub(super) fn start_scan(
+        &mut self,
+        call: Ticket,
+        shard: ShardId,
+        scan: Box<ScanCall>,
+        deadline: Mono,
+    ) {
+        let permit = match self.ctx.scan_permits.admit(&self.ctx.metrics) {
+            Ok(permit) if self.scans.len() < SCANS_PER_NODE_MAX => permit,
+            Ok(_) => {
+                self.ctx.metrics.record_refusal(Reason::Overloaded.as_str());
+                let most = SCANS_PER_NODE_MAX;
+                let message = format!("{most} scans are open on this connection; retry later");
+                let refusal = Refusal::new(Reason::Overloaded, message).retry_after(RETRY_AFTER);
+                return self.refuse(call, refusal);
+            }
+            Err(refusal) => return self.refuse(call, refusal),
+        };
+        let ctx = Arc::clone(&self.ctx);
+        self.scans.spawn(async move {
+            let page = read(&ctx, shard, &scan, deadline).await;
+            drop(permit);
+            Finished { call, scan, page }
+        });
+    }
+
+    /// Queues the responses of the scans that have ended, unless their grant has been revoked.
+    pub(super) fn poll_scans(&mut self, context: &mut Context<'_>) {
+        while !self.scans.is_empty()
+            && let Poll::Ready(Some(joined)) = self.scans.poll_join_next(context)
+        {
+            // A task is lost only with its runtime.
+            let Ok(Finished { call, scan, page }) = joined else {
+                continue;
+            };
+            let allowed = self.caller.permissions().check(Action::Scan(&scan.range));
+            match allowed.and(page) {
+                Ok((page, _)) => (self.responses).push(call, CallResponse::Page(Box::new(page))),
+                Err(refusal) => self.refuse(call, refusal),
+            }
+        }
+    }
+}
+
+/// Reads all rows of a scan as one page.
+async fn read(
+    ctx: &ServerContext,
+    id: ShardId,
+    scan: &ScanCall,
+    deadline: Mono,
+) -> Result<(ScanPage, Charge), Refusal> {
+    let shard = ctx.topology.shard(id);
+    let shard = shard.ok_or_else(|| ctx.refusals.wrong_chain(id))?;
+    if scan.range.is_empty() {
+        let page = scan_page(id, Vec::new(), scan.keys_only, Freshness::default());
+        return Ok((page, Charge::default()));
+    }
+    let mut limit = page_limit(scan.limit.unwrap_or(u64::MAX));
+    if !scan.keys_only {
+        limit.bytes = PAGE_BYTES_MAX;
+    }
+    let (reads, range, deadlines) = (&ctx.reads, &scan.range, (deadline, deadline));
+    let read = reads.page(&shard, range, limit, scan.reverse, scan.stale, deadlines);
+    let (found, freshness) = read.await?;
+    let is_complete = found.resume.is_none() || found.rows.len() == limit.rows;
+    let page = scan_page(id, found.rows, scan.keys_only, freshness);
+    let bytes = page_bytes(&page);
+    if !is_complete || bytes > PAGE_BYTES_MAX {
+        let message = "the scan needs more than one small page: use the unary call";
+        return Err(Refusal::new(Reason::UseUnary, message));
+    }
+    Ok((page, ctx.responses.try_charge(bytes)?))
+}
