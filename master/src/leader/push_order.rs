@@ -6,10 +6,9 @@ use catena_proto::ids::NodeId;
 
 use super::push_tracker::DuePush;
 
-/// The number of pushes after which one for routing gets a turn, so that no node's routes fall
-/// behind without bound.
+/// The number of pushes that may overtake those of a lower priority before one of them gets a turn,
+/// so that no node waits without bound.
 const OVERTAKEN_MAX: u8 = 3;
-const ROUTING: usize = Priority::Routing as usize;
 
 type Due = (NodeId, DuePush);
 
@@ -28,14 +27,14 @@ pub(super) enum Priority {
 #[derive(Debug, Default)]
 pub(super) struct PushOrder {
     turns: [Turns; 3],
-    /// The number of pushes that have overtaken those for routing since their last turn.
-    overtaken: u8,
 }
 
 #[derive(Debug, Default)]
 struct Turns {
     due: VecDeque<Due>,
     served_last: NodeId,
+    /// The number of pushes that have overtaken these since their last turn.
+    overtaken: u8,
 }
 
 impl PushOrder {
@@ -45,16 +44,19 @@ impl PushOrder {
         for push in due {
             self.turns[priority(&push) as usize].due.push_back(push);
         }
-        for Turns { due, served_last } in &mut self.turns {
+        for Turns {
+            due, served_last, ..
+        } in &mut self.turns
+        {
             due.rotate_left(due.partition_point(|(node, _)| node <= served_last));
         }
     }
 
     /// Returns the index of the priority whose turn it is.
     fn current(&self) -> Option<usize> {
-        let forced = (self.overtaken >= OVERTAKEN_MAX).then_some(ROUTING);
-        let mut order = forced.into_iter().chain(0..self.turns.len());
-        order.find(|index| !self.turns[*index].due.is_empty())
+        let waiting = || (0..self.turns.len()).filter(|index| !self.turns[*index].due.is_empty());
+        let forced = waiting().find(|index| self.turns[*index].overtaken >= OVERTAKEN_MAX);
+        forced.or_else(|| waiting().next())
     }
 
     /// Returns the next push. It keeps its turn until [`Self::advance`], also into the next step.
@@ -66,9 +68,15 @@ impl PushOrder {
         let Some(index) = self.current() else {
             return;
         };
-        let overtakes = index != ROUTING && !self.turns[ROUTING].due.is_empty();
-        self.overtaken = if overtakes { self.overtaken + 1 } else { 0 };
+        for lower in &mut self.turns[index + 1..] {
+            lower.overtaken = if lower.due.is_empty() {
+                0
+            } else {
+                lower.overtaken.saturating_add(1)
+            };
+        }
         let turns = &mut self.turns[index];
+        turns.overtaken = 0;
         if let Some((node, _)) = turns.due.pop_front() {
             turns.served_last = node;
         }
@@ -78,5 +86,27 @@ impl PushOrder {
     pub(super) fn waiting(&self) -> BTreeSet<NodeId> {
         let due = self.turns.iter().flat_map(|turns| &turns.due);
         due.map(|(node, _)| *node).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::config::ConfigPosition;
+
+    use super::*;
+
+    #[test]
+    fn no_priority_starves_while_higher_ones_are_always_due() {
+        let priorities = [Priority::Overdue, Priority::Concerned, Priority::Routing];
+        let (mut order, mut served) = (PushOrder::default(), [0; 3]);
+        for _ in 0..50 {
+            let due =
+                (0..3).map(|node| (NodeId::new(node), DuePush::Since(ConfigPosition::default())));
+            order.fill(due.collect(), |(node, _)| priorities[node.get() as usize]);
+            let (node, _) = order.peek().expect("a push is due");
+            served[node.get() as usize] += 1;
+            order.advance();
+        }
+        assert_eq!(served, [30, 10, 10]);
     }
 }

@@ -268,7 +268,11 @@ fn had_time_to_accept(round: &Round<'_>, node: NodeId) -> bool {
     round.observed.node(node).is_some_and(|seen| {
         // An acknowledgment precedes the report that shows whether the config is in effect.
         let due = round.observed.position_due(node, round.desired.position());
-        let has_it = (seen.last.as_ref()).is_some_and(|last| last.report.acked >= due);
+        let has_it = (seen.last.as_ref()).is_some_and(|last| {
+            let (acked, effective) = (last.report.acked, last.report.effective);
+            // While the config keeps changing, no report is of the newest one.
+            acked >= due || (seen.acked >= due && effective < acked)
+        });
         let unanswered = seen.unanswered_since;
         let long = unanswered.is_some_and(|at| round.now.since(at) >= STALE_EXCLUDED_AFTER);
         let refuses = seen.refusal.is_some();
