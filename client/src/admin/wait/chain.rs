@@ -86,13 +86,31 @@ impl ClusterMonitor {
             let Some(chain) = chains.find(|chain| chain.shard == shard) else {
                 return pending(format!("no process knows shard {shard}"));
             };
-            match check(&chain, goal) {
-                ControlFlow::Break(()) => ControlFlow::Break(Ok(chain)),
-                ControlFlow::Continue(_) if canceled => ControlFlow::Break(Err(ChangeCanceled)),
-                ControlFlow::Continue(progress) => ControlFlow::Continue(progress),
-            }
+            outcome(chain, goal, canceled)
         })
         .await
+    }
+}
+
+/// Decides whether the wait ends. `is_dropped` is true if the leader no longer pursues the goal,
+/// which is no cancellation if only slow members have yet to follow.
+fn outcome(
+    chain: ChainSummary,
+    goal: &ChainGoal,
+    is_dropped: bool,
+) -> Check<Result<ChainSummary, ChangeCanceled>> {
+    let members: Vec<u64> = chain.members.iter().map(|member| member.node).collect();
+    let is_made = match goal {
+        ChainGoal::Moved { from, to } => members.contains(to) && !members.contains(from),
+        ChainGoal::Reordered { order } => members == *order,
+        ChainGoal::Removed { .. } | ChainGoal::Added { .. } | ChainGoal::InSync { .. } => false,
+    };
+    match check(&chain, goal) {
+        ControlFlow::Break(()) => ControlFlow::Break(Ok(chain)),
+        ControlFlow::Continue(_) if is_dropped && !is_made => {
+            ControlFlow::Break(Err(ChangeCanceled))
+        }
+        ControlFlow::Continue(progress) => ControlFlow::Continue(progress),
     }
 }
 
@@ -245,6 +263,17 @@ mod tests {
         assert!(!is_done(&[(1, 5), (2, 5)]));
         assert!(!is_done(&[(1, 5), (2, 5), (3, 5)]));
         assert!(is_done(&[(2, 5), (3, 5)]));
+    }
+
+    #[test]
+    fn completed_change_is_not_canceled_while_a_slow_member_enters_its_epoch() {
+        let moved = ChainGoal::Moved { from: 1, to: 3 };
+        for goal in [moved, ChainGoal::Reordered { order: vec![2, 3] }] {
+            let slow = outcome(chain(5, &[(2, 5), (3, 4)]), &goal, true);
+            assert!(slow.is_continue(), "{goal:?}");
+            let unchanged = outcome(chain(5, &[(1, 5), (2, 5)]), &goal, true);
+            assert!(matches!(unchanged, ControlFlow::Break(Err(_))), "{goal:?}");
+        }
     }
 
     #[test]
