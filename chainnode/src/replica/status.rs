@@ -114,7 +114,7 @@ impl Replica {
             applied: status.applied,
             fenced: status.fenced.is_some(),
             serving_reads: status.serving_reads,
-            copying: self.up.is_none() || status.catching_up.is_some(),
+            copying: self.up.is_none() || status.catching_up.is_some() || self.is_settling(now),
             why: match self.has_complete_state() {
                 true if has_ceded => RANGE_CEDED.to_owned(),
                 true => status.why,

@@ -1,5 +1,9 @@
-//! A node that follows a chain without being a member: its search for a source (rule M4).
+//! A node that follows a chain without being a member: its search for a source, and the wait for
+//! its engine before it joins (rule M4).
 
+use std::time::Duration;
+
+use catena_proto::ids::Seq;
 use catena_proto::limits;
 use catena_proto::message::Body;
 use catena_proto::time::Mono;
@@ -9,15 +13,48 @@ use crate::replica::{Outputs, Replica, Timer};
 /// The requests that each source gets before the next is tried, since a response may be in flight.
 const ATTEMPTS_PER_SOURCE: usize = 4;
 
+/// Age of the oldest unapplied record above which a learner is not ready to join. The log accepts
+/// records faster than the engine applies them, and a member that works off such a backlog slows
+/// its whole chain.
+const ENGINE_LAG_MAX: Duration = Duration::from_secs(1);
+/// The longest wait for the engine after the log has caught up, so that a move ends even if the
+/// engine always lags.
+const SETTLE_MAX: Duration = Duration::from_secs(30);
+
 #[derive(Clone, Debug, Default)]
 pub(in crate::replica) struct Learner {
     /// True if the masters want this node to follow.
     is_wanted: bool,
     /// The number of `Follow` requests sent, which selects the next source.
     attempts: usize,
+    /// True once a state transfer has replaced the state, since the process started.
+    has_transferred: bool,
+    /// A commit point that the engine has yet to reach, and the time at which it was noted.
+    unapplied: Option<(Seq, Mono)>,
+    /// True if the engine needed longer than [`ENGINE_LAG_MAX`] for the previous such point.
+    was_slow: bool,
+    /// The time at which the log first had all that it lacked when the current link opened.
+    caught_up_at: Option<Mono>,
 }
 
 impl Learner {
+    pub(super) const fn on_transfer(&mut self) {
+        self.has_transferred = true;
+    }
+
+    pub(super) const fn has_transferred(&self) -> bool {
+        self.has_transferred
+    }
+
+    pub(super) const fn on_link(&mut self) {
+        (self.unapplied, self.was_slow, self.caught_up_at) = (None, false, None);
+    }
+
+    fn is_slow(&self, now: Mono) -> bool {
+        self.unapplied
+            .is_some_and(|(_, since)| now.since(since) > ENGINE_LAG_MAX)
+    }
+
     pub(in crate::replica) const fn is_wanted(&self) -> bool {
         self.is_wanted
     }
@@ -33,6 +70,34 @@ impl Replica {
         if !on && self.role().is_none() {
             self.up = None;
         }
+    }
+
+    /// Measures how far a learner's engine lags behind its log.
+    pub(super) fn watch_engine(&mut self, now: Mono) {
+        let Some(up) = self.up.as_ref().filter(|up| up.learner) else {
+            return;
+        };
+        if !up.is_transferring() && self.catch_up.progress(now, self.log.last()).is_none() {
+            self.learner.caught_up_at.get_or_insert(now);
+        }
+        let (applied, commit) = (self.state.applied(), self.commit());
+        let learner = &mut self.learner;
+        if learner.unapplied.is_none_or(|(seq, _)| applied >= seq) {
+            learner.was_slow = applied < commit && learner.is_slow(now);
+            learner.unapplied = (applied < commit).then_some((commit, now));
+        }
+    }
+
+    /// Returns true for a learner that should work off its engine's backlog before it joins. A
+    /// chain with one copy needs the second more than it needs speed.
+    pub(in crate::replica) fn is_settling(&self, now: Mono) -> bool {
+        let learner = &self.learner;
+        self.up.as_ref().is_some_and(|up| up.learner)
+            && self.chain().is_some_and(|chain| chain.members.len() > 1)
+            && (learner.was_slow || learner.is_slow(now))
+            && learner
+                .caught_up_at
+                .is_none_or(|at| now.since(at) < SETTLE_MAX)
     }
 
     /// Returns true for a learner without a link.
@@ -56,5 +121,88 @@ impl Replica {
         self.send(source, Body::Follow { disk, incarnation }, out);
         self.timers
             .arm(Timer::Retry, now.plus(limits::RETRY_INTERVAL), out);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim::{World, execute};
+
+    const JOIN: [&str; 3] = ["learn 3", "offer 3", "run 500"];
+
+    fn play(world: &mut World, lines: &[&str]) {
+        for line in lines {
+            execute(world, line).expect("a valid command");
+        }
+    }
+
+    fn chain_after(write: &str) -> World {
+        let mut world = World::default();
+        play(&mut world, &["nodes 1,2,3", "chain 1,2", "at 1 put a 1"]);
+        play(&mut world, &[write, "stabilize"]);
+        world
+    }
+
+    fn learner(world: &World) -> &Replica {
+        world.nodes[&3].replica.as_ref().expect("the node runs")
+    }
+
+    #[test]
+    fn an_empty_learner_replays_a_short_log_but_not_a_long_one() {
+        for (write, is_long) in [("at 1 raise 1000", false), ("at 1 raise 100000", true)] {
+            let mut world = chain_after(write);
+            play(&mut world, &JOIN);
+            let copied = learner(&world).catch_up.copied();
+            let sources = (copied.state_bytes > 0, copied.log_bytes > 0);
+            assert_eq!(sources, (is_long, !is_long), "{write}");
+            assert!(learner(&world).commit() >= Seq::new(1000));
+        }
+    }
+
+    #[test]
+    fn a_learner_replays_the_log_of_a_source_that_has_applied_nothing() {
+        let mut world = World::default();
+        play(&mut world, &["nodes 1,2,3", "chain 1,2"]);
+        play(&mut world, &["at 1 raise 100000", "persist 1"]);
+        play(&mut world, &["deliver 1->2 all", "persist 2"]);
+        play(&mut world, &["learn 3", "offer 3"]);
+        for _ in 0..8 {
+            play(&mut world, &["persist 3", "tick 100", "deliver 3->2 all"]);
+            play(&mut world, &["deliver 2->3 all", "apply 3"]);
+        }
+        assert_eq!(learner(&world).last(), Seq::new(100_000));
+    }
+
+    #[test]
+    fn a_learner_with_a_log_replays_the_rest_however_long() {
+        let mut world = chain_after("at 1 put b 1");
+        play(&mut world, &JOIN);
+        play(&mut world, &["crash 3", "at 1 raise 100000", "stabilize"]);
+        play(&mut world, &["restart 3"]);
+        play(&mut world, &JOIN);
+        assert!(learner(&world).commit() >= Seq::new(100_000));
+        assert_eq!(learner(&world).catch_up.copied().state_bytes, 0);
+    }
+
+    #[test]
+    fn a_learner_joins_once_its_engine_has_caught_up_or_after_a_bounded_wait() {
+        for end in ["apply 3", "tick 30000"] {
+            let mut world = chain_after("at 1 put b 1");
+            play(&mut world, &JOIN);
+            let is_ready = |world: &World| {
+                let report = learner(world).report(world.clock(3));
+                !report.expect("a report").copying
+            };
+            let write = ["at 1 put c 1", "persist 1", "deliver 1->2 all", "persist 2"];
+            play(&mut world, &write);
+            play(&mut world, &["deliver 2->3 all", "persist 3", "tick 500"]);
+            assert_eq!(learner(&world).commit(), Seq::new(3));
+            assert!(is_ready(&world), "a short lag is normal");
+            play(&mut world, &["tick 1500"]);
+            assert!(!is_ready(&world));
+            play(&mut world, &[end, "tick 200"]);
+            assert!(is_ready(&world), "{end}");
+        }
     }
 }

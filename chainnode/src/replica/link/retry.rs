@@ -20,6 +20,7 @@ impl Replica {
         self.spread_config(out);
         self.retry_chunk_request(now, out);
         self.send_keepalive(now);
+        self.watch_engine(now);
         self.follow(now, out);
         self.log_pins.expire(now);
     }

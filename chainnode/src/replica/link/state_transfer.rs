@@ -157,6 +157,7 @@ impl Replica {
     /// Discards log and state for the first chunk. Both restart at the chunk's position.
     fn reset_for_transfer(&mut self, now: Mono, page: &StatePage, out: &mut Outputs) {
         self.lose_sync(out);
+        self.learner.on_transfer();
         // The positions of the new log may belong to other records.
         self.change_meta(out, |meta| meta.forks.clear());
         self.deletion = crate::replica::Deletion::None;

@@ -18,6 +18,10 @@ const ACK_EVERY_BYTES: usize = limits::FORWARD_WINDOW_BYTES_MAX / 8;
 /// link responds with `Unlink`.
 const KEEPALIVE_EVERY: std::time::Duration = std::time::Duration::from_millis(500);
 
+/// Length of a source's log, in records, from which an empty learner asks for a state transfer
+/// although that log is complete. The state has each key once, and the log every write of it.
+const REPLAY_RECORDS_MAX: u64 = 1 << 16;
+
 /// The link to the predecessor, or to a learner's source.
 #[derive(Clone, Debug)]
 pub(in crate::replica) struct UpLink {
@@ -207,6 +211,12 @@ impl Replica {
                     }
                     return LogMatch::Transfer;
                 }
+                let is_empty = self.log.last() == Seq::ZERO && kept == Seq::ZERO;
+                // A transfer from a source that has applied nothing leaves the learner empty.
+                let is_new = is_empty && !self.learner.has_transferred();
+                if hello.learner && is_new && hello.last.get() > REPLAY_RECORDS_MAX {
+                    return LogMatch::Transfer;
+                }
                 LogMatch::Resume(at)
             }
             ForkPoint::Below { known } if known <= kept => LogMatch::Fork(
@@ -248,6 +258,7 @@ impl Replica {
         let end = self.log.last();
         self.catch_up
             .begin(now, end, hello.last, transfer.is_some());
+        self.learner.on_link();
         self.up = Some(UpLink {
             peer: from,
             link: hello.link,

@@ -7,6 +7,7 @@ use std::task::{Context, Poll, Waker};
 
 use catena_proto::conversion::chain::LinkOpen;
 use catena_proto::conversion::frames::LinkFrame;
+use catena_proto::internal::transaction::DEPENDENCY_BYTES_MAX;
 use catena_proto::limits;
 use catena_proto::message::{Body, Message};
 use catena_proto::record::Group;
@@ -238,7 +239,8 @@ pub(crate) fn weight(message: &Message) -> usize {
                     .transactions
                     .iter()
                     .map(|record| 16 + record.bytes.len());
-                rows.chain(slots).chain(open).sum()
+                let dependencies = DEPENDENCY_BYTES_MAX * page.dependencies.len();
+                rows.chain(slots).chain(open).sum::<usize>() + dependencies
             }
             Body::Transaction(message) => message.body.weight(),
             Body::Hello(hello) => 32 * hello.origins.len(),

@@ -22,6 +22,9 @@ use crate::runtime::storage::{Storage, measure};
 
 /// Chunks measured for each chunk sent, until the total size of the transfer is known.
 const CHUNKS_MEASURED_PER_CHUNK: usize = 8;
+/// Number of rows in a chunk from which the size of the transfer is estimated instead. Counting
+/// small rows costs about as much CPU time as sending them, which a busy source takes from writes.
+const ESTIMATE_FROM_ROWS: usize = 1000;
 
 /// The sending side of state transfers.
 pub(crate) struct TransferSender {
@@ -147,7 +150,13 @@ pub(crate) async fn serve(
 }
 
 /// Advances the measurement of a shard's size. Returns the approximate bytes, or 0 while unknown.
-fn size(sender: &TransferSender, shard: ShardId, range: &KeyRange, is_first: bool) -> u64 {
+fn size(
+    sender: &TransferSender,
+    shard: ShardId,
+    range: &KeyRange,
+    is_first: bool,
+    chunk_rows: usize,
+) -> u64 {
     // A size from an earlier transfer may be outdated.
     let counted = sender.transfers.size(shard).filter(|_| !is_first);
     let (before, rest) = match counted {
@@ -155,6 +164,11 @@ fn size(sender: &TransferSender, shard: ShardId, range: &KeyRange, is_first: boo
         Some(StateSize::Partial { bytes, rest }) if rest.end == range.end => (bytes, rest),
         _ => (0, range.clone()),
     };
+    if chunk_rows >= ESTIMATE_FROM_ROWS {
+        let bytes = before + sender.storage.engine.estimate_size(&rest).bytes;
+        sender.transfers.set_size(shard, StateSize::Complete(bytes));
+        return bytes;
+    }
     let mut chunks = 1..CHUNKS_MEASURED_PER_CHUNK;
     // Reading the chunk itself reports any corruption.
     let Ok((bytes, rest)) = measure::measure(&sender.storage, rest, || chunks.next().is_some())
@@ -177,7 +191,6 @@ fn read_chunk(
     range: &KeyRange,
     read: &ChunkRead,
 ) -> Result<StatePage, EngineError> {
-    let state_bytes = size(sender, shard, range, read.page_no == 0);
     let view = sender.storage.engine.view()?;
     let progress = view.progress(shard)?;
     let start = read
@@ -199,6 +212,8 @@ fn read_chunk(
     } else {
         Default::default()
     };
+    drop(view);
+    let state_bytes = size(sender, shard, range, read.page_no == 0, page.rows.len());
     Ok(StatePage {
         link: read.link,
         page_no: read.page_no,
