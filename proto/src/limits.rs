@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::internal::transaction::{OPEN_BYTES_MAX, OPEN_RECORDS_MAX};
+use crate::internal::transaction::{DEPENDENCY_BYTES_MAX, OPEN_BYTES_MAX, OPEN_RECORDS_MAX};
 
 #[doc(hidden)]
 pub use crate::compat::limits::*;
@@ -56,9 +56,14 @@ pub const GROUP_BYTES_MAX: usize = GROUP_BYTES_TARGET + RECORD_BYTES_MAX;
 /// Size in bytes at which a frame between nodes is closed. A frame always takes at least one group.
 pub const LINK_FRAME_BYTES_TARGET: usize = 1 << 20;
 /// Maximum size of a frame between nodes, in bytes. A larger frame is not decoded. Only the open
-/// transactions in a state transfer make a frame larger than its target and one group.
-pub const LINK_FRAME_BYTES_MAX: usize =
-    LINK_FRAME_BYTES_TARGET + GROUP_BYTES_MAX + (64 << 10) + OPEN_BYTES_MAX + 16 * OPEN_RECORDS_MAX;
+/// transactions and the dependencies in a state transfer make a frame larger than its target and
+/// one group.
+pub const LINK_FRAME_BYTES_MAX: usize = LINK_FRAME_BYTES_TARGET
+    + GROUP_BYTES_MAX
+    + (64 << 10)
+    + OPEN_BYTES_MAX
+    + 16 * OPEN_RECORDS_MAX
+    + DEPENDENCY_BYTES_MAX * SHARDS_MAX;
 /// Maximum size of a frame on a client's pipe, in bytes. It is small so that bulk writes do not
 /// delay reads; larger values use unary calls.
 pub const PIPE_FRAME_BYTES_MAX: usize = 256 << 10;
@@ -78,7 +83,8 @@ pub const REQUEST_PARTS_MAX: usize = PIPE_FRAME_BYTES_MAX / 2;
 /// transfer carries every session and slot.
 pub const LINK_FRAME_PARTS_MAX: usize = 4 * (SLOTS_PER_SHARD_MAX + SESSIONS_PER_SHARD_MAX)
     + 8 * SCAN_PAGE_ROWS_MAX
-    + 2 * OPEN_RECORDS_MAX;
+    + 2 * OPEN_RECORDS_MAX
+    + SHARDS_MAX;
 /// The equivalent of [`REQUEST_PARTS_MAX`] for a frame from a node to a master. A node reports
 /// every chain that it knows to restored masters.
 pub const NODE_FRAME_PARTS_MAX: usize = 24 * SHARDS_MAX;
@@ -296,6 +302,7 @@ const _: () = assert!(
         + VALUE_BYTES_MAX
         + OPEN_BYTES_MAX
         + 16 * OPEN_RECORDS_MAX
+        + DEPENDENCY_BYTES_MAX * SHARDS_MAX
         < LINK_FRAME_BYTES_MAX,
     "the first chunk of a state transfer fits in one link frame"
 );

@@ -16,9 +16,15 @@ impl Replica {
 
     /// Returns true if the state has every record of the log from before `epoch`.
     pub(crate) fn has_applied_before(&self, epoch: Epoch) -> bool {
-        let next = Some(self.applied().next()).filter(|next| *next <= self.log.last());
-        let origin = next.and_then(|next| self.log.origins.at(next));
-        origin.is_none_or(|origin| origin.epoch >= epoch)
+        let is_since = |seq| (self.log.origins.at(seq)).is_some_and(|origin| origin.epoch >= epoch);
+        let (applied, next) = (self.applied(), self.applied().next());
+        if next <= self.log.last() {
+            return self.log.origins.at(next).is_none() || is_since(next);
+        }
+        // A recovery starts from one log. After a forced thaw, the head may still have to forward
+        // older records, until this member is in sync (S2).
+        let is_recovery = self.chain().is_none_or(|chain| chain.recovered >= epoch);
+        is_recovery || is_since(applied) || self.sync.is_in_sync()
     }
 
     /// Returns true if the replica is outside its chain, and its committed records belong to the
@@ -64,4 +70,25 @@ impl Replica {
 pub(crate) fn records_between(groups: &[Group], after: Seq, to: Seq) -> Vec<Group> {
     let parts = groups.iter().filter_map(|it| log::slice(it, after, to));
     parts.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::sim::{World, execute};
+
+    #[test]
+    fn a_tail_lacks_the_records_before_an_epoch_until_it_is_in_sync_and_has_applied_them() {
+        let mut world = World::default();
+        let mut has_applied_after = |script: &str| {
+            for command in script.split("; ") {
+                execute(&mut world, command).expect("a valid command");
+            }
+            let tail = world.nodes[&3].replica.as_ref().expect("the node runs");
+            tail.has_applied_before(tail.epoch())
+        };
+        assert!(has_applied_after("nodes 1,2,3; chain 1,2,3; stabilize"));
+        let in_flight = "at 1 put a 1; persist 1; config 1,3 to 1,3; persist 3";
+        assert!(!has_applied_after(in_flight));
+        assert!(has_applied_after("run 3000; stabilize"));
+    }
 }

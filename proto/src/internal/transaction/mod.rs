@@ -139,8 +139,8 @@ impl fmt::Display for AttemptId {
     }
 }
 
-/// A position in the log of a shard. Those of one shard are ordered by time, although a recovery
-/// or a forced thaw lets sequence numbers be reused.
+/// A position in the log of a shard. Its epochs make it unique, although a recovery or a forced
+/// thaw lets sequence numbers be reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogPosition {
     /// The shard that logged the record. A later child continues its positions.
@@ -193,6 +193,9 @@ impl Verdict {
     }
 }
 
+/// Maximum size of one position of [`Dependencies`] in a message: four integers and their tags.
+pub const DEPENDENCY_BYTES_MAX: usize = 46;
+
 /// The latest position in each shard that some records name. A restore that has those records must
 /// reach all of them (T13).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -209,7 +212,33 @@ impl Extend<LogPosition> for Dependencies {
     fn extend<I: IntoIterator<Item = LogPosition>>(&mut self, positions: I) {
         for position in positions {
             let latest = self.0.entry(position.shard).or_insert(position);
-            *latest = position.max(*latest);
+            // Only epochs rise for certain: a forced thaw can undo a recovery.
+            let time = |at: &LogPosition| (at.recovered.max(at.epoch), at.seq);
+            if time(&position) > time(latest) {
+                *latest = position;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dependencies_keep_the_latest_position_across_recoveries_and_thaws() {
+        let position = |(recovered, epoch, seq)| LogPosition {
+            shard: ShardId::new(1),
+            recovered: Epoch::new(recovered),
+            epoch: Epoch::new(epoch),
+            seq: Seq::new(seq),
+        };
+        // A record that the recovery lost, one that it kept, a new one, and one after a thaw.
+        let in_order = [(0, 3, 50), (5, 2, 10), (5, 6, 20), (0, 1000, 15)].map(position);
+        for pair in in_order.windows(2) {
+            let mut dependencies = Dependencies::default();
+            dependencies.extend([pair[0], pair[1], pair[0]]);
+            assert_eq!(Vec::from_iter(dependencies.positions()), [pair[1]]);
         }
     }
 }
