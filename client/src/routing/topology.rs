@@ -140,7 +140,9 @@ impl MemberState {
     /// for its disk, the other members share them.
     fn keeps_up(&self, now_ms: u64) -> bool {
         let keeps_up = |pipe: &Pipe| !pipe.is_down() && pipe.local_backlog() < BACKLOG_STEP;
-        self.avoided_until.load(Ordering::Relaxed) <= now_ms && !self.node.is_late() && self.node.pipes().all(keeps_up)
+        self.avoided_until.load(Ordering::Relaxed) <= now_ms
+            && !self.node.is_late()
+            && self.node.pipes().all(keeps_up)
     }
 
     fn serves(&self, now_ms: u64) -> bool {

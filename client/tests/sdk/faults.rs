@@ -381,6 +381,9 @@ async fn full_connection_rejects_requests_immediately() {
         "{ninth}"
     );
     assert!(began.elapsed() < Duration::from_millis(500));
+    cluster.world().node(1).default_fault = None;
+    let mut scan = client.scan(catena_client::ScanRange::all().limited(1));
+    scan.next().await.expect("a short scan uses a stream");
     // Canceled requests free their capacity.
     for read in reads {
         read.abort();

@@ -164,7 +164,13 @@ async fn watch_reports_unavailability_and_then_resumes() {
     writer.put("k", "1").await.expect("put");
     assert_eq!(values(&events(&mut watch, 1).await), ["1"]);
     (1..=3).for_each(|node| cluster.kill(node));
-    let silent = watch.next().await.expect_err("no node is running");
+    let silent = loop {
+        match watch.next().await {
+            // A progress notification may have been on its way.
+            Ok(events) => assert_eq!(events, [], "no node is running"),
+            Err(error) => break error,
+        }
+    };
     assert!(silent.is_unavailable(), "{silent}");
     tokio::task::block_in_place(|| (1..=3).for_each(|node| cluster.restart(node)));
     writer.put("k", "2").await.expect("put");
