@@ -130,10 +130,13 @@ fn status_shows_a_lost_copy_a_lost_directory_and_a_tail_without_a_store() {
     wait_until("the backup is stale", || {
         has_alarm(&cluster, "BACKUP_STALE", "mount it again")
     });
-    let known = cluster
-        .node_status(tail)
-        .and_then(|status| status.backup)
-        .expect("a status");
+    // The head may raise that alarm before the tail has started.
+    let mut known = None;
+    wait_until("the tail reports its shard", || {
+        known = cluster.node_status(tail).and_then(|status| status.backup);
+        known.as_ref().is_some_and(|known| !known.shards.is_empty())
+    });
+    let known = known.expect("a status");
     assert!(known.shards[0].restorable_until_ms <= lost_ms, "{known:?}");
     assert!(!root.exists());
     std::fs::rename(&aside, &root).expect("a move");

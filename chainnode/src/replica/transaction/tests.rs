@@ -151,3 +151,22 @@ fn a_wait_for_a_silent_shard_ends_like_a_wait_for_a_lock() {
     let [silent, locked] = refusals.map(|refusal| refusal.to_client_error().reason);
     assert_eq!(silent, locked);
 }
+
+/// A backup may omit other records of the step, such as those that only advance log time.
+#[test]
+fn each_response_that_names_a_position_adds_its_own_record() {
+    let mut world = two_shards();
+    play(&mut world, "stabilize");
+    let (origin, before) = (head(&mut world).origin(), head(&mut world).last());
+    let query = |no| {
+        let (shard, home) = (ShardId::new(1), "a".into());
+        let attempt = AttemptId { shard, origin, no };
+        let (sender, body) = (OTHER, TransactionBody::Query { attempt, home });
+        TransactionInput::Message {
+            from: NodeId::new(2),
+            message: TransactionMessage { sender, body },
+        }
+    };
+    world.step(1, Input::Transactions(vec![query(1), query(2)]));
+    assert_eq!(head(&mut world).last(), before.next().next());
+}
