@@ -6,9 +6,6 @@
 //! new writes of all shards are queued until at least as many are queued as are in flight. Writes
 //! that have just committed count as in flight a little longer, because their clients are about to
 //! send again. A single client is never delayed, and many clients converge on a few large batches.
-//!
-//! Each group also has a cost of its own, which dominates if a batch is *scattered* over many
-//! shards with few writes each. After such a batch, the next one waits for nearly all clients.
 //! See `docs/internals/data-path.md`.
 
 use std::collections::{BTreeMap, HashMap};
@@ -30,18 +27,6 @@ const RETURN_WITHIN: Duration = Duration::from_millis(2);
 /// a sixteenth, rounded down. Without a lead, two equal halves of the clients would alternate
 /// forever.
 const LEAD_DIVISOR: u64 = 16;
-/// The fewest shards and requests of a scattered batch. A node with less load has CPU time to
-/// spare.
-const SCATTERED_SHARDS_MIN: usize = 8;
-const SCATTERED_COUNT_MIN: usize = 32;
-/// Mean number of requests per shard from which a batch is not scattered. A group costs a member
-/// about as much as ten of its records.
-const SCATTERED_GROUP_MAX: usize = 64;
-/// The multiple of the expected requests that must be queued after a scattered batch.
-const SCATTERED_FACTOR: u64 = 5;
-/// Time without a commit after which a chain counts as stalled, after a scattered batch. An
-/// overloaded chain may need longer than [`WAIT_MAX`], and smaller batches would slow it further.
-const SCATTERED_STALL_AFTER: Duration = Duration::from_millis(100);
 /// Number of queued requests that releases the batch at once.
 const COUNT_MAX: usize = 4096;
 /// Bytes of queued requests that release the batch at once.
@@ -61,8 +46,6 @@ pub(crate) struct WriteBatcher {
     returning: u64,
     /// The time after which `returning` no longer counts.
     returning_until: Mono,
-    /// True if the latest batch was scattered.
-    was_scattered: bool,
 }
 
 /// The released requests of one shard that are not committed yet.
@@ -100,12 +83,7 @@ impl WriteBatcher {
         }
         let is_due =
             self.count >= COUNT_MAX || self.bytes >= BYTES_MAX || now >= self.since.plus(WAIT_MAX);
-        let needed = if self.was_scattered {
-            expected * SCATTERED_FACTOR
-        } else {
-            expected + expected / LEAD_DIVISOR
-        };
-        if !is_due && (self.count as u64) < needed {
+        if !is_due && (self.count as u64) < expected + expected / LEAD_DIVISOR {
             return BTreeMap::new();
         }
         let ready = by_shard(std::mem::take(&mut self.queued));
@@ -114,34 +92,27 @@ impl WriteBatcher {
             let in_flight = in_flight.or_insert(InFlight { count: 0, at: now });
             in_flight.count += requests.len() as u64;
         }
-        self.was_scattered = ready.len() >= SCATTERED_SHARDS_MIN
-            && (SCATTERED_COUNT_MIN..ready.len() * SCATTERED_GROUP_MAX).contains(&self.count);
         (self.count, self.bytes) = (0, 0);
         ready
     }
 
     /// Returns the number of requests in flight plus the returning clients. The count of a chain
-    /// that makes no progress is dropped after a while, so that it does not delay the other chains.
+    /// that makes no progress is dropped after [`WAIT_MAX`], so that it does not delay the other
+    /// chains.
     fn expected(&mut self, now: Mono, uncommitted: impl Fn(ShardId) -> u64) -> u64 {
         if now >= self.returning_until {
             self.returning = 0;
         }
-        let stall_after = if self.was_scattered {
-            SCATTERED_STALL_AFTER
-        } else {
-            WAIT_MAX
-        };
-        let (mut sum, mut committed, mut latency) = (0, 0, Duration::ZERO);
+        let (mut sum, mut committed) = (0, 0);
         self.in_flight.retain(|shard, in_flight| {
             let remaining = uncommitted(*shard);
             if remaining < in_flight.count {
                 committed += in_flight.count - remaining;
-                latency = latency.max(now.since(in_flight.at));
                 *in_flight = InFlight {
                     count: remaining,
                     at: now,
                 };
-            } else if now >= in_flight.at.plus(stall_after) {
+            } else if now >= in_flight.at.plus(WAIT_MAX) {
                 return false;
             }
             sum += in_flight.count;
@@ -150,11 +121,6 @@ impl WriteBatcher {
         if committed > 0 {
             self.returning += committed;
             self.returning_until = now.plus(RETURN_WITHIN);
-            if self.was_scattered {
-                // Most clients write to other heads next, and others come from there. Waiting for
-                // them aligns the batches of all heads, which then share fsyncs.
-                self.returning_until = self.returning_until.plus((latency / 2).min(WAIT_MAX));
-            }
         }
         sum + self.returning
     }
@@ -338,66 +304,6 @@ mod tests {
         let later = NOW.plus(WAIT_MAX);
         batcher.add(requests(TWO, 1, 1), later);
         assert_eq!(batcher.take_ready(later, stuck).len(), 1);
-    }
-
-    /// Returns `each` requests for each of `shards` shards.
-    fn spread(shards: u64, each: usize) -> Vec<(ShardId, Submission)> {
-        let of_shard = |shard| requests(ShardId::new(shard), each, 1);
-        (1..=shards).flat_map(of_shard).collect()
-    }
-
-    #[test]
-    fn only_a_scattered_batch_makes_the_next_wait_for_nearly_all_clients() {
-        for (shards, each, is_scattered) in [
-            (16, 12, true),
-            (4, 12, false),
-            (8, 3, false),
-            (16, 66, false),
-        ] {
-            let mut batcher = WriteBatcher::default();
-            batcher.add(spread(shards, each), NOW);
-            assert_ne!(taken(&mut batcher, NOW, 0), []);
-            assert_eq!(taken(&mut batcher, NOW, 0), [], "all are committed");
-            batcher.add(spread(shards, each * 2 / 3), NOW);
-            let waits = taken(&mut batcher, NOW, 0).is_empty();
-            assert_eq!(waits, is_scattered, "{shards} shards, {each} each");
-            batcher.add(spread(shards, each / 3), NOW);
-            taken(&mut batcher, NOW, 0);
-            assert!(batcher.is_empty() || !is_scattered);
-        }
-    }
-
-    #[test]
-    fn clients_of_a_scattered_batch_are_awaited_longer_if_its_commit_took_longer() {
-        let mut batcher = WriteBatcher::default();
-        batcher.add(spread(16, 4), NOW);
-        assert_eq!(taken(&mut batcher, NOW, 0).len(), 16);
-        let committed = NOW.plus(Duration::from_millis(8));
-        assert_eq!(taken(&mut batcher, committed, 0), []);
-        batcher.add(spread(1, 1), committed);
-        assert_eq!(taken(&mut batcher, committed.plus(RETURN_WITHIN), 0), []);
-        let due = committed.plus(RETURN_WITHIN + Duration::from_millis(4));
-        assert_eq!(batcher.next_at(), Some(due));
-        assert_eq!(taken(&mut batcher, due, 0), [(ONE, 1)]);
-        // A lone client is not delayed again.
-        assert_eq!(taken(&mut batcher, due, 0), []);
-        batcher.add(spread(1, 1), due);
-        assert_eq!(taken(&mut batcher, due, 0), [(ONE, 1)]);
-    }
-
-    #[test]
-    fn slow_chains_with_scattered_writes_still_get_large_batches() {
-        let mut batcher = WriteBatcher::default();
-        batcher.add(spread(16, 40), NOW);
-        assert_eq!(taken(&mut batcher, NOW, 0).len(), 16);
-        // Nothing commits, and a request arrives for each shard every millisecond.
-        let mut batches = 0;
-        for ms in 1..=84 {
-            let now = NOW.plus(Duration::from_millis(ms));
-            batcher.add(spread(16, 1), now);
-            batches += usize::from(!taken(&mut batcher, now, u64::MAX).is_empty());
-        }
-        assert_eq!(batches, 4, "one after each longest wait");
     }
 
     #[test]
