@@ -100,4 +100,14 @@ pub(crate) fn dependencies_only_advance_and_pass_to_the_child_of_a_split(kind: E
     assert_eq!([SHARD, CHILD].map(stored), [latest; 2]);
     engine.wipe(SHARD, &lower, progress(0)).expect("a wipe");
     assert_eq!([SHARD, CHILD].map(stored), [Vec::new(), latest.to_vec()]);
+
+    // A forced thaw undoes the recovery, and starts a later epoch.
+    let thawed = LogPosition {
+        epoch: Epoch::new(1000),
+        ..position(8, 0, 5)
+    };
+    for (seq, named) in [(3, thawed), (4, position(8, 5, 20))] {
+        engine.apply(CHILD, naming(seq, &[named])).expect("a batch");
+        assert_eq!(stored(CHILD), [position(7, 0, 90), thawed]);
+    }
 }

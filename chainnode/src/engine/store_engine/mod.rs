@@ -259,7 +259,8 @@ impl<S: Store> StoreEngine<S> {
                     let decode = |held: Bytes| {
                         meta::decode_dependency(named, &held).ok_or_else(|| meta::corrupt(&key))
                     };
-                    if held.map(decode).transpose()? < Some(*position) {
+                    let held = held.map(decode).transpose()?;
+                    if held.is_none_or(|held| position.is_after(held)) {
                         entries.insert(key, Some(meta::encode_dependency(*position)));
                     }
                 }

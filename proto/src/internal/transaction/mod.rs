@@ -141,7 +141,7 @@ impl fmt::Display for AttemptId {
 
 /// A position in the log of a shard. Its epochs make it unique, although a recovery or a forced
 /// thaw lets sequence numbers be reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LogPosition {
     /// The shard that logged the record. A later child continues its positions.
     pub shard: ShardId,
@@ -151,6 +151,16 @@ pub struct LogPosition {
     pub epoch: Epoch,
     /// The record's position.
     pub seq: Seq,
+}
+
+impl LogPosition {
+    /// Returns true if this position is later than `other`, which must be of the same shard.
+    #[must_use]
+    pub fn is_after(self, other: Self) -> bool {
+        // Only epochs rise for certain: a forced thaw can undo a recovery.
+        let time = |at: Self| (at.recovered.max(at.epoch), at.seq);
+        time(self) > time(other)
+    }
 }
 
 /// One of the two lists of changes in a batch. It indexes a pair of them.
@@ -212,9 +222,7 @@ impl Extend<LogPosition> for Dependencies {
     fn extend<I: IntoIterator<Item = LogPosition>>(&mut self, positions: I) {
         for position in positions {
             let latest = self.0.entry(position.shard).or_insert(position);
-            // Only epochs rise for certain: a forced thaw can undo a recovery.
-            let time = |at: &LogPosition| (at.recovered.max(at.epoch), at.seq);
-            if time(&position) > time(latest) {
+            if position.is_after(*latest) {
                 *latest = position;
             }
         }
