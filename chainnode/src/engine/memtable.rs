@@ -15,12 +15,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::prefetch::prefetch;
 use super::store::{ChangeList, Extent, Space, Span};
 
 /// Memory overhead of a change, in bytes.
 const CHANGE_BYTES: usize = size_of::<Slot>();
 /// Length of the key prefix in a slot.
 const PREFIX_BYTES: usize = 24;
+/// Number of slots whose keys are prefetched together.
+const WINDOW: usize = 32;
 
 /// A reference to a key's newest change.
 #[derive(Clone, Copy, Debug)]
@@ -153,6 +156,16 @@ impl Run {
         })
     }
 
+    /// Prefetches the keys of the window of `index` that a merge will have to read, because their
+    /// prefixes do not tell them apart.
+    fn prefetch_ties(&self, index: usize) {
+        let window = self.slots.chunks(WINDOW).nth(index / WINDOW);
+        let ties = (window.unwrap_or_default()).chunk_by(|one, other| one.prefix == other.prefix);
+        for slot in ties.filter(|tied| tied.len() > 1).flatten() {
+            prefetch(self.entry(slot).key());
+        }
+    }
+
     /// Merges two runs. The newer run wins for equal keys, and commits without a surviving change
     /// are released.
     fn merged(older: &Self, newer: &Self) -> Self {
@@ -173,6 +186,12 @@ impl Run {
             keep(order.is_ge(), if order.is_ge() { other } else { one });
             old += usize::from(order.is_le());
             new += usize::from(order.is_ge());
+            if old.is_multiple_of(WINDOW) && order.is_le() {
+                older.prefetch_ties(old);
+            }
+            if new.is_multiple_of(WINDOW) && order.is_ge() {
+                newer.prefetch_ties(new);
+            }
         }
         older.slots[old..].iter().for_each(|slot| keep(false, slot));
         newer.slots[new..].iter().for_each(|slot| keep(true, slot));
@@ -278,6 +297,10 @@ impl<'a> Iterator for Within<'a> {
         for rest in &mut self.rest {
             if front(rest).is_some_and(|entry| entry.order(next).is_eq()) {
                 take(&mut rest.1);
+                let edge = if reverse { rest.1.end } else { rest.1.start };
+                if edge.is_multiple_of(WINDOW) && !rest.1.is_empty() {
+                    rest.0.prefetch_ties(edge - usize::from(reverse));
+                }
             }
         }
         Some(next)
