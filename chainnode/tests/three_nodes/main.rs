@@ -7,6 +7,7 @@
 
 mod cluster;
 mod costs;
+mod direct_gets;
 mod short_scans;
 
 use catena_chainnode::engine::EngineKind;

@@ -403,7 +403,6 @@ impl InFlight {
     }
 }
 
-/// Stores a request's result. Only the first result counts, so a duplicate response is ignored.
 fn no_response(is_sent: bool) -> AttemptError {
     if is_sent {
         AttemptError::Silent
@@ -412,6 +411,7 @@ fn no_response(is_sent: bool) -> AttemptError {
     }
 }
 
+/// Stores a request's result. Only the first result counts, so a duplicate response is ignored.
 fn finish(
     cell: &mut Cell,
     outstanding: &mut usize,

@@ -91,7 +91,8 @@ impl Pipe {
             needs_sweep |= in_flight.needs_earlier_expiry(request.deadline.min(request.late_at));
             Ok(Call { pipe: self, stage })
         };
-        let calls = requests.map(submit).collect();
+        let mut calls = Vec::with_capacity(requests.size_hint().1.unwrap_or(0));
+        calls.extend(requests.map(submit));
         self.finish_submitting(in_flight, needs_sweep);
         if !self.drive_local() {
             let writer = self.in_flight.lock().take_writer();
@@ -153,7 +154,7 @@ impl Pipe {
 
     /// Returns the number of requests ever submitted.
     pub(crate) fn submitted(&self) -> u64 {
-        self.in_flight.lock().submitted()
+        self.in_flight.lock().submitted() + self.local.direct_gets.load(Ordering::Relaxed)
     }
 
     /// Fails the requests that were sent as lost, with `lost`, and all others with `not_sent`.

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::access::Rule;
+use catena_proto::call::CallResponse;
 use catena_proto::codec::{Frame, PipeMessage, PipeSocket};
+use catena_proto::conversion::frames::Route;
 use catena_proto::errors::{Reason, Refusal};
 use catena_security::Caller;
 use tokio::io::AsyncWriteExt;
@@ -43,6 +45,23 @@ pub trait PipeHandler {
         requests: &mut PipeRequests<'_>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame, Refusal>>>;
+
+    /// Serves those linearizable gets that need no wait, and calls `on_response` with the index and
+    /// the response of each. The caller sends the others in a frame.
+    ///
+    /// # Errors
+    /// The reason why the pipe has ended.
+    #[doc(hidden)]
+    fn get_directly(
+        &mut self,
+        route: Route,
+        keys: &[&Bytes],
+        on_response: &mut dyn FnMut(usize, CallResponse),
+        context: &mut Context<'_>,
+    ) -> Result<(), Refusal> {
+        let _ = (route, keys, on_response, context);
+        Ok(())
+    }
 }
 
 /// Serves a connection for which [`Connection::is_pipe`] is true. `on_refusal` is called if

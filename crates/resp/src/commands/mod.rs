@@ -147,6 +147,7 @@ impl Keys {
 pub(crate) struct Call {
     spec: &'static Spec,
     args: Vec<Bytes>,
+    effect: Effect,
 }
 
 impl Call {
@@ -164,14 +165,22 @@ impl Call {
             let database = if position == 2 { second } else { database };
             args[position] = database.row(&args[position])?;
         }
-        Ok(Self { spec, args })
+        Ok(Self::of_args(spec, args))
     }
 
     /// Returns a command whose arguments are all keys, for these rows.
     pub(crate) fn of_rows(spec: &'static Spec, rows: impl IntoIterator<Item = Bytes>) -> Self {
         let name = Bytes::from_static(spec.name.as_bytes());
-        let args = std::iter::once(name).chain(rows).collect();
-        Self { spec, args }
+        Self::of_args(spec, std::iter::once(name).chain(rows).collect())
+    }
+
+    fn of_args(spec: &'static Spec, args: Vec<Bytes>) -> Self {
+        let effect = match spec.handler {
+            _ if spec.name == "set" && !strings::set_reads(&args) => Effect::Overwrite,
+            Handler::Data(effect, _) => effect,
+            _ => Effect::Update,
+        };
+        Self { spec, args, effect }
     }
 
     pub(crate) const fn spec(&self) -> &'static Spec {
@@ -187,12 +196,8 @@ impl Call {
         positions.map(|position| &self.args[position])
     }
 
-    pub(crate) fn effect(&self) -> Effect {
-        match self.spec.handler {
-            _ if self.spec.name == "set" && !strings::set_reads(&self.args) => Effect::Overwrite,
-            Handler::Data(effect, _) => effect,
-            _ => Effect::Update,
-        }
+    pub(crate) const fn effect(&self) -> Effect {
+        self.effect
     }
 
     /// Returns true if the command has several keys, and may run in parts.

@@ -58,6 +58,9 @@ impl Unit {
     }
 
     pub(crate) fn first_row(&self) -> Option<&Bytes> {
+        if let Self::Call(call) = self {
+            return call.rows().next();
+        }
         let mut first = None;
         self.visit_rows(&mut |row, _| first = first.or(Some(row)));
         first

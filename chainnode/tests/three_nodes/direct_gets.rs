@@ -1,0 +1,63 @@
+//! Gets that a client in the node's process makes without a frame.
+
+use std::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+use catena_chainnode::engine::EngineKind;
+use catena_proto::call::CallResponse;
+use catena_proto::conversion::frames::Route;
+use catena_proto::ids::{Epoch, ShardId};
+use catena_testkit::eventually;
+use catena_transport::PipeHandler;
+
+use crate::cluster::{Cluster, SHARD};
+
+const KEYS: usize = 16;
+
+/// Requests one key `KEYS` times. Returns the number of leading responses that are `expected`.
+fn count(pipe: &mut dyn PipeHandler, shard: ShardId, expected: fn(&CallResponse) -> bool) -> usize {
+    static KEY: Bytes = Bytes::from_static(b"key");
+    let (epoch, mut count) = (Epoch::new(2), 0);
+    let served = pipe.get_directly(
+        Route { shard, epoch },
+        &[&KEY; KEYS],
+        &mut |index, response| count += usize::from(index == count && expected(&response)),
+        &mut Context::from_waker(Waker::noop()),
+    );
+    served.expect("the pipe is open");
+    count
+}
+
+#[tokio::test]
+async fn direct_gets_allocate_little_and_need_an_opened_pipe_and_a_lease() {
+    let mut cluster = Cluster::start(EngineKind::Fjall).await;
+    cluster.pipe(1).await.put("key", "value").await;
+    let pipes = cluster.nodes[2].as_ref().expect("running").local_pipes();
+    let mut pipe = pipes.open(&Default::default()).expect("admitted");
+    assert_eq!(count(&mut *pipe, SHARD, |_| true), 0);
+    let mut opening = Some(Bytes::new());
+    let polled = pipe.poll_response(
+        &mut |_| (opening.take()).map_or(Poll::Pending, |frame| Poll::Ready(Some(frame))),
+        &mut Context::from_waker(Waker::noop()),
+    );
+    assert!(polled.is_pending());
+
+    let is_row: fn(&CallResponse) -> bool =
+        |response| matches!(response, CallResponse::Row { row, .. } if row.value == "value");
+    eventually("the rows are served", async || {
+        count(&mut *pipe, SHARD, is_row) == KEYS
+    })
+    .await;
+    let cost = allocation_counter::measure(|| assert_eq!(count(&mut *pipe, SHARD, is_row), KEYS));
+    // A value may be copied out of the cache.
+    assert!(cost.count_total <= KEYS as u64 + 3, "{cost:?}");
+
+    let is_refused: fn(&CallResponse) -> bool =
+        |response| matches!(response, CallResponse::Refused(_));
+    assert_eq!(count(&mut *pipe, ShardId::new(9), is_refused), KEYS);
+    cluster.stop_node(1).await;
+    eventually("the lease has expired", async || {
+        count(&mut *pipe, SHARD, is_refused) == KEYS
+    })
+    .await;
+}
