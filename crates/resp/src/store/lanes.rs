@@ -5,7 +5,7 @@
 //! joins the first.
 
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
@@ -91,6 +91,24 @@ impl State {
     /// the node would seem idle as soon as they do share.
     const fn is_busy(&self) -> bool {
         self.claim_count >= BUSY_CLAIMS_MIN
+    }
+
+    /// Returns true if `units` only overwrite, and other jobs wait in their lane that name none of
+    /// their rows. The next group then leaves those rows to other nodes, as a pause would.
+    fn leaves_gap(&self, lane: u64, units: &[Unit]) -> bool {
+        let waiting = self.waiting.get(&lane);
+        let Some(jobs) = waiting.filter(|_| units.iter().all(Unit::is_overwrite)) else {
+            return false;
+        };
+        let (mut written, mut is_disjoint) = (BTreeSet::new(), true);
+        for unit in units {
+            unit.visit_rows(&mut |row, _| written.extend([row]));
+        }
+        let next = jobs.iter().flat_map(|job| &job.units);
+        for unit in next.take(GROUP_OPS_MAX) {
+            unit.visit_rows(&mut |row, _| is_disjoint &= !written.contains(row));
+        }
+        is_disjoint
     }
 
     /// Claims the rows that no other lane has, and removes the others from `rows`.
@@ -258,10 +276,19 @@ impl Turn<'_> {
         let group = self.executor.transact(units, since, start).await;
         self.pace.note(&group, super::now_us().cast_unsigned());
         self.next = group.next;
+        if self.pace.is_pause_optional && self.leaves_gap(units) {
+            self.pace.pause = Duration::ZERO;
+        }
         if !self.pace.pause.is_zero() {
             self.next.assumed = Rows::default();
         }
         group.replies
+    }
+
+    /// See [`State::leaves_gap`].
+    fn leaves_gap(&self, units: &[Unit]) -> bool {
+        let state = self.executor.store.0.lanes.state.lock();
+        state.leaves_gap(self.lane, units)
     }
 
     /// Removes the waiting jobs that fit one commit.
@@ -375,15 +402,33 @@ mod tests {
     use crate::commands::{Call, find};
     use crate::keyspace::Database;
 
+    fn unit(words: &[&str]) -> Unit {
+        let args = Vec::from_iter(words.iter().map(|word| Bytes::from(word.to_string())));
+        let spec = find(&args[0]).expect("a command");
+        Unit::Call(Call::new(spec, args, Database::default()).expect("valid"))
+    }
+
+    #[test]
+    fn only_a_group_of_other_rows_replaces_the_pause_after_overwrites() {
+        let (lanes, set) = (Lanes::default(), |key| unit(&["set", key, ""]));
+        let Admission::First(lane, _) = lanes.admit(&mut vec![set("a")], None) else {
+            panic!("no lane has the row");
+        };
+        let leaves_gap = |units: &[Unit]| lanes.state.lock().leaves_gap(lane, units);
+        assert!(!leaves_gap(&[set("b")]), "a lone client would be next");
+        let _queued = lanes.admit(&mut vec![set("a"), set("c")], None);
+        assert!(leaves_gap(&[set("b"), set("d")]));
+        assert!(!leaves_gap(&[set("b"), set("c")]));
+        assert!(!leaves_gap(&[unit(&["incr", "b"])]));
+    }
+
     #[test]
     fn overwrites_keep_sharing_commits_after_those_that_ran_alone_have_ended() {
         let (lanes, mut keys) = (Lanes::default(), 0..);
         let mut start_lanes = |count| {
             let first = |key: u32| {
-                let args = ["set", &key.to_string(), ""].map(|arg| Bytes::from(arg.to_owned()));
-                let spec = find(b"set").expect("a command");
-                let call = Call::new(spec, args.into(), Database::default()).expect("valid");
-                match lanes.admit(&mut vec![Unit::Call(call)], Some(ShardId::new(1))) {
+                let set = unit(&["set", &key.to_string(), ""]);
+                match lanes.admit(&mut vec![set], Some(ShardId::new(1))) {
                     Admission::First(_, claims) => Some(claims),
                     Admission::Queued(_) => None,
                 }

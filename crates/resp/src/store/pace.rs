@@ -12,6 +12,9 @@ use super::attempt::Transacted;
 const COMMITS_PER_PAUSE: u32 = 16;
 /// The least interval of those pauses. A timer takes a millisecond or two, however fast commits are.
 const PAUSE_INTERVAL_MIN: Duration = Duration::from_millis(64);
+/// The least interval of the pauses that no lane may skip. Lanes that skip theirs can leave a row at
+/// different times, so that one of them is always writing it.
+const REQUIRED_PAUSE_INTERVAL_MS: u64 = 256;
 /// Groups after a conflict for which a lane expects more, and pauses after every commit.
 const CONTENDED_GROUPS: u32 = 16;
 /// The longest commit that a pause is based on. A longer one has spanned a failover.
@@ -36,6 +39,8 @@ pub(super) fn gather_timeout(jobs: usize) -> Duration {
 pub(super) struct Pace {
     /// The pause before the next group.
     pub(super) pause: Duration,
+    /// True if a group of other rows may replace that pause.
+    pub(super) is_pause_optional: bool,
     /// The number of groups that the lane has run.
     groups: u32,
     /// The Unix time at which the last one ended, in milliseconds.
@@ -62,8 +67,10 @@ impl Pace {
         // Multiples of a power of two on the wall clock, so that all nodes leave one gap together.
         let interval = (time * COMMITS_PER_PAUSE / 2).max(PAUSE_INTERVAL_MIN);
         let interval_ms = (interval.as_millis() as u64).next_power_of_two();
-        let is_due = self.groups >= COMMITS_PER_PAUSE
-            && previous_ms / interval_ms != self.ended_ms / interval_ms;
+        let has_passed = |every_ms| previous_ms / every_ms != self.ended_ms / every_ms;
+        let is_due = self.groups >= COMMITS_PER_PAUSE && has_passed(interval_ms);
+        self.is_pause_optional =
+            is_due && !self.is_contended() && !has_passed(REQUIRED_PAUSE_INTERVAL_MS);
         self.pause = Duration::ZERO;
         if is_due || self.is_contended() {
             // The jitter keeps several nodes from falling into step.
@@ -115,6 +122,18 @@ mod tests {
         assert_eq!(pauses(7, 1), [64, 128, 192, 256]);
         assert_eq!(pauses(60, 2), [128, 192, 256]);
         assert_eq!(pauses(0, 16), [256]);
+    }
+
+    #[test]
+    fn all_lanes_keep_some_pauses_in_common() {
+        for commit_ms in [1, 4, 32] {
+            let mut pace = Pace::default();
+            let required = (0..1100).step_by(commit_ms as usize).filter(|ms| {
+                pace.note(&commit(commit_ms), ms * 1000);
+                *ms >= 512 && !pace.pause.is_zero() && !pace.is_pause_optional
+            });
+            assert_eq!(Vec::from_iter(required), [512, 768, 1024], "{commit_ms} ms");
+        }
     }
 
     #[test]
