@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 
 use catena_proto::access::{AccessTable, Grant, Name, Role, Token, User};
+use catena_proto::call::CallResponse;
+use catena_proto::conversion::pipe::parse_response;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::wire;
 use catena_security::Security;
@@ -12,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 
-use super::nodes::Nodes;
+use super::nodes::{CLUSTER, Nodes, SHARD};
 
 fn token() -> Token {
     Token::from_random([7; 32])
@@ -256,4 +258,124 @@ async fn forwarded_calls_have_the_rights_of_their_caller_until_it_is_revoked() {
         .await
         .expect("in time");
     assert_eq!(ended.expect_err("revoked").code(), Code::Unauthenticated);
+}
+
+/// Alice's pipe to node 1.
+struct Pipe {
+    frames: mpsc::Sender<wire::PipeRequest>,
+    responses: Streaming<wire::PipeResponse>,
+}
+
+impl Pipe {
+    async fn open(nodes: &Nodes) -> Self {
+        let channel = nodes.channel(1).await.expect("connected");
+        let mut client = wire::kv_stream_client::KvStreamClient::new(channel);
+        let (frames, sent) = mpsc::channel(1);
+        let opened = client.pipe(as_alice(ReceiverStream::new(sent))).await;
+        let responses = opened.expect("opened").into_inner();
+        Self { frames, responses }
+    }
+
+    /// Sends a request that outlasts every wait of the test.
+    async fn send(&self, id: u64, key: &'static str, op: wire::request::Op) {
+        let request = wire::Request {
+            id,
+            shard_id: SHARD.get(),
+            timeout_ms: 600_000,
+            key: key.into(),
+            op: Some(op),
+            ..Default::default()
+        };
+        let frame = wire::PipeRequest {
+            cluster_id: CLUSTER.to_bytes().to_vec().into(),
+            requests: vec![request],
+            ..Default::default()
+        };
+        self.frames.send(frame).await.expect("sent");
+    }
+
+    /// Sends a stale scan of `start..end` that waits for the commit of position `seen`.
+    async fn scan(&self, id: u64, (start, end): (&'static str, &'static str), seen: u64) {
+        let bound = catena_proto::call::StaleBound {
+            lag_ms_max: None,
+            seen: catena_proto::ids::Seq::new(seen),
+        };
+        let scan = wire::PipeScan {
+            end_key: Some(end.into()),
+            limit: 10,
+            stale: Some(bound.into()),
+            ..Default::default()
+        };
+        self.send(id, start, wire::request::Op::Scan(scan)).await;
+    }
+
+    /// Returns the only response of the next frame: its ID, and its number of rows or its refusal.
+    async fn next(&mut self) -> Result<(u64, Result<usize, Reason>), Code> {
+        let frame = tokio::time::timeout(WAIT_TIMEOUT, self.responses.message()).await;
+        let frame = frame.expect("in time").map_err(|error| error.code())?;
+        let [response] = <[_; 1]>::try_from(frame.expect("a frame").responses).expect("only one");
+        match parse_response(response.result).expect("well formed") {
+            CallResponse::Page(page) => Ok((response.id, Ok(page.rows.len()))),
+            CallResponse::Refused(refusal) => Ok((response.id, Err(refusal.reason))),
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_revocation_ends_the_waiting_scans_of_a_pipe_that_it_affects() {
+    let with_grants = |version, prefixes: &[&'static str]| {
+        let mut table = with_alice(version);
+        let grant = |prefix: &&'static str| Grant {
+            prefix: (*prefix).into(),
+            read: true,
+            write: true,
+        };
+        for role in table.roles.values_mut() {
+            role.grants = prefixes.iter().map(grant).collect();
+        }
+        table
+    };
+    let (of_a, of_c) = (("a", "b"), ("c", "d"));
+    let mut nodes = Nodes::secured(2, &[1, 2]).await;
+    spread(&nodes, &with_grants(1, &["a", "c"]), 1, &[1, 2]).await;
+    nodes.start_serving(&[1, 2]).await;
+    let writer = Pipe::open(&nodes).await;
+    // Without the tail, these puts stay uncommitted.
+    let put_pending = async |nodes: &mut Nodes, keys: &[&'static str]| {
+        nodes.stop(2).await;
+        let last = |status: &wire::NodeStatusResponse| status.replicas[0].last_seq;
+        let seq = last(&nodes.until(1, |_| true).await) + keys.len() as u64;
+        for (id, key) in (seq..).zip(keys) {
+            let put = wire::request::Op::Put("secret".into());
+            writer.send(id, key, put).await;
+        }
+        nodes.until(1, |status| last(status) == seq).await;
+        seq
+    };
+
+    let seq = put_pending(&mut nodes, &["a1", "c1"]).await;
+    let mut pipe = Pipe::open(&nodes).await;
+    pipe.scan(1, of_a, seq).await;
+    pipe.scan(2, of_c, seq).await;
+    // A pipe admits its requests in order, so the others are waiting once this one has ended.
+    pipe.scan(3, of_a, 0).await;
+    assert_eq!(pipe.next().await, Ok((3, Ok(0))));
+    spread(&nodes, &with_grants(2, &["c"]), 1, &[1]).await;
+    assert_eq!(pipe.next().await, Ok((1, Err(Reason::PermissionDenied))));
+    nodes.start(2).await;
+    assert_eq!(pipe.next().await, Ok((2, Ok(1))));
+
+    let seq = put_pending(&mut nodes, &["c2"]).await;
+    pipe.scan(4, of_c, seq).await;
+    pipe.scan(5, of_c, 0).await;
+    assert_eq!(pipe.next().await, Ok((5, Ok(1))));
+    spread(&nodes, &empty(3), 1, &[1]).await;
+    let mut ended = pipe.next().await;
+    // The scan may notice before its pipe does.
+    if ended == Ok((4, Err(Reason::Unauthenticated))) {
+        ended = pipe.next().await;
+    }
+    assert_eq!(ended, Err(Code::Unauthenticated));
 }

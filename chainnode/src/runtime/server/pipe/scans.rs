@@ -7,10 +7,12 @@ use std::task::{Context, Poll};
 
 use catena_proto::access::Action;
 use catena_proto::call::{CallResponse, Freshness, ScanCall, ScanPage, ScanRow};
+use catena_proto::config::KeyRange;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::ShardId;
 use catena_proto::limits::{PIPE_FRAME_BYTES_MAX, SCANS_PER_NODE_MAX};
 use catena_proto::time::Mono;
+use catena_security::{AuthMode, Caller};
 use tokio::task::JoinSet;
 
 use super::tally::Ticket;
@@ -60,8 +62,13 @@ impl Connection {
             Err(refusal) => return self.refuse(call, refusal),
         };
         let ctx = Arc::clone(&self.ctx);
+        let caller = (ctx.security.auth() == AuthMode::Enforce).then(|| self.caller.clone());
         self.scans.spawn(async move {
-            let page = read(&ctx, shard, &scan, deadline).await;
+            let page = tokio::select! {
+                biased;
+                page = read(&ctx, shard, &scan, deadline) => page,
+                Some(refusal) = revoked(&ctx, caller, &scan.range) => Err(refusal),
+            };
             drop(permit);
             Finished { call, scan, page }
         });
@@ -76,12 +83,32 @@ impl Connection {
             let Ok(Finished { call, scan, page }) = joined else {
                 continue;
             };
-            let allowed = self.caller.permissions().check(Action::Scan(&scan.range));
+            let allowed = match &page {
+                // Another check would count and log the denial twice.
+                Err(Refusal {
+                    reason: Reason::PermissionDenied | Reason::Unauthenticated,
+                    ..
+                }) => Ok(()),
+                _ => self.caller.permissions().check(Action::Scan(&scan.range)),
+            };
             match allowed.and(page) {
                 Ok((page, _)) => (self.responses).push(call, CallResponse::Page(Box::new(page))),
                 Err(refusal) => self.refuse(call, refusal),
             }
         }
+    }
+}
+
+/// Waits until `caller` may no longer scan `range`. A scan that waits for a commit or a lock would
+/// otherwise keep one of the node's permits until its deadline.
+async fn revoked(ctx: &ServerContext, caller: Option<Caller>, range: &KeyRange) -> Option<Refusal> {
+    let caller = caller?;
+    let mut changes = ctx.security.changes();
+    loop {
+        if let Err(refusal) = caller.permissions().check(Action::Scan(range)) {
+            return Some(refusal);
+        }
+        changes.changed().await.ok()?;
     }
 }
 
