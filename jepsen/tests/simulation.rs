@@ -74,6 +74,7 @@ fn seeds_without_masters_pass() {
         summary.committed > 10_000
             && summary.epochs > 1_000
             && summary.faults[&Fault::ShardSplit] > 100
+            && summary.faults[&Fault::SlowEngine] > 100
             && [Fault::StaleRecovery, Fault::LostSplit, Fault::LostState]
                 .iter()
                 .all(|kind| summary.faults[kind] > 20)
@@ -90,6 +91,8 @@ fn seeds_with_masters_pass() {
     assert!(
         summary.committed > 5_000
             && summary.epochs > 1_500
+            && summary.faults[&Fault::ThrottledPushes] > 100
+            && summary.faults[&Fault::SlowEngine] > 100
             && [
                 Fault::SilentMember,
                 Fault::HungMember,

@@ -151,5 +151,11 @@ catena_proto::named! {
         ReadTrustsUncommittedRelease = "read-trusts-uncommitted-release",
         /// T12: a page is read while a key in it is locked.
         PageIgnoresLock = "page-ignores-lock",
+        /// M4: a learner is ready to join while its engine lags.
+        EngineLagIgnored = "engine-lag-ignored",
+        /// M4: a learner waits for its engine without a bound.
+        EngineAwaitedForever = "engine-awaited-forever",
+        /// M4: a learner waits for its engine although its chain has only one copy.
+        EngineAwaitedByLastCopy = "engine-awaited-by-last-copy",
     }
 }

@@ -99,6 +99,7 @@ fn heal(cluster: &mut Cluster) -> Checked {
     }
     let nodes: Vec<u64> = cluster.nodes.keys().copied().collect();
     for n in nodes {
+        play(cluster, &format!("engine {n} 0"))?;
         if cluster.is_up(n) {
             play(cluster, &format!("resume {n}"))?;
             play(cluster, &format!("room {n}"))?;

@@ -32,6 +32,12 @@ catena_proto::named! {
         RollbackIgnored = "rollback-ignored",
         /// A node whose next push waits for the rate limit is never stale.
         WaitingNodeExcused = "waiting-node-excused",
+        /// A node is stale although its push waits for the rate limit.
+        WaitingNodeBlamed = "waiting-node-blamed",
+        /// Under the rate limit, the nodes that a change concerns do not go first.
+        PushesUnordered = "pushes-unordered",
+        /// A node that needs a change only for routing waits while any other push is due.
+        RoutingStarved = "routing-starved",
     }
 }
 
@@ -44,6 +50,9 @@ impl ControlMutant {
             Self::CopyAdmitted => Some(leader::Mutant::CopyAdmitted),
             Self::RollbackIgnored => Some(leader::Mutant::RollbackIgnored),
             Self::WaitingNodeExcused => Some(leader::Mutant::WaitingNodeExcused),
+            Self::WaitingNodeBlamed => Some(leader::Mutant::WaitingNodeBlamed),
+            Self::PushesUnordered => Some(leader::Mutant::PushesUnordered),
+            Self::RoutingStarved => Some(leader::Mutant::RoutingStarved),
             Self::StoreRolledBack | Self::ForeignSnapshot | Self::AppendWhileJoining => None,
         }
     }

@@ -16,6 +16,7 @@ use super::faults::disks::DiskFaultTargets;
 use super::faults::intruder::Intruder;
 use super::faults::kinds::{Fault, Faults};
 use super::faults::masters as master_faults;
+use super::faults::slowdowns::Slowdown;
 use super::faults::splitter::Splitter;
 use super::faults::{self, Rates};
 use super::healing;
@@ -123,6 +124,7 @@ struct Sim {
     loader: Option<Loader>,
     splitter: Option<Splitter>,
     transactor: Option<Transactor>,
+    slowdowns: Vec<Slowdown>,
     disaster: Option<Disaster>,
     rates: Rates,
     /// The fault kinds drawn for this run.
@@ -228,6 +230,7 @@ impl Sim {
             loader: Loader::draw(seed, &faults),
             splitter: Splitter::draw(seed, &faults),
             transactor: Transactor::draw(seed, &faults),
+            slowdowns: Slowdown::draw(seed, &faults),
             disaster: Disaster::draw(seed, &faults)
                 .filter(|_| config_source == ConfigSource::Alone),
             rates,
@@ -273,6 +276,7 @@ impl Sim {
             }
             self.split()?;
             self.transact()?;
+            self.slow_down()?;
         }
         self.play("end".to_owned())?;
         let faults = self.faults.clone();
@@ -301,6 +305,17 @@ impl Sim {
             Some(command) => self.inject_fault(Fault::Transactions, vec![command]),
             None => Ok(()),
         }
+    }
+
+    /// Occasionally changes the rate of pushes or the speed of an engine.
+    fn slow_down(&mut self) -> Result<(), RuleViolation> {
+        let slowdowns = self.slowdowns.iter_mut();
+        let commands = slowdowns.filter_map(|slowdown| slowdown.command(&self.world));
+        for (kind, command) in Vec::from_iter(commands) {
+            kind.into_iter().for_each(|kind| self.count(kind));
+            self.play(command)?;
+        }
+        Ok(())
     }
 
     /// Occasionally moves a watcher to a random node, in whatever state that node is.

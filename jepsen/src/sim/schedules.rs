@@ -193,6 +193,21 @@ pub const SCHEDULES: &[Schedule] = &[
     ),
     schedule!(PageIgnoresLock, "page-ignores-lock", "T11, T12"),
     schedule!(
+        EngineLagIgnored,
+        "engine-lag-ignored",
+        "M4: a learner waits"
+    ),
+    schedule!(
+        EngineAwaitedForever,
+        "engine-awaited-forever",
+        "M4: a learner's wait"
+    ),
+    schedule!(
+        EngineAwaitedByLastCopy,
+        "engine-awaited-by-last-copy",
+        "M4: a learner's wait"
+    ),
+    schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",
         "a peer must confirm"
@@ -322,6 +337,21 @@ pub const SCHEDULES: &[Schedule] = &[
         Control(ControlMutant::WaitingNodeExcused),
         "waiting-node-excused",
         "a stale member is removed"
+    ),
+    schedule!(
+        Control(ControlMutant::WaitingNodeBlamed),
+        "waiting-node-blamed",
+        "a node that waits for its push"
+    ),
+    schedule!(
+        Control(ControlMutant::PushesUnordered),
+        "pushes-unordered",
+        "a throttled node gets its push"
+    ),
+    schedule!(
+        Control(ControlMutant::RoutingStarved),
+        "routing-starved",
+        "a throttled node gets its push"
     ),
     schedule!(
         Client(ClientMutant::UnknownToldAsFailed),

@@ -9,7 +9,7 @@ use catena_proto::report::{Deletion, MasterFrame};
 use catena_proto::time::Mono;
 
 use super::push_order::Priority;
-use super::{Leader, Sent, Transport};
+use super::{Leader, Mutant, Sent, Transport};
 use crate::control;
 use crate::leader::push_tracker::{DuePush, catch_up_delta, full_delta};
 use crate::state::{MasterState, WallMs};
@@ -68,16 +68,22 @@ impl Leader {
                 self.close(now, node, transport);
             }
         }
-        (self.observed.backlog).set_waiting(self.push_order.waiting());
+        if !self.has_mutant(Mutant::WaitingNodeBlamed) {
+            (self.observed.backlog).set_waiting(self.push_order.waiting());
+        }
     }
 
     /// Queues the pushes that are due.
     fn order_pushes(&mut self, newest: ConfigPosition) {
+        if self.has_mutant(Mutant::RoutingStarved) {
+            self.push_order.forget_overtaking();
+        }
+        let is_unordered = self.has_mutant(Mutant::PushesUnordered);
         let (due, observed) = (self.pushes.due(newest), &self.observed);
         let are_few = due.len() <= PUSHES_UNORDERED_MAX && observed.backlog.waiting().is_empty();
         let is_overdue = |node, held| observed.node(node).is_some_and(|seen| held < seen.sent);
         self.push_order.fill(due, |(node, due)| match *due {
-            _ if are_few => Priority::Concerned,
+            _ if are_few || is_unordered => Priority::Concerned,
             DuePush::Since(held) if is_overdue(*node, held) => Priority::Overdue,
             DuePush::Since(held) if !observed.backlog.concerns(*node, held) => Priority::Routing,
             DuePush::Since(_) | DuePush::Anew(_) => Priority::Concerned,

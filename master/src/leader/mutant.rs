@@ -16,4 +16,10 @@ pub enum Mutant {
     RollbackIgnored,
     /// A node whose next push waits for the rate limit is never stale.
     WaitingNodeExcused,
+    /// A node is stale although its push waits for the rate limit.
+    WaitingNodeBlamed,
+    /// Under the rate limit, the nodes that a change concerns do not go first.
+    PushesUnordered,
+    /// A node that needs a change only for routing waits while any other push is due.
+    RoutingStarved,
 }

@@ -82,6 +82,11 @@ impl PushOrder {
         }
     }
 
+    /// Forgets how long the lower priorities have waited. Only a mutant does that.
+    pub(super) fn forget_overtaking(&mut self) {
+        self.turns.iter_mut().for_each(|turns| turns.overtaken = 0);
+    }
+
     /// Returns the nodes that have not had their turn.
     pub(super) fn waiting(&self) -> BTreeSet<NodeId> {
         let due = self.turns.iter().flat_map(|turns| &turns.due);

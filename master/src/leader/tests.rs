@@ -42,6 +42,7 @@ impl Transport for Limited {
 }
 
 struct Cluster {
+    nodes: u64,
     state: MasterState,
     leader: Leader,
     now: Mono,
@@ -58,7 +59,13 @@ struct Cluster {
 impl Cluster {
     /// Returns a cluster whose chains all serve.
     fn new() -> Self {
+        Self::with_nodes(NODES)
+    }
+
+    /// Like [`Self::new`], with this number of nodes and of shards.
+    fn with_nodes(nodes: u64) -> Self {
         let mut cluster = Self {
+            nodes,
             state: MasterState::new(),
             leader: Leader::new(Mono::ZERO, None),
             now: Mono::ZERO,
@@ -70,12 +77,12 @@ impl Cluster {
         };
         cluster.apply(Change::CreateCluster {
             cluster: CLUSTER,
-            split_keys: even_split_keys(NODES as usize).expect("few shards"),
+            split_keys: even_split_keys(nodes as usize).expect("few shards"),
             replicas: 3,
-            nodes: NODES as usize,
+            nodes: nodes as usize,
             settings: Settings::default(),
         });
-        for node in 1..=NODES {
+        for node in 1..=nodes {
             let empty = ClusterConfig::empty(CLUSTER);
             cluster.configs.insert(node, (empty.clone(), empty));
             cluster.subscribe(node);
@@ -162,7 +169,7 @@ impl Cluster {
             replicas: replicas.collect(),
             links: vec![LinkReport {
                 // A node that shares no chain with this one.
-                fellow: NodeId::new((node + 9) % NODES + 1),
+                fellow: NodeId::new((node + 9) % self.nodes + 1),
                 alive: true,
                 silent: Some(Duration::from_millis(self.reports % 100)),
                 pace: Default::default(),
@@ -183,7 +190,7 @@ impl Cluster {
     /// Lets time pass, and every node report.
     fn tick(&mut self) {
         self.now = self.now.plus(STEP);
-        (1..=NODES).for_each(|node| self.report(node, |_| {}));
+        (1..=self.nodes).for_each(|node| self.report(node, |_| {}));
     }
 
     /// Runs a step that may send `pushes`, after a tick. Returns the nodes that got one.
@@ -254,6 +261,32 @@ fn the_members_of_a_changed_chain_get_their_pushes_first() {
     cluster.apply(Change::AddLearner { shard, node });
     let pushed = BTreeSet::from_iter(cluster.step(5));
     assert!(pushed.is_superset(&[20, 21, 22, 50].into()), "{pushed:?}");
+}
+
+#[test]
+fn the_pushes_that_a_chain_change_waits_for_do_not_grow_with_the_nodes() {
+    const CHANGES: usize = 8;
+    for nodes in [NODES, 4 * NODES] {
+        let mut cluster = Cluster::with_nodes(nodes);
+        let shard = ShardId::new(40);
+        for _ in 0..CHANGES {
+            cluster.reissue(shard.get());
+            // The three members, and one of the other nodes.
+            cluster.step(4);
+            let chain = &cluster.config().chains[&shard];
+            for member in &chain.members {
+                let (_, applied) = &cluster.configs[&member.node.get()];
+                assert_eq!(&applied.chains[&shard], chain, "{nodes} nodes");
+            }
+        }
+        // Each of the others then gets all of those changes in one push.
+        let rest = cluster.step(usize::MAX);
+        assert_eq!(rest.len(), BTreeSet::from_iter(&rest).len());
+        let newest = cluster.state.position();
+        let mut configs = cluster.configs.values();
+        assert!(configs.all(|(_, applied)| applied.position == newest));
+        assert_eq!(cluster.step(usize::MAX), [0; 0]);
+    }
 }
 
 #[test]

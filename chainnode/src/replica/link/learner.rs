@@ -8,7 +8,7 @@ use catena_proto::limits;
 use catena_proto::message::Body;
 use catena_proto::time::Mono;
 
-use crate::replica::{Outputs, Replica, Timer};
+use crate::replica::{Mutant, Outputs, Replica, Timer};
 
 /// The requests that each source gets before the next is tried, since a response may be in flight.
 const ATTEMPTS_PER_SOURCE: usize = 4;
@@ -92,12 +92,18 @@ impl Replica {
     /// chain with one copy needs the second more than it needs speed.
     pub(in crate::replica) fn is_settling(&self, now: Mono) -> bool {
         let learner = &self.learner;
-        self.up.as_ref().is_some_and(|up| up.learner)
-            && self.chain().is_some_and(|chain| chain.members.len() > 1)
+        let has_copies = self.chain().is_some_and(|chain| chain.members.len() > 1);
+        let has_time = (learner.caught_up_at).is_none_or(|at| now.since(at) < SETTLE_MAX);
+        self.follows_source()
+            && (has_copies || self.has_mutant(Mutant::EngineAwaitedByLastCopy))
             && (learner.was_slow || learner.is_slow(now))
-            && learner
-                .caught_up_at
-                .is_none_or(|at| now.since(at) < SETTLE_MAX)
+            && (has_time || self.has_mutant(Mutant::EngineAwaitedForever))
+            && !self.has_mutant(Mutant::EngineLagIgnored)
+    }
+
+    /// Returns true for a learner with a link.
+    pub(crate) fn follows_source(&self) -> bool {
+        self.up.as_ref().is_some_and(|up| up.learner)
     }
 
     /// Returns true for a learner without a link.
@@ -183,6 +189,52 @@ mod tests {
         play(&mut world, &JOIN);
         assert!(learner(&world).commit() >= Seq::new(100_000));
         assert_eq!(learner(&world).catch_up.copied().state_bytes, 0);
+    }
+
+    /// Runs for `ms`, and returns the number of messages to and from the learner.
+    fn count_messages(world: &mut World, ms: u64) -> usize {
+        let mut messages = 0;
+        for _ in 0..ms / 10 {
+            world.tick(10);
+            for (from, to) in [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)] {
+                while world.deliver(from, to) {
+                    messages += usize::from(from == 3 || to == 3);
+                }
+            }
+            for n in 1..=3 {
+                world.persist(n);
+                world.apply(n, true);
+            }
+        }
+        messages
+    }
+
+    #[test]
+    fn a_catch_up_copies_each_row_once_whatever_the_history_and_the_engine() {
+        const ROWS: usize = 20;
+        let cost = |overwrites: usize, engine_ms: u64| {
+            let mut world = chain_after("at 1 raise 100000");
+            for write in 0..overwrites * ROWS {
+                let put = format!("at 1 put k{:02} value", write % ROWS);
+                play(&mut world, &[&put, "stabilize"]);
+            }
+            let engine = format!("engine 3 {engine_ms}");
+            play(&mut world, &[&engine, "learn 3", "offer 3"]);
+            let messages = count_messages(&mut world, 15_000);
+            let report = learner(&world).report(world.clock(3)).expect("a report");
+            assert!(!report.copying);
+            let copied = learner(&world).catch_up.copied();
+            let state_bytes = ("a1".len() + ROWS * "k00value".len()) as u64;
+            assert_eq!((copied.state_bytes, copied.log_bytes), (state_bytes, 0));
+            (messages, count_messages(&mut world, 15_000))
+        };
+        let (messages, idle) = cost(1, 0);
+        // A simulated chunk has two rows, and takes a request and a response. The rest are two
+        // handshakes, and the announcements of a process that has just started.
+        assert!(messages <= idle + ROWS + 40, "{messages}, {idle} when idle");
+        assert_eq!(cost(10, 0).0, messages);
+        // This engine needs longer for a chunk than the time after which a request is repeated.
+        assert!(cost(1, 1_000).0 <= messages);
     }
 
     #[test]

@@ -20,8 +20,10 @@ use crate::replica::{
     Apply, Event, Host, Input, Mutant, Outputs, Refusal, Replica, ReplicaSettings, SessionLimits,
     Timer,
 };
+use crate::sim::checks::learners::LearnerHistory;
 use crate::sim::checks::oracle::Oracle;
 use crate::sim::checks::transactions::Ledger;
+use crate::sim::disk::engine::EnginePace;
 use crate::sim::disk::log_device::LogDevice;
 use crate::sim::disk::replica::Disk;
 use crate::sim::disk::restore::Backup;
@@ -49,6 +51,7 @@ pub struct Node {
     pub(in crate::sim) device: LogDevice,
     /// The batches that the engine has not applied, of all shards, in order.
     pub(in crate::sim) batches: VecDeque<(ShardId, Apply)>,
+    pub(in crate::sim) engine_pace: EnginePace,
     pub(in crate::sim) is_up: bool,
     pub(in crate::sim) is_full: bool,
     pub(in crate::sim) disk_id: DiskId,
@@ -122,6 +125,7 @@ pub struct World {
     pub(in crate::sim) exchange: Exchange,
     /// The read of each node that waits for a commit or a lock.
     pub(in crate::sim) waiting_reads: BTreeMap<u64, WaitingRead>,
+    pub(in crate::sim) learner_histories: BTreeMap<(ShardId, u64), LearnerHistory>,
 }
 
 impl World {
@@ -151,6 +155,7 @@ impl World {
             disk: Disk::default(),
             device: LogDevice::default(),
             batches: VecDeque::new(),
+            engine_pace: EnginePace::default(),
             is_up: false,
             is_full: false,
             disk_id: DiskId::new(u128::from(n) * 100),
@@ -217,7 +222,11 @@ impl World {
             return self.step_without_replica(n, input);
         };
         let mut out = Outputs::default();
+        let is_retry = matches!(input, Input::Timer(Timer::Retry));
         replica.step(now, input, &mut out);
+        if is_retry {
+            self.check_learner(n);
+        }
         self.handle_outputs(n, out);
     }
 
@@ -247,6 +256,9 @@ impl World {
         self.check_owners(n, &out.replies);
         let of = self.shard_prefix();
         for send in out.send {
+            if matches!(send.message.body, Body::Welcome(_)) {
+                self.learner_histories.remove(&(self.shard(), n));
+            }
             self.send(n, send.to.get(), send.message);
         }
         let responses = self.serve_transactions(n, out.transactions);

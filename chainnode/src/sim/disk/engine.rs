@@ -1,8 +1,11 @@
 //! A node's model engine. As in the real one, all replicas share one key space and one order of
 //! batches, and a crash keeps the batches up to the last flush.
 
+use std::time::Duration;
+
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Seq, ShardId};
+use catena_proto::time::Mono;
 
 use super::replica::Disk;
 use crate::replica::{Apply, is_own_key};
@@ -10,7 +13,21 @@ use crate::sim::cluster::world::World;
 
 const RULE: &str = "P5: one replica of a node writes a key";
 
+/// The speed of an engine, which outlasts its process.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::sim) struct EnginePace {
+    /// The least time between two runs.
+    interval: Duration,
+    ran_at: Mono,
+}
+
 impl World {
+    /// Lets a node's engine run only once in `interval`, for the first time after that.
+    pub(in crate::sim) fn slow_engine(&mut self, n: u64, interval: Duration) {
+        let ran_at = self.now;
+        self.node(n).engine_pace = EnginePace { interval, ran_at };
+    }
+
     /// Lets a node's engine apply its queue. Returns false if there was nothing to do.
     pub fn apply(&mut self, n: u64, flush: bool) -> bool {
         self.apply_some(n, usize::MAX, flush)
@@ -21,6 +38,12 @@ impl World {
         if !self.is_running(n) {
             return false;
         }
+        let now = self.now;
+        let pace = &mut self.node(n).engine_pace;
+        if now.since(pace.ran_at) < pace.interval {
+            return self.run_late_reads(n);
+        }
+        pace.ran_at = now;
         let queue = &mut self.node(n).batches;
         let batches: Vec<_> = queue.drain(..batches_max.min(queue.len())).collect();
         for (shard, batch) in batches {

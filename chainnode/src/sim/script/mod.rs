@@ -31,6 +31,7 @@
 //! | `persist 1`, `hold 1`, `release 1` | syncs the log; syncs without the completion; delivers it |
 //! | `apply 1 [lazy]` | runs the engine, with a flush unless `lazy` |
 //! | `apply 1 first BATCHES` | applies and flushes only the oldest batches |
+//! | `engine 1 MS` | lets the engine run only once in that time; 0 ends the fault |
 //! | `crash 1 [keep [WRITES]]` | cuts the power, and optionally keeps unsynced writes |
 //! | `crash 1 torn SEED` | cuts the power during a write; SEED selects the surviving sectors |
 //! | `kill 1`, `restart 1 [damaged]` | kills the process; starts it, optionally with a corrupt log |
@@ -63,6 +64,8 @@
 
 pub(super) mod request_syntax;
 pub(super) mod transcript;
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::config::ChainPhase;
@@ -306,6 +309,7 @@ fn processes(world: &mut World, words: &[&str]) -> Option<()> {
         ["apply", n, "first", batches] => {
             world.apply_some(number(n)?, batches.parse().ok()?, true);
         }
+        ["engine", n, ms] => world.slow_engine(number(n)?, Duration::from_millis(number(ms)?)),
         ["rollback", n, to] => world.roll_back(number(n)?, Seq::new(number(to)?)),
         ["trim", n, to] => world.trim(number(n)?, Seq::new(number(to)?)),
         _ => return None,

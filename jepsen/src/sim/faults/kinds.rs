@@ -119,6 +119,10 @@ catena_proto::named! {
         SlowMasterDisk = "slow-master-disk",
         /// Clients send transactions across shards, and nodes use outdated routes. Not part of `all`.
         Transactions = "transactions",
+        /// The leader's pushes wait for its rate limit, so that nodes get configs late and coalesced.
+        ThrottledPushes = "throttled-pushes",
+        /// The engine of a node, mostly of a present or future learner, is slow or stalls.
+        SlowEngine = "slow-engine",
     }
 }
 

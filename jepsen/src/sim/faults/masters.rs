@@ -128,7 +128,7 @@ pub(in crate::sim) fn heal(world: &Cluster) -> Vec<String> {
     let Some(masters) = world.masters.as_ref() else {
         return Vec::new();
     };
-    let mut commands = vec!["mheal".to_owned(), "store up".into(), "commits 0".into()];
+    let mut commands = Vec::from(["mheal", "store up", "commits 0", "pushes 0"].map(String::from));
     for m in 0..masters.count() {
         commands.push(format!("mstart {m}"));
         commands.push(format!("mgo {m}"));

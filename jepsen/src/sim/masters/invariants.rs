@@ -10,7 +10,7 @@ use catena_chainnode::sim::World;
 use catena_master::control::limits::{
     EXCLUSION_INTERVAL, LEARNER_LAG_RECORDS_MAX, out_of_service_max,
 };
-use catena_master::control::{AbsenceReason, Observed};
+use catena_master::control::{AbsenceReason, Discrepancy, Observed};
 use catena_master::state::{
     Applied, ChainStep, Change, Command, Controller, Evidence, MasterState, Removal, WallMs,
 };
@@ -299,6 +299,29 @@ impl Invariants {
                     .oracle
                     .report_violation("a peer must confirm a node's death", what);
             }
+        }
+    }
+
+    /// Checks that node `n`, whose push waits for the rate limit, is held only to configs that it was
+    /// sent or has had. `known` is the newest that it was sent or has now.
+    pub(super) fn check_waiting(
+        &self,
+        world: &mut World,
+        n: u64,
+        known: ConfigPosition,
+        found: &[Discrepancy],
+    ) {
+        let held = self.held.iter().filter(|((node, _), _)| *node == n);
+        let known = held
+            .map(|(_, (position, _))| *position)
+            .fold(known, Ord::max);
+        let is_blame = |discrepancy: &&Discrepancy| {
+            matches!(discrepancy, Discrepancy::Stale { node, wanted, .. }
+                if node.get() == n && *wanted > known)
+        };
+        if let Some(blame) = found.iter().find(is_blame) {
+            let rule = "a node that waits for its push is not stale";
+            world.oracle.report_violation(rule, blame.to_string());
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use catena_chainnode::sim::World;
-use catena_master::leader::{Leader, Rejection, StepInput, SubscriptionId};
+use catena_master::leader::{Leader, Rejection, StepInput, StepOutput, SubscriptionId};
 use catena_master::state::{Change, Command, Controller, MasterState, Mutant};
 use catena_proto::config::{ConfigPosition, Settings};
 use catena_proto::ids::NodeId;
@@ -60,6 +60,8 @@ pub(super) struct Term {
     committed: usize,
     stored: ConfigPosition,
     stored_at: Option<Mono>,
+    /// The node whose push the rate limit refused in the last step.
+    throttled: Option<u64>,
     /// The time at which another master was elected without this one noticing.
     pub(super) deposed: Option<Mono>,
 }
@@ -74,6 +76,7 @@ impl Master {
             committed: 0,
             stored: ConfigPosition::default(),
             stored_at: None,
+            throttled: None,
             deposed: None,
         });
     }
@@ -205,7 +208,15 @@ impl Masters {
             is_proposing: !term.proposing.is_empty() || self.masters[m].applied < term.committed,
         };
         let links = &mut self.links;
-        let commands = term.leader.step(input, &mut Sender { links, now }).commands;
+        let StepOutput {
+            commands, found, ..
+        } = term.leader.step(input, &mut Sender { links, now });
+        let throttled = std::mem::replace(&mut term.throttled, self.links.throttled.take());
+        if let Some((n, agent)) = throttled.and_then(|n| Some((n, self.agents.get(&n)?))) {
+            let pushed = self.links.pushed.get(&n).copied().unwrap_or_default();
+            let known = pushed.max(agent.config.position);
+            self.invariants.check_waiting(world, n, known, &found);
+        }
         for (_, seen) in term.leader.observed().nodes() {
             check_delta_history(world, state, seen.acked);
         }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use catena_master::leader::{Sent, SubscriptionId, Transport};
+use catena_proto::config::ConfigPosition;
 use catena_proto::report::{MasterFrame, NodeFrame};
 use catena_proto::time::Mono;
 
@@ -42,6 +43,10 @@ pub(super) struct Links {
     /// The rate limit of pushes, as the least time between two, and the time of the last one.
     pub(super) push_interval: Duration,
     pushed_at: Mono,
+    /// The newest config that any master has sent to each node.
+    pub(super) pushed: BTreeMap<u64, ConfigPosition>,
+    /// The node whose push the rate limit has just refused.
+    pub(super) throttled: Option<u64>,
 }
 
 impl Links {
@@ -115,11 +120,22 @@ pub(super) struct Sender<'a> {
 
 impl Transport for Sender<'_> {
     fn send(&mut self, to: SubscriptionId, frame: &MasterFrame) -> Sent {
+        let position = match frame {
+            MasterFrame::Push(delta) => Some(delta.to),
+            MasterFrame::ReadSnapshot(newest) => Some(*newest),
+            _ => None,
+        };
+        let push = self.links.get(to.0).map(|stream| stream.node).zip(position);
         if !matches!(frame, MasterFrame::Alive | MasterFrame::Delete(_)) {
             if self.now.since(self.links.pushed_at) < self.links.push_interval {
+                self.links.throttled = push.map(|(node, _)| node);
                 return Sent::Throttled;
             }
             self.links.pushed_at = self.now;
+        }
+        if let Some((node, position)) = push {
+            let newest = self.links.pushed.entry(node).or_default();
+            *newest = position.max(*newest);
         }
         self.links
             .send_to_node(to.0, self.now, ToNode::Frame(frame.clone()));

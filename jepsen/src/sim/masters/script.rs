@@ -26,6 +26,7 @@
 //! | `op split KEY` | an operator splits the shard |
 //! | `op settings good\|bad\|pause\|resume` | starts, pauses or resumes a settings rollout |
 //! | `expect outside N` | checks that no chain has N |
+//! | `expect epoch N EPOCH` | checks that the config of node N has the chain in this or a later epoch |
 //! | `expect converged`, `expect no-duplicates` | checks the desired state; that all duplicates exited |
 
 use std::time::Duration;
@@ -154,7 +155,7 @@ impl Masters {
             ["copy", n] => {
                 self.duplicates.insert(n.parse().ok()?);
             }
-            ["expect", what @ ..] => self.expect(world, what)?,
+            ["expect", what @ ..] => self.expect(world, shard, what)?,
             ["store", "down"] => self.store.down = true,
             ["store", "up"] => self.store.down = false,
             ["store", "empty"] => self.store.empty(),
@@ -166,7 +167,7 @@ impl Masters {
     }
 
     /// Executes an `expect` command: reports a violation unless the named condition holds now.
-    fn expect(&self, world: &mut World, what: &[&str]) -> Option<()> {
+    fn expect(&self, world: &mut World, shard: ShardId, what: &[&str]) -> Option<()> {
         let (rule, violation) = match what {
             ["outside", n] => {
                 let node = NodeId::new(n.parse().ok()?);
@@ -174,6 +175,13 @@ impl Masters {
                 let chain = chains.find(|chain| chain.position(node).is_some());
                 let violation = chain.map(|c| format!("node {node} is in shard {}", c.shard));
                 ("a stale member is removed, like a dead one", violation)
+            }
+            ["epoch", n, epoch] => {
+                let chain = self.agents.get(&n.parse().ok()?)?.config.chains.get(&shard);
+                let held = chain.map_or(0, |chain| chain.epoch.get());
+                let is_behind = held < epoch.parse::<u64>().ok()?;
+                let violation = is_behind.then(|| format!("node {n} has epoch {held}"));
+                ("a throttled node gets its push in its turn", violation)
             }
             ["converged"] => ("the masters converge", self.divergence(world)),
             ["no-copies"] => {
