@@ -13,6 +13,7 @@ mod manifest;
 mod outline;
 mod policy;
 mod reuse;
+mod row_span;
 mod sample;
 mod snapshot;
 mod sstable;

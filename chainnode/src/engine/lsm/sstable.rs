@@ -30,6 +30,7 @@ use super::super::{EngineOptions, open};
 use super::error::Error;
 use super::keys::{KeySpan, PADDING, SAMPLE};
 use super::outline::{Outline, OutlineBuilder};
+use super::row_span::RowSpan;
 use super::table_files::{Stamp, TableFiles};
 
 const TAG_BYTES: usize = 4;
@@ -372,6 +373,7 @@ struct Checked {
 pub(super) struct SsTable {
     pub(super) info: TableInfo,
     pub(super) outline: Outline,
+    pub(super) rows: RowSpan,
     /// The table's `lsm-tree` tree. Declared before `files`, so that it is closed before they are
     /// removed.
     tree: AnyTree,
@@ -393,6 +395,7 @@ impl SsTable {
         Self {
             info,
             outline: Outline::default(),
+            rows: RowSpan::default(),
             tree,
             files,
             _pinned: pin,

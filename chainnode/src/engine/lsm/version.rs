@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use foldhash::fast::FixedState;
 
+use super::ROWS_PREFIX;
 use super::error::Error;
 use super::keys::KeySpan;
 use super::sstable::{Cell, Cells, SsTable, Value};
@@ -19,6 +20,15 @@ pub(super) struct Fragment {
     pub(super) table: Arc<SsTable>,
     /// The visible key range; never empty.
     pub(super) keys: KeySpan,
+}
+
+impl Fragment {
+    /// Returns false if the table has no entry under `key`, which lies in the fragment's range.
+    fn may_have(&self, key: &[u8]) -> bool {
+        let is_row = |key: &[u8]| key.first() == Some(&ROWS_PREFIX);
+        let has_only_rows = is_row(&self.keys.start) && is_row(&self.keys.end);
+        has_only_rows || !is_row(key) || self.table.rows.may_have(&self.table, key)
+    }
 }
 
 impl From<(SsTable, KeySpan)> for Fragment {
@@ -65,11 +75,11 @@ impl SortedRun {
             .splice(positions, before.into_iter().chain(new).chain(after));
     }
 
-    fn get(&self, key: &[u8]) -> Result<Option<Value>, Error> {
-        match self.0.get(self.0.partition_point(|p| p.keys.end <= key)) {
-            Some(part) if part.keys.start <= key => part.table.get(key),
-            _ => Ok(None),
-        }
+    /// Returns the only table that may have an entry under `key`.
+    pub(super) fn table_for(&self, key: &[u8]) -> Option<&SsTable> {
+        let position = self.0.partition_point(|part| part.keys.end <= key);
+        let part = self.0.get(position)?;
+        (part.keys.start <= key && part.may_have(key)).then_some(&part.table)
     }
 
     /// Iterates over a non-empty range. `read` opens each table when the iteration reaches it.
@@ -101,8 +111,9 @@ pub(super) struct Version {
 impl Version {
     /// Returns the newest entry under a table key.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Value>, Error> {
-        let mut runs = self.runs.iter().rev();
-        runs.find_map(|run| run.get(key).transpose()).transpose()
+        let mut tables = self.runs.iter().rev().filter_map(|run| run.table_for(key));
+        let newest = tables.find_map(|table| table.get(key).transpose());
+        newest.transpose()
     }
 
     /// Iterates over the newest entries of a non-empty range, tombstones included.

@@ -61,7 +61,7 @@ fn cases() -> Vec<(Harm, &'static str)> {
 }
 
 /// Returns the offsets of the blocks of a table file.
-fn block_offsets(file: &[u8]) -> Vec<usize> {
+pub(super) fn block_offsets(file: &[u8]) -> Vec<usize> {
     let magic = &file[..4];
     let offsets = 0..file.len();
     offsets

@@ -5,6 +5,7 @@
 )]
 
 mod lost_files;
+mod point_reads;
 mod sorted_loads;
 
 use std::fs;
