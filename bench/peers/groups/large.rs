@@ -4,6 +4,7 @@
 
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 
 use catena_bench::{Distribution, Keys, Workload};
 
@@ -77,9 +78,10 @@ async fn start(
     Servers::start(system, binary, &Vec::from_iter(flags.split_whitespace())).await
 }
 
-/// Loads the keys, and fills the caches.
+/// Loads the keys, and fills the page cache and the servers' caches.
 async fn fill(run: &mut Run<'_>, servers: &Servers, keys: Keys) -> Result<(), BoxError> {
     run.preload(servers, &keys, false).await?;
+    read_files(servers.dir())?;
     let duration = CACHE_FILL_PER_KEY
         .mul_f64(keys.count() as f64)
         .max(run.args.seconds);
@@ -89,40 +91,45 @@ async fn fill(run: &mut Run<'_>, servers: &Servers, keys: Keys) -> Result<(), Bo
     Ok(())
 }
 
+/// Reads all files under `path`. The kernel may have evicted them during the load, and random gets
+/// would take minutes to bring them back.
+fn read_files(path: &Path) -> io::Result<()> {
+    let read = || {
+        if path.is_file() {
+            io::copy(&mut fs::File::open(path)?, &mut io::sink())?;
+        } else if path.is_dir() {
+            fs::read_dir(path)?.try_for_each(|entry| read_files(&entry?.path()))?;
+        }
+        Ok(())
+    };
+    read().or_else(|error: io::Error| match error.kind() {
+        // A running server removes files.
+        io::ErrorKind::NotFound => Ok(()),
+        _ => Err(error),
+    })
+}
+
 async fn against_small(
     run: &mut Run<'_>,
     large: &Servers,
     small: &Servers,
 ) -> Result<(), BoxError> {
     let args = run.args;
-    let gets =
-        |count, distribution| Scenario::new(Workload::Get, rows(count, distribution), args.seconds);
-    let uniform = [
-        (
-            loads::SMALL_UNIFORM,
-            small,
-            gets(args.keys, Distribution::Uniform),
-        ),
-        (
-            loads::LARGE_UNIFORM,
-            large,
-            gets(args.large_keys, Distribution::Uniform),
-        ),
-    ];
+    let steps = |distribution, small_name, large_name| {
+        let gets = |count| Scenario::new(Workload::Get, rows(count, distribution), args.seconds);
+        [
+            (small_name, small, gets(args.keys)),
+            (large_name, large, gets(args.large_keys)),
+        ]
+    };
+    let uniform = steps(
+        Distribution::Uniform,
+        loads::SMALL_UNIFORM,
+        loads::LARGE_UNIFORM,
+    );
     run.rounds(&uniform, Duration::ZERO).await?;
     // Uniform gets evict the hot keys, so the distributions do not alternate.
-    let zipf = [
-        (
-            loads::SMALL_ZIPF,
-            small,
-            gets(args.keys, Distribution::Zipf),
-        ),
-        (
-            loads::LARGE_ZIPF,
-            large,
-            gets(args.large_keys, Distribution::Zipf),
-        ),
-    ];
+    let zipf = steps(Distribution::Zipf, loads::SMALL_ZIPF, loads::LARGE_ZIPF);
     run.sample(large, &zipf[1].2).await?;
     run.rounds(&zipf, Duration::ZERO).await
 }

@@ -75,6 +75,11 @@ impl Servers {
         Ok(servers)
     }
 
+    /// Returns the directory with the data of all servers.
+    pub(crate) fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
     /// Waits until background work such as compaction has ended, for at most `limit`.
     pub(crate) async fn settle(&self, limit: Duration) {
         let started = Instant::now();
