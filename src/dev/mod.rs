@@ -78,8 +78,8 @@ pub(crate) struct Args {
     /// Storage engine of the nodes [default: lsm, formerly named fjall]
     #[arg(long, value_parser = engine_parser(), value_name = "NAME")]
     engine: Option<EngineKind>,
-    /// Total memory budget of all nodes, such as 4GiB [default: a quarter of the machine's or
-    /// cgroup's memory]
+    /// Total memory budget of all nodes, such as 4GiB; each gets at least 128MiB [default: a quarter
+    /// of the machine's or cgroup's memory]
     #[arg(long, env = "CATENA_MEMORY_BUDGET", value_parser = memory_budget, value_name = "SIZE")]
     memory_budget: Option<u64>,
     /// Write the IDs, addresses, PIDs and command lines to this JSON file once the cluster serves
