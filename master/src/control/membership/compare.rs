@@ -326,10 +326,14 @@ impl Comparison<'_> {
                 found.push(Discrepancy::UselessLearner { shard, node, why });
                 continue;
             }
-            let all_in_sync = chain
-                .members
-                .iter()
-                .all(|m| record.in_sync().contains(&m.node));
+            // A member with a new disk counts as in sync until that disk is registered.
+            let is_in_sync = |member: NodeId| {
+                let registered = self.config.nodes.get(&member).map(|info| info.disk);
+                let seen = self.observed.node(member);
+                record.in_sync().contains(&member)
+                    && seen.is_none_or(|seen| Some(seen.disk) == registered)
+            };
+            let all_in_sync = chain.members.iter().all(|member| is_in_sync(member.node));
             let seen = self.observed.node(node);
             let Some(seen) = seen.filter(|s| s.is_reporting(self.now)) else {
                 continue;
