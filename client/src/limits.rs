@@ -18,6 +18,10 @@ pub(crate) const TURN_REQUESTS: u32 = 128;
 /// Maximum number of requests in a load-balancing turn. A turn is extended up to this limit while
 /// an unsent frame still has room, so that the frame fills up.
 pub(crate) const TURN_REQUESTS_MAX: u32 = 384;
+/// The size of an unsent frame from which further reads may go to another member. With all its reads
+/// in one frame, a client and the member would each idle while the other works. Frames of half this
+/// size cost the members a quarter of their capacity.
+pub(crate) const MEMBER_FRAME_REQUESTS: usize = 128;
 /// Time for which reads stay with one member unless another has a smaller backlog, in milliseconds.
 /// A frame costs the member less while its CPU caches are warm.
 pub(crate) const STAY_MS: u64 = 2;

@@ -78,7 +78,7 @@ impl Stream for Frames {
             return Poll::Pending;
         }
         this.yielded = false;
-        this.pipe.batching.store(false, Ordering::Relaxed);
+        this.pipe.batched.store(0, Ordering::Relaxed);
         let now = now();
         let open_for = now.saturating_duration_since(this.opened);
         in_flight.pack(this.connection, now, open_for, context.waker())

@@ -283,6 +283,11 @@ impl InFlight {
         !self.queue.is_empty() && (self.was_batch || self.cells.len() - self.vacant.len() > 1)
     }
 
+    /// Returns the number of requests that wait to be sent.
+    pub(crate) fn queued(&self) -> usize {
+        self.queue.len()
+    }
+
     /// Returns true if further requests should join the queued frame instead of using another
     /// connection.
     pub(crate) fn frame_has_room(&self) -> bool {

@@ -13,7 +13,7 @@ mod socket;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
@@ -38,8 +38,8 @@ pub(crate) struct Pipe {
     /// True while the connection is broken. It mirrors the state in `in_flight`, and can be read
     /// without the lock.
     down: AtomicBool,
-    /// True if an unsent frame has capacity for more requests.
-    batching: AtomicBool,
+    /// The number of requests in the unsent frame, or 0 unless it has capacity for more.
+    batched: AtomicUsize,
     /// True once requests have been sent in batches.
     busy: AtomicBool,
     /// True once the connection task has been spawned.
@@ -60,7 +60,7 @@ impl Pipe {
                 options.queue_bytes_max,
             )),
             down: AtomicBool::new(false),
-            batching: AtomicBool::new(false),
+            batched: AtomicUsize::new(0),
             busy: AtomicBool::new(false),
             started: AtomicBool::new(false),
             wanted: AtomicBool::new(false),
@@ -102,7 +102,8 @@ impl Pipe {
     }
 
     fn finish_submitting(&self, in_flight: MutexGuard<'_, InFlight>, needs_sweep: bool) {
-        (self.batching).store(in_flight.frame_has_room(), Ordering::Relaxed);
+        let batched = in_flight.queued() * usize::from(in_flight.frame_has_room());
+        self.batched.store(batched, Ordering::Relaxed);
         drop(in_flight);
         if needs_sweep {
             self.sweep.notify_one();
@@ -116,7 +117,12 @@ impl Pipe {
 
     /// Returns true if another request would join an unsent frame.
     pub(crate) fn is_batching(&self) -> bool {
-        self.batching.load(Ordering::Relaxed) && !self.is_down()
+        self.is_batching_below(usize::MAX)
+    }
+
+    /// Like [`Self::is_batching`], for a frame with fewer than `requests`.
+    pub(crate) fn is_batching_below(&self, requests: usize) -> bool {
+        (1..requests).contains(&self.batched.load(Ordering::Relaxed)) && !self.is_down()
     }
 
     /// Returns true if the pipe has ever had several requests to send at once.

@@ -16,7 +16,7 @@ use catena_proto::limits::SHARDS_MAX;
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
-use crate::limits::{AVOID_DURATION, BACKLOG_STEP};
+use crate::limits::{AVOID_DURATION, BACKLOG_STEP, MEMBER_FRAME_REQUESTS};
 use crate::node::{Environment, Node};
 use crate::pipe::Pipe;
 use crate::plan::routes::{Learned, RouteTable};
@@ -122,7 +122,7 @@ impl ChainHandle {
 
 impl MemberState {
     fn is_batching(&self) -> bool {
-        self.node.pipes().any(Pipe::is_batching)
+        (self.node.pipes()).any(|pipe| pipe.is_batching_below(MEMBER_FRAME_REQUESTS))
     }
 
     /// Returns the number of this client's outstanding requests at the member, or `None` if the

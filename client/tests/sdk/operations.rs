@@ -224,6 +224,24 @@ async fn requests_of_many_tasks_share_frames() {
     assert!(node.frames * 4 < node.reads, "{} frames", node.frames);
 }
 
+#[tokio::test]
+async fn a_large_burst_of_reads_gives_each_member_one_frame() {
+    let cluster = Cluster::start(3, &[]);
+    let client = cluster.client(Options::default()).await;
+    // Each read is queued before any is sent.
+    let reads = (0..3 * 128).map(|_| client.get("k"));
+    let mut reads = Vec::from_iter(reads.map(Box::pin));
+    for read in &mut reads {
+        assert!(futures::FutureExt::now_or_never(read).is_none());
+    }
+    futures::future::try_join_all(reads).await.expect("gets");
+    for node in 1..=3 {
+        let mut world = cluster.world();
+        let member = world.node(node);
+        assert_eq!((member.reads, member.frame_requests_max), (128, 128));
+    }
+}
+
 /// Sleeps past the 2 ms for which reads stay with a member, so that the next turn goes to another.
 #[allow(clippy::disallowed_methods, reason = "time itself is the condition")]
 async fn wait_for_rotation() {
@@ -315,9 +333,10 @@ async fn node_status_is_available_by_id_and_by_address() {
 async fn reads_that_fit_a_frame_are_not_split_among_members() {
     let cluster = Cluster::start(3, &[]);
     let client = cluster.client(Options::default()).await;
-    for expected in [[200, 0, 0], [200, 200, 0], [200, 200, 200]] {
+    // Every second burst passes the end of a turn.
+    for expected in [[120, 0, 0], [240, 0, 0], [240, 120, 0], [240, 240, 0]] {
         wait_for_rotation().await;
-        let read = client.get_many(["k"; 200], catena_client::Consistency::Linearizable);
+        let read = client.get_many(["k"; 120], catena_client::Consistency::Linearizable);
         read.await.expect("gets");
         assert_eq!(
             [1, 2, 3].map(|node| cluster.world().node(node).reads),
