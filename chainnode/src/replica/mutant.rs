@@ -157,5 +157,7 @@ catena_proto::named! {
         EngineAwaitedForever = "engine-awaited-forever",
         /// M4: a learner waits for its engine although its chain has only one copy.
         EngineAwaitedByLastCopy = "engine-awaited-by-last-copy",
+        /// CRAQ: a page checks the newest pending write of its range, not the first in scan order.
+        PageChecksNewestPending = "page-checks-newest-pending",
     }
 }

@@ -101,6 +101,38 @@ async fn a_short_scan_merges_the_engine_with_recent_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_short_scan_waits_for_a_write_among_its_rows_and_for_no_other() {
+    let mut cluster = Cluster::start(EngineKind::Memory).await;
+    let (mut short, mut long) = (cluster.pipe(1).await, cluster.pipe(1).await);
+    let row = |key: &str, value: &str| (key.to_owned().into(), value.to_owned().into());
+    // On a slow machine, the head's lease may end before the scans.
+    for _ in 0..20 {
+        let mut writer = cluster.pipe(1).await;
+        for key in ["a", "b", "c"] {
+            writer.put(key, "old").await;
+        }
+        let last = cluster.replica(1).await.expect("a status").last_seq;
+        cluster.stop_node(3).await;
+        let write = tokio::spawn(async move { writer.put("b", "new").await });
+        cluster.until_node(1, |it| it.last_seq > last).await;
+        let before_the_commit = async {
+            let scanned = rows(&mut short, scan_from("", 1)).await;
+            cluster.start_node(3).await;
+            scanned
+        };
+        let scans = tokio::join!(rows(&mut long, scan_from("", 2)), before_the_commit);
+        write.await.expect("the write commits");
+        if scans.0 != Err(Reason::NotReady) {
+            assert_eq!(scans.0, Ok(vec![row("a", "old"), row("b", "new")]));
+        }
+        if scans.1 != Err(Reason::NotReady) {
+            return assert_eq!(scans.1, Ok(vec![row("a", "old")]));
+        }
+    }
+    panic!("every scan was refused");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pipe_refuses_the_scans_that_are_not_short_or_too_many() {
     let cluster = Cluster::start(EngineKind::Memory).await;
     let mut head = cluster.pipe(1).await;

@@ -208,6 +208,11 @@ pub const SCHEDULES: &[Schedule] = &[
         "M4: a learner's wait"
     ),
     schedule!(
+        PageChecksNewestPending,
+        "page-checks-newest-pending",
+        "a scan page is a snapshot"
+    ),
+    schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",
         "a peer must confirm"

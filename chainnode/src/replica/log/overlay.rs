@@ -227,6 +227,19 @@ impl Overlay {
             .map(|effect_ref| effect_ref.seq)
     }
 
+    /// Iterates over the keys of the range that records above `commit` touch, newest first.
+    pub(in crate::replica) fn pending_keys(
+        &self,
+        range: &KeyRange,
+        commit: Seq,
+    ) -> impl Iterator<Item = &[u8]> {
+        let newest_first = self.index.iter().rev();
+        newest_first
+            .take_while(move |effect_ref| effect_ref.seq > commit)
+            .map(|effect_ref| self.key_of(effect_ref))
+            .filter(|key| range.contains(key))
+    }
+
     /// Returns the committed state of each key of the range that the overlay has, in key order.
     pub(in crate::replica) fn range(
         &self,

@@ -169,6 +169,18 @@ impl Replica {
         self.overlay.range_wait(range, self.commit())
     }
 
+    /// Returns the first key in scan order that an uncommitted record touches. A page that ends
+    /// before it need not wait, because it says nothing about the later keys.
+    pub(crate) fn first_pending(&self, range: &KeyRange, reverse: bool) -> Option<Bytes> {
+        let mut keys = self.overlay.pending_keys(range, self.commit());
+        let first = match reverse {
+            _ if self.has_mutant(Mutant::PageChecksNewestPending) => keys.next(),
+            true => keys.max(),
+            false => keys.min(),
+        };
+        first.map(Bytes::copy_from_slice)
+    }
+
     /// Returns the committed state of each key in `range` that the engine may lack, in key order.
     #[must_use]
     pub fn overlay_range(&self, range: &KeyRange) -> Vec<(Bytes, KeyState)> {

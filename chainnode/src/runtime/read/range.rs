@@ -28,6 +28,10 @@ const SNAPSHOT_ATTEMPTS_MAX: usize = 16;
 /// and stops when its client has gone.
 pub(super) const PAGE_TOMBSTONES_MAX: usize = 16 << 10;
 
+/// The largest page that is read without waiting for the pending writes in its range, which mostly
+/// lie beyond the page. If one does not, the page is read twice.
+const OPTIMISTIC_ROWS_MAX: usize = 256;
+
 /// The committed state of a range at one point in time.
 pub(super) struct Snapshot {
     pub(super) view: ReadView,
@@ -35,6 +39,8 @@ pub(super) struct Snapshot {
     /// The first key in scan order that a transaction has locked. No linearizable page may cover it
     /// (T12).
     pub(super) locked: Option<Bytes>,
+    /// The first key in scan order that an uncommitted record touches.
+    pending: Option<Bytes>,
 }
 
 /// A view of the engine, and the snapshots that it completes.
@@ -45,8 +51,18 @@ type Snapshots<'a> = (Box<dyn View + 'a>, Vec<Snapshot>);
 enum Admission {
     /// The view that admitted a linearizable read.
     Lease(ReadView),
+    /// The same for a read that has not waited for pending records. Its page may cover none.
+    Optimistic(ReadView),
     /// The bound in positions of this shard, and the position that the client has named.
     Stale(StaleBound, Seq),
+}
+
+/// The reason why a page must be read again.
+enum Obstacle {
+    /// An optimistic page covers a pending record.
+    Pending,
+    /// A key is locked in this range, which the page would cover.
+    Lock(KeyRange),
 }
 
 /// Returns the first key of `range` that the replica's config in force excludes (rule P2).
@@ -63,6 +79,22 @@ impl ReadPath {
         outside.map_or(Ok(()), |key| Err(self.refusals.wrong_shard(shard.id, &key)))
     }
 
+    /// Admits a linearizable read of a range. Also returns the newest record that is pending in it.
+    fn admit_range(
+        &self,
+        shard: &Shard,
+        range: &KeyRange,
+    ) -> Result<(ReadView, Option<Seq>), Refusal> {
+        let (view, outside, wait) = {
+            let replica = shard.replica.read();
+            let outside = first_outside(&replica, range);
+            (replica.read_view(), outside, replica.range_wait(range))
+        };
+        self.check_inside(shard, outside)?;
+        self.admit(shard, &view)?;
+        Ok((view, wait))
+    }
+
     /// Waits until the records that are pending in a range now are committed, and for nothing
     /// newer. Returns the view that admitted the read.
     pub(crate) async fn wait_for_pending(
@@ -72,13 +104,7 @@ impl ReadPath {
         deadline: Mono,
     ) -> Result<ReadView, Refusal> {
         loop {
-            let (view, outside, wait) = {
-                let replica = shard.replica.read();
-                let outside = first_outside(&replica, range);
-                (replica.read_view(), outside, replica.range_wait(range))
-            };
-            self.check_inside(shard, outside)?;
-            self.admit(shard, &view)?;
+            let (view, wait) = self.admit_range(shard, range)?;
             let Some(seq) = wait else { return Ok(view) };
             if self.wait_for_commit(shard, view, seq, deadline).await? {
                 return Ok(view);
@@ -141,6 +167,7 @@ impl ReadPath {
                 view: replica.read_view(),
                 overlay: replica.overlay_range(range),
                 locked: replica.page_obstacle(range, reverse).cloned(),
+                pending: replica.first_pending(range, reverse),
             })
         };
         self.check_still_synced(shard, before).map(|()| snapshot)
@@ -214,9 +241,10 @@ impl ReadPath {
 
     /// Reads a page of a scan in the read pool.
     ///
-    /// Like a read of one key, it waits for the records that were pending in its range when it
-    /// arrived. A stale one does not wait for them, and returns its age. `deadline` ends that
-    /// wait, and `late` those for the pool and for locks.
+    /// Like a read of one key, it waits for the records that are pending in its range, and not for
+    /// later ones. A short page waits only if it covers such a record. A stale one does not wait
+    /// for them, and returns its age. `deadline` ends that wait, and `late` those for the pool and
+    /// for locks.
     pub(crate) async fn page(
         self: &Arc<Self>,
         shard: &Arc<Shard>,
@@ -230,11 +258,18 @@ impl ReadPath {
         shard.mark_read();
         shard.meter.on_read(&range.start);
         let mut waits = LockWaits::default();
+        let mut is_optimistic = limit.rows <= OPTIMISTIC_ROWS_MAX;
         loop {
             let admission = match stale {
                 Some(asked) => {
                     let here = self.wait_for_seen(shard, range, asked, deadline).await?;
                     Admission::Stale(here, asked.seen)
+                }
+                None if std::mem::take(&mut is_optimistic) => {
+                    match self.admit_range(shard, range)? {
+                        (view, None) => Admission::Lease(view),
+                        (view, Some(_)) => Admission::Optimistic(view),
+                    }
                 }
                 None => Admission::Lease(self.wait_for_pending(shard, range, deadline).await?),
             };
@@ -242,7 +277,8 @@ impl ReadPath {
             let read = move |reads: &Self| reads.read_page(&of, &keys, limit, reverse, admission);
             match self.in_pool(Lane::Scan, late, read).await? {
                 Ok(page) => return Ok(page),
-                Err(covered) => {
+                Err(Obstacle::Pending) => {}
+                Err(Obstacle::Lock(covered)) => {
                     self.outwait_locks(shard, &covered, &mut waits, late)
                         .await?
                 }
@@ -250,8 +286,7 @@ impl ReadPath {
         }
     }
 
-    /// Makes one try at a page. Blocks. If a key of a linearizable page is locked, returns the range
-    /// that the page would cover.
+    /// Makes one try at a page. Blocks.
     fn read_page(
         &self,
         shard: &Shard,
@@ -259,7 +294,7 @@ impl ReadPath {
         limit: PageLimit,
         reverse: bool,
         admission: Admission,
-    ) -> Result<Result<(ReadPage, Freshness), KeyRange>, Refusal> {
+    ) -> Result<Result<(ReadPage, Freshness), Obstacle>, Refusal> {
         let mut is_still_locked = false;
         if let Admission::Stale(bound, _) = admission {
             is_still_locked = shard
@@ -273,23 +308,27 @@ impl ReadPath {
             view,
             overlay,
             locked,
+            pending,
         } = snapshot;
         let freshness = match admission {
             Admission::Stale(bound, seen) => {
                 let locks = [is_still_locked, locked.is_some()];
                 at_least(self.admit_stale(shard, &view, bound, locks)?, seen)
             }
-            Admission::Lease(_) => Freshness::default(),
+            Admission::Lease(_) | Admission::Optimistic(_) => Freshness::default(),
         };
         let rows = page.rows.into_iter();
         let rows = rows.map(|(key, row)| (key, row.into_row(view.log_time)));
         let page = merge_through(rows.collect(), page.resume, overlay, limit, reverse);
         let page = page.map_err(|why| missing_base(&why))?;
-        if let Admission::Lease(admitted) = admission {
+        if let Admission::Lease(admitted) | Admission::Optimistic(admitted) = admission {
             self.verify(shard, &admitted)?;
-            let covered = locked.map(|key| (key, page.covered(range.clone(), reverse)));
-            if let Some((_, covered)) = covered.filter(|(key, covered)| covered.contains(key)) {
-                return Ok(Err(covered));
+            let pending = pending.filter(|_| matches!(admission, Admission::Optimistic(_)));
+            let covered = || page.covered(range.clone(), reverse);
+            if pending.is_some_and(|key| covered().contains(&key)) {
+                return Ok(Err(Obstacle::Pending));
+            } else if locked.is_some_and(|key| covered().contains(&key)) {
+                return Ok(Err(Obstacle::Lock(covered())));
             }
         }
         Ok(Ok((page, freshness)))

@@ -190,9 +190,6 @@ impl World {
             .chain()
             .map_or_else(|| self.range(), |it| it.range.clone());
         let range = intersect(range, own);
-        if let Some(seq) = replica.range_wait(&range) {
-            return Err(format!("waits until {seq} is committed"));
-        }
         let overlay = replica.overlay_range(&range);
         let limit = PageLimit {
             rows: rows_max,
@@ -205,7 +202,12 @@ impl World {
             reverse,
         );
         let page = page.map_err(|why| why.to_string())?;
+        let pending = replica.first_pending(&range, reverse);
+        let wait = replica.range_wait(&range);
         let range = page.covered(range, reverse);
+        if let Some(seq) = wait.filter(|_| pending.is_some_and(|key| range.contains(&key))) {
+            return Err(format!("waits until {seq} is committed"));
+        }
         if let Some(key) = replica.page_obstacle(&range, reverse) {
             return Err(format!("waits for the lock on {}", key.escape_ascii()));
         }
