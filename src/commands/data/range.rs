@@ -5,6 +5,7 @@ use catena_client::ScanRange;
 
 use super::Encoding;
 use crate::cli::exit::Failure;
+use crate::cli::output::note;
 
 /// A key range: a prefix, or two bounds.
 #[derive(Debug, clap::Args)]
@@ -29,10 +30,17 @@ impl KeyRangeArgs {
         };
         Ok(match bytes("prefix", &self.prefix)? {
             Some(prefix) => ScanRange::prefix(prefix),
-            None => ScanRange::between(
-                bytes("--from", &self.from)?.unwrap_or_default(),
-                bytes("--to", &self.to)?,
-            ),
+            None => {
+                let from = bytes("--from", &self.from)?.unwrap_or_default();
+                let to = bytes("--to", &self.to)?;
+                if to.as_ref().is_some_and(|to| *to < from) {
+                    note(
+                        "warning: the range is empty, because --from sorts after --to\n\
+                         help: swap them; --from is the lower bound in either direction\n",
+                    );
+                }
+                ScanRange::between(from, to)
+            }
         })
     }
 }

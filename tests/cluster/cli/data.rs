@@ -230,6 +230,9 @@ fn scans(cluster: &Cluster) {
     assert_eq!(keys(&["--prefix", "s/", "--limit", "2"]), ["s/1", "s/2"]);
     assert_eq!(keys(&["--from", "0s/2", "--to", "0s/3"]), ["0s/2"]);
     assert_eq!(keys(&["--prefix", "nothing"]), Vec::<Value>::new());
+    let swapped = cluster.run(&["scan", "--from", "z", "--to", "a", "--reverse"]);
+    let warning = swapped.ended(0).stderr;
+    assert!(warning.contains("--from sorts after --to"), "{warning}");
     let all = keys(&["--from", "0s/", "--to", "s/9"]);
     assert!(
         all.len() >= 5 && all[0] == "0s/1" && all[all.len() - 1] == "s/3",
