@@ -21,7 +21,7 @@ use parking_lot::{FairMutex, Mutex};
 use super::super::{CompactionProgress, EngineStats};
 use super::error::Error;
 use super::keys::{self, KeySpan, SAMPLE};
-use super::policy::{self, Garbage};
+use super::policy::{self, Garbage, ScanCredit};
 use super::sstable::JobNo;
 use super::state::Storage;
 use super::step::Step;
@@ -83,6 +83,7 @@ struct Schedule {
     hidden_bytes: u64,
     /// True while disk space is short. Merges then reuse no table, since that leaves garbage.
     is_short: bool,
+    scan_credit: ScanCredit,
 }
 
 /// The compaction of one store. Any thread may run its steps, one at a time.
@@ -214,7 +215,11 @@ impl Compactor {
         }
         let merging = schedule.jobs.last().map_or(0, |job| job.runs.end);
         let first_free = merging.max(schedule.corrupt.map_or(0, |(run, _)| run + 1));
-        if let Some(tier) = policy::tier_to_merge(&run_bytes[first_free..]) {
+        let (free, credit) = (&run_bytes[first_free..], &mut schedule.scan_credit);
+        let seeks = self.storage.extra_seeks.swap(0, Ordering::Relaxed);
+        credit.earn(seeks, self.storage.buffer_bytes);
+        let for_scans = || (!garbage.is_short).then(|| credit.spend(free)).flatten();
+        if let Some(tier) = policy::tier_to_merge(free).or_else(for_scans) {
             let job = Job::new(first_free + tier..run_bytes.len(), None);
             schedule.jobs.push(job);
         }

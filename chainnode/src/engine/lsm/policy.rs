@@ -6,6 +6,12 @@ const TIER_RATIO: u64 = 5;
 /// The number of runs above which runs are merged whatever their sizes, because a point read probes
 /// one filter for each run.
 const RUNS_TARGET: usize = 12;
+/// The bytes that a merge can rewrite in less CPU time than a scan needs to seek in one more run.
+const SEEK_BYTES: u64 = 1 << 10;
+/// The fewest runs that are merged for scans. With two, each flush would cause a merge.
+const SCAN_MERGE_RUNS_MIN: usize = 3;
+/// The least that a merge costs, in bytes rewritten: it syncs a table and a manifest.
+const MERGE_BYTES_MIN: u64 = 1 << 20;
 /// The number of runs that causes a write stall: a flush first runs compaction steps itself.
 pub(super) const RUNS_MAX: usize = 32;
 /// All runs are merged when they exceed this percentage of the live data. The documented bound is
@@ -73,6 +79,30 @@ pub(super) fn tier_to_merge(run_bytes: &[u64]) -> Option<usize> {
     tier.or((run_bytes.len() > RUNS_TARGET).then(|| smallest.unwrap_or(0)))
 }
 
+/// The bytes that merges may rewrite for the sake of scans, which seek in every run.
+///
+/// Scans earn it with their seeks beyond the first, so these merges cost no more than the seeks
+/// have.
+#[derive(Debug, Default)]
+pub(super) struct ScanCredit(u64);
+
+impl ScanCredit {
+    /// Adds the credit of `seeks`, up to `bytes_max`, which also limits the size of a merge.
+    pub(super) fn earn(&mut self, seeks: u64, bytes_max: u64) {
+        let earned = seeks.saturating_mul(SEEK_BYTES);
+        self.0 = self.0.saturating_add(earned).min(bytes_max);
+    }
+
+    /// Like [`tier_to_merge`], for the most runs that the credit covers. Deducts their cost.
+    pub(super) fn spend(&mut self, run_bytes: &[u64]) -> Option<usize> {
+        let firsts = 0..=run_bytes.len().checked_sub(SCAN_MERGE_RUNS_MIN)?;
+        let cost = |first: usize| run_bytes[first..].iter().sum::<u64>().max(MERGE_BYTES_MIN);
+        let first = firsts.into_iter().find(|first| cost(*first) <= self.0)?;
+        self.0 -= cost(first);
+        Some(first)
+    }
+}
+
 /// The inputs of [`Garbage::needs_full_compaction`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Garbage {
@@ -132,6 +162,21 @@ mod tests {
             let bound = u64::from(growths) * flushes;
             assert!(rewritten <= bound, "{rewritten} of {flushes}");
         }
+    }
+
+    #[test]
+    fn scans_pay_for_the_merges_of_the_newest_runs() {
+        const MIB: u64 = 1 << 20;
+        let (runs, mut credit) = ([60, 10, 2, 1, 1].map(|it| it * MIB), ScanCredit::default());
+        let mut spend_after = |mib: u64, runs: &[u64]| {
+            credit.earn(mib * MIB / SEEK_BYTES, 64 * MIB);
+            credit.spend(runs)
+        };
+        assert_eq!(spend_after(3, &runs), None);
+        assert_eq!(spend_after(1, &runs), Some(2));
+        assert_eq!(spend_after(0, &runs), None, "the credit is spent");
+        assert_eq!(spend_after(1000, &runs[3..]), None, "two runs stay");
+        assert_eq!(spend_after(1000, &runs), Some(1), "the credit is limited");
     }
 
     proptest! {

@@ -64,6 +64,10 @@ impl Reads for LsmSnapshot<'_> {
         let stopped = walk.run(keys::span(space, span), visit);
         let visited = &self.storage.entries_visited;
         visited.fetch_add(walk.visited, atomic::Ordering::Relaxed);
+        if space == Space::Rows {
+            let seeks = self.state.version.runs.len().saturating_sub(1) as u64;
+            (self.storage.extra_seeks).fetch_add(seeks, atomic::Ordering::Relaxed);
+        }
         stopped
     }
 }

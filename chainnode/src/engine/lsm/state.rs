@@ -63,6 +63,8 @@ pub(super) struct Storage {
     pub(super) table_bytes: u64,
     /// Entries that walks have read, tombstones included.
     pub(super) entries_visited: AtomicU64,
+    /// The runs beyond the first that walks over rows have met since compaction last looked.
+    pub(super) extra_seeks: AtomicU64,
     /// The directory lock, which keeps other users out of the directory.
     _lock: DirLock,
 }
@@ -107,6 +109,7 @@ impl Storage {
             buffer_bytes: options.write_buffer_bytes,
             table_bytes: policy::table_bytes(options.write_buffer_bytes, disk_size(path)),
             entries_visited: AtomicU64::new(0),
+            extra_seeks: AtomicU64::new(0),
             _lock: DirLock(lock),
         })
     }

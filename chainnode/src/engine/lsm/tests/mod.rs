@@ -114,6 +114,24 @@ fn wait_for_size(dir: &Path, bytes_max: u64) {
 }
 
 #[test]
+fn many_short_scans_get_their_runs_merged_and_a_few_do_not() {
+    let (_dir, store) = new_store(QUIET);
+    for run in 0..4 {
+        write(&store, (run..400).step_by(4), Some(&[7; 100]));
+        store.flush().expect("a flush");
+    }
+    let runs_after = |scans| {
+        for _ in 0..scans {
+            assert_eq!(first_key(&store.snapshot(), false), Some(key(0)));
+        }
+        while store.compaction.compactor.run_step().expect("a step") {}
+        store.storage.version().runs.len()
+    };
+    assert_eq!([runs_after(300), runs_after(100)], [4, 1]);
+    assert_eq!(count_rows(&store).expect("a walk"), 400);
+}
+
+#[test]
 fn a_wipe_reads_the_same_for_ten_times_the_rows_and_frees_their_space() {
     for rows in [5_000, 50_000] {
         let (dir, store) = new_store(QUIET);
