@@ -1,6 +1,7 @@
 //! Scans on a pipe.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 
 use bytes::Bytes;
 use catena_chainnode::engine::EngineKind;
@@ -111,12 +112,19 @@ async fn a_short_scan_waits_for_a_write_among_its_rows_and_for_no_other() {
         for key in ["a", "b", "c"] {
             writer.put(key, "old").await;
         }
+        // After a restart of the tail, writes commit before the head has a lease again.
+        cluster.until(|replica| replica.serving_reads).await;
         let last = cluster.replica(1).await.expect("a status").last_seq;
-        cluster.stop_node(3).await;
+        // The first poll stops the tail's replica. The rest of a shutdown can outlast a lease.
+        let mut stopped = pin!(cluster.nodes[2].take().expect("the tail").shutdown());
+        assert!(futures::poll!(&mut stopped).is_pending());
         let write = tokio::spawn(async move { writer.put("b", "new").await });
-        cluster.until_node(1, |it| it.last_seq > last).await;
+        cluster.until_node(1, |head| head.last_seq > last).await;
         let before_the_commit = async {
             let scanned = rows(&mut short, scan_from("", 1)).await;
+            let head = cluster.replica(1).await.expect("a status");
+            assert_eq!(head.commit_seq, last, "the write is still pending");
+            stopped.await;
             cluster.start_node(3).await;
             scanned
         };

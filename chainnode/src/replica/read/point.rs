@@ -173,10 +173,12 @@ impl Replica {
     /// before it need not wait, because it says nothing about the later keys.
     pub(crate) fn first_pending(&self, range: &KeyRange, reverse: bool) -> Option<Bytes> {
         let mut keys = self.overlay.pending_keys(range, self.commit());
-        let first = match reverse {
-            _ if self.has_mutant(Mutant::PageChecksNewestPending) => keys.next(),
-            true => keys.max(),
-            false => keys.min(),
+        let first = if self.has_mutant(Mutant::PageChecksNewestPending) {
+            keys.next()
+        } else if reverse {
+            keys.max()
+        } else {
+            keys.min()
         };
         first.map(Bytes::copy_from_slice)
     }
