@@ -7,8 +7,8 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
@@ -65,10 +65,10 @@ pub(crate) async fn serve_with_window(
     call: impl Fn(http::Request<Body>) -> Responding,
     stop: impl Future<Output = ()>,
 ) {
-    let started = StartedCalls::default();
+    let started = Arc::new(StartedCalls::default());
     let service = move |request: http::Request<Incoming>| call(request.map(Body::new));
     let mut connection = pin!(
-        Builder::new(started.clone())
+        Builder::new(Executor(Arc::downgrade(&started)))
             .timer(TokioTimer::new())
             .auto_date_header(false)
             .initial_stream_window_size(settings.window_bytes)
@@ -99,7 +99,7 @@ pub(crate) async fn serve_with_window(
                 }
                 return Poll::Ready(());
             }
-            calls.extend(started.0.lock().drain(..));
+            calls.extend(started.lock().drain(..));
             while calls.poll_next_unpin(context) == Poll::Ready(Some(())) {}
             Poll::Pending
         })
@@ -108,14 +108,20 @@ pub(crate) async fn serve_with_window(
 }
 
 /// The calls that a connection has started, and that its task has not polled yet.
-#[derive(Clone, Default)]
-struct StartedCalls(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
+type StartedCalls = Mutex<Vec<BoxFuture<'static, ()>>>;
 
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StartedCalls {
+/// Hands calls to the connection's task. Each call owns a clone, so with a strong reference, a call
+/// that is never polled would keep itself alive.
+#[derive(Clone)]
+struct Executor(Weak<StartedCalls>);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
     fn execute(&self, call: F) {
-        // The panic hook has logged a panic, which resets only that call.
-        let call = AssertUnwindSafe(call).catch_unwind().map(drop);
-        self.0.lock().push(call.boxed());
+        if let Some(started) = self.0.upgrade() {
+            // The panic hook has logged a panic, which resets only that call.
+            let call = AssertUnwindSafe(call).catch_unwind().map(drop);
+            started.lock().push(call.boxed());
+        }
     }
 }
 
@@ -233,6 +239,30 @@ mod tests {
         }
         types.sort_unstable();
         assert_eq!(types, [&[HEADERS; 31][..], &[RESET]].concat());
+    }
+
+    #[tokio::test]
+    async fn a_call_that_arrives_with_the_end_of_its_connection_is_dropped() {
+        let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
+        bytes.extend([0, 0, 3, HEADERS, 5, 0, 0, 0, 1, 0x83, 0x86, 0x84]);
+        let (mut client, requests) = tokio::io::duplex(1 << 16);
+        client.write_all(&bytes).await.expect("written");
+        let (client, (started, mut calls)) = (Mutex::new(Some(client)), mpsc::unbounded_channel());
+        let call = |_| {
+            drop(client.lock().take());
+            let (held, released) = tokio::sync::oneshot::channel::<()>();
+            started.send(released).expect("the test reads");
+            Box::pin(async move {
+                let _held = held;
+                std::future::pending().await
+            }) as Responding
+        };
+        let connection = tokio::io::join(requests, tokio::io::sink());
+        let (settings, stop) = (Http2Settings::default(), std::future::pending());
+        serve_connection(connection, settings, call, stop).await;
+        let mut released = calls.try_recv().expect("the call has started");
+        let dropped = tokio::sync::oneshot::error::TryRecvError::Closed;
+        assert_eq!(released.try_recv(), Err(dropped));
     }
 
     #[tokio::test]
