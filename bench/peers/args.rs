@@ -17,7 +17,8 @@ Starts each system on loopback in a temporary directory. Rows that need a binary
 skipped. Progress goes to stderr, the result to stdout.
 
 Examples:
-  cargo build --release -p catena -p catena-peers --bins --example peers
+  cargo build --release -p catena-peers --example peers
+  cargo build --release  # separately: together with an example, catena gets its test failpoints
   target/release/examples/peers --catena target/release/catena --etcd etcd --redis redis-server \\
       --kvrocks kvrocks --h2load h2load --out docs/performance
   target/release/examples/peers --catena target/release/catena --redis redis-server --only clients

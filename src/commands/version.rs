@@ -17,7 +17,8 @@ struct Version {
 /// Returns the enabled Cargo features that make the binary unfit for production.
 fn features() -> Vec<&'static str> {
     let all = [
-        ("testing", cfg!(feature = "testing")),
+        // A build that includes tests or examples enables it without this crate's own feature.
+        ("testing", catena_chainnode::runtime::TESTING),
         ("mutants", catena_chainnode::replica::MUTANTS),
     ];
     all.into_iter()

@@ -205,10 +205,7 @@ fn help_version_and_completions_need_no_cluster() {
     let version = run_json(&["version"]).ended(0).json();
     assert_eq!(version["version"], env!("CARGO_PKG_VERSION"));
     let features = version["features"].as_array().expect("a list");
-    assert_eq!(
-        features.contains(&json!("testing")),
-        cfg!(feature = "testing")
-    );
+    assert!(features.contains(&json!("testing")), "it has failpoints");
     for shell in ["bash", "zsh", "fish"] {
         assert!(
             run(&["completions", shell])
