@@ -78,19 +78,27 @@ pub(crate) enum Step {
 impl Operation {
     /// Returns the deadline of the next attempt.
     pub(crate) fn attempt_deadline(&self, now: Instant) -> Instant {
-        let deadline = self.deadline();
-        match self.kind {
-            Kind::Repeatable => deadline.min(now + READ_ATTEMPT_TIMEOUT),
-            Kind::Session => deadline.min(now + WRITE_ATTEMPT_TIMEOUT),
-            Kind::Once => deadline,
+        let timeout = match self.kind {
+            Kind::Repeatable => READ_ATTEMPT_TIMEOUT,
+            Kind::Session => WRITE_ATTEMPT_TIMEOUT,
+            Kind::Once => return self.deadline(),
+        };
+        // Each sum of an `Instant` is a function call, and most attempts are the first.
+        if now == self.began {
+            return now + timeout.min(self.timeout);
         }
+        self.deadline().min(now + timeout)
     }
 
     /// Like [`Self::attempt_deadline`], for an attempt that a slow link or disk may prolong. It may
     /// take as long as all earlier ones together, so that one is eventually long enough.
     pub(crate) fn patient_deadline(&self, now: Instant) -> Instant {
+        let usual = self.attempt_deadline(now);
+        if now == self.began {
+            return usual;
+        }
         let doubled = now + now.saturating_duration_since(self.began);
-        self.attempt_deadline(now).max(doubled.min(self.deadline()))
+        usual.max(doubled.min(self.deadline()))
     }
 
     /// Returns the current time. The first attempt reuses the start time, because a clock call

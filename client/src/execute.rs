@@ -18,7 +18,7 @@ use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::internal::transaction::{RANGES_MAX, Transaction, batch_of};
 use catena_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use catena_proto::op::{Command, Expect, Outcome, WriteOp};
-use futures::future::{BoxFuture, poll_fn};
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::context::{ClientContext, Operation, Step, Target};
@@ -26,7 +26,7 @@ use crate::limits::{
     CLOSE_TIMEOUT, LATE_AFTER, PIPE_REQUEST_BYTES_MAX, REQUEST_OVERHEAD_BYTES_MAX,
 };
 use crate::node::Node;
-use crate::pipe::{Call, Request};
+use crate::pipe::Request;
 use crate::plan::retry::{AttemptError, Kind};
 use crate::request::Consistency;
 use crate::response::Value;
@@ -338,29 +338,6 @@ impl ClientContext {
         let request = pipe_request(chain, body, weight, span);
         let call = node.pipe(&self.topology.env().io).call(request);
         self.finish_call(chain, node, call)
-    }
-
-    /// Waits for the response to a call on a pipe of `node`.
-    #[allow(
-        clippy::manual_async_fn,
-        reason = "an `async fn` would store the call twice"
-    )]
-    pub(crate) fn finish_call<'a>(
-        &'a self,
-        chain: &'a ChainHandle,
-        node: &'a Node,
-        mut call: Call<'a>,
-    ) -> impl Future<Output = Result<CallResponse, AttemptError>> + use<'a> {
-        async move {
-            let result = match poll_fn(|context| call.poll_until_late(context)).await {
-                Some(result) => result,
-                None => Box::pin(self.finish_late(chain, node, call)).await,
-            };
-            if let Err(AttemptError::NotSent(_)) = result {
-                node.want();
-            }
-            result
-        }
     }
 
     /// Handles an attempt for which no node is known: refreshes the route and backs off.

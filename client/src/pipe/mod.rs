@@ -101,6 +101,16 @@ impl Pipe {
         calls
     }
 
+    fn submit(&self, request: &Request<'_>, waker: &Waker) -> Result<Ticket, AttemptError> {
+        let mut in_flight = self.in_flight.lock();
+        let ticket = in_flight.submit(request, waker)?;
+        let writer = in_flight.take_writer();
+        let needs_sweep = in_flight.needs_earlier_expiry(request.deadline.min(request.late_at));
+        self.finish_submitting(in_flight, needs_sweep);
+        writer.into_iter().for_each(Waker::wake);
+        Ok(ticket)
+    }
+
     fn finish_submitting(&self, in_flight: MutexGuard<'_, InFlight>, needs_sweep: bool) {
         let batched = in_flight.queued() * usize::from(in_flight.frame_has_room());
         self.batched.store(batched, Ordering::Relaxed);
@@ -215,22 +225,22 @@ enum Stage<'a> {
     Done,
 }
 
-impl Call<'_> {
-    /// Polls the call. Returns `None` once it is late; it can then still be awaited.
-    pub(crate) fn poll_until_late(
-        &mut self,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<CallResponse, AttemptError>>> {
-        let submitted = match self.stage {
-            Stage::Waiting(ticket) => Some(ticket),
-            Stage::New(_) | Stage::Done => None,
+impl<'a> Call<'a> {
+    /// Returns true if the request has been submitted.
+    pub(crate) const fn is_submitted(&self) -> bool {
+        matches!(self.stage, Stage::Waiting(_))
+    }
+
+    /// Moves the call out if its response is late.
+    pub(crate) fn take_if_late(&mut self) -> Option<Call<'a>> {
+        let Stage::Waiting(ticket) = self.stage else {
+            return None;
         };
-        let polled = Pin::new(&mut *self).poll(context).map(Some);
-        let is_late = |ticket| self.pipe.in_flight.lock().is_late(ticket);
-        if polled.is_pending() && submitted.is_some_and(is_late) {
-            return Poll::Ready(None);
-        }
-        polled
+        let is_late = self.pipe.in_flight.lock().is_late(ticket);
+        is_late.then(|| Call {
+            pipe: self.pipe,
+            stage: std::mem::replace(&mut self.stage, Stage::Done),
+        })
     }
 
     /// Gives up on the call. The error says whether it may have been executed.
@@ -245,30 +255,24 @@ impl Call<'_> {
 impl Future for Call<'_> {
     type Output = Result<CallResponse, AttemptError>;
 
+    #[inline]
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
-        let waker = context.waker();
-        match std::mem::replace(&mut this.stage, Stage::Done) {
-            Stage::New(request) => {
-                let mut in_flight = this.pipe.in_flight.lock();
-                let ticket = match in_flight.submit(&request, waker) {
-                    Ok(ticket) => ticket,
-                    Err(failure) => return Poll::Ready(Err(failure)),
-                };
-                let writer = in_flight.take_writer();
-                let needs_sweep =
-                    in_flight.needs_earlier_expiry(request.deadline.min(request.late_at));
-                this.pipe.finish_submitting(in_flight, needs_sweep);
-                this.stage = Stage::Waiting(ticket);
-                if let Some(writer) = writer {
-                    writer.wake();
-                }
-                Poll::Pending
-            }
-            Stage::Waiting(ticket) => {
-                let polled = this.pipe.in_flight.lock().poll(ticket, waker);
-                if polled.is_pending() {
+        match &this.stage {
+            Stage::New(request) => match this.pipe.submit(request, context.waker()) {
+                Ok(ticket) => {
                     this.stage = Stage::Waiting(ticket);
+                    Poll::Pending
+                }
+                Err(failure) => {
+                    this.stage = Stage::Done;
+                    Poll::Ready(Err(failure))
+                }
+            },
+            &Stage::Waiting(ticket) => {
+                let polled = this.pipe.in_flight.lock().poll(ticket, context.waker());
+                if polled.is_ready() {
+                    this.stage = Stage::Done;
                 }
                 polled
             }

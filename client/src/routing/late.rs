@@ -3,7 +3,12 @@
 
 #![allow(clippy::disallowed_methods, reason = "runtime: timers")]
 
+use std::future::poll_fn;
+use std::task::Poll;
+
 use catena_proto::call::CallResponse;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use crate::context::ClientContext;
@@ -32,8 +37,39 @@ impl ClientContext {
         }
     }
 
-    /// Like [`Self::unless_removed`], for a call on a pipe that is already late.
-    pub(crate) async fn finish_late(
+    /// Like [`Self::unless_removed`], for a call on a pipe of `node`.
+    ///
+    /// It is not `async`, because each level of `await` copies the response.
+    pub(crate) fn finish_call<'a>(
+        &'a self,
+        chain: &'a ChainHandle,
+        node: &'a Node,
+        mut call: Call<'a>,
+    ) -> impl Future<Output = Result<CallResponse, AttemptError>> + use<'a> {
+        let mut late: Option<BoxFuture<'a, _>> = None;
+        poll_fn(move |context| {
+            loop {
+                let may_be_late = call.is_submitted();
+                let polled = match &mut late {
+                    None => call.poll_unpin(context),
+                    Some(late) => late.poll_unpin(context),
+                };
+                match &polled {
+                    Poll::Ready(Err(AttemptError::NotSent(_))) => node.want(),
+                    Poll::Pending if may_be_late => {
+                        if let Some(call) = call.take_if_late() {
+                            late = Some(self.finish_late(chain, node, call).boxed());
+                            continue;
+                        }
+                    }
+                    Poll::Ready(_) | Poll::Pending => {}
+                }
+                return polled;
+            }
+        })
+    }
+
+    async fn finish_late(
         &self,
         chain: &ChainHandle,
         node: &Node,

@@ -167,7 +167,10 @@ mod tests {
     #[test]
     fn scans_pay_for_the_merges_of_the_newest_runs() {
         const MIB: u64 = 1 << 20;
-        let (runs, mut credit) = ([60, 10, 2, 1, 1].map(|it| it * MIB), ScanCredit::default());
+        let (runs, mut credit) = (
+            [60, 10, 2, 1, 1].map(|mib| mib * MIB),
+            ScanCredit::default(),
+        );
         let mut spend_after = |mib: u64, runs: &[u64]| {
             credit.earn(mib * MIB / SEEK_BYTES, 64 * MIB);
             credit.spend(runs)
