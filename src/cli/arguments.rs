@@ -21,6 +21,12 @@ pub(crate) fn ttl(text: &str) -> Result<Ttl, String> {
     duration(text).map(|ttl| Ttl(Some(ttl)))
 }
 
+/// Parses the value of a `--limit` that is optional.
+pub(crate) fn limit(text: &str) -> Result<u64, &'static str> {
+    let count = text.parse().ok().filter(|count| *count > 0);
+    count.ok_or("expected a whole number of at least 1; omit the flag for no limit")
+}
+
 /// Parses a path, and expands `~` and variables in it.
 pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|path| resolve_path(&path))

@@ -5,9 +5,9 @@ use serde::Serialize;
 
 use super::range::KeyRangeArgs;
 use super::{Encoding, ReadArgs, StalenessLine, connect, millis};
-use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::{JsonBytes, Output};
+use crate::cli::{Global, arguments};
 
 /// Arguments of `catena scan`.
 #[derive(Debug, clap::Args)]
@@ -18,7 +18,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
     after: Option<String>,
     /// Return at most N keys [default: no limit]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N", value_parser = arguments::limit)]
     limit: Option<u64>,
     /// Scan in descending key order
     #[arg(long)]

@@ -6,9 +6,9 @@ use catena_client::{KeyChange, Previous, Seq, WatchEvent, WatchRange};
 use serde::Serialize;
 
 use super::{Encoding, PreviousLine, connect};
-use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::{JsonBytes, Output, note};
+use crate::cli::{Global, arguments};
 
 /// Arguments of `catena watch`.
 #[derive(Debug, clap::Args)]
@@ -35,7 +35,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "TOKEN", conflicts_with = "from_seq")]
     from: Option<String>,
     /// Exit after N changes, plus any others of the same atomic write [default: no limit]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N", value_parser = arguments::limit)]
     limit: Option<u64>,
     /// Add each key's `previous` value to the JSON output; it is omitted if the node does not have
     /// it

@@ -87,6 +87,7 @@ fn usage_errors_exit_with_status_2_a_message_and_help() {
         // Confirmation is impossible: there is no terminal and no --yes.
         &["chain", "recover", "1", "1", "--endpoints", DEAD_ENDPOINT],
         &["events", "--limit", "0", "--endpoints", DEAD_ENDPOINT],
+        &["scan", "--limit", "0", "--endpoints", DEAD_ENDPOINT],
         &["controller", "pause", "frob", "--endpoints", DEAD_ENDPOINT],
         &["settings", "set", "lease_ms", "--endpoints", DEAD_ENDPOINT],
         &[
