@@ -365,8 +365,8 @@ pub trait View: Send {
 /// A storage engine. Writes are serialized, and reads run concurrently with them.
 ///
 /// Calls may wait for the disk, so async tasks must not make them. The exceptions are `name`,
-/// `get_cached`, `prefetch`, `wipes`, `is_untouched`, `estimate_size`, `disk_usage`, `stats` and
-/// `corruption`.
+/// `get_cached`, `get_cached_with`, `prefetch`, `wipes`, `is_untouched`, `estimate_size`,
+/// `disk_usage`, `stats` and `corruption`.
 pub trait Engine: Send + Sync {
     /// Returns the name used in settings and errors.
     fn name(&self) -> &'static str;
@@ -383,6 +383,16 @@ pub trait Engine: Send + Sync {
     /// absent.
     fn get_cached(&self, _key: &[u8]) -> Option<Option<StoredRow>> {
         None
+    }
+
+    /// Like [`Engine::get_cached`], but has `copy` copy a value out of the row cache.
+    #[doc(hidden)]
+    fn get_cached_with(
+        &self,
+        key: &[u8],
+        _copy: &mut dyn FnMut(&[u8]) -> Bytes,
+    ) -> Option<Option<StoredRow>> {
+        self.get_cached(key)
     }
 
     /// Loads the row cache's entries for `keys` into the CPU cache, ahead of reading them. Never

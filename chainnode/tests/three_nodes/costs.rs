@@ -17,6 +17,8 @@ use crate::cluster::{Cluster, SHARD, channel};
 use crate::short_scans::scan_from;
 
 const KEY: Bytes = Bytes::from_static(b"key");
+/// A key that the puts of `KEY` push out of the overlay.
+const OLD_KEY: Bytes = Bytes::from_static(b"earlier");
 /// Unary calls in flight at once, and the rounds of them.
 const CALLS: u64 = 32;
 const ROUNDS: u64 = 20;
@@ -48,7 +50,7 @@ async fn unary_calls(addr: SocketAddr, is_put: bool) {
     }
 }
 
-async fn lone_reads(addr: SocketAddr, read: CallBodyRef<'_>) {
+async fn reads(addr: SocketAddr, read: CallBodyRef<'_>, per_frame: u64) {
     let socket = tokio::net::TcpStream::connect(addr).await;
     let (mut socket, mut queue) = (
         PipeSocket::new(socket.expect("connected")),
@@ -61,6 +63,9 @@ async fn lone_reads(addr: SocketAddr, read: CallBodyRef<'_>) {
             epoch: Epoch::new(2),
         };
         queue.push(CallId::new(id), route, read);
+        if (id + 1) % per_frame != 0 {
+            continue;
+        }
         socket.send_frame(
             &queue
                 .pack(Default::default(), |_| Some(0))
@@ -82,6 +87,7 @@ async fn lone_reads(addr: SocketAddr, read: CallBodyRef<'_>) {
 fn a_request_allocates_a_bounded_number_of_times_however_it_arrives() {
     let nodes = runtime();
     let cluster = nodes.block_on(Cluster::start(EngineKind::Fjall));
+    nodes.block_on(async { cluster.pipe(1).await.put("earlier", &"x".repeat(100)).await });
     let (head, tail) = (cluster.addr(1), cluster.addr(3));
     // Timers allocate too, more so on a slow machine. The least of a few runs leaves that out.
     let per_request = |client: fn(SocketAddr), addr| {
@@ -93,8 +99,9 @@ fn a_request_allocates_a_bounded_number_of_times_however_it_arrives() {
         (0..3).map(run).min().expect("three runs")
     };
     let puts = |addr| runtime().block_on(unary_calls(addr, true));
-    let gets = |addr| runtime().block_on(lone_reads(addr, CallBodyRef::Get(&KEY, None)));
-    let scans = |addr| runtime().block_on(lone_reads(addr, CallBodyRef::Scan(&scan_from("", 9))));
+    let gets = |addr| runtime().block_on(reads(addr, CallBodyRef::Get(&KEY, None), 1));
+    let frames = |addr| runtime().block_on(reads(addr, CallBodyRef::Get(&OLD_KEY, None), CALLS));
+    let scans = |addr| runtime().block_on(reads(addr, CallBodyRef::Scan(&scan_from("k", 9)), 1));
     let costs = [
         ("unary put", per_request(puts, head), 38),
         ("forwarded put", per_request(puts, tail), 39),
@@ -104,6 +111,7 @@ fn a_request_allocates_a_bounded_number_of_times_however_it_arrives() {
             31,
         ),
         ("lone get", per_request(gets, head), 5),
+        ("get in a full frame", per_request(frames, head), 0),
         ("short scan", per_request(scans, head), 14),
     ];
     assert!(costs.iter().all(|(_, cost, max)| cost <= max), "{costs:?}");

@@ -69,8 +69,12 @@ pub(super) fn encode(mut into: &mut [u8], capacity: u16, key: &[u8], row: Option
     into.put_slice(value);
 }
 
-/// Decodes a copy of the entry; `None` if it belongs to another key.
-pub(super) fn decode(mut from: &[u8], key: &[u8]) -> Option<Option<StoredRow>> {
+/// Decodes the entry, and has `copy` copy its value; `None` if it belongs to another key.
+pub(super) fn decode(
+    mut from: &[u8],
+    key: &[u8],
+    copy: impl FnOnce(&[u8]) -> Bytes,
+) -> Option<Option<StoredRow>> {
     let (_capacity, flags, value_bytes) = (from.get_u16_le(), from.get_u16_le(), from.get_u16_le());
     let (version, expires) = match flags & LONG {
         0 => (from.get_uint_le(SHORT_VERSION_BYTES), 0),
@@ -78,7 +82,7 @@ pub(super) fn decode(mut from: &[u8], key: &[u8]) -> Option<Option<StoredRow>> {
     };
     let (held, value) = from.split_at((flags & KEY_LENGTH_MASK).into());
     let row = || StoredRow {
-        value: Bytes::copy_from_slice(&value[..value_bytes.into()]),
+        value: copy(&value[..value_bytes.into()]),
         version: Seq::new(version),
         expires: (flags & EXPIRES != 0).then_some(LogTime::new(expires)),
     };

@@ -19,6 +19,7 @@ mod tests;
 
 use std::hash::BuildHasher;
 
+use bytes::Bytes;
 use foldhash::quality::RandomState;
 use parking_lot::RwLock;
 
@@ -68,10 +69,23 @@ impl RowCache {
         key: &[u8],
         read: impl FnOnce() -> Result<Option<StoredRow>, E>,
     ) -> Result<Option<StoredRow>, E> {
+        self.get_with(key, Bytes::copy_from_slice, read)
+    }
+
+    /// Like [`Self::get`]. `copy` copies a cached value, under the cache's lock.
+    pub(super) fn get_with<E>(
+        &self,
+        key: &[u8],
+        copy: impl FnOnce(&[u8]) -> Bytes,
+        read: impl FnOnce() -> Result<Option<StoredRow>, E>,
+    ) -> Result<Option<StoredRow>, E> {
         let hash = self.hash(key);
         let changes = {
             let rows = self.rows.read();
-            if let Some(row) = rows.find(hash).and_then(|held| entry::decode(held, key)) {
+            if let Some(row) = rows
+                .find(hash)
+                .and_then(|held| entry::decode(held, key, copy))
+            {
                 return Ok(row);
             }
             rows.changes(hash)

@@ -308,13 +308,21 @@ impl<S: Store> Engine for StoreEngine<S> {
     }
 
     fn get_cached(&self, key: &[u8]) -> Option<Option<StoredRow>> {
+        self.get_cached_with(key, &mut Bytes::copy_from_slice)
+    }
+
+    fn get_cached_with(
+        &self,
+        key: &[u8],
+        copy: &mut dyn FnMut(&[u8]) -> Bytes,
+    ) -> Option<Option<StoredRow>> {
         let buffered = || {
             let raw = self.store.get_buffered(Space::Rows, key).ok_or(())?;
             let row = raw.map(|raw| rows::read_row(key, &raw));
             row.transpose().map_err(drop)
         };
         match &self.cache {
-            Some(cache) => cache.get(key, buffered).ok(),
+            Some(cache) => cache.get_with(key, copy, buffered).ok(),
             None => buffered().ok(),
         }
     }

@@ -203,6 +203,20 @@ impl ReadPath {
         Ok(Lookup::Found(row))
     }
 
+    /// Like [`Self::lookup`] for [`KeyState::InEngine`] and [`Source::Memory`], with the caller's
+    /// way to copy a value.
+    pub(crate) fn lookup_cached(
+        &self,
+        key: &[u8],
+        view: &ReadView,
+        mut copy: impl FnMut(&[u8]) -> Bytes,
+    ) -> Lookup {
+        let cached = self.storage.engine.get_cached_with(key, &mut copy);
+        cached.map_or(Lookup::Miss, |stored| {
+            Lookup::Found(stored.map(|row| row.into_row(view.log_time)))
+        })
+    }
+
     /// Reads a key from the engine. Returns `None` if `source` cannot supply the row, and
     /// `Some(None)` if the key is absent.
     pub(crate) fn engine_row(

@@ -16,6 +16,7 @@ mod reads;
 mod scans;
 mod service;
 mod tally;
+mod value_arena;
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -15,8 +15,9 @@ use catena_proto::op::Row;
 use catena_security::AuthMode;
 use futures::{FutureExt, StreamExt};
 
+use super::value_arena::ValueArena;
 use super::{Connection, Get, ResponseQueue, value_bytes};
-use crate::replica::{ReadView, Replica};
+use crate::replica::{KeyState, ReadView, Replica};
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::PIPE_IN_FLIGHT_MAX;
 use crate::runtime::read::ReadPath;
@@ -229,7 +230,7 @@ impl Reader<'_> {
             return batch.len();
         }
         let first = self.responses.queue.len();
-        let mut done = 0;
+        let (mut done, mut arena) = (0, ValueArena::default());
         for (get, state) in batch.iter().zip(states) {
             if !self.has_room() {
                 break;
@@ -239,7 +240,14 @@ impl Reader<'_> {
                 self.refuse(get, self.path.refusals.wrong_shard(id, &get.key));
                 continue;
             };
-            match self.path.lookup(&get.key, state, &view, self.source) {
+            let lookup = match (state, self.source) {
+                (KeyState::InEngine, Source::Memory) => {
+                    let copy = |value: &[u8]| arena.copy(value, batch.len() + 1 - done);
+                    Ok(self.path.lookup_cached(&get.key, &view, copy))
+                }
+                (state, source) => self.path.lookup(&get.key, state, &view, source),
+            };
+            match lookup {
                 Ok(Lookup::Found(row)) => {
                     self.responses.push(get.call, read_response(row, CURRENT))
                 }
