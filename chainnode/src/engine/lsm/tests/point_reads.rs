@@ -98,3 +98,29 @@ fn a_misplaced_or_corrupt_block_at_an_end_of_the_rows_hides_no_other_row() {
         assert!(is_refused || is_misplaced);
     }
 }
+
+#[test]
+fn blocks_of_a_table_without_rows_do_not_make_gets_skip_another_table() {
+    // The metadata and the row each fill a block of the same size.
+    let table_with = |rows: std::ops::Range<u32>| {
+        let (dir, store) = new_store(UNCACHED);
+        let (value, mut changes) = ([7; 5_000], ChangeList::default());
+        changes.raw(Space::Meta, &key(0), Some(&value));
+        store.commit(changes).expect("a commit");
+        write(&store, rows, Some(&value));
+        store.flush().expect("a flush");
+        let path = files(dir.path()).into_iter().max_by_key(|file| size(file));
+        let path = path.expect("a table");
+        let file = fs::read(&path).expect("read");
+        // The padding comes first.
+        let blocks = super::lost_files::block_offsets(&file).split_off(1);
+        (dir, store, path, file, blocks)
+    };
+    let (_dir, store, path, mut file, blocks) = table_with(0..1);
+    let (.., other, other_blocks) = table_with(0..0);
+    for place in blocks[..3].windows(2) {
+        file[place[0]..place[1]].copy_from_slice(&other[other_blocks[0]..other_blocks[1]]);
+    }
+    fs::write(&path, file).expect("written");
+    assert_eq!(probes(&store, &key(0)), 1);
+}
