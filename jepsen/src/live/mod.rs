@@ -12,6 +12,7 @@
 //! | `copies` | exports, snapshot scans and restores beside a run, checked against recorded writes |
 //! | `ageing` | a separate kind of run: deletes, expiry and full disks, with bounds on resources |
 //! | `run` | drives a run, and checks the cluster after all faults are healed |
+//! | `penalties` | undrains the nodes that the masters have penalized for repeated faults |
 //! | `probe`, `timeline`, `latencies` | availability, throughput and latency over time, in bounded memory |
 //! | `verify` | checks the histories |
 //! | `summary`, `report` | the result as text, JSON and an HTML page with charts |
@@ -23,6 +24,7 @@ pub mod latencies;
 pub mod load;
 pub mod nemesis;
 pub mod outage;
+mod penalties;
 mod probe;
 pub mod report;
 pub mod run;

@@ -63,6 +63,17 @@ pub(super) async fn poll(members: &[(Member, String)], connector: &Connector) ->
     cluster
 }
 
+/// Returns the status of the master that leads in the highest term, if any does.
+pub(super) async fn leader(testbed: &Testbed) -> Option<Box<MasterStatusResponse>> {
+    let masters = testbed.members().filter(|m| matches!(m, Member::Master(_)));
+    let masters: Vec<_> = masters
+        .map(|m| (m, testbed.address(m).grpc.to_string()))
+        .collect();
+    let statuses = poll(&masters, &testbed.connector()).await.masters;
+    let leaders = statuses.into_values().filter(|it| it.role == "leader");
+    leaders.max_by_key(|it| it.term)
+}
+
 impl ClusterStatus {
     fn member_states(&self, members: &[Member]) -> Vec<(Member, MemberState)> {
         let state = |member: &Member| {

@@ -16,11 +16,11 @@ use super::verdict::{
     Checkpoint, LOG_BYTES_MAX, LOG_SETTLE_TIME_MAX, SETTLE_TIME_MAX, Usage, millis, state_bytes_max,
 };
 use super::{Abort, Cluster, usage};
-use crate::live::probe;
 use crate::live::testbed::Member;
+use crate::live::{penalties, probe};
 
-/// The timeout for all chains to reach full length and serve. A node that was excluded repeatedly
-/// rejoins after a backoff of up to 160 s.
+/// The timeout for all chains to reach full length and serve. Before catena 0.5, a node that was
+/// excluded repeatedly rejoins after a backoff of up to 160 s, which nothing clears.
 const COMPLETE_WITHIN: Duration = Duration::from_secs(300);
 
 /// A key range and the nodes that serve it.
@@ -37,7 +37,10 @@ pub(super) async fn complete_chains(
     replicas: usize,
 ) -> Result<Vec<Chain>, Abort> {
     let attempt = async || chains_now(cluster, replicas).await;
-    retry_for(COMPLETE_WITHIN, "waiting for complete chains", attempt).await
+    tokio::select! {
+        chains = retry_for(COMPLETE_WITHIN, "waiting for complete chains", attempt) => chains,
+        never = penalties::keep_clearing(cluster.testbed) => never,
+    }
 }
 
 async fn chains_now(cluster: &Cluster<'_>, replicas: usize) -> Result<Vec<Chain>, String> {

@@ -16,8 +16,8 @@ use crate::live::probe;
 use crate::live::summary::FinalCheck;
 use crate::live::testbed::{Member, UnexpectedExit};
 
-/// Time that the cluster has to become healthy after all faults are healed. A node that was
-/// excluded repeatedly rejoins after a backoff of up to 160 s.
+/// Time that the cluster has to become healthy after all faults are healed. Before catena 0.5, a
+/// node that was excluded repeatedly rejoins after a backoff of up to 160 s, which nothing clears.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout of a segment's final reads after all faults are healed.
 const READ_BACK_TIMEOUT: Duration = Duration::from_secs(120);

@@ -23,12 +23,12 @@ use super::load::ledger::Ledger;
 use super::load::segment::{Segment, SegmentSpec};
 use super::load::{ReplyStats, Workload};
 use super::nemesis::{self, FaultContext, FaultEvent, Kind, Phase, Topology};
-use super::probe;
 use super::secure::{Journal, Secured};
 use super::summary::{FaultRecord, Summary};
 use super::testbed::{Member, TestbedError};
 use super::timeline::Timeline;
 use super::verify::{self, WorkloadResults};
+use super::{penalties, probe};
 use crate::check::report::Verdict;
 
 #[doc(hidden)]
@@ -171,6 +171,7 @@ pub async fn run_with(
     tokio::select! {
         summary = run.execute(stop_requested) => summary,
         never = probe::watch(context.lab, &members, &timeline) => never,
+        never = penalties::keep_clearing(context.lab), if !plan.kinds.is_empty() => never,
     }
 }
 
