@@ -3,6 +3,7 @@
 pub use crate::check::list_append::format::to_elle_history;
 pub use crate::live::copies::Copies;
 pub use crate::live::load::split_keys;
+pub use crate::live::nemesis::pattern::zone_of;
 pub use crate::live::testbed::member::etcd_address;
 
 /// The model of the recoveries after a split.

@@ -11,7 +11,7 @@
 )]
 
 use std::fs::File;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
@@ -186,6 +186,41 @@ fn a_partition_is_silent_to_a_client() {
         testbed.heal(cut).await.expect("healed");
         connecting.join().expect("joined").expect("connected");
     });
+}
+
+#[test]
+fn a_blocked_port_silences_only_the_connections_dialed_to_it() {
+    inside(
+        "a_blocked_port_silences_only_the_connections_dialed_to_it",
+        async |testbed| {
+            let listen = |host| on_host(host, || TcpListener::bind(testbed.address(host).grpc));
+            let [one, two] = [ONE, TWO].map(|host| listen(host).expect("bound"));
+            let dial = |from, to: &TcpListener| {
+                let addr = to.local_addr().expect("an address");
+                let near = on_host(from, || TcpStream::connect_timeout(&addr, WAIT_TIMEOUT));
+                [near.expect("connected"), to.accept().expect("accepted").0]
+            };
+            let send = |mut end: &TcpStream| end.write_all(b"x").expect("sent");
+            let receive = |mut end: &TcpStream| {
+                end.set_read_timeout(Some(WAIT_TIMEOUT)).expect("set");
+                end.read_exact(&mut [0]).expect("received");
+            };
+            let silent = dial(ONE, &two);
+            let block = vec![NetFault::Block(Link::new(ONE, TWO))];
+            let block = testbed.inject(block).await.expect("blocked");
+            silent.iter().for_each(send);
+            let working = dial(TWO, &one);
+            working.iter().for_each(send);
+            working.iter().for_each(receive);
+            for end in &silent {
+                end.set_nonblocking(true).expect("set");
+                assert!(end.peek(&mut [0]).is_err(), "data passed the block");
+                end.set_nonblocking(false).expect("set");
+            }
+            testbed.heal(block).await.expect("healed");
+            silent.iter().for_each(receive);
+        },
+    );
 }
 
 #[test]

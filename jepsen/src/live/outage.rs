@@ -52,6 +52,7 @@ impl Outage {
                 | Kind::Churn
                 | Kind::Split
                 | Kind::SplitKill
+                | Kind::Pattern
                 | Kind::HostStop
                 | Kind::HostDiskHangs
                 | Kind::MasterDiskHangs

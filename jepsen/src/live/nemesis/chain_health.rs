@@ -31,6 +31,14 @@ pub(in crate::live) struct Chain {
     pub(super) serving: BTreeSet<u64>,
 }
 
+impl Chain {
+    /// Returns true if all members are serving.
+    pub(super) fn serves(&self) -> bool {
+        let mut members = self.members.iter();
+        !self.members.is_empty() && members.all(|node| self.serving.contains(node))
+    }
+}
+
 /// The members and health of all chains at one point in time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::live) struct ChainHealth {
@@ -86,11 +94,7 @@ impl ChainHealth {
 
     /// Returns true if all members of every chain are serving.
     pub(super) fn all_serve(&self) -> bool {
-        !self.chains.is_empty()
-            && self.chains.iter().all(|chain| {
-                let mut members = chain.members.iter();
-                !chain.members.is_empty() && members.all(|node| chain.serving.contains(node))
-            })
+        !self.chains.is_empty() && self.chains.iter().all(Chain::serves)
     }
 
     /// Returns true if every chain serves, and has its full length.

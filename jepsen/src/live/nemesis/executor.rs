@@ -87,20 +87,14 @@ pub async fn execute(
     let (began, on_event) = (Instant::now(), &on_event);
     let activity = &Activity::default();
     let all = planned.iter().enumerate().map(|(number, planned)| {
-        let report = move |phase| {
-            on_event(FaultEvent {
-                number,
-                kind: planned.fault.kind,
-                phase,
-                text: planned.fault.to_string(),
-            });
-        };
         let run = Execution {
             context,
             activity,
             fault: &planned.fault,
             stopping: stopping.clone(),
-            report,
+            number,
+            text: planned.fault.to_string(),
+            on_event,
         };
         run.execute(began + planned.at, planned.lasts)
     });
@@ -148,10 +142,22 @@ struct Execution<'a, T> {
     activity: &'a Activity,
     fault: &'a Fault,
     stopping: watch::Receiver<bool>,
-    report: T,
+    /// The fault's index in the schedule, and its description.
+    number: usize,
+    text: String,
+    on_event: T,
 }
 
-impl<T: Fn(Phase)> Execution<'_, T> {
+impl<T: Fn(FaultEvent)> Execution<'_, T> {
+    fn report(&self, phase: Phase) {
+        (self.on_event)(FaultEvent {
+            number: self.number,
+            kind: self.fault.kind,
+            phase,
+            text: self.text.clone(),
+        });
+    }
+
     async fn execute(mut self, at: Instant, lasts: Duration) {
         self.pause_until(at).await;
         if *self.stopping.borrow() {
@@ -159,23 +165,26 @@ impl<T: Fn(Phase)> Execution<'_, T> {
         }
         let _active = self.activity.begin(self.fault.kind);
         let check = HealCheck::prepare(self.context.lab, self.activity, self.fault, lasts).await;
-        (self.report)(Phase::Begins);
+        if let Some(required) = check.as_ref().and_then(HealCheck::requirement) {
+            self.text = format!("{}; {required}", self.text);
+        }
+        self.report(Phase::Begins);
         let until = Instant::now() + lasts;
         match self.begin(until).await {
             Ok(active) => {
                 if let Some(check) = check
                     && let Some(finding) = check.run(|| *self.stopping.borrow()).await
                 {
-                    (self.report)(Phase::Finding(finding));
+                    self.report(Phase::Finding(finding));
                 }
                 self.pause_until(until).await;
                 if let Err(why) = self.end(active).await {
-                    (self.report)(Phase::LeftOut(why));
+                    self.report(Phase::LeftOut(why));
                 }
             }
-            Err(why) => (self.report)(Phase::LeftOut(why)),
+            Err(why) => self.report(Phase::LeftOut(why)),
         }
-        (self.report)(Phase::Ends);
+        self.report(Phase::Ends);
     }
 
     /// Sleeps until `at`, or until the run is stopping.
@@ -199,7 +208,12 @@ impl<T: Fn(Phase)> Execution<'_, T> {
             Kind::RollingRestart => self.restart_each(until).await,
             Kind::Churn => return self.remove().await.map(Active::Removed),
             Kind::StoreGone => return self.move_store().map(Active::StoreMoved),
-            Kind::Partition | Kind::OneWay | Kind::Loss | Kind::Delay | Kind::Bandwidth => {
+            Kind::Partition
+            | Kind::OneWay
+            | Kind::Loss
+            | Kind::Delay
+            | Kind::Bandwidth
+            | Kind::Pattern => {
                 let injected = testbed.inject(self.fault.net_faults.clone()).await;
                 return injected.map(Active::Network).map_err(error_text);
             }
@@ -265,7 +279,7 @@ impl<T: Fn(Phase)> Execution<'_, T> {
         start(self.context.lab, &nodes).await?;
         if !self.until(ChainHealth::all_serve).await {
             let chain_health = ChainHealth::new(self.context.lab).await;
-            (self.report)(Phase::Finding(format!(
+            self.report(Phase::Finding(format!(
                 "not every chain serves without masters {RECOVERY_TIMEOUT:?} after power returned to \
                  all nodes: {chain_health:?}"
             )));
@@ -299,7 +313,7 @@ impl<T: Fn(Phase)> Execution<'_, T> {
             let was_running = self.context.lab.pid(*victim).is_some();
             let exit = self.context.lab.terminate(*victim, SHUTDOWN_TIMEOUT).await;
             if was_running && !exit.is_some_and(|status| status.success()) {
-                (self.report)(Phase::Finding(format!(
+                self.report(Phase::Finding(format!(
                     "{victim} did not shut down cleanly within {SHUTDOWN_TIMEOUT:?}: {exit:?}"
                 )));
             }
@@ -310,10 +324,10 @@ impl<T: Fn(Phase)> Execution<'_, T> {
                 if self.activity.begun() != begun {
                     // They may keep a chain short for longer. The final checks wait for it.
                     let why = format!("other faults began while {victim} was rejoining");
-                    return (self.report)(Phase::LeftOut(why));
+                    return self.report(Phase::LeftOut(why));
                 }
                 let now = ChainHealth::new(self.context.lab).await;
-                (self.report)(Phase::Finding(format!(
+                self.report(Phase::Finding(format!(
                     "not every chain has recovered {RECOVERY_TIMEOUT:?} after {victim} was restarted: {now:?}"
                 )));
                 return;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use catena_proto::rng::Rng;
 
 use super::Kind;
+use super::pattern::Pattern;
 use crate::live::testbed::{Delay, Link, Member, NetFault, Peer};
 
 /// The processes that faults can target.
@@ -25,7 +26,7 @@ impl Topology {
         self.masters.iter().copied().map(Member::Master)
     }
 
-    fn members(&self) -> Vec<Member> {
+    pub(super) fn members(&self) -> Vec<Member> {
         let nodes = self.nodes.iter().copied().map(Member::Node);
         self.masters().chain(nodes).collect()
     }
@@ -40,6 +41,8 @@ pub struct Fault {
     pub victims: Vec<Member>,
     /// The network faults to inject, if any.
     pub(super) net_faults: Vec<NetFault>,
+    /// The failed connections that `net_faults` implements, for [`Kind::Pattern`].
+    pub(super) pattern: Option<Pattern>,
     /// The clock jump in seconds.
     pub(super) ahead_s: i64,
     /// The seed for choices that are made during execution.
@@ -64,6 +67,7 @@ impl Fault {
             kind,
             victims: Vec::new(),
             net_faults: Vec::new(),
+            pattern: None,
             ahead_s: 0,
             seed: rng.below(u64::MAX),
         };
@@ -108,6 +112,13 @@ impl Fault {
                 let links = links(victim, topology, rng);
                 fault.net_faults = links.iter().map(|peer| NetFault::Cut(link(peer))).collect();
                 fault.victims.push(victim);
+            }
+            Kind::Pattern => {
+                let pattern = master.and_then(|_| Pattern::draw(topology, rng))?;
+                fault.net_faults = pattern.net_faults();
+                fault.pattern = Some(pattern);
+                // Any member may have to leave its chains, or lose its leader.
+                fault.victims = topology.members();
             }
             Kind::Loss => {
                 let percent = rng.pick(&LOSS_PERCENT)?;
@@ -183,6 +194,9 @@ impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let victims: Vec<String> = self.victims.iter().map(ToString::to_string).collect();
         write!(f, "{}", self.kind)?;
+        if let Some(pattern) = &self.pattern {
+            return write!(f, ": {pattern}");
+        }
         if !victims.is_empty() {
             write!(f, ": {}", victims.join(", "))?;
         }
@@ -192,9 +206,10 @@ impl fmt::Display for Fault {
         let mut shown = BTreeSet::new();
         for net_fault in &self.net_faults {
             let (link, how) = match net_fault {
-                NetFault::Cut(link) | NetFault::Refuse(link) | NetFault::Reset(link) => {
-                    (link, String::new())
-                }
+                NetFault::Cut(link)
+                | NetFault::Refuse(link)
+                | NetFault::Reset(link)
+                | NetFault::Block(link) => (link, String::new()),
                 NetFault::Loss(link, percent) => (link, format!(" {percent} %")),
                 NetFault::Late(link, delay) => (link, format!(" {} ms", delay.by.as_millis())),
                 NetFault::Narrow(_, rate) => {
@@ -210,7 +225,10 @@ impl fmt::Display for Fault {
             shown.insert(*link);
             let both = self.net_faults.iter().any(|other| match other {
                 NetFault::Cut(l) | NetFault::Loss(l, _) | NetFault::Late(l, _) => *l == back,
-                NetFault::Narrow(..) | NetFault::Refuse(_) | NetFault::Reset(_) => false,
+                NetFault::Narrow(..)
+                | NetFault::Refuse(_)
+                | NetFault::Reset(_)
+                | NetFault::Block(_) => false,
             });
             let arrow = if both { "<->" } else { "->" };
             write!(f, ", {} {arrow} {}{how}", link.from, link.to)?;

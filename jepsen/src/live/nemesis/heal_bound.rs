@@ -5,15 +5,20 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::chain_health::ChainHealth;
+use super::chain_health::{Chain, ChainHealth};
 use super::executor::POLL_INTERVAL;
+use super::pattern::Pattern;
 use super::{Fault, Kind};
+use crate::live::probe;
 use crate::live::testbed::{Member, Testbed};
 
 /// The bound: twice the longest time in the manual, since the machine runs the whole cluster.
 const HEALED_WITHIN: Duration = Duration::from_secs(6);
+/// The time for which a pattern waits for complete chains, without which it is not checked. It is
+/// shorter than the recovery time before the next fault.
+const WHOLE_WITHIN: Duration = Duration::from_secs(2);
 /// The masters that tolerate the loss of one.
 const MASTERS_MIN: usize = 3;
 
@@ -48,63 +53,102 @@ impl Drop for ActiveFault<'_> {
     }
 }
 
-/// The check of one fault that stops a node.
+/// The state that the chains must reach.
+enum Goal<'a> {
+    /// Every chain serves without this node.
+    Without(u64),
+    /// These shards serve, on members whose links the pattern has spared. The others have no
+    /// working subchain.
+    Around(&'a Pattern, Vec<u64>),
+}
+
+impl Goal<'_> {
+    fn is_reached(&self, health: &ChainHealth) -> bool {
+        let chains = || health.chains.iter();
+        match self {
+            Self::Without(node) => {
+                health.all_serve() && !chains().any(|chain| chain.members.contains(node))
+            }
+            // A blocked chain serves reads until its leases expire, so its links count too.
+            Self::Around(pattern, shards) => shards.iter().all(|shard| {
+                chains().any(|it| it.shard == *shard && it.serves() && pattern.links(&it.members))
+            }),
+        }
+    }
+}
+
+/// The check of one fault that stops a node or fails connections.
 pub(super) struct HealCheck<'a> {
     testbed: &'a Testbed,
     activity: &'a Activity,
     /// The number of faults that had begun with this one.
     begun: usize,
-    node: u64,
+    goal: Goal<'a>,
 }
 
 impl<'a> HealCheck<'a> {
     /// Returns the check for a fault that is about to begin, if the cluster is whole and must
-    /// tolerate it, and the fault outlasts the bound.
+    /// tolerate it. A pattern lasts until its check ends; another fault must outlast the bound.
     pub(super) async fn prepare(
         testbed: &'a Testbed,
         activity: &'a Activity,
-        fault: &Fault,
+        fault: &'a Fault,
         lasts: Duration,
     ) -> Option<Self> {
-        let stops_node = matches!(
-            fault.kind,
-            Kind::Kill | Kind::Stop | Kind::DiskHangs | Kind::HostStop | Kind::HostDiskHangs
-        );
-        let Some(&Member::Node(node)) = fault.victims.first().filter(|_| stops_node) else {
-            return None;
-        };
         let masters = testbed
             .members()
             .filter(|member| matches!(member, Member::Master(_)));
         let begun = activity.begun();
         let is_alone = begun == activity.ended.load(Ordering::Relaxed) + 1;
-        if lasts <= HEALED_WITHIN || !is_alone || masters.count() < MASTERS_MIN {
+        if !is_alone || masters.count() < MASTERS_MIN {
             return None;
         }
-        ChainHealth::new(testbed).await.is_whole().then_some(Self {
+        let stops_node = matches!(
+            fault.kind,
+            Kind::Kill | Kind::Stop | Kind::DiskHangs | Kind::HostStop | Kind::HostDiskHangs
+        );
+        let goal = match (&fault.pattern, fault.victims.first()) {
+            (Some(pattern), _) => {
+                let (mut chains, leader) =
+                    timeout(WHOLE_WITHIN, until_whole(testbed)).await.ok()?;
+                chains.retain(|chain| pattern.can_serve(&chain.members, leader));
+                Goal::Around(pattern, chains.iter().map(|chain| chain.shard).collect())
+            }
+            (None, Some(Member::Node(node))) if stops_node && lasts > HEALED_WITHIN => {
+                let is_whole = ChainHealth::new(testbed).await.is_whole();
+                is_whole.then_some(Goal::Without(*node))?
+            }
+            _ => return None,
+        };
+        Some(Self {
             testbed,
             activity,
             begun,
-            node,
+            goal,
         })
     }
 
-    /// Waits until every chain serves without the node. Returns a finding if that takes too long,
-    /// unless another fault has begun, the run is stopping, or a workload's own network fault hides
-    /// nodes from the last poll.
+    /// Describes what a pattern's check requires, which its description does not show.
+    pub(super) fn requirement(&self) -> Option<String> {
+        match &self.goal {
+            Goal::Without(_) => None,
+            Goal::Around(_, shards) => Some(format!("shards {shards:?} must serve")),
+        }
+    }
+
+    /// Waits until the chains have healed. Returns a finding if that takes too long, unless another
+    /// fault has begun, the run is stopping, or a workload's own network fault hides nodes from the
+    /// last poll.
     pub(super) async fn run(self, is_stopping: impl Fn() -> bool) -> Option<String> {
         let deadline = Instant::now() + HEALED_WITHIN;
+        let own = usize::from(matches!(self.goal, Goal::Around(..)));
         loop {
             let is_last = Instant::now() >= deadline;
-            let was_hidden = self.testbed.has_net_faults().await;
+            let was_hidden = self.testbed.net_fault_count().await > own;
             let health = ChainHealth::new(self.testbed).await;
-            let is_hidden = was_hidden || self.testbed.has_net_faults().await;
-            let is_member = health
-                .chains
-                .iter()
-                .any(|chain| chain.members.contains(&self.node));
+            let is_hidden = was_hidden || self.testbed.net_fault_count().await > own;
             let is_alone = self.activity.begun() == self.begun;
-            if (health.all_serve() && !is_member) || !is_alone || is_stopping() {
+            if self.goal.is_reached(&health) || !is_alone || is_stopping() {
                 return None;
             } else if is_last {
                 return (!is_hidden).then(|| {
@@ -113,5 +157,18 @@ impl<'a> HealCheck<'a> {
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+}
+
+/// Waits until every chain is complete and serves. Returns the chains and the leading master.
+async fn until_whole(testbed: &Testbed) -> (Vec<Chain>, u64) {
+    loop {
+        if let Some(leader) = probe::leader(testbed).await
+            && let health = ChainHealth::new(testbed).await
+            && health.is_whole()
+        {
+            return (health.chains, leader.master_id);
+        }
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -85,6 +85,7 @@ kinds! {
     HostDiskHangs "host-disk-hangs" Disks "the disks of a node and a master hang together"
     MasterDiskHangs "master-disk-hangs" Disks "a master's disk hangs without returning errors"
     MasterDiskSlow "master-disk-slow" Disks "every fsync on a master's disk is slow"
+    Pattern "pattern" Hosts "connections fail by direction and port: one link, one port, a zone, or any subset"
 }
 
 impl Kind {

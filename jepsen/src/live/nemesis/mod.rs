@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `kind` | the names for `--faults`, and what each kind requires of the machine |
 //! | `fault` | draws one fault and its victims from a seed (pure) |
+//! | `pattern` | draws failed connections, and decides which chains can survive them (pure) |
 //! | `plan` | schedules faults so that the cluster can survive them (pure) |
 //! | `executor` | starts and heals the scheduled faults |
 //! | `disk` | the executor's disk and data directory faults |
@@ -17,6 +18,7 @@ mod executor;
 mod fault;
 mod heal_bound;
 mod kind;
+pub(crate) mod pattern;
 mod plan;
 mod split;
 

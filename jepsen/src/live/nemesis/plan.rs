@@ -86,7 +86,7 @@ const fn lasts_ms(kind: Kind) -> (u64, u64) {
         Kind::RollingRestart => (15_000, 30_000),
         Kind::MastersDead => (5_000, 20_000),
         // Longer than the time within which the chains must heal.
-        Kind::HostStop | Kind::HostDiskHangs => (6_500, 9_000),
+        Kind::HostStop | Kind::HostDiskHangs | Kind::Pattern => (6_500, 9_000),
         Kind::PowerCut => (500, 4_000),
         Kind::Clock | Kind::StoreGone => (2_000, 15_000),
         Kind::DiskLies | Kind::OldDisk | Kind::Churn => (2_000, 8_000),
@@ -208,8 +208,12 @@ mod tests {
     fn only_cluster_wide_faults_impair_more_than_a_minority() {
         for seed in 0..200 {
             let planned = plan(seed, Kind::ALL, &topology(), MINUTES);
-            let all_at_once =
-                |one: &&Planned| !matches!(one.fault.kind, Kind::PowerCut | Kind::RollingRestart);
+            let all_at_once = |one: &&Planned| {
+                !matches!(
+                    one.fault.kind,
+                    Kind::PowerCut | Kind::RollingRestart | Kind::Pattern
+                )
+            };
             // The number of impaired members peaks at the start of some fault.
             for moment in &planned {
                 let active = planned.iter().filter(all_at_once);

@@ -133,8 +133,8 @@ impl Hosts {
         self.apply().await
     }
 
-    pub(super) fn has_faults(&self) -> bool {
-        !self.faults.is_empty()
+    pub(super) fn fault_count(&self) -> usize {
+        self.faults.count()
     }
 
     async fn apply(&mut self) -> Result<(), TestbedError> {

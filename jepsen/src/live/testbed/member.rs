@@ -74,7 +74,7 @@ pub struct Addresses {
 /// The clients' address, and every host's gateway.
 pub(super) const CLIENTS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 /// The gRPC port of every member. It is below the kernel's range of ephemeral ports.
-const GRPC: u16 = 7401;
+pub(super) const GRPC: u16 = 7401;
 /// The HTTP port of every member.
 const HTTP: u16 = 7402;
 /// The port of a node's listener for Redis clients.

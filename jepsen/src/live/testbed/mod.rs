@@ -330,11 +330,11 @@ impl Testbed {
         }
     }
 
-    /// Returns true while a network fault is in effect.
-    pub(super) async fn has_net_faults(&self) -> bool {
+    /// Returns the number of [`Testbed::inject`] calls whose faults are in effect.
+    pub(super) async fn net_fault_count(&self) -> usize {
         match &self.hosts {
-            Some(hosts) => hosts.lock().await.has_faults(),
-            None => false,
+            Some(hosts) => hosts.lock().await.fault_count(),
+            None => 0,
         }
     }
 

@@ -8,7 +8,7 @@ use std::fmt::Write;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use super::member::{Member, Peer};
+use super::member::{GRPC, Member, Peer};
 use super::relay;
 
 /// The nftables verdict that answers a packet with a TCP reset.
@@ -63,6 +63,9 @@ pub enum NetFault {
     Refuse(Link),
     /// The link's TCP connections are accepted and then reset, as by a proxy without a backend.
     Reset(Link),
+    /// The connections that `from` dials to the gRPC port of `to` go silent, both new and
+    /// established ones. Those that `to` dials keep working.
+    Block(Link),
 }
 
 /// Identifies faults that were injected together and are healed together.
@@ -92,8 +95,8 @@ impl NetFaults {
         self.active.clear();
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.active.is_empty()
+    pub(super) fn count(&self) -> usize {
+        self.active.len()
     }
 
     fn all(&self) -> impl Iterator<Item = &NetFault> {
@@ -133,7 +136,16 @@ impl NetFaults {
             .iter()
             .flat_map(|rank| self.all().map(move |fault| (rank, fault)))
         {
+            let mut add = |from, to, verdict: &str| {
+                let (from, to) = (address(from), address(to));
+                // Writing to a `String` cannot fail.
+                let _ = writeln!(rules, "    ip saddr {from} ip daddr {to} {verdict}");
+            };
             let (link, verdict) = match (rank, fault) {
+                (0, NetFault::Block(link)) => {
+                    add(link.to, link.from, &format!("tcp sport {GRPC} drop"));
+                    (link, format!("tcp dport {GRPC} drop"))
+                }
                 (0, NetFault::Cut(link)) => (link, "drop".to_owned()),
                 (0, NetFault::Refuse(link)) => (link, format!("meta l4proto tcp {RESET}")),
                 (0, NetFault::Reset(link)) => (link, format!("tcp flags & psh == psh {RESET}")),
@@ -143,9 +155,7 @@ impl NetFaults {
                 (2, NetFault::Late(link, _)) => (link, format!("meta mark set {}", relay::MARK)),
                 _ => continue,
             };
-            let (from, to) = (address(link.from), address(link.to));
-            // Writing to a `String` cannot fail.
-            let _ = writeln!(rules, "    ip saddr {from} ip daddr {to} {verdict}");
+            add(link.from, link.to, &verdict);
         }
         // Add the table before deleting it, because deleting a missing table is an error.
         format!(

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use catena_jepsen::internal::{Copies, etcd_address, split_keys};
+use catena_jepsen::internal::{Copies, etcd_address, split_keys, zone_of};
 use catena_jepsen::live::secure::Secured;
 use catena_jepsen::live::testbed::{self, Launch, Member, Testbed};
 
@@ -38,7 +38,11 @@ pub(super) fn describe(args: &LiveArgs, testbed: &Testbed) -> Result<ClusterFile
             http: addresses.http,
             resp: (is_node && args.has_resp()).then(|| testbed::resp_address(addresses.grpc)),
             etcd: (is_node && args.has_etcd()).then(|| etcd_address(addresses.grpc)),
-            zone: String::new(),
+            zone: if is_node && args.zoned {
+                zone_of(id)
+            } else {
+                String::new()
+            },
         }
     };
     let workloads = args.recorded_workloads().into_iter();
@@ -58,8 +62,8 @@ pub(super) fn describe(args: &LiveArgs, testbed: &Testbed) -> Result<ClusterFile
             .collect(),
         to_bootstrap: Some(BootstrapEntry {
             replicas: REPLICAS.min(args.nodes),
-            // Use only the first three nodes, and leave the others as spares.
-            nodes: 0,
+            // Zero uses only the first three nodes, and leaves the others as spares.
+            nodes: if args.zoned { args.nodes } else { 0 },
             split_keys: boundaries,
             settings: false,
         }),

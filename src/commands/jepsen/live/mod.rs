@@ -53,6 +53,7 @@ Examples:
   catena jepsen live --seconds 60                        # all faults, default workloads
   catena jepsen live --faults kill,partition --workload register,counter --history h.jsonl
   catena jepsen check --model catena h.jsonl             # check that history again
+  catena jepsen live --faults pattern --nodes 6 --zoned  # failed links, ports and zones
   catena jepsen live --hours 10 --report night.html
   catena jepsen live --seed 7 --dir run7                 # repeat seed 7; keep data and logs
   catena jepsen live --without masters,store --faults kill,power-cut,rolling-restart
@@ -113,6 +114,9 @@ pub(crate) struct LiveArgs {
     /// Number of masters
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=7))]
     masters: u32,
+    /// Label the nodes with three zones, and let the first chains use any node
+    #[arg(long)]
+    zoned: bool,
     /// Storage engine of the nodes
     #[arg(long, value_parser = engine_parser(), value_name = "NAME", default_value = "lsm")]
     engine: EngineKind,
@@ -185,7 +189,7 @@ fn workload(name: &str) -> Result<WorkloadArg, String> {
     parsed.map_err(|why| format!("{why}; or resp, copies or ageing"))
 }
 
-fn executable(path: &str) -> Result<String, String> {
+pub(super) fn executable(path: &str) -> Result<String, String> {
     let path = std::fs::canonicalize(path).map_err(|why| why.to_string())?;
     let text = path.to_str().filter(|_| path.is_file());
     text.map(String::from)
