@@ -5,6 +5,7 @@ pub use crate::live::copies::Copies;
 pub use crate::live::load::split_keys;
 pub use crate::live::nemesis::pattern::zone_of;
 pub use crate::live::testbed::member::etcd_address;
+pub use crate::scale::outage::ZoneOutage;
 
 /// The model of the recoveries after a split.
 pub mod recovery {

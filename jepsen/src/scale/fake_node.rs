@@ -4,12 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use catena_proto::config::{ChainConfig, ChainPhase, ConfigPosition, DeltaItem, Role};
+use catena_proto::config::{ChainConfig, ChainPhase, ConfigPosition, DeltaItem, Role, Settings};
 use catena_proto::conversion::config::ParsedDelta;
 use catena_proto::ids::{
     ClusterId, DiskId, Epoch, Incarnation, NodeId, Seq, SettingsVersion, ShardId,
 };
 use catena_proto::level::ProtocolRange;
+use catena_proto::limits::LINK_SILENCE_MS_DEFAULT;
 use catena_proto::report::{
     ItemRefused, LinkReport, NodeOpen, PeerLatency, PushOutcome, ReplicaReport, ReplicaRole,
     Report, SettingsReport,
@@ -31,6 +32,9 @@ pub(super) struct FakeNode {
     /// The chains that include this node.
     chains: BTreeMap<ShardId, ChainConfig>,
     settings: SettingsVersion,
+    link_silence: Duration,
+    /// The peers that have stopped, each with this node's uptime at its last frame.
+    lost: BTreeMap<NodeId, Duration>,
     reports: u64,
 }
 
@@ -48,6 +52,8 @@ impl FakeNode {
             source: "push",
             chains: BTreeMap::new(),
             settings: SettingsVersion::ZERO,
+            link_silence: Duration::from_millis(LINK_SILENCE_MS_DEFAULT),
+            lost: BTreeMap::new(),
             reports: 0,
         }
     }
@@ -60,13 +66,62 @@ impl FakeNode {
         self.position
     }
 
-    /// Returns the number of serving chains that this node heads.
+    pub(super) const fn link_silence(&self) -> Duration {
+        self.link_silence
+    }
+
+    /// Makes the peers for which `is_lost` holds silent, from the uptime `since` on.
+    pub(super) fn lose_peers(&mut self, is_lost: impl Fn(NodeId) -> bool, since: Duration) {
+        let lost = self.peers().into_iter().filter(|peer| is_lost(*peer));
+        self.lost = lost.map(|peer| (peer, since)).collect();
+    }
+
+    /// Returns true if a chain of this node has a member that has stopped.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.chains.values().any(|it| self.has_lost_member(it))
+    }
+
+    fn has_lost_member(&self, chain: &ChainConfig) -> bool {
+        let mut members = chain.members.iter();
+        members.any(|member| self.lost.contains_key(&member.node))
+    }
+
+    fn peers(&self) -> BTreeSet<NodeId> {
+        let members = self.chains.values().flat_map(|chain| &chain.members);
+        let nodes = members.map(|member| member.node);
+        nodes.filter(|node| *node != self.node).collect()
+    }
+
+    fn link(&self, peer: NodeId, uptime: Duration) -> LinkReport {
+        let last_frame = self.lost.get(&peer).copied().unwrap_or(uptime);
+        let silent = uptime.saturating_sub(last_frame);
+        LinkReport {
+            fellow: peer,
+            alive: silent <= self.link_silence,
+            silent: Some(silent),
+            pace: PeerLatency::default(),
+        }
+    }
+
+    /// Returns true if a link has gone down or become lost between two uptimes. A real node reports
+    /// either at once.
+    pub(super) fn has_link_changed(&self, from: Duration, to: Duration) -> bool {
+        let state = |peer: &NodeId, uptime| {
+            let link = self.link(*peer, uptime);
+            (link.alive, link.is_lost(self.link_silence))
+        };
+        let mut lost = self.lost.keys();
+        lost.any(|peer| state(peer, from) != state(peer, to))
+    }
+
+    /// Returns the number of serving chains that this node heads, except those with a lost member.
     pub(super) fn heads(&self) -> usize {
         let is_head = |chain: &&ChainConfig| {
             let role = chain.role(self.node);
             chain.phase == ChainPhase::Serving && matches!(role, Some(Role::Head | Role::Solo))
         };
-        self.chains.values().filter(is_head).count()
+        let headed = self.chains.values().filter(is_head);
+        headed.filter(|chain| !self.has_lost_member(chain)).count()
     }
 
     /// Returns the first frame of a subscription.
@@ -93,7 +148,7 @@ impl FakeNode {
             for chain in snapshot.chains_of(self.node) {
                 self.apply_chain(chain);
             }
-            self.settings = config.settings.version;
+            self.apply_settings(&config.settings);
             self.position = config.position;
             self.source = "snapshot";
         }
@@ -107,7 +162,7 @@ impl FakeNode {
         for item in &pushed.delta.items {
             match item {
                 DeltaItem::Chain(chain) => self.apply_chain(chain),
-                DeltaItem::Settings(settings) => self.settings = settings.version,
+                DeltaItem::Settings(settings) => self.apply_settings(settings),
                 _ => {}
             }
         }
@@ -123,6 +178,11 @@ impl FakeNode {
         })
     }
 
+    const fn apply_settings(&mut self, settings: &Settings) {
+        self.settings = settings.version;
+        self.link_silence = Duration::from_millis(settings.link_silence_ms);
+    }
+
     fn apply_chain(&mut self, chain: &ChainConfig) {
         if chain.member(self.node, self.disk).is_some() {
             self.chains.insert(chain.shard, chain.clone());
@@ -134,15 +194,7 @@ impl FakeNode {
     /// Builds the next report.
     pub(super) fn report(&mut self, uptime: Duration) -> Report {
         self.reports += 1;
-        let members = self.chains.values().flat_map(|chain| &chain.members);
-        let mut peers: BTreeSet<NodeId> = members.map(|member| member.node).collect();
-        peers.remove(&self.node);
-        let alive = |peer| LinkReport {
-            fellow: peer,
-            alive: true,
-            silent: Some(Duration::ZERO),
-            pace: PeerLatency::default(),
-        };
+        let link = |peer| self.link(peer, uptime);
         Report {
             no: self.reports,
             acked: self.position,
@@ -153,7 +205,7 @@ impl FakeNode {
                 .values()
                 .map(|chain| self.replica(chain))
                 .collect(),
-            links: peers.into_iter().map(alive).collect(),
+            links: self.peers().into_iter().map(link).collect(),
             read_only: false,
             uptime,
             alarms: Vec::new(),
@@ -256,5 +308,24 @@ mod tests {
         assert_eq!(node.heads(), 1);
         node.apply_delta(&push(3, 4, chain(5, &[1])));
         assert_eq!(node.report(Duration::ZERO).replicas, []);
+    }
+
+    #[test]
+    fn a_lost_peer_is_reported_only_after_the_silence_and_blocks_its_chain_until_it_leaves() {
+        let (me, disk) = (NodeId::new(2), DiskId::new(2));
+        let mut node = FakeNode::new(ClusterId::new(1), me, disk, String::new());
+        node.position = at(1);
+        node.apply_delta(&push(1, 2, chain(4, &[2, 1, 3])));
+        let (since, silence) = (Duration::from_secs(5), node.link_silence());
+        node.lose_peers(|peer| peer.get() == 1, since);
+        let after = |halves: u32| since + silence * halves / 2;
+        let mut alive = |at| Vec::from_iter(node.report(at).links.iter().map(|link| link.alive));
+        assert_eq!(alive(after(2)), [true, true]);
+        assert_eq!(alive(after(3)), [false, true]);
+        let changes = [1, 2, 3, 4].map(|n| node.has_link_changed(after(n), after(n + 1)));
+        assert_eq!(changes, [false, true, true, false]);
+        assert_eq!((node.is_blocked(), node.heads()), (true, 0));
+        node.apply_delta(&push(2, 3, chain(5, &[2, 3])));
+        assert_eq!((node.is_blocked(), node.heads()), (false, 1));
     }
 }

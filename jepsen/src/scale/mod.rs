@@ -8,6 +8,8 @@
 //! |---|---|
 //! | `fake_node` | applies configs and builds reports (pure) |
 //! | `subscription` | one node's connection to the leader, with reconnects |
+//! | `outage` | the silent loss of a zone |
+//! | `leader_search` | one node's search for the next leader after that |
 //! | `store` | the snapshot store, parsed once for all nodes |
 //! | `traffic` | message and byte counters |
 
@@ -17,25 +19,27 @@
 )]
 
 mod fake_node;
+mod leader_search;
+pub(crate) mod outage;
 mod store;
 mod subscription;
 mod traffic;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use catena_proto::ids::{ClusterId, ConfigVersion, DiskId, NodeId};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
 use fake_node::FakeNode;
+use outage::LostZone;
 use store::Store;
 use traffic::Meter;
 pub use traffic::Traffic;
 
-/// Number of zones that the nodes are spread over, as in a real cluster of this size.
-const ZONES: u64 = 3;
+use crate::live::nemesis::pattern::zone_of;
 
 /// State shared by all fake nodes.
 #[derive(Debug)]
@@ -46,14 +50,23 @@ struct FleetContext {
     progress: Vec<NodeProgress>,
     /// Makes every node disconnect and reconnect.
     disconnect_all: Notify,
+    lost: watch::Sender<Option<LostZone>>,
+}
+
+impl FleetContext {
+    fn progress_of(&self, node: NodeId) -> Option<&NodeProgress> {
+        self.progress.get(usize::try_from(node.get() - 1).ok()?)
+    }
 }
 
 /// The progress of one node, published for callers that wait for the whole fleet.
 #[derive(Debug, Default)]
 struct NodeProgress {
     version: AtomicU64,
-    /// Number of serving chains that the node heads.
+    /// Number of serving chains that the node heads, except those with a lost member.
     heads: AtomicU64,
+    /// True if a zone is lost, and none of the node's chains has a member in it.
+    is_repaired: AtomicBool,
 }
 
 /// A fleet of fake nodes, which run until it is dropped.
@@ -75,12 +88,12 @@ impl FakeFleet {
             meter: Meter::default(),
             progress: (0..nodes).map(|_| NodeProgress::default()).collect(),
             disconnect_all: Notify::new(),
+            lost: watch::Sender::new(None),
         });
         let mut running = JoinSet::new();
         for id in 1..=nodes {
-            let zone = format!("zone-{}", id % ZONES);
             let disk = DiskId::new(u128::from(id));
-            let node = FakeNode::new(cluster, NodeId::new(id), disk, zone);
+            let node = FakeNode::new(cluster, NodeId::new(id), disk, zone_of(id));
             running.spawn(subscription::run(node, Arc::clone(&shared)));
         }
         Self {

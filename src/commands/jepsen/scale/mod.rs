@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use catena_client::{Error, Masters, ProcessStatus, status_at};
+use catena_jepsen::internal::{ZoneOutage, zone_of};
 use catena_jepsen::live::testbed::{self, Member, Sandbox, Testbed};
 use catena_jepsen::scale::FakeFleet;
 use catena_master::backup::Backup;
@@ -15,7 +16,7 @@ use catena_proto::wire;
 use futures::StreamExt;
 
 use self::phase::{PhaseReport, PhaseTimer};
-use super::live::{launches, testbed_failed};
+use super::live::{executable, launches, testbed_failed};
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, note};
 use crate::dev::layout::{BootstrapEntry, ClusterFile, Layout, NodeEntry};
@@ -27,6 +28,8 @@ const REPLICAS: u32 = 3;
 const PHASE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Pause between two polls of the nodes or masters.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Pause between two polls of the nodes after a zone is lost, and the precision of its time.
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval between progress messages.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of concurrent chain changes.
@@ -42,6 +45,8 @@ The masters are real processes; the nodes are simulated and store no data. The p
   quiet      nothing changes
   reconnect  all nodes lose their connections at once
   change     every chain changes, and the leader is killed halfway through
+  zone       only with --lose-zone: the leader and the nodes of its zone, one of three, go silent;
+             the phase ends when the other members of every chain have a config without them
 
 For each phase, reports the time until every node has the newest config, the messages and bytes
 sent, the masters' CPU time, memory and connections, and the CPU time of the simulated nodes. The
@@ -55,7 +60,8 @@ Exit status:
 
 Examples:
   catena jepsen scale                       # 1,000 nodes, 10,000 chains; use an optimized build
-  catena jepsen scale --nodes 100 --shards 1000 --output json")]
+  catena jepsen scale --nodes 100 --shards 1000 --output json
+  catena jepsen scale --nodes 300 --shards 3000 --lose-zone 60")]
 pub(crate) struct ScaleArgs {
     /// Number of simulated nodes, each with its own connection and subscription
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(3..=10_000))]
@@ -72,6 +78,14 @@ pub(crate) struct ScaleArgs {
     /// Last phase to run
     #[arg(long, value_name = "PHASE", value_enum, default_value_t = Phase::Change)]
     until: Phase,
+    /// Lose a zone after the quiet phase, instead of the later phases, and wait at most this long
+    /// for every chain to serve; needs three masters
+    #[arg(long, value_name = "SECONDS", conflicts_with = "until", value_parser = clap::value_parser!(u64).range(1..=3_600))]
+    lose_zone: Option<u64>,
+    /// Run the masters from this `catena` executable, such as an older release [default: the
+    /// running one]
+    #[arg(long, value_name = "FILE", value_parser = executable)]
+    binary: Option<String>,
 }
 
 /// A phase of the test, in the order in which they run.
@@ -85,6 +99,13 @@ enum Phase {
 
 /// Runs the scale test. Exits with 0 only if every node received every change.
 pub(crate) fn run(args: &ScaleArgs, output: &mut Output) -> Result<ExitCode, Failure> {
+    if args.lose_zone.is_some() && args.masters < REPLICAS {
+        return Err(Failure::usage(
+            "--lose-zone",
+            "fewer than three masters cannot survive the loss of a zone",
+            "omit --masters",
+        ));
+    }
     match testbed::enter().map_err(|why| testbed_failed(&why))? {
         testbed::Entered::Outside(status) => Ok(ExitCode::from(status)),
         testbed::Entered::Inside(sandbox) => {
@@ -104,7 +125,10 @@ async fn crowd(
     let testbed = testbed.map_err(|why| testbed_failed(&why))?;
     let cluster = cluster(args, &testbed)?;
     store::create(&layout)?;
-    for (member, launch) in launches(&layout, &cluster, None)? {
+    for (member, mut launch) in launches(&layout, &cluster, None)? {
+        if let (Some(binary), Some(program)) = (&args.binary, launch.cmd.first_mut()) {
+            program.clone_from(binary);
+        }
         let started = testbed.start(member, launch).await;
         started.map_err(|why| testbed_failed(&why))?;
     }
@@ -125,7 +149,8 @@ async fn crowd(
     let (phases, state_size) = ended?;
     phase::write(output, &phases, &state_size)?;
     output.flush()?;
-    Ok(ExitCode::SUCCESS)
+    let is_unfinished = phases.iter().any(PhaseReport::is_unfinished);
+    Ok(ExitCode::from(u8::from(is_unfinished)))
 }
 
 fn cluster(args: &ScaleArgs, testbed: &Testbed) -> Result<ClusterFile, Failure> {
@@ -189,6 +214,12 @@ impl Run<'_> {
             return Ok((phases, self.state_size().await?));
         }
 
+        if let Some(seconds) = self.args.lose_zone {
+            let state_size = self.state_size().await?;
+            phases.push(self.lose_zone(&crowd, Duration::from_secs(seconds)).await?);
+            return Ok((phases, state_size));
+        }
+
         note("disconnecting every node\n");
         let timer = PhaseTimer::start(self.testbed);
         crowd.disconnect_all();
@@ -211,6 +242,31 @@ impl Run<'_> {
         self.wait_until_converged(&crowd).await?;
         phases.push(timer.stop("change", self.testbed, &crowd));
         Ok((phases, self.state_size().await?))
+    }
+
+    /// Silences the masters and nodes of the leader's zone, and waits until every chain serves.
+    async fn lose_zone(&self, crowd: &FakeFleet, limit: Duration) -> Result<PhaseReport, Failure> {
+        let zone = zone_of(self.leader().await?.1.master_id);
+        note(&format!("silencing {zone}, with the leader\n"));
+        let (timer, started_at) = (PhaseTimer::start(self.testbed), Instant::now());
+        for id in (1..=u64::from(self.args.masters)).filter(|id| zone_of(*id) == zone) {
+            self.testbed.stop(Member::Master(id));
+        }
+        let outage = ZoneOutage::begin(crowd, zone);
+        loop {
+            let is_known = outage.is_known_to_all();
+            let blocked = u64::from(self.args.shards).saturating_sub(outage.repaired_chains());
+            let is_healed = is_known && blocked == 0;
+            if is_healed || started_at.elapsed() > limit {
+                let report = timer.stop("zone", self.testbed, crowd);
+                return Ok(match is_healed {
+                    true => report,
+                    // A chain whose head has the new config may still wait for another member.
+                    false => report.with_blocked_chains(blocked.max(1)),
+                });
+            }
+            tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
+        }
     }
 
     /// Measures the size of the masters' state.

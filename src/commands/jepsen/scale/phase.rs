@@ -20,6 +20,9 @@ pub(super) struct PhaseReport {
     /// The time until every chain's head knew that it serves; only for the start.
     #[serde(skip_serializing_if = "Option::is_none")]
     serving_seconds: Option<f64>,
+    /// The number of chains that did not serve again within the time limit after a zone was lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    blocked_chains: Option<u64>,
     messages_down: u64,
     messages_down_peak_per_s: u64,
     bytes_down: u64,
@@ -46,6 +49,15 @@ impl PhaseReport {
     pub(super) const fn with_serving_time(mut self, time: Duration) -> Self {
         self.serving_seconds = Some(time.as_secs_f64());
         self
+    }
+
+    pub(super) const fn with_blocked_chains(mut self, count: u64) -> Self {
+        self.blocked_chains = Some(count);
+        self
+    }
+
+    pub(super) const fn is_unfinished(&self) -> bool {
+        self.blocked_chains.is_some()
     }
 }
 
@@ -92,6 +104,7 @@ impl PhaseTimer {
             part,
             seconds,
             serving_seconds: None,
+            blocked_chains: None,
             messages_down: down,
             messages_down_peak_per_s: down_peak,
             bytes_down: down_bytes,
@@ -141,6 +154,9 @@ pub(super) fn write(
     output.table(&HEADERS, phases.iter().map(row).collect())?;
     if let Some(seconds) = phases.iter().find_map(|phase| phase.serving_seconds) {
         output.line(format!("\nAll chains served after {seconds:.1} s.").as_bytes())?;
+    }
+    if let Some(count) = phases.iter().find_map(|phase| phase.blocked_chains) {
+        output.line(format!("Chains still blocked by the lost zone: {count}.").as_bytes())?;
     }
     let text = format!(
         "Masters' state: {:.1} MB ({} bytes per chain, {} per node, the rest is history); \
