@@ -55,7 +55,7 @@ class Cluster(Scope):
         return {"masters": [], "nodes": [], "chains": []} | json.loads(lines[-1] if lines else "{}")
 
     def is_healthy(self) -> bool:
-        return [chain["state"] for chain in self.status()["chains"]] == ["healthy"]
+        return {chain["state"] for chain in self.status()["chains"]} == {"healthy"}
 
 
 @contextmanager
