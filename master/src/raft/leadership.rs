@@ -2,26 +2,26 @@
 //!
 //! Raft's leader role is not enough. A new leader may not have applied everything that its
 //! predecessor committed, so it first passes a linearizable read barrier. A partitioned leader does
-//! not learn that it was replaced, so it stops counting as leader when no majority responds, or
-//! its disk does not. That is not needed for safety, since its commands need a majority anyway.
+//! not learn that it was replaced, so it counts as leader only while the elector finds that a
+//! majority supports it. That is not needed for safety, since its commands need a majority anyway.
 
 use openraft::metrics::RaftMetrics;
 use openraft::{Raft, ServerState};
 use tokio::sync::watch;
 
 use super::fatal::{Fatal, FatalSignal};
-use super::timing::{BARRIER_RETRY, Timing};
+use super::timers::Standing;
+use super::timing::BARRIER_RETRY;
 use super::types::{MasterNode, MasterRaft, Term};
 use catena_proto::ids::MasterId;
 
 type Metrics = RaftMetrics<MasterId, MasterNode>;
 
-/// Returns the current term if this master is Raft's leader and a majority has responded recently.
-fn leads(metrics: &Metrics, timing: Timing) -> Option<Term> {
-    let silence = metrics.millis_since_quorum_ack?;
-    let responded = u128::from(silence) <= timing.silence_max().as_millis();
+/// Returns the current term if this master is Raft's leader and a majority supports it.
+fn leads(metrics: &Metrics, standing: Standing) -> Option<Term> {
+    let term = Term::new(metrics.current_term);
     let leads = metrics.state == ServerState::Leader && metrics.running_state.is_ok();
-    (responded && leads).then(|| Term::new(metrics.current_term))
+    (leads && standing.leads_in == Some(term)).then_some(term)
 }
 
 /// Waits until this master has applied the log that it has now, or no longer leads. Returns false
@@ -41,15 +41,17 @@ async fn apply_own_log(metrics: &mut watch::Receiver<Metrics>) -> bool {
 pub(super) async fn watch(
     raft: Raft<MasterRaft>,
     leadership: watch::Sender<Option<Term>>,
-    mut is_stalled: watch::Receiver<bool>,
+    mut standing: watch::Receiver<Standing>,
     fatal_signal: FatalSignal,
-    timing: Timing,
 ) {
     let mut metrics = raft.metrics();
     loop {
         let (term, ended) = {
             let metrics = metrics.borrow_and_update();
-            (leads(&metrics, timing), metrics.running_state.clone().err())
+            (
+                leads(&metrics, *standing.borrow_and_update()),
+                metrics.running_state.clone().err(),
+            )
         };
         if let Some(why) = ended {
             leadership.send_replace(None);
@@ -61,7 +63,6 @@ pub(super) async fn watch(
             }
             return;
         }
-        let term = term.filter(|_| !*is_stalled.borrow());
         let published = *leadership.borrow();
         if term.is_none() || term != published {
             leadership.send_if_modified(|published| published.take().is_some());
@@ -69,7 +70,7 @@ pub(super) async fn watch(
         let Some(term) = term.filter(|_| term != published) else {
             let changed = tokio::select! {
                 changed = metrics.changed() => changed,
-                Ok(()) = is_stalled.changed() => Ok(()),
+                Ok(()) = standing.changed() => Ok(()),
             };
             if changed.is_err() {
                 leadership.send_replace(None);
@@ -81,7 +82,7 @@ pub(super) async fn watch(
             Ok(_) => {
                 // The next iteration checks that it still leads in this term.
                 if apply_own_log(&mut metrics).await
-                    && leads(&metrics.borrow(), timing) == Some(term)
+                    && leads(&metrics.borrow(), *standing.borrow()) == Some(term)
                 {
                     leadership.send_replace(Some(term));
                 }

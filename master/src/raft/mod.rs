@@ -8,7 +8,7 @@
 //!    storage::state_machine ─▶ snapshot      ─▶ states(), leadership()
 //!
 //! membership                                 bootstrap, join, add and remove masters
-//! timers, timing                             heartbeats and elections
+//! timers ─▶ elections ─▶ elector             heartbeats and elections; the elector is pure
 //! ```
 //!
 //! openraft implements the protocol; this module supplies its storage, transport and state machine.
@@ -22,12 +22,13 @@
 
 mod bootstrap_options;
 mod command_batch;
+mod elections;
+mod elector;
 mod error;
 mod fatal;
 mod leadership;
 mod membership;
 mod proposals;
-mod stall;
 mod storage;
 mod tasks;
 mod timers;
@@ -38,7 +39,6 @@ mod types;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use catena_daemon::essential;
@@ -74,10 +74,12 @@ pub use self::types::{
 };
 
 pub(crate) use self::bootstrap_options::BootstrapOptions;
+use self::elections::Elections;
 use self::membership::bootstrap::BootstrapTask;
 use self::proposals::{Proposal, ProposalFailure};
 use self::storage::data_dir::DataDir;
 pub use self::storage::data_dir::is_used;
+use self::timers::{Standing, Timers};
 use self::transport::handshake::LocalMaster;
 use self::transport::network::PeerClient;
 use self::transport::peers::Peers;
@@ -85,6 +87,16 @@ use crate::state::{Applied, Command, MasterState};
 
 #[doc(hidden)]
 pub use crate::compat::raft::*;
+
+/// Items for tests, which the compatibility promises do not cover.
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub mod internal {
+    /// Adds `delay` to each fsync of a master's Raft log, also to one that is in progress.
+    pub fn delay_fsyncs(raft: &super::RaftHandle, delay: std::time::Duration) {
+        raft.elections.log().delay_fsyncs(delay);
+    }
+}
 
 /// The startup configuration of a master's Raft.
 #[derive(Clone, Debug)]
@@ -129,13 +141,13 @@ pub struct RaftHandle {
     listed: BTreeMap<MasterId, String>,
     book: AddressBook,
     timing: Timing,
-    heartbeats_paused: Arc<AtomicBool>,
+    elections: Elections,
     local: LocalMaster,
     bootstrap_obstacle: watch::Receiver<String>,
     raft: Raft<MasterRaft>,
     states: watch::Receiver<Arc<MasterState>>,
     leadership: watch::Receiver<Option<Term>>,
-    is_stalled: watch::Receiver<bool>,
+    standing: watch::Receiver<Standing>,
     fatal_signal: FatalSignal,
     proposals: Semaphore,
     commands: mpsc::Sender<Proposal>,
@@ -241,12 +253,13 @@ impl RaftHandle {
             speaks: speaks.clone(),
         };
         let (states, log_stop) = (machine.states(), log.stopper());
+        let monitor = log.monitor();
         let snapshots = Arc::new(machine.stopper());
         let settings = timing
             .config(cluster.to_string())
             .validate()
             .map_err(|error| StartError::Raft(error.to_string()))?;
-        let raft = Raft::new(me, Arc::new(settings), network, log, machine)
+        let raft = Raft::new(me, Arc::new(settings), network.clone(), log, machine)
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?;
         let local = LocalMaster {
@@ -261,7 +274,9 @@ impl RaftHandle {
         let leadership = watch::Sender::new(None);
         let led = leadership.subscribe();
         let (obstacle, bootstrap_obstacle) = watch::channel(String::new());
+        let elections = Elections::new(me, timing, raft.clone(), monitor);
         let bootstrap = BootstrapTask {
+            elections: elections.clone(),
             obstacle,
             cluster,
             local: local.clone(),
@@ -278,30 +293,28 @@ impl RaftHandle {
             fatal_signal: fatal_signal.clone(),
         };
         let (commands, waiting) = mpsc::channel(timing::PROPOSALS_MAX);
-        let heartbeats_paused = Arc::<AtomicBool>::default();
-        let (stalls, is_stalled) = watch::channel(false);
+        let timers = Timers {
+            raft: raft.clone(),
+            elections: elections.clone(),
+            network,
+            timing,
+            standing: watch::Sender::default(),
+        };
+        let standing = timers.standing.subscribe();
         let tasks = vec![
-            essential::spawn("raft stalls", stall::watch(raft.clone(), stalls, timing)),
-            essential::spawn(
-                "raft heartbeats",
-                timers::heartbeats(raft.clone(), timing, Arc::clone(&heartbeats_paused)),
-            ),
-            essential::spawn(
-                "raft elections",
-                timers::elections(raft.clone(), timing, book.peers.clone()),
-            ),
+            essential::spawn("raft stalls", elections.clone().watch_raft()),
+            essential::spawn("raft timers", timers.run()),
             essential::spawn(
                 "raft commands",
-                proposals::write(raft.clone(), waiting, timing),
+                proposals::write(raft.clone(), elections.clone(), waiting, timing),
             ),
             essential::spawn(
                 "raft leadership",
                 leadership::watch(
                     raft.clone(),
                     leadership,
-                    is_stalled.clone(),
+                    standing.clone(),
                     fatal_signal.clone(),
-                    timing,
                 ),
             ),
             essential::spawn(
@@ -316,13 +329,13 @@ impl RaftHandle {
             listed,
             book,
             timing,
-            heartbeats_paused,
+            elections,
             local,
             bootstrap_obstacle,
             raft,
             states,
             leadership: led,
-            is_stalled,
+            standing,
             fatal_signal,
             proposals: Semaphore::new(timing::PROPOSALS_MAX),
             commands,
@@ -361,12 +374,12 @@ impl RaftHandle {
             return Err(ProposeError::Busy);
         }
         let unavailable = |why: String| ProposeError::Unavailable { why };
-        match tokio::time::timeout(timeout, response).await {
+        match self.elections.wait_for_disks(timeout, response).await {
             Ok(Ok(Ok(applied))) => Ok(applied),
             Ok(Ok(Err(ProposalFailure::NotLeader))) => Err(self.not_leading()),
             Ok(Ok(Err(ProposalFailure::Unavailable(why)))) => Err(unavailable(why)),
             Ok(Err(_)) => Err(unavailable("this master is shutting down".to_owned())),
-            Err(_) => Err(unavailable(format!("timed out after {timeout:?}"))),
+            Err(timeout) => Err(unavailable(format!("timed out after {timeout:?}"))),
         }
     }
 
@@ -409,32 +422,32 @@ impl RaftHandle {
 
     /// Returns true while Raft waits for a disk that does not respond.
     pub(crate) fn is_stalled(&self) -> bool {
-        *self.is_stalled.borrow()
+        self.standing.borrow().is_stalled
     }
 
     /// Returns the current Raft status.
     #[must_use]
     pub fn metrics(&self) -> RaftStatus {
+        let leader = self.elections.leader();
+        let is_leaderless = self.elections.with(|elector, _| elector.is_leaderless());
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let role = match metrics.state {
             _ if metrics.running_state.is_err() => "stopped",
             _ if self.is_stalled() => "stalled",
             ServerState::Learner => "learner",
+            ServerState::Follower if is_leaderless => "candidate",
             ServerState::Follower => "follower",
             ServerState::Candidate => "candidate",
             ServerState::Leader => "leader",
             ServerState::Shutdown => "stopped",
         };
         let members = metrics.membership_config.membership();
-        let leader = metrics
-            .current_leader
-            .filter(|_| !self.is_stalled())
-            .map(|id| {
-                let node = members.get_node(&id);
-                let present = node.map(|node| self.book.resolve(id, node));
-                (id, present.map_or_else(String::new, |node| node.addr))
-            });
+        let leader = leader.filter(|_| !self.is_stalled()).map(|id| {
+            let node = members.get_node(&id);
+            let present = node.map(|node| self.book.resolve(id, node));
+            (id, present.map_or_else(String::new, |node| node.addr))
+        });
         RaftStatus {
             role,
             term: metrics.current_term,
@@ -525,7 +538,12 @@ impl RaftHandle {
     /// Returns the gRPC service that other masters call, with limits on message size.
     #[must_use]
     pub fn service(&self) -> RaftServer<RaftService> {
-        let service = RaftService::new(self.cluster, self.local.clone(), self.book.clone());
+        let service = RaftService::new(
+            self.cluster,
+            self.local.clone(),
+            self.book.clone(),
+            self.elections.clone(),
+        );
         RaftServer::new(service)
             .max_decoding_message_size(RAFT_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(RAFT_MESSAGE_BYTES_MAX)

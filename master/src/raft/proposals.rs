@@ -10,6 +10,7 @@ use openraft::error::{ClientWriteError, RaftError};
 use tokio::sync::{mpsc, oneshot};
 
 use super::command_batch::CommandBatch;
+use super::elections::Elections;
 use super::timing::{COMMANDS_PER_ENTRY_MAX, Timing};
 use super::types::{COMMAND_BYTES_MAX, MasterRaft};
 use crate::state::{Applied, Command};
@@ -36,6 +37,7 @@ pub(super) struct Proposal {
 /// Writes queued commands to the log, in order, until all senders are dropped.
 pub(super) async fn write(
     raft: Raft<MasterRaft>,
+    elections: Elections,
     mut inbox: mpsc::Receiver<Proposal>,
     timing: Timing,
 ) {
@@ -55,7 +57,7 @@ pub(super) async fn write(
         if commands.is_empty() {
             continue;
         }
-        match commit_batch(&raft, timing, CommandBatch(commands)).await {
+        match commit_batch(&raft, &elections, timing, CommandBatch(commands)).await {
             Ok(applied) => {
                 for (done, applied) in waiting.into_iter().zip(applied) {
                     let _ = done.send(Ok(applied));
@@ -94,17 +96,21 @@ fn next_batch(
 
 async fn commit_batch(
     raft: &Raft<MasterRaft>,
+    elections: &Elections,
     timing: Timing,
     commands: CommandBatch,
 ) -> Result<Vec<Applied>, ProposalFailure> {
-    let timeout = timing.propose_timeout();
-    match tokio::time::timeout(timeout, raft.client_write(commands)).await {
+    let written = raft.client_write(commands);
+    match elections
+        .wait_for_disks(timing.propose_timeout(), written)
+        .await
+    {
         Ok(Ok(done)) => Ok(done.data),
         Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
             Err(ProposalFailure::NotLeader)
         }
         Ok(Err(error)) => Err(ProposalFailure::Unavailable(error.to_string())),
-        Err(_) => {
+        Err(timeout) => {
             let error = format!("timed out after {timeout:?}");
             Err(ProposalFailure::Unavailable(error))
         }

@@ -1,72 +1,165 @@
-//! Heartbeat and election timers that replace openraft's. They affect only timing, not safety.
+//! Drives the [`Elector`](super::elector::Elector): polls it, carries out its actions, and publishes
+//! its verdict on this master. It replaces openraft's timers, and makes no decision itself.
 //!
-//! openraft 0.9 uses one value as the heartbeat interval and as the timeout of an append, checks
-//! its timers only every 1.5 intervals, and draws the election delay once per process. With a
-//! timeout that suits a slow network, its failover would take twice as long as with these timers.
+//! openraft 0.9 has no pre-vote, uses one value as the heartbeat interval and as the timeout of an
+//! append, and neither sends nor handles a message while it waits for an fsync.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use catena_daemon::clock;
+use catena_proto::ids::MasterId;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use openraft::Raft;
+use openraft::raft::VoteRequest;
+use tokio::sync::watch;
+use tokio::time::sleep;
 
-use openraft::{Raft, ServerState};
-use tokio::time::{Instant, sleep, sleep_until};
-
+use super::elections::{Elections, random};
+use super::elector::Action;
 use super::timing::Timing;
-use super::transport::peers::Peers;
-use super::types::MasterRaft;
+use super::transport::fetch::fetch;
+use super::transport::network::{Network, Peer};
+use super::transport::snapshots::SnapshotReceiver;
+use super::types::{MasterRaft, Term, Vote};
 
-/// Sends heartbeats while this master leads and `paused` is not set. Returns when Raft stops.
-pub(super) async fn heartbeats(raft: Raft<MasterRaft>, timing: Timing, paused: Arc<AtomicBool>) {
-    let mut roles = raft.server_metrics();
-    loop {
-        let leads = roles.wait_for(|role| role.state == ServerState::Leader);
-        if leads.await.is_err() {
-            return;
-        }
-        sleep(timing.heartbeat_interval()).await;
-        if !paused.load(Ordering::Relaxed) && raft.trigger().heartbeat().await.is_err() {
-            return;
-        }
-    }
+/// The elector's verdict on this master.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Standing {
+    /// The term in which this master leads with the support of a majority.
+    pub(super) leads_in: Option<Term>,
+    /// True while this master waits unusually long for its disk.
+    pub(super) is_stalled: bool,
 }
 
-/// Starts an election whenever the leader has been silent for the election delay. Returns when Raft
-/// stops.
-pub(super) async fn elections(raft: Raft<MasterRaft>, timing: Timing, peers: Peers) {
-    let draw = || timing.election_delay(getrandom::u32().unwrap_or(0));
-    let mut delay = draw();
-    let mut not_before = Instant::now() + timing.election_yield();
-    loop {
-        let now = Instant::now();
-        // This queues behind the leader's messages, so a slow disk here causes no election.
-        let seen = raft.with_raft_state(|state| {
-            let voters = state.membership_state.effective().voter_ids().count();
-            (state.server_state, voters, state.vote_last_modified())
+/// The task that drives a master's elector.
+pub(super) struct Timers {
+    pub(super) raft: Raft<MasterRaft>,
+    pub(super) elections: Elections,
+    pub(super) network: Network,
+    pub(super) timing: Timing,
+    pub(super) standing: watch::Sender<Standing>,
+}
+
+impl Timers {
+    /// Runs until Raft stops.
+    pub(super) async fn run(self) {
+        let mut roles = self.raft.server_metrics();
+        // Bounded: each request has a timeout, and the elector starts no other work while Raft or
+        // the disk is blocked.
+        let mut in_flight = FuturesUnordered::new();
+        let mut actions = Vec::new();
+        loop {
+            let replicated = self.network.book.peers.take_replicated();
+            let (poll_at, standing) = self.elections.with(|elector, local| {
+                for (from, (vote, at)) in replicated {
+                    elector.on_replicated(local, from, vote, at);
+                }
+                let poll_at = elector.poll(local, random(), &mut actions);
+                let term = Term::new(local.vote.leader_id.term);
+                let standing = Standing {
+                    leads_in: elector.leads(local).then_some(term),
+                    is_stalled: elector.is_stalled(local),
+                };
+                (poll_at, standing)
+            });
+            self.publish(standing);
+            in_flight.extend(actions.drain(..).map(|action| self.perform(action)));
+            let mut due = std::pin::pin!(sleep(poll_at.since(clock::now())));
+            tokio::select! {
+                () = &mut due => {}
+                () = self.elections.poll_requested() => {}
+                Some(()) = in_flight.next() => {}
+                changed = roles.changed() => if changed.is_err() { break },
+            }
+        }
+        self.publish(Standing::default());
+    }
+
+    fn publish(&self, standing: Standing) {
+        self.standing.send_if_modified(|published| {
+            match (published.is_stalled, standing.is_stalled) {
+                (false, true) => tracing::warn!("a write has stalled: check this master's disk"),
+                (true, false) => tracing::info!("the disk responds again"),
+                _ => {}
+            }
+            std::mem::replace(published, standing) != standing
         });
-        let Ok((role, voters, vote_refreshed)) = seen.await else {
+    }
+
+    /// Returns a client for a member of the Raft group.
+    fn peer(&self, master: MasterId) -> Option<Peer> {
+        let roles = self.raft.server_metrics();
+        let roles = roles.borrow();
+        let node = roles.membership_config.membership().get_node(&master)?;
+        Some(self.network.peer(master, node))
+    }
+
+    async fn perform(&self, action: Action) {
+        let timeout = self.timing.election_timeout();
+        match action {
+            Action::PreVote(to, round, request) => {
+                let response = async { self.peer(to)?.pre_vote(&request, timeout).await }.await;
+                self.elections
+                    .with(|elector, _| elector.on_pre_vote_response(to, round, response));
+            }
+            Action::Vote(to, request) => {
+                let timeout = timeout + self.timing.write_timeout();
+                let response = async { self.peer(to)?.collect_vote(&request, timeout).await }.await;
+                self.elections.with(|elector, local| {
+                    elector.on_vote_response(local, to, request.vote, response.as_ref());
+                });
+            }
+            Action::Ping(to, request) => {
+                let response = async { self.peer(to)?.ping(&request, timeout).await }.await;
+                self.elections
+                    .with(|elector, local| elector.on_ping_response(local, to, response));
+            }
+            Action::Elect(vote) => drop(self.elect(vote).await),
+            // An error means that Raft has stopped, which ends `run`.
+            Action::Heartbeat => drop(self.raft.trigger().heartbeat().await),
+            Action::ProbeDisk => self.elections.log().probe().await,
+            Action::FetchLog(from) => {
+                self.fetch_log(from).await;
+                self.elections
+                    .with(|elector, local| elector.on_fetch_ended(local));
+            }
+        }
+    }
+
+    /// Makes openraft campaign with exactly `vote`, so that it finds the votes collected for it.
+    /// Returns `None` if Raft has stopped.
+    async fn elect(&self, vote: Vote) -> Option<()> {
+        // openraft campaigns in the term after its own, so a master that is further behind skips
+        // ahead first, with a vote for no master.
+        let previous = vote.leader_id.term - 1;
+        let (own, last_log_id) = self.elections.log().position();
+        if own.leader_id.term < previous {
+            let skip = VoteRequest::new(Vote::new(previous, MasterId::ZERO), last_log_id);
+            self.raft.vote(skip).await.ok()?;
+        }
+        let term = |state: &openraft::RaftState<_, _, _>| state.vote_ref().leader_id.term;
+        if self.raft.with_raft_state(term).await.ok()? == previous {
+            tracing::info!(
+                term = vote.leader_id.term,
+                "a majority has voted for this master"
+            );
+            self.raft.trigger().elect().await.ok()?;
+        }
+        Some(())
+    }
+
+    async fn fetch_log(&self, from: MasterId) {
+        let Some(source) = self.peer(from) else {
             return;
         };
-        let last_contact = vote_refreshed.max(peers.snapshot_received_at());
-        let mut due = last_contact
-            .map_or(now, |last_contact| last_contact + delay)
-            .max(not_before);
-        if peers.has_longer_log() {
-            due += timing.election_yield();
+        let snapshots = SnapshotReceiver::new(self.network.cluster);
+        let timeout = self.timing.snapshot_chunk_timeout();
+        match fetch(&self.raft, &snapshots, self.network.me, source, timeout).await {
+            Ok(()) => tracing::warn!(
+                %from,
+                "copied the longer log of a master that failed to get elected: check that it can \
+                 connect to the other masters"
+            ),
+            Err(why) => tracing::warn!(%from, why, "cannot copy the longer log of another master"),
         }
-        let due = match role {
-            ServerState::Follower if voters == 1 => now,
-            ServerState::Follower | ServerState::Candidate => due,
-            ServerState::Leader | ServerState::Learner | ServerState::Shutdown => now + delay,
-        };
-        if now < due {
-            sleep_until(due.min(now + delay)).await;
-            continue;
-        }
-        peers.set_longer_log(false);
-        if raft.trigger().elect().await.is_err() {
-            return;
-        }
-        delay = draw();
-        not_before = now + delay;
-        sleep(timing.heartbeat_interval()).await;
     }
 }

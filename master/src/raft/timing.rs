@@ -2,7 +2,7 @@
 //!
 //! Every timeout that depends on the network derives from [`Timing`].
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use catena_transport::Keepalive;
@@ -11,9 +11,9 @@ use openraft::{Config, SnapshotPolicy};
 use super::types::SNAPSHOT_CHUNK_BYTES;
 
 /// The default election timeout. It covers two round trips of 200 ms (a TCP handshake and a
-/// request) and an fsync.
+/// request), with a margin.
 const ELECTION_TIMEOUT_DEFAULT: Duration = Duration::from_millis(500);
-/// The valid election timeouts. Below this range an ordinary fsync causes elections; above it the
+/// The valid election timeouts. Below this range scheduling delays cause elections; above it the
 /// unit is probably wrong.
 const ELECTION_TIMEOUT_RANGE: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(60);
@@ -21,9 +21,12 @@ const ELECTION_TIMEOUT_RANGE: RangeInclusive<Duration> =
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// The minimum number of heartbeats per election timeout, so that a late one causes no election.
 const HEARTBEATS_MIN: u32 = 3;
-/// The wait for its disk after which the only master stops leading. It has no successor to make room
-/// for, so it is patient.
-pub(super) const STALL_ALONE_MAX: Duration = Duration::from_secs(5);
+/// The factor by which a write may take longer than this master's own last one and still count as
+/// slow, not stalled. A write that starts a new segment takes several fsyncs.
+pub(super) const SLOW_WRITE_FACTOR: u32 = 3;
+/// The range of the silence before a campaign, in thousandths of the election timeout. The margin
+/// above the leader's lease lets the target of a leadership transfer campaign first.
+const ELECTION_DELAY_PERMILLE: Range<u32> = 1300..1700;
 /// The delay before a new leader retries a failed linearizable read barrier.
 pub(super) const BARRIER_RETRY: Duration = Duration::from_millis(50);
 /// The maximum number of proposals in flight; further ones wait. Queued proposals are batched (see
@@ -130,17 +133,45 @@ impl Timing {
         self.election_timeout
     }
 
-    /// Returns the leader silence after which a master starts an election: 1.3 to 1.7 election
-    /// timeouts, chosen by `random`. The margin above the leader's lease lets the target of a
-    /// leadership transfer campaign first.
+    /// Returns the leader silence after which a master campaigns, chosen by `random`.
     pub(super) fn election_delay(self, random: u32) -> Duration {
-        self.election_timeout * (1300 + random % 400) / 1000
+        let Range { start, end } = ELECTION_DELAY_PERMILLE;
+        self.election_timeout * (start + random % (end - start)) / 1000
     }
 
-    /// Returns the extra election delay of a master that has just started, or whose log is behind
-    /// another's. It suffices for the leader to reconnect, or for the other master to win.
-    pub(super) fn election_yield(self) -> Duration {
+    /// Returns the delay of a campaign against a leader with a stalled disk: half the random part
+    /// of `election_delay`. The followers give up on that leader together, and have waited enough.
+    pub(super) fn jitter_of(self, election_delay: Duration) -> Duration {
+        election_delay.saturating_sub(self.election_delay(0)) / 2
+    }
+
+    /// Returns the time after its start at which a master may first campaign. It suffices for the
+    /// leader to reconnect.
+    pub(super) fn start_delay(self) -> Duration {
         self.election_timeout * 2
+    }
+
+    /// Returns the time without a response to an append after which a leader also sends pings: one
+    /// heartbeat has then been missed.
+    pub(super) fn ping_after(self) -> Duration {
+        self.heartbeat_interval * 3 / 2
+    }
+
+    /// Returns the duration below which no write counts as stalled. It is the longest election
+    /// delay, so that a leader with a hung disk is replaced about as soon as a silent one.
+    pub(super) fn write_patience_min(self) -> Duration {
+        self.election_timeout * ELECTION_DELAY_PERMILLE.end / 1000
+    }
+
+    /// Returns the duration from which a write counts as hung, however slow the other disks are.
+    pub(super) fn write_timeout(self) -> Duration {
+        self.scaled(10)
+    }
+
+    /// Returns the time for which a slow write of this master's own excuses slow writes. It spans
+    /// the pauses within one repair, and ends soon after the disks have recovered.
+    pub(super) fn write_memory(self) -> Duration {
+        self.scaled(20)
     }
 
     /// Returns the time without a response after which a peer is unreachable. A leader that reaches
@@ -149,9 +180,21 @@ impl Timing {
         self.election_timeout * 2
     }
 
-    /// Returns the time after which the outcome of an uncommitted command is reported as unknown.
+    /// Returns the time after which the outcome of an uncommitted command is reported as unknown,
+    /// unless slow disks are the cause.
     pub(super) fn propose_timeout(self) -> Duration {
         self.scaled(6)
+    }
+
+    /// Returns the limit of `propose_timeout` on slow disks. A command may wait for the entry
+    /// before its own, and each takes the leader's fsync and then a follower's.
+    pub(super) fn slow_commit_timeout(self) -> Duration {
+        self.write_timeout() * 4
+    }
+
+    /// Returns the time limit of one snapshot chunk. The last one includes storing the snapshot.
+    pub(super) fn snapshot_chunk_timeout(self) -> Duration {
+        self.scaled(10)
     }
 
     /// Returns the delay before a leadership transfer, in which the followers' leases expire.
@@ -191,8 +234,7 @@ impl Timing {
             heartbeat_interval: timeout_ms - 2,
             election_timeout_min: timeout_ms - 1,
             election_timeout_max: timeout_ms,
-            // For one chunk; the last one includes storing the snapshot.
-            install_snapshot_timeout: ms(self.scaled(10)),
+            install_snapshot_timeout: ms(self.snapshot_chunk_timeout()),
             snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES as u64,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_INTERVAL_ENTRIES),
             max_in_snapshot_log_to_keep: ENTRIES_KEPT,

@@ -153,6 +153,9 @@ routes! {
     "/catena.v1.Raft/Append" Master;
     "/catena.v1.Raft/AppendStream" Master stream;
     "/catena.v1.Raft/Vote" Master;
+    "/catena.v1.Raft/PreVote" Master;
+    "/catena.v1.Raft/Ping" Master;
+    "/catena.v1.Raft/FetchLog" Master stream;
     "/catena.v1.Raft/InstallSnapshot" Master;
     "/catena.v1.Raft/Introduce" Master;
     "/catena.v1.Raft/TakeOver" Master;

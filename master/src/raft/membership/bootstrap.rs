@@ -17,6 +17,7 @@ use openraft::{Raft, Snapshot};
 use tokio::sync::watch;
 
 use crate::raft::bootstrap_options::disagreement;
+use crate::raft::elections::Elections;
 use crate::raft::fatal::{Fatal, FatalSignal};
 use crate::raft::storage::snapshot;
 use crate::raft::timing::{BOOTSTRAP_HANDSHAKE_INTERVAL, HANDSHAKE_INTERVAL};
@@ -44,6 +45,7 @@ pub(crate) struct BootstrapTask {
     pub(crate) cluster: ClusterId,
     pub(crate) local: LocalMaster,
     pub(crate) book: AddressBook,
+    pub(crate) elections: Elections,
     /// The masters in the startup config. They define a new group, and later serve only as
     /// addresses to contact.
     pub(crate) listed: BTreeMap<MasterId, String>,
@@ -91,10 +93,11 @@ impl BootstrapTask {
 
     /// Returns true if there is a leader and the membership has this master's current identity.
     fn is_known(&self, me: &Handshake) -> bool {
+        let has_leader = self.elections.leader().is_some();
         let metrics = self.local.raft.metrics();
         let metrics = metrics.borrow();
         let members = metrics.membership_config.membership();
-        metrics.current_leader.is_some() && members.get_node(&me.master) == Some(&me.node)
+        has_leader && members.get_node(&me.master) == Some(&me.node)
     }
 
     /// Sends a handshake to every known address, and returns the results by address.

@@ -1,7 +1,6 @@
 //! Carries out an operator's membership changes and leadership transfers on the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use catena_proto::ids::MasterId;
 use futures::future::join_all;
@@ -9,6 +8,7 @@ use openraft::RaftMetrics;
 use openraft::error::{ClientWriteError, RaftError};
 
 use super::changes::{ChangePreview, MembershipChange, RaftMembership, removal, was_refused};
+use crate::raft::elections::Elections;
 use crate::raft::timing::PROPOSALS_MAX;
 use crate::raft::transport::handshake::Handshake;
 use crate::raft::transport::network::PeerClient;
@@ -212,22 +212,25 @@ impl RaftHandle {
         let Ok(Ok(_quiet)) = quiet else {
             return Err(ProposeError::Busy.into());
         };
-        // With up to three voters, the successor and this master are a majority. With more, the
-        // followers' leases must expire first. One last heartbeat makes them all expire together.
-        let _pause =
-            (membership.voters.len() > 3).then(|| HeartbeatPause::new(&self.heartbeats_paused));
+        // If the successor needs votes of followers, the elector now stops the heartbeats until
+        // their leases have expired. One last heartbeat makes them all expire together.
+        let _transfer = Transfer::start(&self.elections, to);
         let sent = self.raft.trigger().heartbeat().await;
         sent.map_err(|why| unavailable(why.to_string()))?;
         tokio::time::sleep(self.timing.transfer_delay()).await;
         let requests = self.caller().take_over(to, node).await;
         requests
             .map_err(|why| unavailable(format!("master {to} did not start an election: {why}")))?;
-        let leads = self.raft.wait(Some(self.timing.transfer_timeout()));
-        let leads = leads.metrics(|m| m.current_leader.is_some_and(|id| id != self.me), "");
-        let metrics = leads
-            .await
-            .map_err(|_| unavailable(format!("master {to} was not elected: try again")))?;
-        tracing::info!(leader = ?metrics.current_leader, "leadership transferred");
+        let mut metrics = self.raft.metrics();
+        let elected = async {
+            let leads = metrics.wait_for(|m| m.current_leader.is_some_and(|id| id != self.me));
+            leads.await.ok()?.current_leader
+        };
+        let timeout = self.timing.transfer_timeout();
+        let Ok(Some(leader)) = self.elections.wait_for_disks(timeout, elected).await else {
+            return Err(unavailable(format!("master {to} was not elected: try again")).into());
+        };
+        tracing::info!(%leader, "leadership transferred");
         Ok(())
     }
 
@@ -238,7 +241,8 @@ impl RaftHandle {
             Output = Result<T, RaftError<MasterId, ClientWriteError<MasterId, MasterNode>>>,
         >,
     ) -> Result<(), MembershipError> {
-        match tokio::time::timeout(self.timing.propose_timeout(), change).await {
+        let timeout = self.timing.propose_timeout();
+        match self.elections.wait_for_disks(timeout, change).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
                 Err(self.not_leading().into())
@@ -250,8 +254,8 @@ impl RaftHandle {
                 why: why.to_string(),
             }
             .into()),
-            Err(_) => Err(ProposeError::Unavailable {
-                why: format!("timed out after {:?}", self.timing.propose_timeout()),
+            Err(timeout) => Err(ProposeError::Unavailable {
+                why: format!("timed out after {timeout:?}"),
             }
             .into()),
         }
@@ -322,18 +326,18 @@ fn successor(
     }
 }
 
-/// Pauses the heartbeats until it is dropped.
-struct HeartbeatPause<'a>(&'a AtomicBool);
+/// Lets the leader vote for its successor, until it is dropped.
+struct Transfer<'a>(&'a Elections);
 
-impl<'a> HeartbeatPause<'a> {
-    fn new(paused: &'a AtomicBool) -> Self {
-        paused.store(true, Ordering::Relaxed);
-        Self(paused)
+impl<'a> Transfer<'a> {
+    fn start(elections: &'a Elections, to: MasterId) -> Self {
+        elections.with(|elector, _| elector.on_transfer(Some(to)));
+        Self(elections)
     }
 }
 
-impl Drop for HeartbeatPause<'_> {
+impl Drop for Transfer<'_> {
     fn drop(&mut self) {
-        self.0.store(false, Ordering::Relaxed);
+        self.0.with(|elector, _| elector.on_transfer(None));
     }
 }

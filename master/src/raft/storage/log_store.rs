@@ -35,6 +35,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::log_thread::{self, Completion, Job, RAFT};
 use super::snapshot::Durable;
 use super::state_machine::StateMachine;
+use super::writes::{WriteTimer, Writes};
 use crate::raft::StartError;
 use crate::raft::fatal::FatalSignal;
 use crate::raft::types::{Entry, LogId, MasterRaft, StorageError, StorageIoError, Vote};
@@ -84,6 +85,7 @@ impl View {
 pub struct LogStore {
     view: Arc<RwLock<View>>,
     jobs: mpsc::Sender<Job>,
+    timer: WriteTimer,
     /// The progress of durable snapshots, which a purge waits for; `None` for a log without a state
     /// machine.
     snapshots: Option<watch::Receiver<Durable>>,
@@ -93,6 +95,49 @@ pub struct LogStore {
 #[derive(Clone, Debug)]
 pub struct LogReader {
     view: Arc<RwLock<View>>,
+}
+
+/// Observes the log without going through openraft, which is blocked during each write.
+#[derive(Clone, Debug)]
+pub(crate) struct LogMonitor {
+    view: Arc<RwLock<View>>,
+    jobs: mpsc::Sender<Job>,
+    timer: WriteTimer,
+}
+
+impl LogMonitor {
+    /// Returns the vote and the ID of the last entry. They may not be durable yet.
+    pub(crate) fn position(&self) -> (Vote, Option<LogId>) {
+        let view = self.view.read();
+        (view.metadata.vote.unwrap_or_default(), view.last())
+    }
+
+    /// Returns the ID of the last purged entry, and all entries after it.
+    pub(crate) fn entries(&self) -> (Option<LogId>, Vec<Entry>) {
+        let view = self.view.read();
+        (
+            view.metadata.purged,
+            view.entries.values().cloned().collect(),
+        )
+    }
+
+    pub(crate) fn writes(&self) -> Writes {
+        self.timer.get()
+    }
+
+    /// Syncs a write without effect, so that [`LogMonitor::writes`] shows the disk's current speed.
+    pub(crate) async fn probe(&self) {
+        let (done, written) = oneshot::channel();
+        if self.jobs.try_send(Job::Probe(done)).is_ok() {
+            // The log thread reports a failure itself.
+            let _ = written.await;
+        }
+    }
+
+    #[cfg(feature = "testing")]
+    pub(crate) fn delay_fsyncs(&self, delay: std::time::Duration) {
+        self.timer.inject_delay(delay);
+    }
 }
 
 /// A handle that stops the log thread.
@@ -141,11 +186,16 @@ impl LogStore {
             error => StartError::disk(dir, &error),
         })?;
         let view = recover(&log, &recovered, dir)?;
-        let jobs = log_thread::spawn(log, fatal_signal.clone())
+        let metadata = (view.metadata.format > 0).then(|| meta(&view.metadata));
+        let metadata = metadata.transpose();
+        let metadata = metadata.map_err(|error| StartError::corrupt(dir, &error))?;
+        let timer = WriteTimer::default();
+        let jobs = log_thread::spawn(log, metadata, timer.clone(), fatal_signal.clone())
             .map_err(|error| StartError::disk(dir, &error))?;
         Ok(Self {
             view: Arc::new(RwLock::new(view)),
             jobs,
+            timer,
             snapshots: None,
         })
     }
@@ -185,6 +235,14 @@ impl LogStore {
     #[must_use]
     pub fn stopper(&self) -> LogStopper {
         LogStopper(self.jobs.clone())
+    }
+
+    pub(crate) fn monitor(&self) -> LogMonitor {
+        LogMonitor {
+            view: Arc::clone(&self.view),
+            jobs: self.jobs.clone(),
+            timer: self.timer.clone(),
+        }
     }
 
     /// Writes `entries` and waits until they are durable.

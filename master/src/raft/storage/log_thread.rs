@@ -8,10 +8,11 @@ use catena_wal::{Disk, Log, LogError};
 use openraft::storage::LogFlushed;
 use tokio::sync::{mpsc, oneshot};
 
+use super::writes::WriteTimer;
 use crate::raft::fatal::FatalSignal;
 use crate::raft::types::MasterRaft;
 
-/// The capacity of the job queue. Raft waits for each of its jobs before it submits the next.
+/// The capacity of the job queue. Raft and the disk probe each wait for one job at a time.
 const JOBS_MAX: usize = 16;
 /// The shard ID under which the Raft log is stored.
 pub(crate) const RAFT: ShardId = ShardId::new(1);
@@ -48,49 +49,69 @@ pub(crate) enum Job {
         sync: bool,
         done: Completion,
     },
+    /// Writes and syncs the newest metadata again, to measure the disk.
+    Probe(oneshot::Sender<Result<(), String>>),
     /// Allows the records up to this one to be deleted.
     Trim(Seq),
     /// Closes the log.
     Stop(oneshot::Sender<()>),
 }
 
-/// Starts the thread. It ends on `Stop`, or when all senders are dropped.
+/// Starts the thread. It ends on `Stop`, or when all senders are dropped. `metadata` is the newest
+/// metadata in `log`, if it has any.
 pub(crate) fn spawn<D: Disk + Send + 'static>(
     log: Log<D>,
+    metadata: Option<catena_wal::Entry>,
+    timer: WriteTimer,
     fatal_signal: FatalSignal,
 ) -> std::io::Result<mpsc::Sender<Job>> {
     let (jobs, inbox) = mpsc::channel(JOBS_MAX);
-    catena_daemon::essential::spawn_thread("raft-log", move || run(log, inbox, &fatal_signal))?;
+    let work = move || run(log, metadata, inbox, &timer, &fatal_signal);
+    catena_daemon::essential::spawn_thread("raft-log", work)?;
     Ok(jobs)
 }
 
-fn run<D: Disk>(mut log: Log<D>, mut inbox: mpsc::Receiver<Job>, fatal_signal: &FatalSignal) {
+fn run<D: Disk>(
+    mut log: Log<D>,
+    mut metadata: Option<catena_wal::Entry>,
+    mut inbox: mpsc::Receiver<Job>,
+    timer: &WriteTimer,
+    fatal_signal: &FatalSignal,
+) {
     let mut floor = Seq::ZERO;
     while let Some(job) = inbox.blocking_recv() {
-        match job {
+        let (entries, sync, done) = match job {
             Job::Write {
                 entries,
                 sync,
                 done,
-            } => {
-                let written = write(&mut log, &entries, sync, floor);
-                if let Err(error) = &written {
-                    fatal_signal.disk(error);
-                }
-                done.complete(written.map_err(|error| error.to_string()));
-            }
+            } => (entries, sync, done),
+            // Only this thread knows which metadata is the newest at this position of the queue.
+            Job::Probe(done) => (
+                Vec::from_iter(metadata.take()),
+                true,
+                Completion::Notify(done),
+            ),
             Job::Trim(to) => {
                 floor = floor.max(to);
-                if let Err(error) = log.trim(|_| floor) {
+                if let Err(error) = timer.time(false, || log.trim(|_| floor)) {
                     fatal_signal.disk(error);
                 }
+                continue;
             }
             Job::Stop(done) => {
                 drop(log);
                 let _ = done.send(());
                 return;
             }
+        };
+        let written = timer.time(sync, || write(&mut log, &entries, sync, floor));
+        if let Err(error) = &written {
+            fatal_signal.disk(error);
         }
+        let is_metadata = |entry: &_| matches!(entry, catena_wal::Entry::Meta { .. });
+        metadata = entries.into_iter().rfind(is_metadata).or(metadata);
+        done.complete(written.map_err(|error| error.to_string()));
     }
 }
 

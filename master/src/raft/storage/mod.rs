@@ -15,6 +15,7 @@ pub(super) mod log_store;
 mod log_thread;
 pub(super) mod snapshot;
 pub(super) mod state_machine;
+mod writes;
 
 use std::path::{Path, PathBuf};
 

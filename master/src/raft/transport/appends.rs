@@ -100,6 +100,7 @@ mod tests {
 
     #[tonic::async_trait]
     impl Raft for Echo {
+        type FetchLogStream = Self::AppendStreamStream;
         type AppendStreamStream = BoxStream<'static, Result<RaftReply, Status>>;
 
         async fn append_stream(
@@ -116,6 +117,15 @@ mod tests {
             Ok(Response::new(echo(request.into_inner())))
         }
         async fn vote(&self, _: Request<RaftRequest>) -> Reply {
+            unknown()
+        }
+        async fn pre_vote(&self, _: Request<RaftRequest>) -> Reply {
+            unknown()
+        }
+        async fn ping(&self, _: Request<RaftRequest>) -> Reply {
+            unknown()
+        }
+        async fn fetch_log(&self, _: Request<RaftRequest>) -> Reply<Self::FetchLogStream> {
             unknown()
         }
         async fn install_snapshot(&self, _: Request<RaftRequest>) -> Reply {

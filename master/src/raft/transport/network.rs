@@ -1,4 +1,5 @@
-//! The client side of the transport: sends openraft's requests to other masters as JSON over gRPC.
+//! The client side of the transport: sends the requests of openraft and of the elector to other
+//! masters as JSON over gRPC.
 
 use std::time::Duration;
 
@@ -21,12 +22,13 @@ use openraft::{AnyError, RPCTypes};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::address_book::AddressBook;
 use super::appends::Appends;
 use super::handshake::Handshake;
 use super::peers::Peers;
+use crate::raft::elector::messages::{PingRequest, PingResponse, PreVoteRequest, PreVoteResponse};
 use crate::raft::timing::{ENTRIES_BYTES_TARGET, UNREACHABLE_BACKOFF};
 use crate::raft::types::{MasterNode, MasterRaft, RAFT_MESSAGE_BYTES_MAX, SNAPSHOT_CHUNK_BYTES};
 
@@ -51,6 +53,12 @@ impl RaftNetworkFactory<MasterRaft> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, target: MasterId, node: &MasterNode) -> Peer {
+        self.peer(target, node)
+    }
+}
+
+impl Network {
+    pub(crate) fn peer(&self, target: MasterId, node: &MasterNode) -> Peer {
         Peer {
             cluster: self.cluster,
             me: self.me,
@@ -64,7 +72,7 @@ impl RaftNetworkFactory<MasterRaft> for Network {
     }
 }
 
-/// openraft's client for one master. It connects on first use.
+/// The client for one master. It connects on first use.
 #[derive(Debug)]
 pub struct Peer {
     cluster: ClusterId,
@@ -96,35 +104,122 @@ impl Peer {
         Ok(self.client.insert(client).clone())
     }
 
-    async fn call<Q: Serialize, A: DeserializeOwned>(
-        &mut self,
-        kind: RPCTypes,
-        message: &Q,
+    fn envelope(
+        &self,
+        message: &impl Serialize,
         bytes_max: usize,
-        option: &RPCOption,
-    ) -> Result<A, Failure> {
+    ) -> Result<wire::RaftRequest, Failure> {
         let payload =
             serde_json::to_vec(message).map_err(|error| Failure::Malformed(error.to_string()))?;
         if payload.len() > bytes_max {
             return Err(Failure::TooLarge(payload.len()));
         }
-        let request = Request::new(wire::RaftRequest {
+        Ok(wire::RaftRequest {
             cluster_id: Bytes::copy_from_slice(&self.cluster.to_bytes()),
             from_master_id: self.me.get(),
             to_master_id: self.target.get(),
             payload: payload.into(),
             to_folder_id: Bytes::copy_from_slice(&self.node.folder.to_bytes()),
             speaks: Some((&self.speaks).into()),
+        })
+    }
+
+    /// Requests the master's verdict on an election. Returns `None` after a failure or timeout.
+    pub(crate) async fn pre_vote(
+        &mut self,
+        message: &PreVoteRequest,
+        timeout: Duration,
+    ) -> Option<PreVoteResponse> {
+        let request = self.envelope(message, PAYLOAD_BYTES_MAX).ok()?;
+        let client = self.client().ok()?;
+        let call = with_redial(|| {
+            let (mut client, request) = (client.clone(), request.clone());
+            async move { client.pre_vote(request).await }
         });
+        let assumed = PreVoteResponse::of_older_release();
+        self.call_if_implemented(call, timeout, assumed).await
+    }
+
+    /// Sends a ping. Returns `None` after a failure or timeout.
+    pub(crate) async fn ping(
+        &mut self,
+        message: &PingRequest,
+        timeout: Duration,
+    ) -> Option<PingResponse> {
+        let request = self.envelope(message, PAYLOAD_BYTES_MAX).ok()?;
+        let mut client = self.client().ok()?;
+        let call = client.ping(request);
+        let assumed = PingResponse::default();
+        self.call_if_implemented(call, timeout, assumed).await
+    }
+
+    /// Returns the response to `call`, or `assumed` if the master's release lacks the RPC.
+    async fn call_if_implemented<A: DeserializeOwned>(
+        &mut self,
+        call: impl Future<Output = Result<Response<wire::RaftReply>, Status>>,
+        timeout: Duration,
+        assumed: A,
+    ) -> Option<A> {
+        match tokio::time::timeout(timeout, call).await.ok()? {
+            Ok(reply) => serde_json::from_slice(&reply.get_ref().payload).ok(),
+            Err(status) if status.code() == Code::Unimplemented => Some(assumed),
+            Err(status) => {
+                self.book.peers.record_failure(&self.node.addr, &status);
+                None
+            }
+        }
+    }
+
+    /// Requests a vote ahead of openraft, which later gets a granted one without a request. Returns
+    /// `None` after a failure or timeout.
+    pub(crate) async fn collect_vote(
+        &mut self,
+        request: &VoteRequest<MasterId>,
+        timeout: Duration,
+    ) -> Option<VoteResponse<MasterId>> {
+        let called = self.call(RPCTypes::Vote, request, PAYLOAD_BYTES_MAX, timeout);
+        let response: VoteResponse<MasterId> = called.await.ok()?;
+        if response.vote_granted {
+            let peers = &self.book.peers;
+            peers.keep_grant(self.target, request.clone(), response.clone());
+        }
+        Some(response)
+    }
+
+    /// Opens the stream of the master's log.
+    pub(super) async fn fetch_log(
+        &mut self,
+        message: &impl Serialize,
+    ) -> Result<Streaming<wire::RaftReply>, Status> {
+        let request = self.envelope(message, PAYLOAD_BYTES_MAX);
+        let (Ok(request), Ok(mut client)) = (request, self.client()) else {
+            return Err(Status::internal("the master's address is invalid"));
+        };
+        Ok(client.fetch_log(request).await?.into_inner())
+    }
+
+    async fn call<Q: Serialize, A: DeserializeOwned>(
+        &mut self,
+        kind: RPCTypes,
+        message: &Q,
+        bytes_max: usize,
+        timeout: Duration,
+    ) -> Result<A, Failure> {
+        let request = self.envelope(message, bytes_max)?;
         self.book.peers.record_request(self.target);
         let mut client = self.client()?;
-        let timeout = option.hard_ttl();
         let called = async {
             match kind {
-                RPCTypes::Vote => client.vote(request).await,
+                RPCTypes::Vote => {
+                    let send = || {
+                        let (mut client, request) = (client.clone(), request.clone());
+                        async move { client.vote(request).await }
+                    };
+                    with_redial(send).await
+                }
                 RPCTypes::AppendEntries => self
                     .appends
-                    .call(&mut client, request.into_inner())
+                    .call(&mut client, request)
                     .await
                     .map(Response::new),
                 RPCTypes::InstallSnapshot => client.install_snapshot(request).await,
@@ -243,6 +338,17 @@ impl PeerClient {
     }
 }
 
+/// Sends a request between followers, and once more if it fails. Their connection was idle since
+/// the last election and may have just been closed. A new one is faster than a second election.
+async fn with_redial<T, F: Future<Output = Result<T, Status>>>(
+    send: impl Fn() -> F,
+) -> Result<T, Status> {
+    match send().await {
+        Err(status) if status.code() != Code::Unimplemented => send().await,
+        response => response,
+    }
+}
+
 fn unreachable_because(reason: String) -> Unreachable {
     Unreachable::from(AnyError::error(reason))
 }
@@ -259,9 +365,13 @@ impl RaftNetwork<MasterRaft> for Peer {
             _ => ENTRIES_BYTES_TARGET,
         };
         let called = self
-            .call(RPCTypes::AppendEntries, &rpc, bytes_max, &option)
+            .call(RPCTypes::AppendEntries, &rpc, bytes_max, option.hard_ttl())
             .await;
-        called.map_err(|failure| self.failed(failure, rpc.entries.len()))
+        let response = called.map_err(|failure| self.failed(failure, rpc.entries.len()))?;
+        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            self.book.peers.record_replicated(self.target, rpc.vote);
+        }
+        Ok(response)
     }
 
     async fn install_snapshot(
@@ -277,10 +387,18 @@ impl RaftNetwork<MasterRaft> for Peer {
             "openraft uses the configured chunk size"
         );
         let called = self
-            .call(RPCTypes::InstallSnapshot, &rpc, PAYLOAD_BYTES_MAX, &option)
+            .call(
+                RPCTypes::InstallSnapshot,
+                &rpc,
+                PAYLOAD_BYTES_MAX,
+                option.hard_ttl(),
+            )
             .await;
-        let response: Result<_, InstallSnapshotError> =
+        let response: Result<InstallSnapshotResponse<MasterId>, InstallSnapshotError> =
             called.map_err(|failure| self.failed(failure, 0))?;
+        if response.as_ref().is_ok_and(|it| it.vote <= rpc.vote) {
+            self.book.peers.record_replicated(self.target, rpc.vote);
+        }
         response.map_err(|error| RemoteError::new(self.target, RaftError::APIError(error)).into())
     }
 
@@ -289,21 +407,13 @@ impl RaftNetwork<MasterRaft> for Peer {
         rpc: VoteRequest<MasterId>,
         option: RPCOption,
     ) -> Result<VoteResponse<MasterId>, RPCError<MasterId, MasterNode, RaftError<MasterId>>> {
-        let mut called = self
-            .call(RPCTypes::Vote, &rpc, PAYLOAD_BYTES_MAX, &option)
+        if let Some(granted) = self.book.peers.take_grant(self.target, &rpc) {
+            return Ok(granted);
+        }
+        let called = self
+            .call(RPCTypes::Vote, &rpc, PAYLOAD_BYTES_MAX, option.hard_ttl())
             .await;
-        if matches!(called, Err(Failure::Refused(_))) {
-            // The connection was idle since the last election and may have just been closed. A
-            // second request opens a new one, which is faster than a second election.
-            called = self
-                .call(RPCTypes::Vote, &rpc, PAYLOAD_BYTES_MAX, &option)
-                .await;
-        }
-        let response: VoteResponse<MasterId> = called.map_err(|failure| self.failed(failure, 0))?;
-        if response.last_log_id > rpc.last_log_id {
-            self.book.peers.set_longer_log(true);
-        }
-        Ok(response)
+        called.map_err(|failure| self.failed(failure, 0))
     }
 
     fn backoff(&self) -> Backoff {

@@ -9,15 +9,17 @@ use std::time::Duration;
 
 use catena_proto::ids::MasterId;
 use catena_proto::limits::MASTERS_MAX;
+use catena_proto::time::Mono;
 use catena_proto::wire::raft_client::RaftClient;
 use catena_security::{Peer, Security};
+use openraft::raft::{VoteRequest, VoteResponse};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::raft::timing::Timing;
-use crate::raft::types::RAFT_MESSAGE_BYTES_MAX;
+use crate::raft::types::{RAFT_MESSAGE_BYTES_MAX, Vote};
 
 /// The maximum number of cached connections: to the members, and to the addresses in the startup
 /// config. With TLS, handshakes with a member use a second connection.
@@ -43,11 +45,10 @@ struct State {
     failures: BTreeMap<String, (Instant, String)>,
     /// The time of the oldest unanswered request to each master.
     unanswered_since: BTreeMap<MasterId, Instant>,
-    /// Time of the last snapshot chunk from the leader.
-    snapshot_received_at: Option<Instant>,
-    /// True if a voter had a longer log than this master in its last election, and no leader has
-    /// replicated to this master since.
-    longer_log: bool,
+    /// The last append or snapshot chunk that each master has accepted: its vote, and the time.
+    replicated: BTreeMap<MasterId, (Vote, Mono)>,
+    /// The votes granted in this master's last campaign that openraft has not requested yet.
+    grants: BTreeMap<MasterId, (VoteRequest<MasterId>, VoteResponse<MasterId>)>,
 }
 
 impl Peers {
@@ -132,20 +133,37 @@ impl Peers {
         (silence > self.timing.silence_max()).then_some(silence)
     }
 
-    /// Counts a snapshot chunk as a heartbeat. Raft sees only the complete snapshot.
-    pub(crate) fn record_snapshot_chunk(&self) {
-        self.state.lock().snapshot_received_at = Some(Instant::now());
+    /// Records that a master has accepted an append or a snapshot chunk with this vote.
+    pub(super) fn record_replicated(&self, by: MasterId, vote: Vote) {
+        let now = catena_daemon::clock::now();
+        self.state.lock().replicated.insert(by, (vote, now));
     }
 
-    pub(crate) fn snapshot_received_at(&self) -> Option<Instant> {
-        self.state.lock().snapshot_received_at
+    /// Returns what was recorded by `record_replicated` since the last call.
+    pub(crate) fn take_replicated(&self) -> BTreeMap<MasterId, (Vote, Mono)> {
+        std::mem::take(&mut self.state.lock().replicated)
     }
 
-    pub(crate) fn set_longer_log(&self, seen: bool) {
-        self.state.lock().longer_log = seen;
+    /// Keeps a granted vote, and drops those of earlier campaigns.
+    pub(super) fn keep_grant(
+        &self,
+        from: MasterId,
+        request: VoteRequest<MasterId>,
+        response: VoteResponse<MasterId>,
+    ) {
+        let grants = &mut self.state.lock().grants;
+        grants.retain(|_, (other, _)| other.vote >= request.vote);
+        grants.insert(from, (request, response));
     }
 
-    pub(crate) fn has_longer_log(&self) -> bool {
-        self.state.lock().longer_log
+    /// Returns the response with which `from` has granted exactly this request. To Raft, it is a
+    /// response that the network has delayed.
+    pub(super) fn take_grant(
+        &self,
+        from: MasterId,
+        request: &VoteRequest<MasterId>,
+    ) -> Option<VoteResponse<MasterId>> {
+        let (granted, response) = self.state.lock().grants.remove(&from)?;
+        (granted == *request).then_some(response)
     }
 }

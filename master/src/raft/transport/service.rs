@@ -4,7 +4,6 @@
 //! cluster or to a wrong address changes nothing. Over TLS, every ID by which a request names its
 //! sender must be the one in the sender's certificate.
 
-use std::io::Cursor;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,26 +15,20 @@ use catena_proto::wire;
 use catena_security::Caller;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use openraft::error::{InstallSnapshotError, SnapshotMismatch};
-use openraft::raft::{
-    AppendEntriesRequest, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
-};
-use openraft::{Raft, Snapshot, SnapshotSegmentId};
+use openraft::Raft;
+use openraft::raft::{AppendEntriesRequest, InstallSnapshotRequest, VoteRequest, VoteResponse};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::address_book::AddressBook;
+use super::fetch::{self, FetchRequest};
 use super::handshake::{Handshake, LocalMaster};
-use crate::raft::storage::snapshot;
-use crate::raft::types::{MasterRaft, SNAPSHOT_BYTES_MAX, SnapshotMeta};
-
-/// A partly received snapshot.
-struct Receiving {
-    meta: SnapshotMeta,
-    bytes: Vec<u8>,
-}
+use super::snapshots::SnapshotReceiver;
+use super::{ended, invalid};
+use crate::raft::elections::Elections;
+use crate::raft::elector::messages::{PingRequest, PreVoteRequest};
+use crate::raft::types::{MasterRaft, Vote};
 
 /// The gRPC service `Raft` of a master.
 #[derive(Clone)]
@@ -44,29 +37,35 @@ pub struct RaftService {
     local: LocalMaster,
     raft: Raft<MasterRaft>,
     book: AddressBook,
-    /// The one snapshot being received. A leader sends one at a time, and a new leader's replaces
-    /// it.
-    receiving: Arc<Mutex<Option<Receiving>>>,
+    elections: Elections,
+    snapshots: Arc<SnapshotReceiver>,
 }
 
 impl RaftService {
-    pub(crate) fn new(cluster: ClusterId, local: LocalMaster, book: AddressBook) -> Self {
+    pub(crate) fn new(
+        cluster: ClusterId,
+        local: LocalMaster,
+        book: AddressBook,
+        elections: Elections,
+    ) -> Self {
         Self {
             cluster,
             raft: local.raft.clone(),
             local,
             book,
-            receiving: Arc::default(),
+            elections,
+            snapshots: Arc::new(SnapshotReceiver::new(cluster)),
         }
     }
 
     /// Parses a request, after checking its sender, and that it is addressed to this master and
-    /// data directory.
+    /// data directory, and that this master can handle it.
     fn open<Q: Message>(&self, caller: &Caller, request: &wire::RaftRequest) -> Result<Q, Status> {
         check_sender(caller, MasterId::new(request.from_master_id))?;
         self.check_cluster(request)?;
         self.check_me(request)?;
         self.check_level(request)?;
+        self.check_able()?;
         read(caller, request)
     }
 
@@ -76,16 +75,14 @@ impl RaftService {
         request: &wire::RaftRequest,
     ) -> Result<Response<wire::RaftReply>, Status> {
         let message: AppendEntriesRequest<MasterRaft> = self.open(caller, request)?;
+        self.record_leader_message(message.vote);
         // A new leader's commit point is outdated until it has committed an entry of its own.
         let term = message.vote.leader_id.term;
         let commit = message.leader_commit.filter(|id| id.leader_id.term == term);
         let response = self.raft.append_entries(message).await.map_err(ended)?;
-        if response.is_success() {
-            // This master follows a leader, and gets the entries that it lacked.
-            self.book.peers.set_longer_log(false);
-            if commit.is_some() && self.local.leader_commit.borrow().is_none() {
-                self.local.leader_commit.send_replace(commit);
-            }
+        if response.is_success() && commit.is_some() && self.local.leader_commit.borrow().is_none()
+        {
+            self.local.leader_commit.send_replace(commit);
         }
         self.reply(&response)
     }
@@ -141,45 +138,21 @@ impl RaftService {
         }))
     }
 
-    /// Stores one chunk of a snapshot. Returns the complete snapshot after the last chunk.
-    async fn receive(
-        &self,
-        chunk: InstallSnapshotRequest<MasterRaft>,
-    ) -> Result<Result<Option<Receiving>, InstallSnapshotError>, Status> {
-        let mut receiving = self.receiving.lock().await;
-        if chunk.offset == 0 {
-            *receiving = Some(Receiving {
-                meta: chunk.meta.clone(),
-                bytes: Vec::new(),
-            });
+    /// Fails if this master cannot write. Requests then do not pile up in openraft, and their
+    /// sender does not count on this master.
+    fn check_able(&self) -> Result<(), Status> {
+        if let Err(why) = &self.raft.metrics().borrow().running_state {
+            return Err(ended(why));
         }
-        let expected = receiving
-            .as_ref()
-            .filter(|held| held.meta == chunk.meta)
-            .map(|held| held.bytes.len() as u64);
-        let Some(held) = receiving
-            .as_mut()
-            .filter(|_| expected == Some(chunk.offset))
-        else {
-            // The sender restarts the transfer.
-            let segment = |offset| SnapshotSegmentId {
-                id: chunk.meta.snapshot_id.clone(),
-                offset,
-            };
-            let mismatch = SnapshotMismatch {
-                expect: segment(expected.unwrap_or(0)),
-                got: segment(chunk.offset),
-            };
-            return Ok(Err(mismatch.into()));
-        };
-        if held.bytes.len() + chunk.data.len() > SNAPSHOT_BYTES_MAX {
-            *receiving = None;
-            return Err(invalid(format!(
-                "the snapshot exceeds {SNAPSHOT_BYTES_MAX} bytes"
-            )));
+        if self.elections.with(|elector, local| elector.is_hung(local)) {
+            return Err(Status::unavailable("this master's disk does not respond"));
         }
-        held.bytes.extend_from_slice(&chunk.data);
-        Ok(Ok(if chunk.done { receiving.take() } else { None }))
+        Ok(())
+    }
+
+    fn record_leader_message(&self, vote: Vote) {
+        self.elections
+            .with(|elector, local| elector.on_leader_message(local, vote));
     }
 }
 
@@ -207,6 +180,24 @@ impl Message for InstallSnapshotRequest<MasterRaft> {
     }
 }
 
+impl Message for PreVoteRequest {
+    fn sender(&self) -> MasterId {
+        self.candidate
+    }
+}
+
+impl Message for PingRequest {
+    fn sender(&self) -> MasterId {
+        self.vote.leader_id.node_id
+    }
+}
+
+impl Message for FetchRequest {
+    fn sender(&self) -> MasterId {
+        self.requester
+    }
+}
+
 impl Message for Handshake {
     fn sender(&self) -> MasterId {
         self.master
@@ -223,15 +214,6 @@ fn read<Q: Message>(caller: &Caller, request: &wire::RaftRequest) -> Result<Q, S
 fn check_sender(caller: &Caller, claimed: MasterId) -> Result<(), Status> {
     let checked = caller.check_is(&Identity::Master(claimed));
     checked.map_err(|refusal| refusal.to_status())
-}
-
-fn invalid(reason: String) -> Status {
-    Refusal::new(Reason::Invalid, reason).to_status()
-}
-
-/// Returns the status for a request that arrives after Raft has stopped. The caller retries later.
-fn ended(reason: impl std::fmt::Display) -> Status {
-    Status::unavailable(format!("this master is shutting down: {reason}"))
 }
 
 #[tonic::async_trait]
@@ -269,61 +251,67 @@ impl wire::raft_server::Raft for RaftService {
         request: Request<wire::RaftRequest>,
     ) -> Result<Response<wire::RaftReply>, Status> {
         let message = self.open(&Caller::of(&request), request.get_ref())?;
-        self.reply(&self.raft.vote(message).await.map_err(ended)?)
+        let refusal = self.elections.with(|elector, local| {
+            let is_admitted = elector.on_vote_request(local, &message);
+            (!is_admitted).then(|| VoteResponse::new(local.vote, local.last_log_id, false))
+        });
+        match refusal {
+            Some(refusal) => self.reply(&refusal),
+            None => self.reply(&self.raft.vote(message).await.map_err(ended)?),
+        }
+    }
+
+    async fn pre_vote(
+        &self,
+        request: Request<wire::RaftRequest>,
+    ) -> Result<Response<wire::RaftReply>, Status> {
+        let message = self.open(&Caller::of(&request), request.get_ref())?;
+        let response = self
+            .elections
+            .with(|elector, local| elector.pre_vote(local, &message));
+        self.reply(&response)
+    }
+
+    async fn ping(
+        &self,
+        request: Request<wire::RaftRequest>,
+    ) -> Result<Response<wire::RaftReply>, Status> {
+        let message = self.open(&Caller::of(&request), request.get_ref())?;
+        let response = self
+            .elections
+            .with(|elector, local| elector.on_ping(local, &message));
+        self.elections.request_poll();
+        self.reply(&response)
+    }
+
+    type FetchLogStream = BoxStream<'static, Result<wire::RaftReply, Status>>;
+
+    async fn fetch_log(
+        &self,
+        request: Request<wire::RaftRequest>,
+    ) -> Result<Response<Self::FetchLogStream>, Status> {
+        let message = self.open(&Caller::of(&request), request.get_ref())?;
+        let parts = fetch::read(&self.raft, self.elections.log(), message).await;
+        let service = self.clone();
+        let replies = futures::stream::iter(parts.map_err(Status::unavailable)?)
+            .map(move |part| service.reply(&part).map(Response::into_inner));
+        Ok(Response::new(replies.boxed()))
     }
 
     async fn install_snapshot(
         &self,
         request: Request<wire::RaftRequest>,
     ) -> Result<Response<wire::RaftReply>, Status> {
-        type Reply = Result<InstallSnapshotResponse<MasterId>, InstallSnapshotError>;
         let chunk: InstallSnapshotRequest<MasterRaft> =
             self.open(&Caller::of(&request), request.get_ref())?;
+        // Each chunk counts as a heartbeat, and so does the end of the installation.
         let vote = chunk.vote;
-        let mine = self
-            .raft
-            .with_raft_state(|state| *state.vote_ref())
-            .await
-            .map_err(ended)?;
-        if vote < mine {
-            // The sender is a deposed leader, and learns that from the vote.
-            return self.reply(&Reply::Ok(InstallSnapshotResponse { vote: mine }));
-        }
-        self.book.peers.record_snapshot_chunk();
-        let complete = match self.receive(chunk).await? {
-            Err(mismatch) => return self.reply(&Reply::Err(mismatch)),
-            Ok(None) => return self.reply(&Reply::Ok(InstallSnapshotResponse { vote: mine })),
-            Ok(Some(complete)) => complete,
-        };
-        // Validate first: openraft stops on a snapshot that it cannot install.
-        let (cluster, bytes) = (self.cluster, complete.bytes);
-        let decoded = tokio::task::spawn_blocking(move || {
-            snapshot::decode(cluster, &bytes).map(|decoded| (decoded.meta, bytes))
-        })
-        .await
-        .map_err(ended)?;
-        let bytes = match decoded {
-            Ok((meta, bytes)) if meta == complete.meta => bytes,
-            Ok((meta, _)) => {
-                return Err(invalid(format!(
-                    "the snapshot covers {meta}, but was announced as {}",
-                    complete.meta
-                )));
-            }
-            Err(error) => return Err(invalid(error.to_string())),
-        };
-        let snapshot = Snapshot {
-            meta: complete.meta,
-            snapshot: Box::new(Cursor::new(bytes)),
-        };
-        let installed = self
-            .raft
-            .install_full_snapshot(vote, snapshot)
-            .await
-            .map_err(ended)?;
-        self.book.peers.record_snapshot_chunk();
-        self.reply(&Reply::Ok(installed.into()))
+        self.record_leader_message(vote);
+        let response = self.snapshots.receive(&self.raft, chunk).await?;
+        self.record_leader_message(vote);
+        self.reply(&response)
     }
+
     async fn introduce(
         &self,
         request: Request<wire::RaftRequest>,
@@ -332,6 +320,7 @@ impl wire::raft_server::Raft for RaftService {
         check_sender(&caller, MasterId::new(request.from_master_id))?;
         self.check_cluster(&request)?;
         self.check_level(&request)?;
+        self.check_able()?;
         let theirs: Handshake = read(&caller, &request)?;
         self.book.record(&theirs);
         let mine = self.local.handshake().await;
@@ -346,7 +335,10 @@ impl wire::raft_server::Raft for RaftService {
         check_sender(&caller, MasterId::new(request.from_master_id))?;
         self.check_cluster(&request)?;
         self.check_me(&request)?;
-        self.raft.trigger().elect().await.map_err(ended)?;
+        self.check_able()?;
+        self.elections
+            .with(|elector, local| elector.on_take_over(local));
+        self.elections.request_poll();
         self.reply(&())
     }
 }

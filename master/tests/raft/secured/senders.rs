@@ -47,10 +47,11 @@ async fn a_master_cannot_speak_for_another_one() {
     let disk = catena_proto::ids::DiskId::new(disk.expect("hex"));
     let disk = Bytes::copy_from_slice(&disk.to_bytes());
 
-    // One payload with the fields of a vote, an append and a snapshot chunk.
+    // One payload with the fields of every Raft message.
     let message = |id: u64| {
         json!({
             "vote": {"leader_id": {"term": 0, "node_id": id}, "committed": false},
+            "candidate": id, "requester": id, "wants_backing": false, "disk_wait_ms": 0,
             "entries": [], "offset": 0, "data": [], "done": false,
             "meta": {"last_membership": members, "snapshot_id": "s"},
         })
@@ -60,6 +61,9 @@ async fn a_master_cannot_speak_for_another_one() {
     for (envelope, payload) in [(3, 2), (2, 3)] {
         let forged = request(envelope, &disk, message(payload));
         assert_denied(client.vote(forged.clone()).await);
+        assert_denied(client.pre_vote(forged.clone()).await);
+        assert_denied(client.ping(forged.clone()).await);
+        assert_denied(client.fetch_log(forged.clone()).await);
         assert_denied(client.append(forged.clone()).await);
         assert_denied(client.install_snapshot(forged.clone()).await);
         let replies = client.append_stream(tokio_stream::once(forged)).await;
