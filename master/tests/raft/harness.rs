@@ -6,18 +6,19 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_master::raft::{InitMode, RaftConfig, RaftHandle, StartError, Timing};
+use catena_master::raft::{InitMode, MembershipChange, RaftConfig, RaftHandle, StartError, Timing};
 use catena_master::state::{Applied, Change, Command, Controller, MasterState, WallMs};
 use catena_proto::config::Settings;
 use catena_proto::ids::{ClusterId, MasterId};
 use catena_proto::level::Level;
-use catena_testkit::{ports, soon};
+use catena_testkit::{eventually, ports, soon};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tonic::transport::server::TcpIncoming;
 
+use crate::older_release::Release;
 use crate::relay::Relay;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(0xca7e);
@@ -76,6 +77,8 @@ pub(crate) struct Running {
 #[derive(Default)]
 pub(crate) struct Masters {
     timing: Timing,
+    /// True if the servers implement only the RPCs of release 0.4.
+    lacks_new_rpcs: bool,
     /// The relays through which the others reach each master, if there are any.
     pub(crate) relays: BTreeMap<MasterId, Relay>,
     dirs: BTreeMap<MasterId, TempDir>,
@@ -109,6 +112,17 @@ impl Masters {
                 .relays
                 .insert(*id, Relay::start(*address, rtt).await);
         }
+        masters.run_all(listeners, &InitMode::New).await;
+        masters
+    }
+
+    /// Starts a new cluster whose servers implement only the RPCs of release 0.4.
+    pub(crate) async fn start_without_new_rpcs(count: u64) -> Self {
+        let mut masters = Self {
+            lacks_new_rpcs: true,
+            ..Self::default()
+        };
+        let listeners = masters.prepare_all(count).await;
         masters.run_all(listeners, &InitMode::New).await;
         masters
     }
@@ -186,7 +200,10 @@ impl Masters {
         let raft = RaftHandle::start_with_timing(config, self.timing).await?;
         let (stop, stopped) = oneshot::channel::<()>();
         let server = tonic::transport::Server::builder()
-            .add_service(raft.service())
+            .add_service(Release {
+                service: raft.service(),
+                lacks_new_rpcs: self.lacks_new_rpcs,
+            })
             .serve_with_incoming_shutdown(TcpIncoming::from(listener), async {
                 let _ = stopped.await;
             });
@@ -218,6 +235,47 @@ impl Masters {
         for id in all {
             self.stop(id).await;
         }
+    }
+
+    /// Stops all masters without waiting for their connections, which may be silent.
+    pub(crate) async fn halt(&mut self) {
+        for running in std::mem::take(&mut self.running).into_values() {
+            running.raft.shutdown().await;
+            running.server.abort();
+        }
+    }
+
+    /// Lets every master open working connections to every other one.
+    pub(crate) fn repair_all(&self) {
+        for relay in self.relays.values() {
+            self.relays.keys().for_each(|dialer| relay.repair(*dialer));
+        }
+    }
+
+    /// Returns the terms of the running masters.
+    pub(crate) fn terms(&self) -> Vec<u64> {
+        let all = self.running.values();
+        all.map(|running| running.raft.metrics().term).collect()
+    }
+
+    /// Returns the masters that act as leader.
+    pub(crate) fn leaders(&self) -> Vec<MasterId> {
+        let leads = |id: &MasterId| self.raft(*id).leadership().borrow().is_some();
+        self.running.keys().copied().filter(leads).collect()
+    }
+
+    /// Makes `id` the leader.
+    pub(crate) async fn transfer_to(&self, id: MasterId) {
+        let transfer = MembershipChange::Transfer(Some(id));
+        // On a busy machine another master may win; an operator would try again too.
+        eventually(&format!("master {id} leads"), async || {
+            let leader = self.leader().await;
+            if leader != id {
+                let _ = self.raft(leader).change_membership(&transfer, false).await;
+            }
+            leader == id
+        })
+        .await;
     }
 
     pub(crate) fn raft(&self, id: MasterId) -> &RaftHandle {

@@ -14,7 +14,11 @@ mod data_dir;
 mod harness;
 mod membership;
 mod network;
+mod older_release;
+mod partitions;
 mod relay;
 mod secured;
 mod service;
+#[cfg(feature = "testing")]
+mod slow_disks;
 mod store;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use catena_master::raft::{MembershipChange, Timing};
-use catena_testkit::{eventually, soon};
+use catena_master::raft::Timing;
+use catena_testkit::eventually;
 
 use crate::harness::{Masters, create, master, note};
 
@@ -39,21 +39,7 @@ async fn leadership_transfers_among_five_masters_at_a_round_trip_of_200_ms() {
     let masters = Masters::start_behind_relays(5, rtt, Timing::default()).await;
     masters.propose(&create()).await;
     masters.propose(&note("before")).await;
-    let transfer = MembershipChange::Transfer(Some(master(3)));
-    let handing_over = async {
-        loop {
-            let leader = masters.leader().await;
-            if leader == master(3) {
-                return;
-            }
-            // On a busy machine another master may win; an operator would try again too.
-            let _ = masters
-                .raft(leader)
-                .change_membership(&transfer, false)
-                .await;
-        }
-    };
-    soon("master 3 leads", handing_over).await;
+    masters.transfer_to(master(3)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,14 +1,28 @@
-//! A TCP relay on loopback that delays its connections, or lets them go silent.
+//! A TCP relay on loopback that delays its connections, or fails those of some or all dialers.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use catena_proto::ids::MasterId;
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep_until};
+
+use crate::harness::{CLUSTER, master};
+
+/// The way in which a connection fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Failure {
+    /// It carries nothing any more, not even its end.
+    Silent,
+    /// It is closed.
+    Reset,
+}
 
 /// A relay to one address. It runs until the test's runtime ends.
 pub(crate) struct Relay {
@@ -22,6 +36,46 @@ struct Faults {
     era: AtomicU64,
     /// New connections are silent too.
     blocked: AtomicBool,
+    /// The masters whose connections fail.
+    failed_dialers: Mutex<BTreeMap<MasterId, Failure>>,
+}
+
+/// One connection through the relay.
+struct Connection {
+    faults: Arc<Faults>,
+    /// The era in which it was opened; `None` if the relay was blocked.
+    era: Option<u64>,
+    dialer: OnceLock<MasterId>,
+    failure: OnceLock<Failure>,
+}
+
+impl Connection {
+    /// Returns the failure that keeps `bytes` from passing, if there is one. Failures are final.
+    fn failure(&self, bytes: &[u8]) -> Option<Failure> {
+        if self.dialer.get().is_none()
+            && let Some(sender) = sender(bytes)
+        {
+            self.dialer.get_or_init(|| sender);
+        }
+        let failure = match self.dialer.get() {
+            _ if self.era != Some(self.faults.era.load(SeqCst)) => Some(Failure::Silent),
+            Some(dialer) => self.faults.failed_dialers.lock().get(dialer).copied(),
+            None => None,
+        };
+        if let Some(failure) = failure {
+            self.failure.get_or_init(|| failure);
+        }
+        self.failure.get().copied()
+    }
+}
+
+/// Returns the sender of the `RaftRequest` in `bytes`: its ID follows the cluster ID.
+fn sender(bytes: &[u8]) -> Option<MasterId> {
+    const FROM_MASTER_ID_TAG: u8 = 2 << 3;
+    let prefix = [&CLUSTER.to_bytes()[..], &[FROM_MASTER_ID_TAG]].concat();
+    let mut windows = bytes.windows(prefix.len() + 1);
+    let id = windows.find_map(|window| window.strip_prefix(&prefix[..]))?;
+    Some(master(id[0].into()))
 }
 
 impl Relay {
@@ -35,14 +89,18 @@ impl Relay {
                 let Ok(far) = TcpStream::connect(target).await else {
                     continue;
                 };
-                let era = (!shared.blocked.load(SeqCst)).then(|| shared.era.load(SeqCst));
+                let connection = Arc::new(Connection {
+                    faults: Arc::clone(&shared),
+                    era: (!shared.blocked.load(SeqCst)).then(|| shared.era.load(SeqCst)),
+                    dialer: OnceLock::new(),
+                    failure: OnceLock::new(),
+                });
                 // A real handshake takes a round trip before the first byte is sent.
                 let established = Instant::now() + rtt;
                 let (near, far) = (near.into_split(), far.into_split());
                 for (from, to) in [(near.0, far.1), (far.0, near.1)] {
-                    let shared = Arc::clone(&shared);
-                    let is_live = move || era == Some(shared.era.load(SeqCst));
-                    tokio::spawn(carry(from, to, established, rtt / 2, is_live));
+                    let connection = Arc::clone(&connection);
+                    tokio::spawn(carry(from, to, established, rtt / 2, connection));
                 }
             }
         });
@@ -53,6 +111,16 @@ impl Relay {
     pub(crate) fn block(&self) {
         self.faults.blocked.store(true, SeqCst);
         self.faults.era.fetch_add(1, SeqCst);
+    }
+
+    /// Fails the connections that `dialer` has opened or opens.
+    pub(crate) fn fail(&self, dialer: MasterId, failure: Failure) {
+        self.faults.failed_dialers.lock().insert(dialer, failure);
+    }
+
+    /// Lets new connections of `dialer` work.
+    pub(crate) fn repair(&self, dialer: MasterId) {
+        self.faults.failed_dialers.lock().remove(&dialer);
     }
 
     /// Lets new connections work. The silent ones stay silent.
@@ -66,7 +134,7 @@ async fn carry(
     mut to: OwnedWriteHalf,
     established: Instant,
     delay: Duration,
-    is_live: impl Fn() -> bool,
+    connection: Arc<Connection>,
 ) {
     to.as_ref().set_nodelay(true).expect("a socket");
     let (queue, mut in_flight) = tokio::sync::mpsc::channel(1024);
@@ -82,11 +150,13 @@ async fn carry(
     });
     while let Some((due, bytes)) = in_flight.recv().await {
         sleep_until(due).await;
-        if is_live() && to.write_all(&bytes).await.is_err() {
-            return;
+        match connection.failure(&bytes) {
+            None if to.write_all(&bytes).await.is_ok() => {}
+            None | Some(Failure::Reset) => return,
+            Some(Failure::Silent) => {}
         }
     }
-    if !is_live() {
+    if connection.failure(&[]) == Some(Failure::Silent) {
         std::future::pending::<()>().await;
     }
 }
