@@ -136,10 +136,14 @@ fn add_types(
 }
 
 #[test]
-fn every_interface_of_catena_0_3_still_exists() {
+fn every_released_interface_still_exists() {
     let (root, binary) = (env!("CARGO_MANIFEST_DIR"), env!("CARGO_BIN_EXE_catena"));
     let current = list(root.as_ref(), binary.as_ref());
-    let released = include_str!("api/release_0_3/interfaces.txt").lines();
+    let lists = [
+        include_str!("api/release_0_3/interfaces.txt"),
+        include_str!("api/release_0_4/interfaces.txt"),
+    ];
+    let released = lists.into_iter().flat_map(str::lines);
     let missing: Vec<_> = released.filter(|line| !current.contains(*line)).collect();
     assert!(missing.is_empty(), "keep these, or an alias: {missing:#?}");
 }

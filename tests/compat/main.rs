@@ -1,6 +1,5 @@
-//! Compatibility with catena 0.2 (commit 716050a) and 0.3 (commit 1d627c06): their files open with
-//! the same contents, and programs written against them work. `fixtures/README.md` describes the
-//! files.
+//! Compatibility with catena 0.2, 0.3 and 0.4: their files open with the same contents, and programs
+//! written against them work. `fixtures/README.md` describes the files.
 //!
 //! `decoders` checks that corrupt files and messages never cause a panic.
 #![allow(
@@ -16,11 +15,13 @@ mod describe;
 mod fixture;
 mod interfaces;
 mod interrupted;
+mod json_fields;
 mod lost_files;
 mod masters;
 mod nodes;
-mod release_0_3;
+mod one_node;
 mod sdk_program;
+mod two_nodes;
 
 #[path = "../harness/mod.rs"]
 mod harness;

@@ -1,4 +1,4 @@
-//! Master directories, backups of the masters and snapshot objects of catena 0.2 and 0.3.
+//! Master directories, backups of the masters and snapshot objects of earlier releases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -24,26 +24,23 @@ use crate::fixture;
 use crate::harness::run;
 
 /// The prefix of each release's fixtures, and the ID of their cluster.
-const RELEASES: [(&str, ClusterId); 2] = [
+const RELEASES: [(&str, ClusterId); 3] = [
     ("", ClusterId::new(0xca7e)),
     ("0.3/", ClusterId::new(0x3_ca7e)),
+    ("0.4/", ClusterId::new(0x4_ca7e)),
 ];
 /// The master directories, each with the index of its release.
-const DIRECTORIES: [(&str, usize); 4] = [
+const DIRECTORIES: [(&str, usize); 6] = [
     ("master", 0),
     ("master-restored", 0),
     ("0.3/master", 1),
     ("0.3/master-rolled-back", 1),
+    ("0.4/master", 2),
+    ("0.4/master-rolled-back", 2),
 ];
-/// Variants that no fixture has, as `Enum::Variant`. A master of 0.3 cannot read a new one, so it is
+/// Variants that no fixture has, as `Enum::Variant`. A master of 0.4 cannot read a new one, so it is
 /// proposed only at a later level and has a line in `catena_proto::level::LEVELS`.
-const ADDED_LATER: &[&str] = &[
-    "Change::AdoptForcedThaw",
-    "Change::CreateWithScaling",
-    "Change::MarkSingleShardBatches",
-    // Catena 0.3 has it, but logs it only for an automatic split.
-    "Controller::Scaling",
-];
+const ADDED_LATER: &[&str] = &[];
 
 /// Returns the state that the release had when it closed the directory.
 fn recorded_state(name: &str) -> Value {
@@ -172,7 +169,6 @@ fn the_raft_logs_hold_every_kind_of_command_and_each_is_written_as_before() {
     changes.extend(select(&changes, &["Audited", "change"]));
     let steps = select(&changes, &["ReconfigureChain", "step"]);
     assert_every_variant::<Controller>(&select(&commands, &["by"]));
-    assert_eq!(serde_json::json!(Controller::Scaling), "Scaling");
     assert_every_variant::<Change>(&changes);
     assert_every_variant::<AccessChange>(&select(&changes, &["ChangeAccess"]));
     assert_every_variant::<ChainStep>(&steps);
@@ -180,6 +176,27 @@ fn the_raft_logs_hold_every_kind_of_command_and_each_is_written_as_before() {
     assert_every_variant::<DesiredNodeState>(&select(&changes, &["WishNode", "wish"]));
     assert_every_variant::<RolloutStep>(&select(&changes, &["Rollout"]));
     assert_every_variant::<WaveSize>(&select(&changes, &["Rollout", "Begin", "plan", "waves"]));
+}
+
+/// Masters of 0.4 keep their budgets and open alarms only as events, so a later master must find them
+/// there.
+#[test]
+fn the_event_log_of_0_4_has_an_exclusion_a_move_an_automatic_split_and_open_alarms() {
+    let state: MasterState = serde_json::from_value(recorded_state("0.4/master")).expect("a state");
+    for (subject, by, action) in [
+        ("shard 1 node 3", Controller::Membership, "remove-member"),
+        ("shard 3 node 1", Controller::Operator, "move-member"),
+        ("shard 3 node 1", Controller::Placement, "remove-member"),
+        ("shard 4", Controller::Scaling, "split"),
+        ("node 2", Controller::Membership, "hold"),
+        ("shard 3", Controller::Membership, "alarm"),
+    ] {
+        let about = state.events().filter(|event| event.subject == subject);
+        let mut since = about.skip_while(|event| event.by != by || event.action != action);
+        assert!(since.next().is_some(), "no {action} of {subject}");
+        let end = format!("{action}-over");
+        assert!(since.all(|event| event.action != end), "{end} of {subject}");
+    }
 }
 
 #[test]
