@@ -8,24 +8,26 @@ use catena_testkit::require::skip;
 /// The environment variable that names an existing binary of the previous release.
 const VARIABLE: &str = "CATENA_RELEASE_BEFORE";
 
-/// Returns the binary of catena 0.3, or `None` after [`skip`].
+/// Returns the binary of catena 0.4, or `None` after [`skip`].
 #[track_caller]
 pub(crate) fn binary() -> Option<PathBuf> {
     if let Some(named) = std::env::var_os(VARIABLE).map(PathBuf::from) {
         assert!(named.is_file(), "{VARIABLE}: there is no {named:?}");
         return Some(named);
     }
-    let found = built("0.3");
+    let found = built("0.4");
     if found.is_none() {
-        skip("release-before", "run .ci/build-release 0.3");
+        skip("release-before", "run .ci/build-release 0.4");
     }
     found
 }
 
-/// Returns the binary of catena 0.2. The tests that need it are ignored by default.
+/// Returns the binary of a release before the previous one. `.ci/run` selects the tests that need
+/// it by their names, which start like `release_0_3_`.
 #[track_caller]
-pub(crate) fn binary_of_0_2() -> PathBuf {
-    built("0.2").expect("catena 0.2 is built: run .ci/build-release 0.2")
+pub(crate) fn binary_of(version: &str) -> PathBuf {
+    let missing = || panic!("catena {version} is not built: run .ci/build-release {version}");
+    built(version).unwrap_or_else(missing)
 }
 
 fn built(version: &str) -> Option<PathBuf> {

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::Command;
 
 use catena_proto::level::Level;
-use catena_testkit::wait_until;
-use serde_json::Value;
+use catena_testkit::{http, wait_until};
+use serde_json::{Value, json};
 
 use crate::harness::contents::Contents;
 use crate::harness::load::Load;
@@ -189,36 +189,52 @@ fn roll_back_masters(cluster: &mut Cluster, older: &Path) {
     }
 }
 
-#[test]
-#[ignore = "slow"]
-fn the_previous_release_is_upgraded_under_load() {
-    let Some(older) = previous_release::binary() else {
-        return;
-    };
+/// Splits and upgrades clusters of the release `older`, whose level is `from`.
+fn assert_upgraded_under_load(older: &Path, from: Level) {
     for engine in ["fjall", "sled"] {
-        let mut cluster = Cluster::start_with_program(Command::new(&older), &["--engine", engine]);
+        let mut cluster = Cluster::start_with_program(Command::new(older), &["--engine", engine]);
         cluster.wait_healthy();
-        wait_level(&cluster, Level::RELEASE_0_3);
+        wait_level(&cluster, from);
         let split = ["chain", "split", "1", "--at", "before/000025"];
         cluster.run(&split).ended(0);
-        upgrade(&mut cluster, Level::RELEASE_0_3);
-        assert_commands_work(&cluster, &older);
-        let old_node = cluster.command_of(&older, 3);
-        assert_refused(&mut cluster, old_node, "supports up to level 3");
+        upgrade(&mut cluster, from);
+        assert_commands_work(&cluster, older);
+        // Until this build has a level of its own, the previous release may rejoin.
+        if from < Level::NEWEST {
+            let old_node = cluster.command_of(older, 3);
+            let refusal = format!("supports up to level {from}");
+            assert_refused(&mut cluster, old_node, &refusal);
+        }
     }
 }
 
+/// Adds 1 to a counter at each end of the key space, in one transaction. Returns their old values.
+fn increment_across_shards(cluster: &Cluster) -> [String; 2] {
+    let keys = ["a/counter", "z/counter"];
+    let old = keys.map(|key| cluster.run(&["get", key]).text().trim().to_owned());
+    let batch = keys.map(|key| json!(["incr", key]).to_string()).join("\n");
+    finish(&mut cluster.command(&["batch"]), batch.as_bytes()).ended(0);
+    old
+}
+
+/// Writes an etcd key through node 1, and returns its previous `version`.
+fn put_etcd_key(cluster: &Cluster) -> Value {
+    let addr = cluster.node(1).etcd.expect("a listener").to_string();
+    let call = |path, body| http::send(&addr, &format!("POST /v3/kv/{path}"), "", body);
+    let is_serving = || call("range", r#"{"key": "aw=="}"#).status == 200;
+    wait_until("the listener serves", is_serving);
+    let put = call("put", r#"{"key": "aw==", "prev_kv": true}"#);
+    assert_eq!(put.status, 200, "{put:?}");
+    let response: Value = serde_json::from_str(&put.body).expect("JSON");
+    response["prev_kv"]["version"].clone()
+}
+
 /// Follows the rollback procedure in `docs/operations/upgrades.md`.
-#[test]
-#[ignore = "slow"]
-fn the_previous_release_can_be_restored_until_the_level_rises() {
-    let Some(older) = previous_release::binary() else {
-        return;
-    };
+fn assert_restorable(older: &Path, held: Level) {
     for engine in ["fjall", "sled"] {
-        let (mut cluster, before) = upgrade_with_level_held(&older, engine, Level::RELEASE_0_3);
+        let (mut cluster, before) = upgrade_with_level_held(older, engine, held);
         let during = Contents::write(&cluster, "during/", 50);
-        // The features of level 3 work, and write nothing that the previous release cannot read.
+        // The features of the held level work, and write nothing that its release cannot read.
         for command in [
             "chain keep-together add before/",
             "chain split 1 --at during/000025",
@@ -230,24 +246,60 @@ fn the_previous_release_can_be_restored_until_the_level_rises() {
             let args: Vec<&str> = command.split(' ').collect();
             cluster.run(&args).ended(0);
         }
+        if held >= Level::RELEASE_0_4 {
+            increment_across_shards(&cluster);
+            put_etcd_key(&cluster);
+        }
         for id in 1..=3 {
             cluster.stop_node(id);
-            cluster.restart_as(&older, id);
+            cluster.restart_as(older, id);
             cluster.wait_healthy();
             let log = cluster.log(id);
             assert!(!log.contains("quarantined"), "{log}");
         }
-        roll_back_masters(&mut cluster, &older);
-        assert_eq!(level(&cluster), Level::RELEASE_0_3);
+        roll_back_masters(&mut cluster, older);
+        assert_eq!(level(&cluster), held);
         before.check(&cluster);
         during.check(&cluster);
+        if held >= Level::RELEASE_0_4 {
+            assert_eq!(increment_across_shards(&cluster), ["1", "1"]);
+            assert_eq!(put_etcd_key(&cluster), "1");
+        }
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_previous_release_is_upgraded_under_load() {
+    if let Some(older) = previous_release::binary() {
+        assert_upgraded_under_load(&older, Level::RELEASE_0_4);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_previous_release_can_be_restored_until_the_level_rises() {
+    if let Some(older) = previous_release::binary() {
+        assert_restorable(&older, Level::RELEASE_0_4);
+    }
+}
+
+#[test]
+#[ignore = "needs a build of catena 0.3: run `.ci/run upgrade`"]
+fn release_0_3_is_upgraded_under_load() {
+    assert_upgraded_under_load(&previous_release::binary_of("0.3"), Level::RELEASE_0_3);
+}
+
+#[test]
+#[ignore = "needs a build of catena 0.3: run `.ci/run upgrade`"]
+fn release_0_3_can_be_restored_until_the_level_rises() {
+    assert_restorable(&previous_release::binary_of("0.3"), Level::RELEASE_0_3);
 }
 
 #[test]
 #[ignore = "needs a build of catena 0.2: run `.ci/run upgrade`"]
 fn release_0_2_is_upgraded_under_load_without_the_release_between() {
-    let older = previous_release::binary_of_0_2();
+    let older = previous_release::binary_of("0.2");
     for engine in ["fjall", "sled"] {
         let mut cluster = Cluster::start_with_program(Command::new(&older), &["--engine", engine]);
         upgrade(&mut cluster, Level::RELEASE_0_2);
@@ -263,7 +315,7 @@ fn release_0_2_is_upgraded_under_load_without_the_release_between() {
 #[test]
 #[ignore = "needs a build of catena 0.2: run `.ci/run upgrade`"]
 fn release_0_2_can_be_restored_until_the_level_rises() {
-    let older = previous_release::binary_of_0_2();
+    let older = previous_release::binary_of("0.2");
     for engine in ["fjall", "sled"] {
         let (mut cluster, before) = upgrade_with_level_held(&older, engine, Level::RELEASE_0_2);
         let during = Contents::write(&cluster, "during/", 50);

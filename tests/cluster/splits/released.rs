@@ -89,12 +89,7 @@ fn assert_both_increments(lines: impl Iterator<Item = Value>) {
     assert_eq!(seen.0.into_values().collect::<Vec<_>>(), [2, 2]);
 }
 
-#[test]
-#[ignore = "slow"]
-fn the_previous_release_follows_a_split_with_its_writes_and_watches() {
-    let Some(binary) = previous_release::binary() else {
-        return;
-    };
+fn assert_follows_a_split(binary: PathBuf) {
     let (cluster, _runtime) = start(3);
     let old = Older { binary, cluster };
     let (mut watch, _, lines) = old.watch(&["--prefix", "w/", "--limit", "4"]);
@@ -105,9 +100,23 @@ fn the_previous_release_follows_a_split_with_its_writes_and_watches() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn the_previous_release_follows_a_split_with_its_writes_and_watches() {
+    if let Some(binary) = previous_release::binary() {
+        assert_follows_a_split(binary);
+    }
+}
+
+#[test]
+#[ignore = "needs a build of catena 0.3: run `.ci/run upgrade`"]
+fn release_0_3_follows_a_split_with_its_writes_and_watches() {
+    assert_follows_a_split(previous_release::binary_of("0.3"));
+}
+
+#[test]
 #[ignore = "needs a build of catena 0.2: run `.ci/run upgrade`"]
 fn release_0_2_follows_a_split_and_its_watches_end_with_an_error() {
-    let binary = previous_release::binary_of_0_2();
+    let binary = previous_release::binary_of("0.2");
     let (cluster, _runtime) = start(3);
     let old = Older { binary, cluster };
     let (mut whole, _, whole_lines) = old.watch(&["--prefix", "w/"]);

@@ -32,11 +32,9 @@ fn upgrade(cluster: &mut Cluster, node: u64) {
 }
 
 #[test]
-#[ignore = "slow"]
-fn a_snapshot_of_several_shards_is_refused_until_the_upgrade_ends() {
-    let Some(older) = previous_release::binary() else {
-        return;
-    };
+#[ignore = "needs a build of catena 0.3: run `.ci/run upgrade`"]
+fn release_0_3_gets_no_snapshot_of_several_shards_until_its_upgrade_ends() {
+    let older = previous_release::binary_of("0.3");
     let flags = "--masters 1 --nodes 2 --replicas 1 --split-keys m";
     let flags = Vec::from_iter(flags.split(' '));
     let mut cluster = Cluster::start_with_program(Command::new(older), &flags);
