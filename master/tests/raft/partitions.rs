@@ -9,7 +9,6 @@ use std::time::Duration;
 use catena_master::raft::Timing;
 use catena_proto::ids::MasterId;
 use catena_testkit::{eventually, require, soon};
-use futures::StreamExt;
 
 use crate::harness::{Masters, create, master, note, subjects};
 use crate::relay::Failure;
@@ -129,11 +128,21 @@ async fn check(case: Case) {
     masters.halt().await;
 }
 
-async fn check_all(cases: Vec<Case>) {
+/// Checks each case on a thread and runtime of its own, whose end frees the ports and relays.
+fn check_all(cases: &[Case]) {
     /// The clusters mostly wait, so this many run at once.
     const CLUSTERS_MAX: usize = 6;
-    let checks = futures::stream::iter(cases);
-    checks.for_each_concurrent(CLUSTERS_MAX, check).await;
+    let run = |case: &Case| {
+        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+        runtime.block_on(check(case.clone()));
+    };
+    for cases in cases.chunks(CLUSTERS_MAX) {
+        std::thread::scope(|scope| {
+            for case in cases {
+                scope.spawn(|| run(case));
+            }
+        });
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -159,10 +168,10 @@ async fn a_follower_whose_link_flaps_deposes_no_leader() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[test]
 #[ignore = "slow"]
-async fn a_master_that_dials_a_majority_leads_in_the_hardest_partitions() {
-    check_all(vec![
+fn a_master_that_dials_a_majority_leads_in_the_hardest_partitions() {
+    check_all(&[
         // Master 3 dials everybody, but does not get the leader's heartbeats.
         Case::new(3, &[(1, 2), (3, 1), (3, 2)]),
         // Only the old leader's vote can elect master 2.
@@ -172,13 +181,12 @@ async fn a_master_that_dials_a_majority_leads_in_the_hardest_partitions() {
         Case::new(3, &[(2, 3)]).with_behind(2, 1),
         // The old leader cannot commit, but still dials master 2, whose vote is needed.
         Case::new(5, &[(1, 2), (3, 2), (3, 4)]),
-    ])
-    .await;
+    ]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[test]
 #[ignore = "slow"]
-async fn a_master_that_dials_a_majority_leads_in_every_partition_of_three() {
+fn a_master_that_dials_a_majority_leads_in_every_partition_of_three() {
     if std::env::var_os("CATENA_TEST_SLOW").is_none() {
         return require::report("it runs only with CATENA_TEST_SLOW=1");
     }
@@ -199,7 +207,7 @@ async fn a_master_that_dials_a_majority_leads_in_every_partition_of_three() {
             }
         }
     }
-    check_all(cases).await;
+    check_all(&cases);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -88,7 +88,7 @@ async fn a_leader_whose_disk_hangs_is_replaced_and_returns_as_a_follower() {
 
 /// Checks a running cluster, the loss of its leader, and a start of all masters.
 async fn survives(slow: &[u64], delay: Duration) {
-    println!("slow masters: {slow:?}, fsync: {delay:?}");
+    eprintln!("slow masters: {slow:?}, fsync: {delay:?}");
     let mut masters = started().await;
     slow_down(&masters, slow, delay);
     // A leader with a much slower disk than the majority is replaced by this entry.
