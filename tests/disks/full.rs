@@ -5,7 +5,7 @@ use std::path::Path;
 
 use catena_jepsen::live::disks::{SmallDisk, corruption};
 use catena_proto::rng::Rng;
-use catena_testkit::wait_until;
+use catena_testkit::{poll_until, wait_until};
 
 use crate::can_mount;
 use crate::harness::contents::Contents;
@@ -64,9 +64,9 @@ fn put_large(cluster: &Cluster, key: &str, flags: &[&str]) -> Finished {
 #[track_caller]
 fn wait_refused(cluster: &Cluster, node: u64) {
     let cause = format!("the disk of node {node} is full: delete keys or free space");
-    wait_until(&format!("a put fails with {cause:?}"), || {
-        cluster.run(&["put", "x", "1"]).stderr.contains(&cause)
-    });
+    let put = || cluster.run(&["put", "x", "1"]);
+    let is_refused = poll_until(|| put().stderr.contains(&cause));
+    assert!(is_refused, "no put fails with {cause:?}: {:?}", put());
 }
 
 #[track_caller]
