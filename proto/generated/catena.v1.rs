@@ -5033,6 +5033,10 @@ pub struct LinkFrame {
     /// Present in some frames.
     #[prost(message, optional, tag = "3")]
     pub pulse: ::core::option::Option<Pulse>,
+    /// In each frame with a new probe (`Pulse.asked`): up to 16 peers that the sender has lost. The
+    /// receiver forwards them to the masters, which the sender may not reach. Since catena 0.5.
+    #[prost(uint64, repeated, tag = "4")]
+    pub lost_node_ids: ::prost::alloc::vec::Vec<u64>,
 }
 impl ::prost::Name for LinkFrame {
     const NAME: &'static str = "LinkFrame";
@@ -7133,6 +7137,10 @@ pub struct ReplicaStatus {
     /// Absent before catena 0.3, and until the replica has been measured in its current key range.
     #[prost(message, optional, tag = "16")]
     pub usage: ::core::option::Option<ShardUsage>,
+    /// The time since the replica last knew that it had all commits, in milliseconds. 0 if it knows that
+    /// now, has not known it since the process started, or runs a release before catena 0.5.
+    #[prost(uint64, tag = "17")]
+    pub lag_ms: u64,
 }
 impl ::prost::Name for ReplicaStatus {
     const NAME: &'static str = "ReplicaStatus";
@@ -7359,6 +7367,10 @@ pub struct ChainView {
     /// The shard that this one is being split off from; 0 unless that split is pending.
     #[prost(uint64, tag = "9")]
     pub splitting_from_shard_id: u64,
+    /// True if the chain has been unable to commit for five seconds; `why` has the cause. Since catena
+    /// 0.5.
+    #[prost(bool, tag = "10")]
+    pub is_blocked: bool,
 }
 impl ::prost::Name for ChainView {
     const NAME: &'static str = "ChainView";
@@ -10453,6 +10465,117 @@ pub mod shards_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// A message on a tunnel, in either direction. The leader sends one without content every second.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TunnelFrame {
+    /// The follower's number for the subscription.
+    #[prost(uint64, tag = "1")]
+    pub subscription_id: u64,
+    #[prost(oneof = "tunnel_frame::Content", tags = "2, 3, 4, 5")]
+    pub content: ::core::option::Option<tunnel_frame::Content>,
+}
+/// Nested message and enum types in `TunnelFrame`.
+pub mod tunnel_frame {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Content {
+        /// The leader's first frame.
+        #[prost(message, tag = "2")]
+        Open(super::TunnelOpen),
+        /// From the follower. A frame with `open` starts a subscription.
+        #[prost(message, tag = "3")]
+        FromNode(super::NodeFrame),
+        /// From the leader.
+        #[prost(message, tag = "4")]
+        ToNode(super::MasterFrame),
+        /// From either: the subscription has ended.
+        #[prost(message, tag = "5")]
+        End(super::SubscriptionEnd),
+    }
+}
+impl ::prost::Name for TunnelFrame {
+    const NAME: &'static str = "TunnelFrame";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.TunnelFrame".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.TunnelFrame".into()
+    }
+}
+/// Identifies the leader that opens a tunnel.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TunnelOpen {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub master_id: u64,
+    /// The leader's Raft term. A tunnel replaces one of the same or an earlier term.
+    #[prost(uint64, tag = "3")]
+    pub term: u64,
+}
+impl ::prost::Name for TunnelOpen {
+    const NAME: &'static str = "TunnelOpen";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.TunnelOpen".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.TunnelOpen".into()
+    }
+}
+/// The gRPC status with which a subscription ends.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SubscriptionEnd {
+    #[prost(int32, tag = "1")]
+    pub code: i32,
+    #[prost(string, tag = "2")]
+    pub message: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub details: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for SubscriptionEnd {
+    const NAME: &'static str = "SubscriptionEnd";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SubscriptionEnd".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SubscriptionEnd".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProbeRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// A registered node.
+    #[prost(uint64, tag = "2")]
+    pub node_id: u64,
+}
+impl ::prost::Name for ProbeRequest {
+    const NAME: &'static str = "ProbeRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ProbeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ProbeRequest".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProbeResponse {
+    #[prost(enumeration = "ProbeOutcome", tag = "1")]
+    pub outcome: i32,
+}
+impl ::prost::Name for ProbeResponse {
+    const NAME: &'static str = "ProbeResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ProbeResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ProbeResponse".into()
+    }
+}
 /// A message from a node to the leader.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeFrame {
@@ -10714,6 +10837,9 @@ pub struct Report {
     /// Absent before catena 0.4.
     #[prost(message, optional, tag = "14")]
     pub health: ::core::option::Option<NodeHealth>,
+    /// The lost links that peers have reported to this node. Since catena 0.5.
+    #[prost(message, repeated, tag = "15")]
+    pub forwarded: ::prost::alloc::vec::Vec<ForwardedLinks>,
 }
 impl ::prost::Name for Report {
     const NAME: &'static str = "Report";
@@ -10723,6 +10849,26 @@ impl ::prost::Name for Report {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.Report".into()
+    }
+}
+/// The links that a peer of the reporting node has lost.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForwardedLinks {
+    /// The peer.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// The nodes from which that peer receives no frames; at most 16.
+    #[prost(uint64, repeated, tag = "2")]
+    pub lost_node_ids: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for ForwardedLinks {
+    const NAME: &'static str = "ForwardedLinks";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ForwardedLinks".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ForwardedLinks".into()
     }
 }
 /// A node's own measurements of its disk and its load.
@@ -10895,6 +11041,10 @@ pub struct ReplicaReport {
     /// The end of those keys, exclusive. Absent means the end of the key space.
     #[prost(bytes = "bytes", optional, tag = "16")]
     pub data_end_key: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The bytes that the replica has received to catch up, since the node started. Absent before
+    /// catena 0.5.
+    #[prost(uint64, optional, tag = "17")]
+    pub copied_bytes: ::core::option::Option<u64>,
 }
 impl ::prost::Name for ReplicaReport {
     const NAME: &'static str = "ReplicaReport";
@@ -10985,6 +11135,38 @@ impl ::prost::Name for FetchConfigResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.FetchConfigResponse".into()
+    }
+}
+/// The result of one master's attempt to connect to a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ProbeOutcome {
+    /// The attempt shows nothing: the master is on the node's host, or could not resolve its name.
+    Inconclusive = 0,
+    Connected = 1,
+    /// The connection was refused, or timed out.
+    Failed = 2,
+}
+impl ProbeOutcome {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Inconclusive => "PROBE_OUTCOME_INCONCLUSIVE",
+            Self::Connected => "PROBE_OUTCOME_CONNECTED",
+            Self::Failed => "PROBE_OUTCOME_FAILED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PROBE_OUTCOME_INCONCLUSIVE" => Some(Self::Inconclusive),
+            "PROBE_OUTCOME_CONNECTED" => Some(Self::Connected),
+            "PROBE_OUTCOME_FAILED" => Some(Self::Failed),
+            _ => None,
+        }
     }
 }
 /// The role of a replica in its chain.
@@ -11116,7 +11298,9 @@ pub mod control_client {
         }
         /// Opens a node's subscription. The first frame identifies the node and its configuration version.
         /// The node then sends reports and acknowledgments, and the leader pushes deltas, with at most one
-        /// unacknowledged at a time.
+        /// unacknowledged at a time. A follower redirects to the leader, unless the metadata key
+        /// `catena-unreachable` lists the leader's address; it then relays the subscription, and responds
+        /// with the key `catena-relayed`.
         pub async fn subscribe(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::NodeFrame>,
@@ -11190,7 +11374,9 @@ pub mod control_server {
             + 'static;
         /// Opens a node's subscription. The first frame identifies the node and its configuration version.
         /// The node then sends reports and acknowledgments, and the leader pushes deltas, with at most one
-        /// unacknowledged at a time.
+        /// unacknowledged at a time. A follower redirects to the leader, unless the metadata key
+        /// `catena-unreachable` lists the leader's address; it then relays the subscription, and responds
+        /// with the key `catena-relayed`.
         async fn subscribe(
             &self,
             request: tonic::Request<tonic::Streaming<super::NodeFrame>>,
@@ -11409,6 +11595,368 @@ pub mod control_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "catena.v1.Control";
     impl<T> tonic::server::NamedService for ControlServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod relay_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The leader's way to nodes through the other masters, which serve it. Internal: clients do not call
+    /// it. Since catena 0.5.
+    #[derive(Debug, Clone)]
+    pub struct RelayClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> RelayClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> RelayClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            RelayClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Carries the subscriptions of nodes that reach this follower but not the leader. The leader
+        /// dials, as it does for Raft, so the tunnel works wherever its replication does.
+        pub async fn tunnel(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::TunnelFrame>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::TunnelFrame>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/catena.v1.Relay/Tunnel");
+            let mut req = request.into_streaming_request();
+            req.extensions_mut().insert(GrpcMethod::new("catena.v1.Relay", "Tunnel"));
+            self.inner.streaming(req, path, codec).await
+        }
+        /// Tries to open a TCP connection to a node's gRPC port.
+        pub async fn probe(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ProbeRequest>,
+        ) -> std::result::Result<tonic::Response<super::ProbeResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/catena.v1.Relay/Probe");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("catena.v1.Relay", "Probe"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod relay_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with RelayServer.
+    #[async_trait]
+    pub trait Relay: std::marker::Send + std::marker::Sync + 'static {
+        /// Server streaming response type for the Tunnel method.
+        type TunnelStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::TunnelFrame, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Carries the subscriptions of nodes that reach this follower but not the leader. The leader
+        /// dials, as it does for Raft, so the tunnel works wherever its replication does.
+        async fn tunnel(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::TunnelFrame>>,
+        ) -> std::result::Result<tonic::Response<Self::TunnelStream>, tonic::Status>;
+        /// Tries to open a TCP connection to a node's gRPC port.
+        async fn probe(
+            &self,
+            request: tonic::Request<super::ProbeRequest>,
+        ) -> std::result::Result<tonic::Response<super::ProbeResponse>, tonic::Status>;
+    }
+    /// The leader's way to nodes through the other masters, which serve it. Internal: clients do not call
+    /// it. Since catena 0.5.
+    #[derive(Debug)]
+    pub struct RelayServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> RelayServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for RelayServer<T>
+    where
+        T: Relay,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Relay/Tunnel" => {
+                    #[allow(non_camel_case_types)]
+                    struct TunnelSvc<T: Relay>(pub Arc<T>);
+                    impl<T: Relay> tonic::server::StreamingService<super::TunnelFrame>
+                    for TunnelSvc<T> {
+                        type Response = super::TunnelFrame;
+                        type ResponseStream = T::TunnelStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<tonic::Streaming<super::TunnelFrame>>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Relay>::tunnel(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TunnelSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Relay/Probe" => {
+                    #[allow(non_camel_case_types)]
+                    struct ProbeSvc<T: Relay>(pub Arc<T>);
+                    impl<T: Relay> tonic::server::UnaryService<super::ProbeRequest>
+                    for ProbeSvc<T> {
+                        type Response = super::ProbeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ProbeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Relay>::probe(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ProbeSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for RelayServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Relay";
+    impl<T> tonic::server::NamedService for RelayServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -135,7 +135,7 @@ pub(crate) fn check_parts<U: Name>(bytes: &[u8]) -> Result<(), Status> {
 fn parts_max(message: &str) -> Option<usize> {
     match message {
         "LinkFrame" => Some(LINK_FRAME_PARTS_MAX),
-        "NodeFrame" => Some(NODE_FRAME_PARTS_MAX),
+        "NodeFrame" | "TunnelFrame" => Some(NODE_FRAME_PARTS_MAX),
         name if name.ends_with("Request") => Some(REQUEST_PARTS_MAX),
         _ => None,
     }

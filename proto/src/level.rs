@@ -31,12 +31,14 @@ impl Level {
     pub const RELEASE_0_3: Self = Self(3);
     /// The level of catena 0.4.
     pub const RELEASE_0_4: Self = Self(4);
+    /// The level of catena 0.5.
+    pub const RELEASE_0_5: Self = Self(5);
 
     /// The oldest level that this build supports. An upgrade from the previous release is always
     /// possible.
     pub const OLDEST: Self = Self::RELEASE_0_1;
     /// The newest level that this build supports.
-    pub const NEWEST: Self = Self::RELEASE_0_4;
+    pub const NEWEST: Self = Self::RELEASE_0_5;
 
     /// Wraps a raw number. Zero, the value of an absent wire field, means the first level.
     #[must_use]
@@ -114,6 +116,13 @@ pub const LEVELS: &[(Level, &[&str])] = &[
             "`CreateWithScaling` in the masters' log",
             "batches of more than 1,024 operations",
             "`AdoptSplits` in the log of masters that are not frozen, for a recovery after a forced thaw",
+        ],
+    ),
+    (
+        Level::RELEASE_0_5,
+        &[
+            "the ledger of failures and removals in the masters' state, and `PenalizeNode` in their log",
+            "undraining a node that is not drained, to clear its failures",
         ],
     ),
 ];

@@ -148,6 +148,8 @@ pub struct ReplicaReport {
     /// The keys whose rows the replica has, if they are not those of its config: because it has
     /// missed a split (rule P8), or because restored masters have lost one (rule P9).
     pub data_range: Option<KeyRange>,
+    /// The bytes received to catch up since the node started; `None` before catena 0.5.
+    pub copied_bytes: Option<u64>,
 }
 
 /// The latencies of a peer, as measured by its neighbor in a chain.
@@ -184,6 +186,25 @@ impl LinkReport {
     #[must_use]
     pub fn is_lost(&self, link_silence: Duration) -> bool {
         !self.alive && self.silent >= Some(Self::lost_after(link_silence))
+    }
+}
+
+/// The links that a peer has lost, as it reported them to the node that forwards them. The peer
+/// itself may not reach any master.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ForwardedLinks {
+    /// The peer.
+    pub peer: NodeId,
+    /// The nodes from which that peer receives no frames.
+    pub lost: Vec<NodeId>,
+}
+
+impl ForwardedLinks {
+    /// Returns the report that `peer` has lost its links from the nodes in `lost`.
+    #[must_use]
+    pub const fn new(peer: NodeId, lost: Vec<NodeId>) -> Self {
+        Self { peer, lost }
     }
 }
 
@@ -270,6 +291,8 @@ pub struct Report {
     pub load: NodeLoad,
     /// The node's own measurements; `None` before catena 0.4.
     pub health: Option<NodeHealth>,
+    /// The lost links that peers have reported to this node.
+    pub forwarded: Vec<ForwardedLinks>,
 }
 
 /// A delta item that a node rejected.

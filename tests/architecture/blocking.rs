@@ -73,6 +73,7 @@ const MAY_SPAWN: &[&str] = &[
     "client/src/io_task.rs",
     "crates/daemon/src/essential.rs",
     "master/src/runtime/admin/mod.rs",
+    "master/src/runtime/relay/follower.rs",
     "master/src/runtime/subscriptions/mod.rs",
     "crates/resp/src/info/census.rs",
     "crates/resp/src/store/attempt/commit.rs:learn_routes",

@@ -109,6 +109,11 @@ pub(crate) const EXEMPTIONS: &[Exemption] = &[
         reason: "a recorded operation is only passed on and shown, and no rule depends on it",
     },
     Exemption {
+        prefix: "proto/src/internal/reachability",
+        may_use: &["tonic::metadata"],
+        reason: "a node asks for a relay in the metadata of its call",
+    },
+    Exemption {
         prefix: "proto/src/snapshot",
         may_use: &["crate::wire", "crate::conversion", "prost"],
         reason: "a snapshot is a wire message in an envelope with a checksum",

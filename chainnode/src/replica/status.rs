@@ -121,6 +121,7 @@ impl Replica {
                 false => STATE_INCOMPLETE.to_owned(),
             },
             data_range: rows.filter(|rows| *rows != chain.range || self.is_orphan()),
+            copied_bytes: Some(status.copied.state_bytes + status.copied.log_bytes),
         })
     }
 

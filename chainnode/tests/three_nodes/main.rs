@@ -331,8 +331,7 @@ async fn foreign_and_malformed_input_is_refused_without_affecting_serving() {
             to_node_id: 2,
             ..Default::default()
         }),
-        messages: Vec::new(),
-        pulse: None,
+        ..Default::default()
     };
     let ours = cluster::CLUSTER.get();
     for (first, part) in [

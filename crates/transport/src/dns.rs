@@ -27,7 +27,10 @@ pub async fn connect_tcp(addr: &str) -> io::Result<TcpStream> {
 }
 
 /// Like [`connect_tcp`], for a caller that gives up after `timeout`.
-pub(crate) async fn connect_within(addr: &str, timeout: Duration) -> io::Result<TcpStream> {
+///
+/// # Errors
+/// As for [`connect_tcp`]. A lookup that hangs fails before the caller gives up.
+pub async fn connect_within(addr: &str, timeout: Duration) -> io::Result<TcpStream> {
     let parts = addr.rsplit_once(':');
     let parts = parts.and_then(|(host, port)| Some((host, port.parse().ok()?)));
     let (host, port) =

@@ -59,6 +59,7 @@ pub use self::stream::Stream;
 /// Items for other crates of the workspace, which the compatibility promises do not cover.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::dns::connect_within;
     pub use crate::etcd::{Credentials, EtcdLimits, EtcdService, PortState, serve_etcd};
     pub use crate::local_pipe::open_local_pipe;
 }

@@ -2,6 +2,7 @@
 //! its replicas are always in sync.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, ChainPhase, ConfigPosition, DeltaItem, Role, Settings};
@@ -132,7 +133,11 @@ impl FakeNode {
             disk: self.disk,
             incarnation: Incarnation::new(1),
             // Never dialed: fake nodes do not connect to each other.
-            addr: format!("light-{}:1", self.node),
+            // The masters probe this address, so it must be on loopback. Nothing listens there.
+            addr: format!(
+                "{}:1",
+                Ipv4Addr::from_bits(0x7f01_0000 + self.node.get() as u32)
+            ),
             http: String::new(),
             zone: self.zone.clone(),
             position: self.position,
@@ -215,6 +220,7 @@ impl FakeNode {
                 ..SettingsReport::default()
             },
             leaving: false,
+            forwarded: Vec::new(),
             health: Some(Default::default()),
             load: Default::default(),
         }
@@ -237,6 +243,7 @@ impl FakeNode {
             fenced: false,
             serving_reads: chain.phase == ChainPhase::Serving,
             data_range: None,
+            copied_bytes: None,
             copying: false,
             why: String::new(),
         }

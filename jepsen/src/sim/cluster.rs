@@ -12,6 +12,7 @@ use super::final_checks;
 use super::goal::Goal;
 use super::masters::Masters;
 use super::mutants::{AnyMutant, ControlMutant};
+use super::patterns::checks;
 use crate::check::model::Model;
 use crate::check::report::Verdict;
 use crate::check::{Options, check_history};
@@ -64,9 +65,10 @@ impl Cluster {
             return execute(&mut self.world, line);
         };
         match words[..] {
-            ["masters", count, replicas] => {
+            ["masters", count, replicas, ref zones @ ..] => {
                 if let (Ok(count), Ok(replicas)) = (count.parse(), replicas.parse()) {
-                    let masters = Masters::new(count, replicas, &self.world, self.any_mutant);
+                    let mut masters = Masters::new(count, replicas, &self.world, self.any_mutant);
+                    masters.zones = zones.first().and_then(|it| it.parse().ok()).unwrap_or(0);
                     self.masters.get_or_insert(masters);
                 }
             }
@@ -80,6 +82,8 @@ impl Cluster {
             ["heals", n, ms] if let (Ok(n), Ok(ms)) = (n.parse(), ms.parse()) => {
                 super::healing::wait(self, n, ms);
             }
+            ["serves", ms] if let Ok(ms) = ms.parse() => checks::serves(self, ms)?,
+            ["settles"] => checks::settles(self)?,
             ["watcher", watcher, n] => {
                 if let (Ok(watcher), Ok(n)) = (watcher.parse(), n.parse()) {
                     let watchers = &mut self.clients.watchers;

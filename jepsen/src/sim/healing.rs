@@ -10,9 +10,8 @@ use super::config_source::members;
 use super::faults::disaster::Stage;
 use super::faults::kinds::{Fault, Faults};
 use super::final_checks;
+use super::masters::ELECTION_MS;
 
-/// The longest time that the other masters need to replace a silent leader.
-const ELECTION_MS: u64 = 850;
 /// The time after which a leader whose disk hangs steps down.
 const STEP_DOWN_MS: u64 = 1_000;
 /// The duration of a commit on a slow disk.

@@ -24,6 +24,7 @@
 //! | `masters` | the control plane: command log, leaders, subscriptions, snapshot store |
 //! | `faults` | fault injection |
 //! | `mutants`, `schedules` | deliberate bugs, and the directed schedule that exposes each |
+//! | `patterns` | runs with a pattern of failed connections, and their checks |
 //! | `goal` | liveness checks while a fault lasts |
 //! | `final_checks` | healing and the checks at the end of a run |
 
@@ -38,6 +39,7 @@ mod healing;
 mod loader;
 mod masters;
 mod mutants;
+mod patterns;
 mod random_run;
 mod schedules;
 mod summary;

@@ -19,12 +19,12 @@ use super::faults::masters as master_faults;
 use super::faults::slowdowns::Slowdown;
 use super::faults::splitter::Splitter;
 use super::faults::{self, Rates};
-use super::healing;
 use super::loader::Loader;
 use super::mutants::AnyMutant;
 use super::trace::Trace;
 use super::transactor::Transactor;
 use super::workload::Workload;
+use super::{healing, patterns};
 
 /// The maximum number of steps for which a reconfiguration counts as in progress.
 const CHANGE_STEPS_MAX: u64 = 120;
@@ -154,7 +154,13 @@ struct RuleViolation {
 pub fn simulate(seed: u64, setup: &Setup) -> Result<Outcome, Box<Failure>> {
     let mut sim = Sim::new(seed, setup);
     // A replica panics when its own assertions fail; that counts as a violation.
-    let run = catch_unwind(AssertUnwindSafe(|| sim.run(seed, setup.steps)));
+    let run = catch_unwind(AssertUnwindSafe(|| {
+        if setup.faults == Faults::only([Fault::Patterns]) {
+            sim.inject_fault(Fault::Patterns, patterns::script(seed))
+        } else {
+            sim.run(seed, setup.steps)
+        }
+    }));
     let broken = match run {
         Ok(Ok(())) => return Ok(sim.outcome()),
         Ok(Err(broken)) => broken,

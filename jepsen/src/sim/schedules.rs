@@ -303,6 +303,31 @@ pub const SCHEDULES: &[Schedule] = &[
         "a chain heals"
     ),
     schedule!(
+        Master(MasterMutant::ForwardedLinksIgnored),
+        "forwarded-links-ignored",
+        "a chain with a working subchain"
+    ),
+    schedule!(
+        Master(MasterMutant::ClosedPortKept),
+        "closed-port-kept",
+        "a chain never shrinks"
+    ),
+    schedule!(
+        Master(MasterMutant::SurvivorsUnconfirmed),
+        "survivors-unconfirmed",
+        "a removal waits"
+    ),
+    schedule!(
+        Master(MasterMutant::BlockedChainBudgeted),
+        "blocked-chain-budgeted",
+        "a chain with a working subchain"
+    ),
+    schedule!(
+        Master(MasterMutant::StuckLearnerStays),
+        "stuck-learner-stays",
+        "the masters restore"
+    ),
+    schedule!(
         Control(ControlMutant::OlderIncarnationCounts),
         "older-incarnation-counts",
         "M2"

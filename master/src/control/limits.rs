@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use catena_proto::limits::{LEASE_MAX, LINK_SILENCE_MS_DEFAULT};
 
+use crate::state::ledger;
+
 #[doc(hidden)]
 pub use crate::compat::control_limits::*;
 
@@ -19,12 +21,17 @@ pub(crate) const LEADER_SEARCH_MAX: Duration = Duration::from_secs(10);
 /// The time for which a condition must last before a hold or alarm is logged. A peer needs the link
 /// silence timeout to confirm a failure, so until then a missing confirmation is normal.
 pub const ALARM_AFTER: Duration = Duration::from_millis(1_500);
-/// The minimum duration of a hold or alarm. A flapping condition must not fill the event log, from
-/// which the budgets are derived.
+/// The minimum duration of a hold or alarm. A flapping condition must not fill the event log.
 pub const ALARM_DURATION_MIN: Duration = Duration::from_secs(5);
-/// The time after which a broken link between two reporting nodes leads to an exclusion. A restart
-/// breaks a link for less.
+/// The time after which a broken link leads to an exclusion if it may still be connecting, or is
+/// busy. A restart breaks a link for less.
 pub const LINK_BROKEN_AFTER: Duration = Duration::from_secs(2);
+/// The time for which a fault of the network must last before a chain gives up most of its copies,
+/// or all but one while the others run. Nodes that lose the leader find a relay within it.
+pub(crate) const DRASTIC_REMOVAL_AFTER: Duration = Duration::from_secs(2);
+/// The time without a commit or a lease after which a chain is reported as blocked. Healing takes
+/// less.
+pub(crate) const BLOCKED_AFTER: Duration = Duration::from_secs(5);
 /// The additional time for a node that reports overload, before it is excluded for a broken link or
 /// as stale. Its removal would move the load to fewer nodes.
 pub(crate) const OVERLOAD_PATIENCE: Duration = Duration::from_secs(10);
@@ -36,22 +43,20 @@ pub(crate) const THROTTLE_PATIENCE: Duration = Duration::from_millis(3_500);
 pub const PUSH_RETRY_AFTER: Duration = Duration::from_secs(2);
 /// The time after which a stale or refusing node is excluded. It allows two repeated pushes.
 pub const STALE_EXCLUDED_AFTER: Duration = Duration::from_secs(6);
-/// The minimum interval between exclusions of different nodes. It ends early once the previous
-/// exclusion has healed: its chains have their desired length and are in sync.
+/// The minimum interval before a node is excluded from chains that serve, after another one. It ends
+/// early once the other's chains have their desired length and are in sync.
 pub const EXCLUSION_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum interval between reissues of a chain (a new epoch with the same members) whose last
 /// in-sync member is stale. It bounds the load that the control loop creates.
 pub const REISSUE_INTERVAL: Duration = Duration::from_secs(10);
-/// The window within which a node's exclusions count toward flapping.
-pub const FLAP_WINDOW: Duration = Duration::from_secs(5 * 60);
-/// The number of exclusions within [`FLAP_WINDOW`] that make a node flapping. Two can be a repeated
-/// upgrade.
-pub const FLAPS_MIN: u32 = 3;
-/// The initial backoff of a flapping node, from its last exclusion. It doubles with each further
-/// exclusion.
-pub const FLAP_WAIT_FIRST: Duration = Duration::from_secs(10);
-/// The maximum backoff of a flapping node. It is within [`FLAP_WINDOW`], so that a node that has
-/// stabilized always returns.
+/// The time within which a node's next failure continues its count, unless it is penalized already.
+pub const FLAP_WINDOW: Duration = ledger::FAILURES_FORGOTTEN_AFTER;
+/// The number of failures in a row from which a node is penalized.
+pub const FLAPS_MIN: u32 = ledger::PENALIZED_FROM;
+/// The first wait of a penalized node, from its last failure. It doubles with each further one.
+pub const FLAP_WAIT_FIRST: Duration = ledger::WAIT_FIRST;
+/// The longest time for which a chain with a single copy keeps out the node that has just failed it.
+/// A second copy is worth an occasional pause.
 pub const FLAP_WAIT_MAX: Duration = Duration::from_secs(160);
 /// The time that a chain waits for a lost member before it starts a state transfer to a spare. A
 /// restart takes less, and the member's log is nearly current. A chain with only one in-sync member
@@ -60,6 +65,14 @@ pub const SPARE_AFTER: Duration = Duration::from_secs(10);
 /// The time after which an unreachable learner is dropped. Its source retains log for it, and it
 /// blocks other learners.
 pub const LEARNER_GONE_AFTER: Duration = Duration::from_secs(10);
+/// The time after which a learner is replaced that does not report, or has no link to the tail. A
+/// link reconnects several times within it.
+pub(crate) const LEARNER_STUCK_AFTER: Duration = Duration::from_secs(10);
+/// The longest time for which a chain keeps a stuck learner because those before it were stuck too.
+pub(crate) const LEARNER_PATIENCE_MAX: Duration = Duration::from_secs(15 * 60);
+/// The time for which a learner with a working link may make no progress. It waits up to this long
+/// for its engine.
+pub(crate) const LEARNER_IDLE_MAX: Duration = Duration::from_secs(30);
 /// The maximum lag, in records, at which a learner counts as caught up (M4). This is less than one
 /// batch of log records.
 pub const LEARNER_LAG_RECORDS_MAX: u64 = 1_000;
@@ -125,19 +138,16 @@ pub(crate) const EVICTED_DISK_MIN: Duration = Duration::from_millis(100);
 pub(crate) const EVICTED_LINK_MIN: Duration = Duration::from_millis(250);
 /// The time for which a member must be slow before it is evicted. It outlasts a burst of writeback.
 pub(crate) const SLOW_EVICTED_AFTER: Duration = Duration::from_secs(5);
-/// The time for which an evicted node must be fast before it returns.
+/// The time for which a penalized node must be fast before it returns.
 pub(crate) const SLOW_TRUSTED_AFTER: Duration = Duration::from_secs(5);
 /// The duration of one disk call after which a member is excluded. Nodes report a stall every half
 /// second up to this one, so it is known by then whether the other members share it.
 pub(crate) const STALL_EXCLUDED_AFTER: Duration = Duration::from_millis(1_500);
-/// The duration of one disk call from which a node is of no use as a member, even to a chain that
-/// has lost another one.
-pub(crate) const DISK_HUNG_AFTER: Duration = Duration::from_secs(4);
+/// The duration of one disk call that restarts a node's probation. An idle node probes its disk once
+/// a second, and so sees only the rest of a longer stall.
+pub(crate) const STALL_RELAPSE_MIN: Duration = Duration::from_secs(1);
 /// The in-sync members that a chain keeps when it evicts a slow one.
 pub(crate) const EVICTION_LEAVES_MIN: usize = 2;
-/// The initial backoff of a node that was evicted as slow. It doubles with each further eviction
-/// within [`FLAP_WINDOW`], and lets a spare go first.
-pub(crate) const SLOW_WAIT_FIRST: Duration = Duration::from_secs(15);
 /// The time after which a slow head is moved to the tail. The chain is one member short while it
 /// rejoins.
 pub const SLOW_HEAD_DEMOTED_AFTER: Duration = Duration::from_secs(30);
@@ -174,8 +184,6 @@ const _: () = assert!(STALE_EXCLUDED_AFTER.as_secs() >= 3 * PUSH_RETRY_AFTER.as_
 // A restarted node waits `L_max` for old leases (R4), catches up, and is back before a spare is
 // chosen.
 const _: () = assert!(SPARE_AFTER.as_millis() > 2 * LEASE_MAX.as_millis());
-const _: () = assert!(SLOW_WAIT_FIRST.as_secs() > SPARE_AFTER.as_secs());
-const _: () = assert!(FLAP_WAIT_MAX.as_secs() < FLAP_WINDOW.as_secs());
 
 /// Returns the maximum number of sync status changes in one round. A round visits every chain, so a
 /// fixed number would make the start of a cluster quadratic.

@@ -34,6 +34,7 @@ pub use self::membership::deletion::{deletions, lacks_replica};
 pub use self::membership::evidence::removal_evidence;
 pub(crate) use self::membership::recovery;
 pub use self::membership::register::registrations;
+pub use self::observe::probes::ProbeOutcome;
 pub use self::observe::{
     DiscrepancyAges, HeldConfigs, Observed, ObservedNode, PushRefusal, ReceivedReport, Subscription,
 };
@@ -44,6 +45,7 @@ pub use self::round::Action;
 pub use self::scaling::{Finding, Obstacle, automatic_splits, scaling_findings};
 pub use self::split::check_split;
 pub use self::upgrade::{raise_level, raise_level_without_nodes};
+pub(crate) use self::why::blocked_chains;
 pub use self::why::{Explanation, ParseTargetError, Target, explain};
 
 #[doc(hidden)]

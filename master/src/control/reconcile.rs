@@ -35,9 +35,9 @@ pub fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> Vec<Dis
 /// Returns the actions for the discrepancies in `found`, which `ages` must have recorded. `now` and
 /// `wall` are the same moment on two clocks.
 ///
-/// The result is deterministic, and applied actions are not returned again. One call excludes at
-/// most one node and reconfigures each shard at most once. While [`MEMBERSHIP`] is paused, sync
-/// status is still recorded, but no node joins a chain, not even for [`PLACEMENT`].
+/// The result is deterministic, and applied actions are not returned again. One call reconfigures
+/// each shard at most once. While [`MEMBERSHIP`] is paused, sync status and alarms are still
+/// recorded, but no node joins a chain, not even for [`PLACEMENT`].
 #[must_use]
 pub fn act(
     desired: &MasterState,
@@ -58,8 +58,9 @@ pub fn act(
     membership::sync::run(&mut round);
     if !desired.is_paused(MEMBERSHIP) {
         membership::run(&mut round);
-        round.propose_alarms();
     }
+    membership::raise_alarms(&mut round);
+    round.propose_alarms();
     if !desired.is_paused(PLACEMENT) {
         round.by = Controller::Placement;
         placement::run(&mut round);

@@ -1,23 +1,24 @@
 //! One round of the control loop: its inputs, and the actions decided so far.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, ClusterConfig};
 use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::level::Level;
 use catena_proto::report::NodeHealth;
 use catena_proto::time::Mono;
 
-use super::alarms::Alarms;
+use super::alarms::{Alarms, LoggedAlarms};
 use super::discrepancy::Discrepancy;
-use super::limits::{FULL_TIMES_MAX, PUSH_RETRY_AFTER};
-use super::observe::failure_detector::in_service;
-use super::observe::history::{History, wall_distance};
-use super::observe::slow::is_too_slow;
+use super::limits::{FULL_TIMES_MAX, NEW_LEADER_GRACE, PUSH_RETRY_AFTER};
+use super::observe::node_state::NodeState;
+use super::observe::probes::Port;
+use super::observe::reachability::Reachability;
 use super::observe::{DiscrepancyAges, Observed, ObservedNode};
-use crate::state::{
-    ChainStep, Change, Command, Controller, MasterState, Mutant, ShardRecord, WallMs,
-};
+use crate::state::ledger::Ledger;
+use crate::state::{ChainStep, Change, Command, Controller, MasterState, ShardRecord, WallMs};
 
 /// An action for the leader to carry out.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +36,9 @@ pub(super) struct Round<'a> {
     pub(super) observed: &'a Observed,
     pub(super) found: &'a [Discrepancy],
     ages: &'a DiscrepancyAges,
-    pub(super) history: History,
+    pub(super) reachability: Reachability,
+    pub(super) ledger: Cow<'a, Ledger>,
+    pub(super) logged_alarms: LoggedAlarms<'a>,
     pub(super) now: Mono,
     pub(super) wall: WallMs,
     actions: Vec<Action>,
@@ -52,8 +55,12 @@ pub(super) struct Round<'a> {
     late: BTreeSet<NodeId>,
     /// The nodes with full disks, each with the time for which it has been full.
     pub(super) full: BTreeMap<NodeId, Duration>,
-    /// The nodes that a chain is better off without, because of their disk or link.
-    pub(super) too_slow: BTreeMap<NodeId, &'a Discrepancy>,
+}
+
+/// Returns the nodes that are a member of any chain.
+pub(super) fn in_service(config: &ClusterConfig) -> BTreeSet<NodeId> {
+    let members = config.chains.values().flat_map(|chain| &chain.members);
+    members.map(|member| member.node).collect()
 }
 
 impl<'a> Round<'a> {
@@ -75,14 +82,12 @@ impl<'a> Round<'a> {
             Discrepancy::DiskFull { node } => Some((*node, ages.age(d, now))),
             _ => None,
         });
-        let too_slow = found.iter().filter(|d| is_too_slow(d, observed));
         let pending = desired.shards().filter(|(_, record)| {
             !(record.moves().is_empty() && record.order().is_empty() && record.wanted().is_empty())
         });
         Some(Round {
             pending: pending.map(|(shard, record)| (*shard, record)).collect(),
             full: full.collect(),
-            too_slow: too_slow.filter_map(|d| Some((d.node()?, d))).collect(),
             desired,
             config,
             serving: in_service(config),
@@ -94,10 +99,9 @@ impl<'a> Round<'a> {
             observed,
             found,
             ages,
-            history: History::read(desired.events().filter(|event| {
-                let own = now.since(observed.leader_since());
-                !desired.has_mutant(Mutant::BudgetForgotten) || wall_distance(event.at, wall) < own
-            })),
+            reachability: Reachability::of(desired, observed, now),
+            ledger: desired.ledger(),
+            logged_alarms: LoggedAlarms::read(desired, wall),
             now,
             wall,
             actions: Vec::new(),
@@ -134,7 +138,9 @@ impl<'a> Round<'a> {
     /// Proposes events for the holds and alarms that began or ended in this round.
     pub(super) fn propose_alarms(&mut self) {
         let alarms = std::mem::take(&mut self.alarms);
-        for (cause, change) in alarms.settle(&self.history, self.wall) {
+        // A new leader cannot tell yet whether a condition lasts, and must not count it twice.
+        let may_end = self.observed.time_in_term(self.now) >= NEW_LEADER_GRACE;
+        for (cause, change) in alarms.settle(&self.logged_alarms, may_end, self.wall) {
             self.propose(cause, change);
         }
     }
@@ -143,9 +149,55 @@ impl<'a> Round<'a> {
         self.ages.age(discrepancy, self.now)
     }
 
-    /// Returns the length of the period in which a node is or recently was too slow.
-    pub(super) fn too_slow_for(&self, node: NodeId) -> Option<Duration> {
-        self.ages.too_slow_for(node)
+    /// Returns the time at which this leader first found a discrepancy.
+    pub(super) fn since(&self, discrepancy: &Discrepancy) -> Mono {
+        self.ages.first_seen(discrepancy).unwrap_or(self.now)
+    }
+
+    pub(super) fn state(&self, node: NodeId) -> NodeState {
+        self.observed.states().get(node).state
+    }
+
+    /// Returns true if `node` is healthy, and nothing shows that its port is closed.
+    pub(super) fn is_sound(&self, node: NodeId) -> bool {
+        self.state(node) == NodeState::Healthy && self.observed.probes.port(node) != Port::Closed
+    }
+
+    /// Makes a node wait before it joins a chain again. During an upgrade from release 0.4, it is
+    /// kept out only while its fault shows.
+    pub(super) fn penalize(&mut self, node: NodeId, cause: String) {
+        if self.config.level >= Level::RELEASE_0_5 {
+            self.propose(cause, Change::PenalizeNode { node });
+        }
+    }
+
+    /// Returns whether `receiver` gets frames from `sender`, if it reports and they are peers.
+    pub(super) fn hears(&self, receiver: NodeId, sender: NodeId) -> Option<bool> {
+        let seen = self.observed.node(receiver)?;
+        let link = seen.link(sender).filter(|_| seen.is_reporting(self.now));
+        link.map(|link| link.alive)
+    }
+
+    /// Returns true while this leader is new, and some nodes have yet to find it.
+    pub(super) fn awaits_nodes(&self) -> bool {
+        let mut registered = self.config.nodes.keys();
+        self.observed.time_in_term(self.now) < NEW_LEADER_GRACE
+            && registered.any(|node| self.observed.node(*node).is_none())
+    }
+
+    /// Returns true if most nodes in service do not report to this leader.
+    pub(super) fn is_isolated(&self) -> bool {
+        let is_gone = |d: &&Discrepancy| matches!(d, Discrepancy::SeemsDead { .. });
+        self.found.iter().filter(is_gone).count() * 2 > self.serving.len()
+    }
+
+    /// Returns true if the chain has its desired length, with every member in sync.
+    pub(super) fn has_healed(&self, shard: ShardId) -> bool {
+        self.shard(shard).is_none_or(|(chain, record)| {
+            let mut members = chain.members.iter();
+            members.len() >= self.desired.replicas_wanted()
+                && members.all(|member| record.in_sync().contains(&member.node))
+        })
     }
 
     pub(super) fn is_changed(&self, shard: ShardId) -> bool {
@@ -191,7 +243,7 @@ impl<'a> Round<'a> {
 
     /// Returns true if a node has free disk space now, and its disk has not filled repeatedly.
     pub(super) fn has_capacity(&self, node: NodeId) -> bool {
-        !self.is_short_of_space(node) && self.history.times_full(node, self.wall) < FULL_TIMES_MAX
+        !self.is_short_of_space(node) && self.logged_alarms.times_full(node) < FULL_TIMES_MAX
     }
 
     /// Returns true if a node is reliable: it reports with its registered disk, accepts writes, is

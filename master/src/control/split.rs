@@ -6,6 +6,7 @@
 use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::time::Mono;
 
+use super::alarms::Subject;
 use super::discrepancy::Discrepancy;
 use super::limits::SPLIT_ALARM_AFTER;
 use super::observe::Observed;
@@ -138,6 +139,6 @@ pub(super) fn raise_alarms(round: &mut Round<'_>) {
             "the split of shard {parent} has not completed: {}; see `catena why chain/{parent}`",
             describe_wait(round.desired, PendingSplit { parent, child })
         );
-        round.alarms.alarm(format!("shard {child}"), cause);
+        round.alarms.alarm(Subject::Shard(child), cause);
     }
 }

@@ -34,7 +34,7 @@ use self::rest::Rest;
 use self::rollback::{Rollback, Verdict};
 use self::subscribers::Subscribers;
 pub use self::subscribers::{Rejection, SubscriptionId};
-use crate::control::{self, Action, Discrepancy, DiscrepancyAges, Observed};
+use crate::control::{self, Action, Discrepancy, DiscrepancyAges, Observed, ProbeOutcome};
 use crate::rollout::RolloutController;
 use crate::state::{Change, Command, Controller, MasterState, WallMs};
 
@@ -51,6 +51,12 @@ pub trait Transport {
     fn send(&mut self, to: SubscriptionId, frame: &MasterFrame) -> Sent;
     /// Ends a subscription after its queued frames.
     fn close(&mut self, subscription: SubscriptionId);
+    /// Makes masters try to connect to a node, and returns their number. Each outcome must reach
+    /// [`Leader::on_probe`] within a few seconds.
+    #[doc(hidden)]
+    fn probe(&mut self, _node: NodeId) -> usize {
+        0
+    }
 }
 
 /// The result of [`Transport::send`].
@@ -238,6 +244,13 @@ impl Leader {
         }
     }
 
+    /// Handles the outcome of one master's attempt after [`Transport::probe`].
+    #[doc(hidden)]
+    pub fn on_probe(&mut self, now: Mono, node: NodeId, outcome: ProbeOutcome) {
+        self.rest = None;
+        self.observed.probes.on_outcome(now, node, outcome);
+    }
+
     /// Handles the end of a subscription's stream.
     pub fn on_closed(
         &mut self,
@@ -276,6 +289,8 @@ impl Leader {
             self.observed.record_lost(config, now);
             self.observed.record_load(config, now);
         }
+        self.observed
+            .start_probes(now, |node| transport.probe(node));
         self.observed.backlog.record_changes(state);
         let mut found = control::compare(state, &self.observed, now);
         if self.has_mutant(Mutant::WaitingNodeExcused) {
@@ -283,6 +298,7 @@ impl Leader {
             found.retain(|one| (one.lagging_node()).is_none_or(|node| !waiting.contains(&node)));
         }
         self.ages.record_observed(&found, &self.observed, now);
+        (self.observed).record_states(state, &found, (now, input.wall));
         // An outdated state leads to no commands, pushes or deletions.
         let is_current = matches!(rollback, Verdict::Current);
         let commands = match rollback {

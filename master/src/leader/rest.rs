@@ -127,6 +127,7 @@ pub(super) fn is_routine(seen: &ObservedNode, report: &Report, now: Mono) -> boo
     let alarms = last.alarms.iter().map(|(name, _)| name);
     node(last) == node(report)
         && last.settings == report.settings
+        && last.forwarded == report.forwarded
         && alarms.eq(report.alarms.iter().map(|(name, _)| name))
         && (last.links.iter().map(link)).eq(report.links.iter().map(link))
         && (last.replicas.iter().map(replica)).eq(report.replicas.iter().map(replica))

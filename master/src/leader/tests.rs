@@ -152,11 +152,12 @@ impl Cluster {
                 in_sync: true,
                 last: Seq::new(self.reports),
                 durable: Seq::ZERO,
-                commit: Seq::ZERO,
+                commit: Seq::new(self.reports),
                 applied: Seq::ZERO,
                 fenced: false,
                 serving_reads: true,
                 data_range: None,
+                copied_bytes: None,
                 copying: false,
                 why: String::new(),
             })
@@ -180,6 +181,7 @@ impl Cluster {
             figures: Default::default(),
             settings: Default::default(),
             leaving: false,
+            forwarded: Vec::new(),
             health: Some(NodeHealth::default()),
             load: Default::default(),
         };
@@ -333,7 +335,8 @@ fn a_stale_node_is_excluded_in_time_while_pushes_are_throttled() {
             cluster.reissue(10);
             cluster.step(0);
         }
-        let removed = ["shard 39 node 41", "shard 40 node 41", "shard 41 node 41"];
+        // The chain that is blocked comes first.
+        let removed = ["shard 40 node 41", "shard 39 node 41", "shard 41 node 41"];
         assert_eq!(cluster.subjects("remove-member"), removed);
     }
 }

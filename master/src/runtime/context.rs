@@ -1,6 +1,7 @@
 //! The state that all tasks of a master share, and the checks that every request passes.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{ClusterId, MasterId};
@@ -11,6 +12,7 @@ use tonic::Status;
 
 use super::clock;
 use super::replication::Replication;
+use crate::leader::SubscriptionId;
 use crate::leader::node_tables::NodeTables;
 use crate::raft::{ProposeError, RaftHandle};
 use crate::state::MasterState;
@@ -22,6 +24,7 @@ pub(crate) struct MasterContext {
     pub(crate) raft: RaftHandle,
     pub(crate) security: Security,
     pub(crate) access: Replication,
+    pub(crate) subscriptions_opened: AtomicU64,
     /// A failpoint that disconnects all nodes from this master. Only builds with the `testing`
     /// feature set it.
     pub(crate) cut_nodes: watch::Sender<bool>,
@@ -32,6 +35,11 @@ impl MasterContext {
     /// Returns the newest applied state.
     pub(crate) fn state(&self) -> Arc<MasterState> {
         Arc::clone(&self.raft.states().borrow())
+    }
+
+    /// Returns an ID that no other subscription of this process has had.
+    pub(crate) fn next_subscription(&self) -> SubscriptionId {
+        SubscriptionId(self.subscriptions_opened.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Returns true if this master is the leader and its state is up to date.

@@ -11,11 +11,14 @@ use tonic::Status;
 use super::context::MasterContext;
 use super::plan::ChangeRequest;
 use super::view::LeaderView;
-use crate::control::{Explanation, Target};
+use crate::control::{Explanation, ProbeOutcome, Target};
 use crate::leader::SubscriptionId;
 
 /// The time within which the leader task responds, unless it has lost leadership.
 pub(super) const LEADER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The capacity of a node's outgoing queue, which holds a push and the heartbeats after it.
+pub(super) const FRAMES_MAX: usize = 4;
 
 /// The sender of a subscription's outgoing frames.
 pub(crate) type Outgoing = mpsc::Sender<Result<wire::MasterFrame, Status>>;
@@ -29,6 +32,8 @@ pub(crate) enum LeaderEvent {
     Frame(SubscriptionId, NodeId, NodeFrame),
     /// A subscription's stream ended.
     Closed(SubscriptionId, NodeId),
+    /// One master has tried to connect to a node.
+    Probed(NodeId, ProbeOutcome),
     /// An operator requests a change.
     ChangeRequest(ChangeRequest),
     /// A request for `catena why`.

@@ -20,6 +20,7 @@ use super::audit::Operator;
 use super::context::MasterContext;
 use super::inbox::LeaderEvent;
 use super::plan::{ChangeRequest, HasPosition, PendingRequest, Plan, chains, nodes, split};
+use super::relay::leader::Relays;
 use super::subscriptions::push_limiter;
 use super::subscriptions::streams::{self, Streams};
 use super::view::{self, LeaderView};
@@ -57,6 +58,8 @@ const THAW_LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) struct LeaderTask {
     context: Arc<MasterContext>,
     inbox: mpsc::Receiver<LeaderEvent>,
+    /// The sender of the inbox, for the tunnels and probes of each term.
+    to_inbox: mpsc::Sender<LeaderEvent>,
     bootstrap: Option<Bootstrap>,
     store: Option<SnapshotStore>,
 }
@@ -80,15 +83,16 @@ struct TermState {
 }
 
 impl LeaderTask {
-    pub(crate) const fn new(
+    pub(crate) fn new(
         context: Arc<MasterContext>,
-        inbox: mpsc::Receiver<LeaderEvent>,
+        (to_inbox, inbox): (mpsc::Sender<LeaderEvent>, mpsc::Receiver<LeaderEvent>),
         bootstrap: Option<Bootstrap>,
         store: Option<SnapshotStore>,
     ) -> Self {
         Self {
             context,
             inbox,
+            to_inbox,
             bootstrap,
             store,
         }
@@ -121,7 +125,9 @@ impl LeaderTask {
         let term = *leading.borrow();
         tracing::info!(?term, "became the leader");
         let now = clock::now();
-        let mut active = TermState::new(Arc::clone(&self.context), now);
+        let Some(current) = term else { return };
+        let relays = Relays::new(Arc::clone(&self.context), self.to_inbox.clone(), current);
+        let mut active = TermState::new(Arc::clone(&self.context), relays, now);
         let mut states = self.context.raft.states();
         let snapshots = self.store.clone().map(|store| {
             AbortOnDrop(essential::spawn(
@@ -184,12 +190,12 @@ impl LeaderTask {
 }
 
 impl TermState {
-    fn new(context: Arc<MasterContext>, now: Mono) -> Self {
+    fn new(context: Arc<MasterContext>, relays: Relays, now: Mono) -> Self {
         Self {
             context,
             began: now,
             leader: leader::Leader::new(now, None),
-            streams: Streams::new(now),
+            streams: Streams::new(now, relays),
             postponed: Vec::new(),
             viewers: Vec::new(),
             explainers: Vec::new(),
@@ -236,6 +242,7 @@ impl TermState {
                 }
                 self.leader.on_closed(now, id, node, &mut self.streams);
             }
+            LeaderEvent::Probed(node, outcome) => self.leader.on_probe(now, node, outcome),
             LeaderEvent::ChangeRequest(request) => self.plan_request(request),
             LeaderEvent::View(reply) => self.viewers.push(reply),
             LeaderEvent::Explain(target, reply) => self.explainers.push((target, reply)),
@@ -258,12 +265,14 @@ impl TermState {
         let bootstrap = bootstrap.filter(|_| state.config().is_none());
         let create = bootstrap.map(|plan| creation(self.context.cluster, plan));
         self.proposing.take_if(|proposing| proposing.is_finished());
+        let voters = self.context.raft.voters();
+        self.streams.relays.follow(&voters);
         let input = StepInput {
             state,
             now,
             wall: clock::wall(),
             create: create.as_ref(),
-            voters: &self.context.raft.voters(),
+            voters: &voters,
             masters_level: self.context.raft.level(),
             is_proposing: self.proposing.is_some(),
         };

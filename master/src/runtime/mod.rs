@@ -6,7 +6,9 @@
 //! scrapers ──▶ http ──────────┘           (plan, view) └─▶ snapshot store
 //! ```
 //!
-//! It makes no control decisions; those belong to `crate::leader` and `crate::control`.
+//! A follower passes the subscriptions that it accepts through a `relay` to the leader's inbox.
+//!
+//! The process makes no control decisions; those belong to `crate::leader` and `crate::control`.
 
 #![allow(
     clippy::disallowed_methods,
@@ -24,6 +26,7 @@ mod inbox;
 mod leader;
 mod limits;
 mod plan;
+mod relay;
 mod replication;
 mod snapshots;
 mod subscriptions;
@@ -58,6 +61,7 @@ use self::discovery::DiscoveryService;
 use self::inbox::LeaderEvent;
 use self::leader::LeaderTask;
 use self::limits::ConnectionLimits;
+use self::relay::follower::RelayService;
 use self::subscriptions::ControlService;
 use crate::backup::Backup;
 use crate::raft::{self, BootstrapOptions, Fatal, RaftConfig, RaftHandle, Timing};
@@ -267,6 +271,7 @@ impl Master {
             raft,
             security: security.clone(),
             access: replication::Replication::default(),
+            subscriptions_opened: 0.into(),
             cut_nodes: watch::Sender::new(false),
             stop: watch::Sender::new(false),
         });
@@ -274,7 +279,12 @@ impl Master {
             essential::spawn("access table", access::follow(Arc::clone(&context)));
         }
         let (inbox, inbox_receiver) = mpsc::channel(INBOX_MAX);
-        let leader = LeaderTask::new(Arc::clone(&context), inbox_receiver, bootstrap, store);
+        let leader = LeaderTask::new(
+            Arc::clone(&context),
+            (inbox.clone(), inbox_receiver),
+            bootstrap,
+            store,
+        );
         let files = catena_transport::open_files_max();
         let limits = ConnectionLimits::for_files(files);
         tracing::info!(files, limits.connections, limits.nodes, "connection limits");
@@ -427,7 +437,13 @@ async fn serve(
     inbox: mpsc::Sender<LeaderEvent>,
     speaks: ProtocolRange,
 ) {
-    let control = ControlService::new(Arc::clone(&context), inbox.clone(), speaks);
+    let tunnel = Arc::default();
+    let control = ControlService::new(
+        Arc::clone(&context),
+        inbox.clone(),
+        Arc::clone(&tunnel),
+        speaks,
+    );
     let control = wire::control_server::ControlServer::new(control)
         .max_encoding_message_size(catena_proto::limits::CONFIG_BYTES_MAX)
         // A node's report may list every shard.
@@ -446,6 +462,13 @@ async fn serve(
     let audit_log = AuditLogService::new(Arc::clone(&context));
     let audit_log = wire::audit_log_server::AuditLogServer::new(audit_log);
     let raft = context.raft.service();
+    let relay = RelayService {
+        context: Arc::clone(&context),
+        tunnel,
+    };
+    let relay = wire::relay_server::RelayServer::new(relay)
+        .max_encoding_message_size(relay::FRAME_BYTES_MAX)
+        .max_decoding_message_size(relay::FRAME_BYTES_MAX);
     let admission = Admission::new(format!("master {}", context.me), || {});
     let nodes = Callers::Subscribers {
         calls_max: limits.nodes,
@@ -468,6 +491,7 @@ async fn serve(
         .add_service(admission.guard(access, Callers::Clients))
         .add_service(admission.guard(scaling, Callers::Clients))
         .add_service(admission.guard(discovery, Callers::Clients))
+        .add_service(admission.guard(relay, Callers::Peers))
         .add_service(admission.guard(raft, Callers::Peers));
     let (settings, security) = (Http2Settings::default(), context.security.clone());
     let stop = Box::pin(context.stopped());

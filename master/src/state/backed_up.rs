@@ -35,6 +35,7 @@ impl MasterState {
             rollouts: _,
             history: _,
             events: _,
+            ledger: _,
             #[cfg(feature = "mutants")]
                 mutant: _,
         } = self;

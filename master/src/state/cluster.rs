@@ -12,6 +12,7 @@ use catena_proto::level::Level;
 use catena_proto::limits;
 
 use super::command::{Applied, Change, Command, Refused};
+use super::ledger::Fact;
 use super::{CONTROLLERS, CreationPlan, MasterState, SCALING, ScalingChange, ShardRecord};
 use crate::state::bootstrap;
 
@@ -145,6 +146,7 @@ impl MasterState {
             Some(held) if held.disk == info.disk => ("readdress", false),
             Some(_) => ("new-disk", true),
         };
+        let is_new = held.is_none();
         let annotated = match held.filter(|_| new_disk) {
             Some(held) => command.with_cause(&format!(
                 "{} (disk {} instead of {}: in sync nowhere, until it is added again)",
@@ -175,6 +177,9 @@ impl MasterState {
             self.shards.insert(chain.shard, ShardRecord::default());
         }
         self.log(&annotated, action, &format!("node {node}"));
+        if is_new {
+            self.record_fact(command, Fact::Registered);
+        }
         for shard in left {
             self.log(
                 command,

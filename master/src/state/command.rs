@@ -341,6 +341,12 @@ pub enum Change {
         /// The change to apply.
         change: Box<Change>,
     },
+    /// Treats a node like one that keeps failing: it waits before it joins a chain, and is then on
+    /// probation. Refused below level 5.
+    PenalizeNode {
+        /// The node, which was too slow as a member, or made no progress as a learner.
+        node: NodeId,
+    },
 }
 
 /// One reconfiguration of a chain (M1).

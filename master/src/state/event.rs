@@ -1,7 +1,7 @@
 //! The event log: a bounded, replicated record of what the control plane did and why.
 //!
-//! The control loop derives its budgets and open alarms from `action` and `subject`, so their
-//! formats must not change.
+//! Scripts match `action` and `subject`, and an alarm ends under the subject with which it began, so
+//! their formats must not change.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ pub struct Event {
     /// - cluster: `create-cluster`, `create-chains`, `set-masters`, `raise-level`, `pause`,
     ///   `resume`;
     /// - nodes: `register`, `readdress`, `new-disk`, `drain`, `decommission`, `undrain`, `settle`,
-    ///   `forget`;
+    ///   `forget`, `penalize`;
     /// - chains: `serve`, `confirm-in-sync`, `lose-sync`, `remove-member`, `append-member`,
     ///   `reissue`, `recover`, `add-learner`, `drop-learner`, `want-member`, `unwant-member`,
     ///   `move-member`, `keep-member`, `order`, `order-over`;

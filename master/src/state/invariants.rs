@@ -218,6 +218,7 @@ fn touched(change: &Change) -> Touched<'_> {
         | Change::AdoptAccess(_)
         | Change::AddKeepTogether { .. }
         | Change::RemoveKeepTogether { .. }
+        | Change::PenalizeNode { .. }
         | Change::StopWaiting => Touched::Nothing,
         Change::Audited { change, .. } => touched(change),
         Change::CreateCluster { .. }

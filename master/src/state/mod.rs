@@ -17,6 +17,7 @@
 //! - `backed_up`: the state that a restore of keys carries;
 //! - `access`: users, roles and revoked certificates;
 //! - [`history`], [`event`], `audit`: the delta history, the event log and its actors;
+//! - `ledger`: the past failures and removals that budgets and waits depend on;
 //! - `invariants`: the checks after each command.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,6 +39,7 @@ pub mod command;
 pub mod event;
 pub mod history;
 mod invariants;
+pub(crate) mod ledger;
 mod mutant;
 mod restore;
 pub mod rollout;
@@ -103,6 +105,9 @@ pub struct MasterState {
     shard_ids_skipped_to: Option<ShardId>,
     #[serde(default, skip_serializing_if = "ScalingPolicy::is_default")]
     scaling: ScalingPolicy,
+    /// The past failures and removals; `None` below level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    ledger: Option<ledger::Ledger>,
     /// The enabled mutant. Production builds do not have this field.
     #[cfg(feature = "mutants")]
     #[serde(skip)]
@@ -159,6 +164,7 @@ impl MasterState {
     /// Proposing a command twice is harmless: the second one returns [`Applied::Kept`], or is
     /// refused because the epoch has changed.
     pub fn apply(&mut self, command: &Command) -> Applied {
+        self.open_ledger();
         let before = self.position();
         let outcome = self.change(command);
         let applied = outcome.unwrap_or_else(Applied::Refused);
@@ -260,6 +266,7 @@ impl MasterState {
             Change::AddKeepTogether { pattern } => self.add_keep_together(command, pattern),
             Change::RemoveKeepTogether { pattern } => self.remove_keep_together(command, pattern),
             Change::ForgetNode { node } => self.forget_node(command, *node),
+            Change::PenalizeNode { node } => self.penalize_node(command, *node),
             Change::SetSettings { values } => self.set_settings(command, values),
             Change::SetMasters { masters } => self.set_masters(command, masters),
             Change::Rollout(step) => self.step_rollout(command, step),

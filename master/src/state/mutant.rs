@@ -42,5 +42,15 @@ catena_proto::named! {
         StalledDiskStays = "stalled-disk-stays",
         /// A new leader waits for a node that all its peers have lost.
         LostNodeAwaited = "lost-node-awaited",
+        /// The links that only a peer of their receiver reports are ignored.
+        ForwardedLinksIgnored = "forwarded-links-ignored",
+        /// A chain shrinks to a member that cannot be dialed.
+        ClosedPortKept = "closed-port-kept",
+        /// A chain goes on with members that have not shown that they work together.
+        SurvivorsUnconfirmed = "survivors-unconfirmed",
+        /// The budgets also delay removals from blocked chains.
+        BlockedChainBudgeted = "blocked-chain-budgeted",
+        /// A learner that makes no progress is never replaced.
+        StuckLearnerStays = "stuck-learner-stays",
     }
 }

@@ -22,7 +22,12 @@ fn is_slow() -> bool {
 
 /// Returns three saturated nodes with one shard, with automatic splitting on.
 fn saturated(seed: u64, zone: fn(u64) -> &'static str) -> World {
-    let mut world = World::zoned(&[1, 2, 3].map(|node| (node, zone(node))), 3, 1);
+    let mut world = World::zoned(
+        &[1, 2, 3].map(|node| (node, zone(node))),
+        3,
+        1,
+        catena_proto::level::Level::OLDEST,
+    );
     world.upgrade();
     world.propose(Change::SetScaling(ScalingChange {
         enabled: Some(true),

@@ -13,8 +13,10 @@ use catena_proto::shared_map::SharedMap;
 
 use crate::world::{PushBehavior, Space};
 
+/// A node receives only so many state transfers at once; here those of the first shards.
+const TRANSFERS_MAX: u64 = 4;
 const LINK_SILENCE_MS: u64 = 400;
-const LINK_SILENCE: Duration = Duration::from_millis(LINK_SILENCE_MS);
+pub(super) const LINK_SILENCE: Duration = Duration::from_millis(LINK_SILENCE_MS);
 
 #[derive(Clone, Debug)]
 pub(super) struct Node {
@@ -40,11 +42,15 @@ pub(super) struct Node {
     pub(super) lag: u64,
     /// The time since which its disk hangs.
     pub(super) hung_since: Option<u64>,
+    /// The duration and the interval of its disk's stalls.
+    pub(super) stalls: Option<(u64, u64)>,
     pub(super) is_overloaded: bool,
     pub(super) is_throttled: bool,
     pub(super) has_bulk_traffic: bool,
     /// True while its initial catch-up from the source is in progress.
     pub(super) copying: bool,
+    pub(super) is_stuck: bool,
+    pub(super) copied_bytes: u64,
     pub(super) acked: ConfigPosition,
     pub(super) effective: ConfigPosition,
     pub(super) chains: SharedMap<ShardId, ChainConfig>,
@@ -57,12 +63,19 @@ pub(super) struct Node {
     pub(super) ceded: BTreeSet<(ShardId, Epoch)>,
     pub(super) period_began: BTreeMap<(ShardId, Epoch), u64>,
     pub(super) last_contact: BTreeMap<NodeId, u64>,
+    /// The peers that it names as lost to the others.
+    pub(super) lost: Vec<NodeId>,
     pub(super) reports: u64,
     pub(super) reported: Option<(u64, Vec<String>)>,
 }
 
 impl Node {
-    pub(super) fn replicas(&self, commit: Seq) -> Vec<ReplicaReport> {
+    /// Returns its replicas' reports. `works` returns true if a lease round can pass along a chain.
+    pub(super) fn replicas(
+        &self,
+        commit: Seq,
+        works: impl Fn(&ChainConfig) -> bool,
+    ) -> Vec<ReplicaReport> {
         let mine = self.chains.values().filter_map(|chain| {
             let member = chain.member(self.id, self.disk);
             let follows = |l: &Learner| l.shard == chain.shard && l.node == self.id;
@@ -92,9 +105,11 @@ impl Node {
                 commit: end,
                 applied: end,
                 fenced: false,
-                serving_reads: synced,
+                serving_reads: synced && works(chain),
                 data_range: None,
                 copying: self.copying,
+                copied_bytes: (self.newest >= Level::RELEASE_0_5)
+                    .then_some(self.copied_bytes * u64::from(chain.shard.get() <= TRANSFERS_MAX)),
                 why: if has_ceded { RANGE_CEDED } else { "" }.to_owned(),
             })
         });
@@ -119,6 +134,12 @@ impl Node {
         }
     }
 
+    pub(super) fn stall(&mut self, now: u64) {
+        if let Some((ms, every_ms)) = self.stalls {
+            self.hung_since = (now % every_ms < ms).then_some(now - now % every_ms);
+        }
+    }
+
     pub(super) fn health(&self, now: u64, logs: &BTreeMap<NodeId, u64>) -> NodeHealth {
         NodeHealth {
             disk_latency: Duration::from_millis(logs.get(&self.id).copied().unwrap_or(1)),
@@ -137,6 +158,7 @@ impl Node {
         replicas: &[ReplicaReport],
         links: &[LinkReport],
         health: NodeHealth,
+        has_news: bool,
     ) -> bool {
         let mut digest: Vec<String> = replicas
             .iter()
@@ -146,7 +168,7 @@ impl Node {
         digest.extend(links.iter().map(link));
         let (positions, health) = ((self.acked, self.effective), health.urgent_part());
         digest.push(format!(
-            "{positions:?} {} {:?} {health:?}",
+            "{positions:?} {} {:?} {health:?} {has_news}",
             self.leaving, self.space
         ));
         let interval = if self.is_overloaded {

@@ -11,6 +11,7 @@ use catena_proto::report::MasterFrame;
 pub(crate) struct Outbox {
     pub(crate) frames: Vec<(NodeId, MasterFrame)>,
     pub(crate) closed: BTreeSet<NodeId>,
+    pub(crate) probed: Vec<NodeId>,
 }
 
 impl Transport for Outbox {
@@ -21,5 +22,10 @@ impl Transport for Outbox {
 
     fn close(&mut self, subscription: SubscriptionId) {
         self.closed.insert(NodeId::new(subscription.0));
+    }
+
+    fn probe(&mut self, node: NodeId) -> usize {
+        self.probed.push(node);
+        1
     }
 }

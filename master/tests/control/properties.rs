@@ -7,6 +7,7 @@ use catena_master::control::{DiscrepancyAges, Observed, act, compare};
 use catena_master::state::{Applied, Change, DesiredNodeState, WallMs};
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{DiskId, Epoch, Incarnation, NodeId, Seq, ShardId};
+use catena_proto::level::Level;
 use catena_proto::report::{LinkReport, NodeOpen, PeerLatency, ReplicaReport, ReplicaRole, Report};
 use catena_proto::time::Mono;
 use proptest::prelude::*;
@@ -26,6 +27,7 @@ enum Fault {
     CutAll,
     Cut(u64, u64),
     Heal(u64, u64),
+    Port(u64, bool),
     PushBehavior(u64, PushBehavior),
     Space(u64, Space),
     Leader,
@@ -60,6 +62,7 @@ fn fault(nodes: u64) -> impl Strategy<Value = Fault> {
         1 => Just(Fault::CutAll),
         2 => (n(), n()).prop_map(|(a, b)| Fault::Cut(a, b)),
         3 => (n(), n()).prop_map(|(a, b)| Fault::Heal(a, b)),
+        2 => (n(), any::<bool>()).prop_map(|(n, is_closed)| Fault::Port(n, is_closed)),
         2 => (n(), behavior).prop_map(|(n, m)| Fault::PushBehavior(n, m)),
         1 => Just(Fault::Leader),
         1 => (-7_200..7_200_i64).prop_map(Fault::Wall),
@@ -86,6 +89,7 @@ fn inject(world: &mut World, fault: &Fault) {
         Fault::CutAll => world.ids().iter().for_each(|n| world.cut_master(*n, true)),
         Fault::Cut(a, b) => world.cut(id(a), id(b), true),
         Fault::Heal(a, b) => world.cut(id(a), id(b), false),
+        Fault::Port(n, is_closed) => world.close_port(id(n), *is_closed),
         Fault::PushBehavior(n, behavior) => world.behavior(id(n), behavior.clone()),
         Fault::Space(n, space) => world.set_space(id(n), *space),
         Fault::Leader => world.new_leader(),
@@ -121,9 +125,8 @@ fn set_desired_state(world: &mut World, node: NodeId, wish: DesiredNodeState) {
 
 fn heal(world: &mut World) {
     for id in world.ids() {
-        if world.state.is_draining(id) {
-            set_desired_state(world, id, DesiredNodeState::Return);
-        }
+        // This ends a penalty too, which can last for hours.
+        set_desired_state(world, id, DesiredNodeState::Return);
         if world.is_leaving(id) {
             // A node that is shutting down exits.
             world.kill(id);
@@ -131,6 +134,7 @@ fn heal(world: &mut World) {
         world.start(id, false);
         world.stop(id, false);
         world.cut_master(id, false);
+        world.close_port(id, false);
         world.behavior(id, PushBehavior::Good);
         world.set_space(id, Space::Ok);
         for other in world.ids() {
@@ -145,7 +149,7 @@ fn heal(world: &mut World) {
 
 fn survives(nodes: u64, replicas: usize, shards: usize, faults: &[Fault]) {
     let all: Vec<u64> = (1..=nodes).collect();
-    let mut world = World::new(&all, replicas, shards);
+    let mut world = World::at_level(&all, replicas, shards, Level::NEWEST);
     for fault in faults {
         inject(&mut world, fault);
     }
@@ -156,7 +160,7 @@ fn survives(nodes: u64, replicas: usize, shards: usize, faults: &[Fault]) {
         world.run(2_000);
         world.shift_wall(365 * 24 * 3_600 * 1_000);
     }
-    // Long enough for the longest flap backoff, and for one exclusion every 10 s.
+    // Long enough for a probation that the last faults cause, and for the moves after it.
     world.run(400_000);
     let config = world.state.config().expect("created");
     let mut waits = false;
@@ -338,6 +342,7 @@ fn observe(world: &World, all: &[Observation], now: u64) -> Observed {
                 fenced: false,
                 serving_reads: true,
                 data_range: None,
+                copied_bytes: None,
                 copying: false,
                 why: String::new(),
             })
@@ -374,6 +379,7 @@ fn observe(world: &World, all: &[Observation], now: u64) -> Observed {
                 settings: Default::default(),
                 leaving: reported.leaving,
                 health: None,
+                forwarded: Vec::new(),
                 load: Default::default(),
             },
         );

@@ -17,8 +17,6 @@ use catena_proto::time::Mono;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rules {
     exclusions: Vec<(WallMs, NodeId, ShardId)>,
-    /// The nodes whose last exclusion was for slowness.
-    slow: BTreeSet<NodeId>,
 }
 
 impl Rules {
@@ -32,7 +30,6 @@ impl Rules {
     ) {
         let mut copies = state.config().map_or(0, |c| c.learners.len());
         let mut reconfigured = BTreeSet::new();
-        let mut gone: BTreeSet<NodeId> = BTreeSet::new();
         for command in commands.iter().filter(|it| it.by != Controller::System) {
             let takes_over = matches!(
                 command.change,
@@ -49,7 +46,9 @@ impl Rules {
                 _ => MEMBERSHIP,
             };
             assert!(
-                takes_over || !state.is_paused(name),
+                takes_over
+                    || matches!(command.change, Change::Note { .. })
+                    || !state.is_paused(name),
                 "a paused loop proposes nothing of its own: {command:?}"
             );
             if matches!(command.change, Change::DropLearner { .. }) {
@@ -90,32 +89,29 @@ impl Rules {
                 }
                 continue;
             }
+            let leaves = |node: &NodeId| removals.iter().any(|removal| removal.node == *node);
+            let in_sync = state.shard(*shard).expect("a record").in_sync();
+            let copies = in_sync.iter().filter(|node| !leaves(node)).count();
+            let was_serving = serves(state, observed, now, chain);
             for removal in removals {
                 let node = removal.node;
-                gone.insert(node);
                 assert_ne!(command.cause, "");
                 assert_not_last_in_sync(state, *shard, node);
-                assert_justified(state, observed, now, *shard, node, &removal.evidence);
-                self.within_budget(state, observed, (now, wall), node, &removal.evidence);
-                self.exclusions.push((wall, node, *shard));
-                if is_slow(state, observed, now, *shard, node) {
-                    self.slow.insert(node);
-                } else {
-                    self.slow.remove(&node);
+                assert_justified(state, observed, now, *shard, removal, copies);
+                if was_serving {
+                    self.assert_rate(state, wall, node);
                 }
+                // An unsynced member's removal loses nothing, and may be what lets the chain heal.
+                if (was_serving || copies < 2) && removal.evidence != Evidence::Unsynced {
+                    let is_faulty = was_serving || !observed.is_reporting(node, now);
+                    self.assert_half(state, observed, now, (node, is_faulty));
+                }
+                self.exclusions.push((wall, node, *shard));
             }
         }
-        assert!(gone.len() <= 1, "at most one exclusion per step: {gone:?}");
     }
 
-    fn within_budget(
-        &self,
-        state: &MasterState,
-        observed: &Observed,
-        (now, wall): (Mono, WallMs),
-        node: NodeId,
-        evidence: &Evidence,
-    ) {
+    fn assert_rate(&self, state: &MasterState, wall: WallMs, node: NodeId) {
         for (at, other, shard) in &self.exclusions {
             let recent = u128::from(wall.0.abs_diff(at.0)) < limits::EXCLUSION_INTERVAL.as_millis();
             let config = state.config().expect("created");
@@ -128,28 +124,70 @@ impl Rules {
                 "budget: node {node} is excluded soon after node {other} left shard {shard}: {chain:?}"
             );
         }
-        if *evidence == Evidence::Unsynced {
-            return; // Its removal loses nothing, and may be what lets the chain heal.
-        }
+    }
+
+    fn assert_half(
+        &self,
+        state: &MasterState,
+        observed: &Observed,
+        now: Mono,
+        (node, is_faulty): (NodeId, bool),
+    ) {
         let config = state.config().expect("created");
         let serves = |n: &NodeId| config.chains.values().any(|c| c.position(*n).is_some());
         // Including this node, at most half of the nodes (and at least one) may be out of service.
         let is_short = |c: &ChainConfig| c.members.len() < state.replicas_wanted();
         let taken: BTreeSet<NodeId> = self.exclusions.iter().map(|(_, n, _)| *n).collect();
-        // A node that is healthy again and was replaced everywhere counts as a spare.
-        let is_missed = |node: &NodeId| {
-            let mut went = self.exclusions.iter().filter(|(_, n, _)| n == node);
-            let unhealed = went.any(|(_, _, shard)| is_short(&config.chains[shard]));
-            (unhealed && !self.slow.contains(node)) || !observed.is_reporting(*node, now)
-        };
+        let is_missed = |node: &NodeId| !is_heard(observed, now, *node);
         let gone = |n: &&NodeId| **n != node && !serves(n) && is_missed(n);
         let out = taken.iter().filter(gone).count();
         let unhealed = config.chains.values().any(is_short);
         assert!(
-            !unhealed || out < limits::out_of_service_max(config.nodes.len()).max(1),
+            !unhealed
+                || out + usize::from(is_faulty) <= limits::out_of_service_max(config.nodes.len()),
             "budget: {out} nodes are already out of service, and node {node} would be excluded too"
         );
     }
+}
+
+/// Returns the current report of `node`.
+fn report(observed: &Observed, now: Mono, node: NodeId) -> Option<&Report> {
+    let seen = observed.node(node).filter(|seen| seen.is_reporting(now))?;
+    Some(&seen.last.as_ref()?.report)
+}
+
+/// Returns true if the leader or a reporting peer hears `node`.
+fn is_heard(observed: &Observed, now: Mono, node: NodeId) -> bool {
+    let mut reporting = observed.nodes().filter(|(_, seen)| seen.is_reporting(now));
+    reporting.any(|(n, seen)| n == node || seen.link(node).is_some_and(|link| link.alive))
+}
+
+/// Returns true if some report shows that `receiver` gets no frames from `sender`.
+fn is_down(observed: &Observed, now: Mono, sender: NodeId, receiver: NodeId) -> bool {
+    let mut reports = (observed.nodes()).filter_map(|(n, _)| Some((n, report(observed, now, n)?)));
+    reports.any(|(n, report)| {
+        let mut forwarded = report.forwarded.iter();
+        (n == receiver && report.links.iter().any(|l| l.fellow == sender && !l.alive))
+            || forwarded.any(|it| it.peer == receiver && it.lost.contains(&sender))
+    })
+}
+
+/// Returns true if the reports show no reason why `chain` could not commit.
+fn serves(state: &MasterState, observed: &Observed, now: Mono, chain: &ChainConfig) -> bool {
+    let nodes = &state.config().expect("created").nodes;
+    chain.members.iter().all(|member| {
+        let Some(report) = report(observed, now, member.node) else {
+            return false;
+        };
+        let replica = report.replicas.iter().find(|r| r.shard == chain.shard);
+        let mut others = chain.members.iter();
+        replica.is_some_and(|replica| replica.epoch == chain.epoch && replica.synced)
+            && nodes[&member.node].disk == member.disk
+            && report
+                .health
+                .is_none_or(|health| health.disk_stall.is_zero())
+            && !others.any(|other| is_down(observed, now, other.node, member.node))
+    })
 }
 
 /// Repairs and moves share one transfer budget, most of which is reserved for repairs.
@@ -223,16 +261,17 @@ fn assert_not_last_in_sync(state: &MasterState, shard: ShardId, node: NodeId) {
     );
 }
 
-/// An unreachable node is excluded only if a peer confirms the failure and none contradicts it. A
-/// reporting node is excluded only if its own report, or a peer's link report, shows a fault.
+/// A node is excluded only if its own report shows a fault, or some report a broken link. `copies` is
+/// the number of in-sync members that stay.
 fn assert_justified(
     state: &MasterState,
     observed: &Observed,
     now: Mono,
     shard: ShardId,
-    node: NodeId,
-    evidence: &Evidence,
+    removal: &Removal,
+    copies: usize,
 ) {
+    let (node, evidence) = (removal.node, &removal.evidence);
     let config = state.config().expect("created");
     let chain = &config.chains[&shard];
     let registered = config.nodes.get(&node).map(|info| info.disk);
@@ -252,15 +291,13 @@ fn assert_justified(
         })
         .filter_map(|(_, seen)| seen.link(node).map(|l| l.alive))
         .collect();
+    let mut members = chain.members.iter();
+    let has_broken_link = members
+        .any(|m| is_down(observed, now, m.node, node) || is_down(observed, now, node, m.node));
     if observed.is_reporting(node, now) {
         let seen = observed.node(node).expect("it reports");
         let behind = seen.acked < state.position() || seen.effective < state.position();
         let replica = seen.replica(shard).map(|r| r.epoch) != Some(chain.epoch);
-        let own = seen
-            .last
-            .as_ref()
-            .is_some_and(|r| r.report.links.iter().any(|l| !l.alive));
-        let cut = own || about.contains(&false);
         let refuses = seen.refusal.is_some();
         // S2: a head that lost its data has no predecessor to repair from.
         let is_head = chain.members.first().is_some_and(|m| m.node == node);
@@ -272,26 +309,26 @@ fn assert_justified(
         let replaced = seen.is_full() && can_replace(state, observed, now, chain, node);
         let slow = is_slow(state, observed, now, shard, node);
         assert!(
-            behind || replica || cut || refuses || lost || replaced || slow,
+            behind || replica || has_broken_link || refuses || lost || replaced || slow,
             "node {node} is healthy but is excluded from shard {shard}"
         );
     } else {
         assert!(
-            about.contains(&false) && !about.contains(&true),
-            "node {node} is excluded without a peer's confirmation, or against a peer's report: {about:?}"
+            has_broken_link || (about.contains(&false) && !about.contains(&true)),
+            "node {node} is excluded without a peer's confirmation: {about:?}"
         );
-        let in_service: BTreeSet<NodeId> = config
-            .chains
-            .values()
-            .flat_map(|c| c.members.iter().map(|m| m.node))
-            .collect();
-        let unseen = in_service.iter().filter(|n| {
-            let seen = observed.node(**n);
-            seen.is_none_or(|s| !s.is_connected() || s.is_silent(now))
-        });
+        let unheard = (config.nodes.keys()).filter(|n| !is_heard(observed, now, **n));
+        let unheard = unheard.filter(|n| !state.is_draining(**n));
         assert!(
-            unseen.count() * 2 <= in_service.len(),
-            "the leader cannot reach most nodes, but excludes node {node}"
+            copies >= 2
+                || *evidence == Evidence::Unsynced
+                || !state
+                    .shard(shard)
+                    .expect("a record")
+                    .in_sync()
+                    .contains(&node)
+                || unheard.count() <= limits::out_of_service_max(config.nodes.len()),
+            "the leader cannot reach most nodes, but leaves one copy without node {node}"
         );
     }
     if let Evidence::SeemsDead {
@@ -315,10 +352,7 @@ fn is_slow(
     shard: ShardId,
     node: NodeId,
 ) -> bool {
-    let report = |node: NodeId| {
-        let seen = observed.node(node).filter(|seen| seen.is_reporting(now))?;
-        Some(&seen.last.as_ref()?.report)
-    };
+    let report = |node: NodeId| report(observed, now, node);
     let Some(health) = report(node).and_then(|report| report.health) else {
         return false;
     };

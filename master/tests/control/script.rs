@@ -3,18 +3,21 @@
 //!
 //! | commands | effect |
 //! |---|---|
-//! | `cluster NODES replicas=R [shards=S]`, `spare N` | add nodes; `1:a` is node 1 in zone `a` |
+//! | `cluster NODES replicas=R [shards=S] [level=L]`, `spare N` | add nodes; `1:a` is node 1 in zone `a` |
 //! | `run SECONDS`, `wall SECONDS` | advance time; shift the wall clock |
 //! | `kill N`, `leave N`, `start N [new-disk]` | crash, shut down gracefully, restart |
 //! | `damage N`, `stop N`, `cont N` | corrupt the logs; SIGSTOP; SIGCONT |
 //! | `cut A->B`, `heal A->B` | partition one direction of a link |
 //! | `cut master N`, `heal master N` | partition a node, or `all`, from the master |
+//! | `port N closed`, `port N open` | make a node impossible to dial, or possible |
+//! | `probes fail` | keep the masters from dialing any node |
 //! | `ignore N`, `refuse N`, `ack-only N`, `behave N` | set a node's response to pushes |
-//! | `lag N RECORDS`, `copying N on`, `writes PER_SECOND` | set replication progress and load |
+//! | `lag N RECORDS`, `copying N on\|stuck`, `writes PER_SECOND` | set replication progress and load |
 //! | `slow log N MS`, `slow link N MS` | add latency |
 //! | `hang N on`, `overload N on`, `throttle N on` | hang the disk; report overload, or an exhausted CPU quota |
 //! | `disk N STATE` | set free space: `ok`, `low` or `full` |
-//! | `leader`, `touch` | change the leader; change a setting |
+//! | `stalls N MS SECONDS` | stall the disk for MS at this interval |
+//! | `leader`, `touch`, `level newest` | change the leader; change a setting; raise the level |
 //! | `pause [CONTROLLER]`, `resume [CONTROLLER]` | operator commands, as are the next two rows |
 //! | `want S N`, `unwant S N`, `move S FROM TO`, `order S N…` | change a chain |
 //! | `drain N`, `decommission N`, `undrain N`, `forget N` | change a node |
@@ -26,6 +29,7 @@
 use catena_master::control::ParseTargetError;
 use catena_master::state::{Change, DesiredNodeState};
 use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::level::Level;
 
 use crate::world::{PushBehavior, Space, World};
 
@@ -82,7 +86,8 @@ fn cluster(words: &[&str]) -> Result<World, String> {
     };
     let replicas = usize::try_from(setting("replicas=", 3)?).map_err(|e| e.to_string())?;
     let shards = usize::try_from(setting("shards=", 1)?).map_err(|e| e.to_string())?;
-    Ok(World::zoned(&nodes?, replicas, shards))
+    let level = u32::try_from(setting("level=", 5)?).map_err(|e| e.to_string())?;
+    Ok(World::zoned(&nodes?, replicas, shards, Level::new(level)))
 }
 
 pub(crate) fn number(word: &str) -> Result<u64, String> {
@@ -129,11 +134,15 @@ fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
             let (from, to) = link(l)?;
             world.cut(from, to, *verb == "cut");
         }
+        ["port", n, how @ ("closed" | "open")] => world.close_port(node(n)?, *how == "closed"),
+        ["probes", "fail"] => world.are_probes_blocked = true,
         ["ignore", n] => world.behavior(node(n)?, PushBehavior::Ignores),
         ["refuse", n] => world.behavior(node(n)?, PushBehavior::Refuses("test refusal".into())),
         ["ack-only", n] => world.behavior(node(n)?, PushBehavior::AcksOnly),
         ["behave", n] => world.behavior(node(n)?, PushBehavior::Good),
-        ["copying", n, on @ ("on" | "off")] => world.copying(node(n)?, *on == "on"),
+        ["copying", n, how @ ("on" | "off" | "stuck")] => {
+            world.copying(node(n)?, *how != "off", *how == "stuck")
+        }
         ["hang", n, on @ ("on" | "off")] => world.hang_disk(node(n)?, *on == "on"),
         ["overload", n, on @ ("on" | "off")] => world.overload(node(n)?, *on == "on"),
         ["throttle", n, on @ ("on" | "off")] => world.throttle(node(n)?, *on == "on"),
@@ -182,6 +191,10 @@ fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
         ["split", s, key] => world.split(ShardId::new(number(s)?), key),
         ["cede", s, n] => world.cede(ShardId::new(number(s)?), node(n)?),
         ["recover", s, n] => world.recover(ShardId::new(number(s)?), node(n)?),
+        ["level", "newest"] => world.propose(Change::RaiseLevel {
+            level: Level::NEWEST,
+        }),
+        ["stalls", n, ms, every] => world.stall_disk(node(n)?, number(ms)?, number(every)? * 1_000),
         ["touch"] => world.touch(),
         _ => return crate::script_load::perform(world, words),
     }

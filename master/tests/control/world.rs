@@ -3,6 +3,7 @@
 
 mod describe;
 mod load;
+mod network;
 mod splits;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +15,7 @@ use catena_master::leader::{Leader, StepInput, SubscriptionId};
 use catena_master::state::{Applied, Change, Command, Controller, MasterState, WallMs};
 use catena_proto::config::{ChainPhase, ConfigPosition, Settings};
 use catena_proto::ids::{ClusterId, DiskId, Incarnation, NodeId, Seq};
+use catena_proto::internal::reachability::lost_peers;
 use catena_proto::level::{Level, ProtocolRange};
 use catena_proto::report::{
     DISK_FULL, DISK_LOW, Deletion, ItemRefused, MasterFrame, NodeFrame, NodeOpen, PushOutcome,
@@ -22,7 +24,7 @@ use catena_proto::report::{
 use catena_proto::shared_map::SharedMap;
 use catena_proto::time::Mono;
 
-use crate::node::Node;
+use crate::node::{LINK_SILENCE, Node};
 use crate::outbox::Outbox;
 use crate::rules::{Rules, may_delete};
 use crate::traffic::Traffic;
@@ -58,6 +60,9 @@ pub(crate) struct World {
     leader: Leader,
     nodes: BTreeMap<NodeId, Node>,
     cuts: BTreeSet<(NodeId, NodeId)>,
+    /// The nodes that nobody can dial.
+    closed_ports: BTreeSet<NodeId>,
+    pub(crate) are_probes_blocked: bool,
     /// The log latency of each slow node, in milliseconds. The default is 1.
     slow_logs: BTreeMap<NodeId, u64>,
     /// The round-trip time to each slow node, in milliseconds.
@@ -78,12 +83,21 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(nodes: &[u64], replicas: usize, shards: usize) -> Self {
-        let nodes: Vec<(u64, &str)> = nodes.iter().map(|node| (*node, "")).collect();
-        Self::zoned(&nodes, replicas, shards)
+        Self::at_level(nodes, replicas, shards, Level::OLDEST)
     }
 
-    /// As [`World::new`], with a zone for each node.
-    pub(crate) fn zoned(nodes: &[(u64, &str)], replicas: usize, shards: usize) -> Self {
+    pub(crate) fn at_level(nodes: &[u64], replicas: usize, shards: usize, level: Level) -> Self {
+        let nodes: Vec<(u64, &str)> = nodes.iter().map(|node| (*node, "")).collect();
+        Self::zoned(&nodes, replicas, shards, level)
+    }
+
+    /// As [`World::at_level`], with a zone for each node.
+    pub(crate) fn zoned(
+        nodes: &[(u64, &str)],
+        replicas: usize,
+        shards: usize,
+        level: Level,
+    ) -> Self {
         let mut state = MasterState::new();
         let create = Command {
             at: WallMs(WALL_START_MS),
@@ -106,6 +120,8 @@ impl World {
             leader: Leader::new(Mono::ZERO, None),
             nodes: BTreeMap::new(),
             cuts: BTreeSet::new(),
+            closed_ports: BTreeSet::new(),
+            are_probes_blocked: false,
             slow_logs: BTreeMap::new(),
             slow_links: BTreeMap::new(),
             rules: Rules::default(),
@@ -118,6 +134,7 @@ impl World {
             is_brief: false,
             traffic: Traffic::default(),
         };
+        world.propose(Change::RaiseLevel { level });
         for (node, zone) in nodes {
             world.add(*node, zone);
         }
@@ -152,10 +169,13 @@ impl World {
             newest: Level::NEWEST,
             lag: 0,
             hung_since: None,
+            stalls: None,
             is_overloaded: false,
             is_throttled: false,
             has_bulk_traffic: false,
             copying: false,
+            is_stuck: false,
+            copied_bytes: 0,
             acked: ConfigPosition::default(),
             effective: ConfigPosition::default(),
             chains: SharedMap::new(),
@@ -165,6 +185,7 @@ impl World {
             ceded: BTreeSet::new(),
             period_began: BTreeMap::new(),
             last_contact: BTreeMap::new(),
+            lost: Vec::new(),
             reports: 0,
             reported: None,
         };
@@ -217,24 +238,6 @@ impl World {
         self.node(id).stopped = stopped;
     }
 
-    pub(crate) fn cut_master(&mut self, id: NodeId, cut: bool) {
-        let now = self.now;
-        self.node(id).master_cut = cut;
-        if cut {
-            self.disconnect(id);
-        } else if self.nodes[&id].up && !self.nodes[&id].connected {
-            self.node(id).opens_at = Some(now + 200);
-        }
-    }
-
-    pub(crate) fn cut(&mut self, from: NodeId, to: NodeId, cut: bool) {
-        if cut {
-            self.cuts.insert((from, to));
-        } else {
-            self.cuts.remove(&(from, to));
-        }
-    }
-
     pub(crate) fn behavior(&mut self, id: NodeId, behavior: PushBehavior) {
         self.node(id).behavior = behavior;
     }
@@ -276,8 +279,9 @@ impl World {
         self.nodes[&id].leaving
     }
 
-    pub(crate) fn copying(&mut self, id: NodeId, copying: bool) {
+    pub(crate) fn copying(&mut self, id: NodeId, copying: bool, is_stuck: bool) {
         self.node(id).copying = copying;
+        self.node(id).is_stuck = is_stuck;
     }
 
     pub(crate) fn lag(&mut self, id: NodeId, lag: u64) {
@@ -290,6 +294,10 @@ impl World {
 
     pub(crate) fn hang_disk(&mut self, id: NodeId, hangs: bool) {
         self.node(id).hung_since = hangs.then_some(self.now);
+    }
+
+    pub(crate) fn stall_disk(&mut self, id: NodeId, ms: u64, every_ms: u64) {
+        self.node(id).stalls = Some((ms, every_ms));
     }
 
     pub(crate) fn overload(&mut self, id: NodeId, is_overloaded: bool) {
@@ -387,6 +395,7 @@ impl World {
 
     fn step(&mut self) {
         self.now += STEP_MS;
+        self.nodes.values_mut().for_each(|n| n.stall(self.now));
         self.exchange_heartbeats();
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         for id in &ids {
@@ -401,23 +410,6 @@ impl World {
             self.report(*id);
         }
         self.control();
-    }
-
-    fn exchange_heartbeats(&mut self) {
-        let running: BTreeSet<NodeId> = self
-            .nodes
-            .values()
-            .filter(|n| n.up && !n.stopped)
-            .map(|n| n.id)
-            .collect();
-        let (now, cuts) = (self.now, self.cuts.clone());
-        for node in self.nodes.values_mut().filter(|n| n.up && !n.stopped) {
-            for from in &running {
-                if *from != node.id && !cuts.contains(&(*from, node.id)) {
-                    node.last_contact.insert(*from, now);
-                }
-            }
-        }
     }
 
     fn open(&mut self, id: NodeId) {
@@ -491,17 +483,23 @@ impl World {
     fn report(&mut self, id: NodeId) {
         let now = self.now;
         let commit = Seq::new(self.rate * now / 1_000);
-        let (logs, round_trips) = (self.slow_logs.clone(), self.slow_links.clone());
+        let node = &self.nodes[&id];
+        if !node.up || node.stopped {
+            return;
+        }
+        let links = node.links(now, &self.slow_logs, &self.slow_links);
+        let (health, forwarded) = (node.health(now, &self.slow_logs), self.forwarded(&links));
         let node = self.node(id);
-        if !node.up || node.stopped || !node.connected {
+        node.lost = lost_peers(&links, LINK_SILENCE);
+        if !node.connected {
             return;
         }
         node.update_sync(now);
-        let replicas = node.replicas(commit);
+        node.copied_bytes += u64::from(node.copying && !node.is_stuck);
+        let replicas = self.nodes[&id].replicas(commit, |chain| self.works(chain));
+        let node = self.node(id);
         node.stored.extend(replicas.iter().map(|r| r.shard));
-        let links = node.links(now, &logs, &round_trips);
-        let health = node.health(now, &logs);
-        if !node.is_report_due(now, &replicas, &links, health) {
+        if !node.is_report_due(now, &replicas, &links, health, !forwarded.is_empty()) {
             return;
         }
         node.reports += 1;
@@ -512,6 +510,7 @@ impl World {
             config_source: "push".into(),
             replicas,
             links,
+            forwarded,
             read_only: node.space == Space::Full,
             uptime: Duration::from_millis(now - node.started),
             alarms: match node.space {
@@ -522,7 +521,7 @@ impl World {
             figures: Default::default(),
             settings: Default::default(),
             leaving: node.leaving,
-            health: (node.newest == Level::NEWEST).then_some(health),
+            health: (node.newest >= Level::RELEASE_0_4).then_some(health),
             load: Default::default(),
         };
         self.add_load(id, &mut report);
@@ -553,6 +552,9 @@ impl World {
             );
             for (node, frame) in outbox.frames {
                 self.deliver(node, frame);
+            }
+            for node in outbox.probed {
+                self.leader.on_probe(now, node, self.probe(node));
             }
             if output.commands.is_empty() {
                 return;

@@ -358,6 +358,7 @@ impl Node {
                 refused: None,
             },
             leaving: false,
+            forwarded: Vec::new(),
             health: None,
             load: Default::default(),
         }

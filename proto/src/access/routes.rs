@@ -150,6 +150,8 @@ routes! {
     "/catena.v1.Snapshots/Hold" Node stream;
     "/catena.v1.Control/Subscribe" Node stream;
     "/catena.v1.Control/FetchConfig" Node;
+    "/catena.v1.Relay/Tunnel" Master stream;
+    "/catena.v1.Relay/Probe" Master;
     "/catena.v1.Raft/Append" Master;
     "/catena.v1.Raft/AppendStream" Master stream;
     "/catena.v1.Raft/Vote" Master;

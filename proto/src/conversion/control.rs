@@ -8,10 +8,11 @@ use crate::config::{ChainConfig, ClusterConfig, ConfigPosition, Delta, KeyRange,
 use crate::ids::{
     ClusterId, DiskId, Epoch, Generation, Incarnation, NodeId, Seq, SettingsVersion, ShardId,
 };
+use crate::internal::reachability::LOST_PEERS_MAX;
 use crate::level::ProtocolRange;
 use crate::report::{
-    Deletion, ItemRefused, LinkReport, MasterFrame, NodeFrame, NodeHealth, NodeOpen, PeerLatency,
-    PushOutcome, ReplicaReport, ReplicaRole, Report, SettingsReport,
+    Deletion, ForwardedLinks, ItemRefused, LinkReport, MasterFrame, NodeFrame, NodeHealth,
+    NodeOpen, PeerLatency, PushOutcome, ReplicaReport, ReplicaRole, Report, SettingsReport,
 };
 use crate::stats::{LATENCY_BUCKETS, Latencies, RequestStats};
 use crate::{limits, wire};
@@ -110,6 +111,7 @@ impl From<ReplicaReport> for wire::ReplicaReport {
             copying: replica.copying,
             data_start_key: replica.data_range.as_ref().map(|range| range.start.clone()),
             data_end_key: replica.data_range.and_then(|range| range.end),
+            copied_bytes: replica.copied_bytes,
         }
     }
 }
@@ -135,6 +137,7 @@ impl TryFrom<wire::ReplicaReport> for ReplicaReport {
             serving_reads: from.serving_reads,
             copying: from.copying,
             data_range,
+            copied_bytes: from.copied_bytes,
             why: bounded("why", from.why, limits::REFUSAL_MESSAGE_BYTES_MAX)?,
         })
     }
@@ -167,6 +170,29 @@ impl TryFrom<wire::LinkReport> for LinkReport {
             },
         })
     }
+}
+
+impl From<ForwardedLinks> for wire::ForwardedLinks {
+    fn from(links: ForwardedLinks) -> Self {
+        Self {
+            node_id: links.peer.get(),
+            lost_node_ids: links.lost.into_iter().map(NodeId::get).collect(),
+        }
+    }
+}
+
+impl TryFrom<wire::ForwardedLinks> for ForwardedLinks {
+    type Error = ParseError;
+
+    fn try_from(from: wire::ForwardedLinks) -> Result<Self, ParseError> {
+        let lost = lost_nodes(from.lost_node_ids)?;
+        Ok(Self::new(NodeId::new(from.node_id), lost))
+    }
+}
+
+pub(super) fn lost_nodes(ids: Vec<u64>) -> Result<Vec<NodeId>, ParseError> {
+    let ids = counted("lost_node_ids", ids, LOST_PEERS_MAX)?;
+    Ok(ids.into_iter().map(NodeId::new).collect())
 }
 
 /// Encodes a measurement in microseconds plus one, because 0 means "not measured".
@@ -263,6 +289,7 @@ impl From<Report> for wire::Report {
             leaving: report.leaving,
             load: Some(report.load.into()),
             health: report.health.map(Into::into),
+            forwarded: report.forwarded.into_iter().map(Into::into).collect(),
         }
     }
 }
@@ -294,6 +321,7 @@ impl TryFrom<wire::Report> for Report {
             leaving: from.leaving,
             load: from.load.unwrap_or_default().try_into()?,
             health: from.health.map(Into::into),
+            forwarded: each(counted("forwarded", from.forwarded, limits::NODES_MAX)?)?,
         })
     }
 }

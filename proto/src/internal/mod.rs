@@ -2,6 +2,7 @@
 
 pub mod audit;
 pub mod keep_together;
+pub mod reachability;
 pub mod transaction;
 
 use crate::access::{Grant, RESP_INTERNAL_PREFIX, Rights};

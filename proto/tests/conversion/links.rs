@@ -79,7 +79,9 @@ fn message() -> impl Strategy<Value = Message> {
 
 fn frame() -> impl Strategy<Value = LinkFrame> {
     let messages = prop::collection::vec(message(), 0..4);
-    (messages, any::<Option<u64>>()).prop_map(|(messages, asked)| LinkFrame {
+    let lost = prop::collection::vec((1..u64::MAX).prop_map(NodeId::new), 0..3);
+    (messages, any::<Option<u64>>(), lost).prop_map(|(messages, asked, lost)| LinkFrame {
+        lost,
         open: None,
         messages,
         pulse: asked.map(|asked| wire::Pulse {

@@ -232,6 +232,10 @@ pub(crate) fn report() -> impl Strategy<Value = Report> {
             config_source: "push".into(),
             replicas: Vec::new(),
             links: Vec::new(),
+            forwarded: Vec::from_iter(version.is_multiple_of(4).then(|| {
+                let lost = vec![NodeId::new(1), NodeId::new(version.max(2))];
+                catena_proto::report::ForwardedLinks::new(NodeId::new(7), lost)
+            })),
             read_only: false,
             uptime: Duration::from_secs(1),
             alarms: Vec::new(),

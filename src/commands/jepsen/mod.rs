@@ -70,6 +70,7 @@ Exit status:
 Examples:
   catena jepsen sim --seeds 0..10000
   catena jepsen sim --hours 2 --faults crash,partition,empty-disk
+  catena jepsen sim --faults patterns --seeds 0..12288
   catena jepsen sim --trace 42
   catena jepsen sim --list-faults")]
     Sim(sim::SimArgs),

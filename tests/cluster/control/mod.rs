@@ -7,6 +7,7 @@ mod master_membership;
 mod masters;
 mod placement;
 mod recovery;
+mod relay;
 mod restore;
 mod rollouts;
 mod scale;

@@ -259,6 +259,7 @@ fn replica_status(shard: &Shard) -> Option<wire::ReplicaStatus> {
     let replica = shard.replica.read();
     let chain = replica.chain().filter(|_| !replica.is_deleted())?;
     let status = replica.status(clock::now());
+    let lag = replica.read_view().lag(clock::now());
     Some(wire::ReplicaStatus {
         chain: Some(chain.into()),
         role: status.standing.as_str().to_owned(),
@@ -283,5 +284,6 @@ fn replica_status(shard: &Shard) -> Option<wire::ReplicaStatus> {
         copied_log_bytes: status.copied.log_bytes,
         copied_state_bytes: status.copied.state_bytes,
         usage: shard.load(&replica).as_ref().map(Into::into),
+        lag_ms: lag.map_or(0, |lag| u64::try_from(lag.as_millis()).unwrap_or(u64::MAX)),
     })
 }

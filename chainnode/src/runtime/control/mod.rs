@@ -6,6 +6,7 @@ mod leader_access;
 mod leader_audit;
 mod leader_search;
 mod load_report;
+mod master_reach;
 pub(crate) mod masters;
 pub(crate) mod report;
 pub(crate) mod subscription;

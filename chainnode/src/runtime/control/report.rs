@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use catena_backup::ship::Shipper;
 use catena_platform::internal::throttled_periods;
-use catena_proto::ids::Seq;
+use catena_proto::ids::{NodeId, Seq};
 use catena_proto::limits;
 use catena_proto::load::NodeLoad;
 use catena_proto::report::{
-    LinkReport, NodeHealth, PeerLatency, ReplicaReport, Report, is_disk_alarm,
+    ForwardedLinks, LinkReport, NodeHealth, PeerLatency, ReplicaReport, Report, is_disk_alarm,
 };
 use catena_proto::stats::RequestStats;
 use catena_proto::time::Mono;
@@ -161,13 +161,15 @@ impl Reporter {
         .chain(fenced)
         .take(limits::REPORT_ALARMS_MAX)
         .collect();
+        let links = self.links(now);
         Report {
             no: self.no,
             acked: ctx.topology.config().position,
             effective: ctx.topology.effective_position(ctx.identity.node),
             config_source: (*ctx.topology.config_source.lock()).to_owned(),
             replicas,
-            links: self.links(now),
+            forwarded: ctx.peers.forwarded(&links),
+            links,
             read_only: ctx.space.measured().level == SpaceLevel::Full,
             uptime: now.since(ctx.lifecycle.started),
             alarms,
@@ -195,6 +197,11 @@ fn stable_part(report: &Report, link_silence: Duration) -> Report {
     for link in &mut stable_part.links {
         *link = stable_link(link, link_silence);
     }
+    // The first news of a peer's lost link prompts a report, which shows the leader that this node
+    // still runs. In a large failure, each further one would cause another.
+    let has_news = !report.forwarded.is_empty();
+    let news = has_news.then(|| ForwardedLinks::new(NodeId::ZERO, Vec::new()));
+    stable_part.forwarded = news.into_iter().collect();
     stable_part.health = report.health.map(|health| health.urgent_part());
     for replica in &mut stable_part.replicas {
         for seq in [
@@ -206,6 +213,7 @@ fn stable_part(report: &Report, link_silence: Duration) -> Report {
             *seq = Seq::ZERO;
         }
         replica.serving_reads = false;
+        replica.copied_bytes = None;
         replica.why = String::new();
     }
     stable_part

@@ -14,6 +14,7 @@ use catena_proto::conversion::config::ParsedDelta;
 use catena_proto::conversion::control::Pushed;
 use catena_proto::errors::Refusal;
 use catena_proto::ids::Generation;
+use catena_proto::internal::reachability::RELAYED;
 use catena_proto::report::{Deletion, ItemRefused, NodeFrame, NodeOpen};
 use catena_proto::time::Mono;
 use catena_proto::{limits, redirect, wire};
@@ -26,6 +27,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
+use super::master_reach::MasterReach;
 use super::masters::MasterSelector;
 use super::report::Reporter;
 use super::{leader_access, leader_audit, leader_search};
@@ -82,6 +84,7 @@ pub(crate) struct ControlContext {
     pub(crate) backup: Option<Arc<Shipper>>,
     /// The time of the master's last frame, or of the attempt to connect to it.
     pub(crate) master_heard: Mutex<Mono>,
+    pub(crate) reach: MasterReach,
 }
 
 /// The task that maintains the subscription.
@@ -131,6 +134,7 @@ impl Control {
                 return;
             };
             *ctx.master_heard.lock() = clock::now();
+            ctx.reach.set_relayed(false);
             let mut ended = tokio::select! {
                 ended = self.connect(&addr) => ended,
                 leader = leader_search::run(&ctx, &addr) => Ended::NotLeader(Some(leader)),
@@ -208,7 +212,9 @@ impl Control {
     /// Connects to one master and subscribes. Catches up from a full config if the master requires
     /// it.
     async fn connect(&mut self, addr: &str) -> Ended {
-        let channel = match grpc::connect(addr, &self.ctx.access.security, Peer::AnyMaster).await {
+        let connected = grpc::connect(addr, &self.ctx.access.security, Peer::AnyMaster).await;
+        self.ctx.reach.record(addr, connected.is_ok());
+        let channel = match connected {
             Ok(channel) => channel,
             Err(why) => return Ended::Lost(format!("cannot connect: {why}")),
         };
@@ -232,11 +238,15 @@ impl Control {
             // The new channel has room for both frames.
             let _ = frames.try_send(frame.into());
         }
-        let opening = client.subscribe(ReceiverStream::new(waiting));
+        let opening = client.subscribe(self.ctx.reach.request(ReceiverStream::new(waiting)));
         match tokio::time::timeout(MASTER_TIMEOUT, opening).await {
-            Err(_) => Ended::Lost("the subscription request timed out".to_owned()),
+            Err(_) => {
+                self.ctx.reach.record(addr, false);
+                Ended::Lost("the subscription request timed out".to_owned())
+            }
             Ok(Err(status)) => ended_by(&status),
             Ok(Ok(inbound)) => {
+                (self.ctx.reach).set_relayed(inbound.metadata().contains_key(RELAYED));
                 let (access, audit) = (Arc::clone(&self.ctx.access), Arc::clone(&self.ctx.audit));
                 let operations =
                     leader_audit::run(&audit, self.ctx.identity.cluster, channel.clone());
@@ -417,12 +427,14 @@ impl Session<'_> {
         self.last_frame = now;
         let ctx = &self.control.ctx;
         *ctx.master_heard.lock() = now;
+        ctx.reach.record(self.addr, true);
         if self.held_report.is_some() {
             ctx.restore_fence.lock().renew(self.last_frame);
         }
         if !ctx.signals.master_connected.swap(true, Ordering::Relaxed) {
             ctx.signals.master_expected.store(true, Ordering::Relaxed);
-            tracing::info!(master = self.addr, "connected to a master");
+            let is_relayed = ctx.reach.is_relayed();
+            tracing::info!(master = self.addr, is_relayed, "connected to a master");
         }
         match pushed {
             Pushed::Alive => None,

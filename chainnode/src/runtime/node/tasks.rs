@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use catena_daemon::essential;
 use catena_proto::ids::{Seq, ShardId};
@@ -218,10 +219,13 @@ pub(super) fn start_background(
     }
     let lifecycle = Arc::clone(&parts.lifecycle);
     let peers = Arc::clone(&parts.peers);
+    let settings = Arc::clone(&parts.settings);
     peers.tick(clock::now());
     essential::spawn("peer liveness", async move {
         while !lifecycle.is_stopping() {
-            peers.tick(clock::now());
+            let now = clock::now();
+            peers.tick(now);
+            peers.note_lost(now, Duration::from_millis(settings.get().link_silence_ms));
             lifecycle
                 .sleep(clock::until_next(liveness::TICK_EVERY))
                 .await;
@@ -265,6 +269,7 @@ pub(super) fn new_control(
         space: Arc::clone(&parts.space),
         backup: parts.backup.clone(),
         master_heard: Default::default(),
+        reach: Default::default(),
     };
     let reporter = Reporter::new(ReportContext {
         identity: parts.identity,

@@ -278,6 +278,9 @@ impl ChainService {
                 let observer = Arc::clone(&link);
                 self.log.push(vec![LogWork::Barrier(observer)]);
             }
+            if frame.pulse.is_some_and(|pulse| pulse.asked > 0) && link.on_lost_peers(frame.lost) {
+                self.ctx.signals.report_wanted.notify_one();
+            }
             if frame.messages.is_empty() {
                 // A heartbeat.
                 continue;

@@ -4,7 +4,8 @@
 //! and commits pass only between neighbors and stop when a member is down. So each node sends every
 //! peer an empty frame as a heartbeat while the link is idle, four times per `link_silence_ms`, and
 //! each link is judged independently of its chain. The node only reports link state; the masters
-//! decide on exclusion.
+//! decide on exclusion. It also names its lost peers to the others, which forward that, because its
+//! own reports may not get through.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +14,8 @@ use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, Learner, Settings};
 use catena_proto::ids::{DiskId, NodeId};
-use catena_proto::report::LinkReport;
+use catena_proto::internal::reachability::lost_peers;
+use catena_proto::report::{ForwardedLinks, LinkReport};
 use catena_proto::time::Mono;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -50,6 +52,8 @@ pub(crate) struct LinkHealth {
     /// The bytes sent and received in the current [`LOAD_WINDOW`].
     bytes: AtomicU64,
     pub(crate) rtt: RttProbe,
+    /// The nodes that the peer has lost, as of its last probe.
+    lost: Mutex<Vec<NodeId>>,
 }
 
 impl LinkHealth {
@@ -57,6 +61,14 @@ impl LinkHealth {
     pub(crate) fn on_frame(&self, now: Mono) -> bool {
         let before = self.last_frame.swap(now.as_nanos(), Ordering::Relaxed);
         self.broken.swap(false, Ordering::Relaxed) || before == 0
+    }
+
+    /// Records the nodes that the peer has lost. Returns true if that is news.
+    pub(crate) fn on_lost_peers(&self, lost: Vec<NodeId>) -> bool {
+        let mut known = self.lost.lock();
+        let is_news = known.is_empty() && !lost.is_empty();
+        *known = lost;
+        is_news
     }
 
     /// Records messages that were sent or received.
@@ -97,6 +109,8 @@ pub(crate) struct Peers {
     stall: Mutex<Stall>,
     /// The start of the current [`LOAD_WINDOW`], and the traffic in the one before.
     traffic: Mutex<(Mono, u64)>,
+    /// The peers that this node has lost, as of the last [`Self::note_lost`].
+    lost: Mutex<Vec<NodeId>>,
 }
 
 /// The most recent stall of the runtime that serves the links.
@@ -213,6 +227,26 @@ impl Peers {
         !links.is_empty() && !links.iter().any(works)
     }
 
+    /// Updates the list of lost peers that this node's frames carry to the others.
+    pub(crate) fn note_lost(&self, now: Mono, silence: Duration) {
+        *self.lost.lock() = lost_peers(&self.report(now, silence), silence);
+    }
+
+    pub(crate) fn lost(&self) -> Vec<NodeId> {
+        self.lost.lock().clone()
+    }
+
+    /// Returns the lost links of the peers that are alive in `reported`.
+    pub(crate) fn forwarded(&self, reported: &[LinkReport]) -> Vec<ForwardedLinks> {
+        let links = self.links.lock();
+        let alive = reported.iter().filter(|link| link.alive);
+        let forwarded = alive.filter_map(|link| {
+            let lost = links.get(&link.fellow)?.lost.lock().clone();
+            (!lost.is_empty()).then(|| ForwardedLinks::new(link.fellow, lost))
+        });
+        forwarded.collect()
+    }
+
     /// Returns the state of the link with each peer, in node order.
     pub(crate) fn report(&self, now: Mono, silence: Duration) -> Vec<LinkReport> {
         let current = Arc::clone(&self.current.borrow());
@@ -284,6 +318,23 @@ mod tests {
         assert!(!alive(&peers, now.plus(SILENCE * 2)));
         assert!(!peers.link(TWO).on_frame(now.plus(SILENCE * 2)));
         assert!(alive(&peers, now.plus(SILENCE * 2)));
+    }
+
+    #[test]
+    fn lost_peers_are_named_and_forwarded_only_over_a_live_link() {
+        let (peers, three) = (peers(), NodeId::new(3));
+        let now = Mono::from_millis(1000);
+        peers.link(TWO).on_frame(now);
+        assert!(peers.link(TWO).on_lost_peers(vec![three]));
+        assert!(!peers.link(TWO).on_lost_peers(vec![three]), "news once");
+        let named = |at: Mono| {
+            peers.note_lost(at, SILENCE);
+            (peers.lost(), peers.forwarded(&peers.report(at, SILENCE)))
+        };
+        let forwarded = vec![ForwardedLinks::new(TWO, vec![three])];
+        assert_eq!(named(now), (vec![], forwarded));
+        assert_eq!(named(now.plus(SILENCE * 3 / 2)), (vec![], vec![]));
+        assert_eq!(named(now.plus(SILENCE * 2)), (vec![TWO], vec![]));
     }
 
     #[test]

@@ -7,18 +7,19 @@ use std::time::Duration;
 
 use catena_proto::config::ClusterConfig;
 use catena_proto::conversion::chain::LinkOpen;
+use catena_proto::conversion::frames::LinkFrame;
 use catena_proto::ids::NodeId;
 use catena_proto::message::Message;
 use catena_proto::{limits, wire};
 use catena_security::{Peer, Security};
-use futures::StreamExt;
+use futures::{Stream, StreamExt};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
-use super::queue::{Frames, LinkQueue};
+use super::queue::LinkQueue;
 use super::tcp::{self, LinkError};
 use super::{PeerContext, liveness};
 use crate::runtime::base::clock;
@@ -174,6 +175,17 @@ impl Outgoing {
         }
     }
 
+    /// Returns a function that adds this node's lost peers to each frame with a new probe.
+    fn name_lost_peers(&self) -> impl FnMut(LinkFrame) -> LinkFrame + use<> {
+        let peers = Arc::clone(&self.ctx.peers);
+        move |mut frame| {
+            if frame.pulse.is_some_and(|pulse| pulse.asked > 0) {
+                frame.lost = peers.lost();
+            }
+            frame
+        }
+    }
+
     /// Runs one stream until it breaks, and returns the reason.
     async fn stream(&self, connection: Connection) -> String {
         let me = self.ctx.identity;
@@ -192,6 +204,7 @@ impl Outgoing {
         if lost {
             self.ctx.inbox.push(Work::LinkLost { to });
         }
+        let frames = frames.map(self.name_lost_peers());
         let why = tokio::select! {
             why = connection.send_frames(frames) => why,
             () = self.ctx.lifecycle.closed() => return "the node is stopping".to_owned(),
@@ -233,7 +246,10 @@ impl Connection {
     }
 
     /// Sends frames until the stream ends, and returns the reason.
-    async fn send_frames(self, frames: Frames) -> String {
+    async fn send_frames(
+        self,
+        frames: impl Stream<Item = LinkFrame> + Unpin + Send + 'static,
+    ) -> String {
         match self {
             Self::Tcp(stream) => match stream.into_plain() {
                 Ok(socket) => send_on_tcp(socket.into_split(), frames).await,
@@ -259,7 +275,7 @@ async fn send_on_tcp(
         impl AsyncRead + Unpin,
         impl AsyncWrite + Unpin + Send + 'static,
     ),
-    frames: Frames,
+    frames: impl Stream<Item = LinkFrame> + Unpin + Send + 'static,
 ) -> String {
     // A separate task that is aborted with this call, so that a frame wakes nothing else.
     let mut sending = JoinSet::new();

@@ -41,6 +41,10 @@ const SAMPLE_BYTES_MAX: u64 = 4 << 20;
 /// The latency from which an idle disk is probed, so that its recovery is noticed, and the interval.
 const PROBED_FROM: Duration = Duration::from_millis(25);
 const PROBE_EVERY: Duration = Duration::from_millis(900);
+/// The stall after which an idle disk is probed for some time although it is fast again. The masters
+/// give a node no shards while its disk keeps stalling, but a stall shows only during a call.
+const WATCHED_FROM: Duration = Duration::from_secs(1);
+const WATCHED_FOR: Duration = Duration::from_secs(15 * 60);
 /// The file in the data directory that a probe writes and removes.
 const PROBE_FILE: &str = "disk-probe";
 
@@ -64,6 +68,8 @@ struct Measured {
     synced_at: Mono,
     /// The duration and the end of the last stall.
     last_stall: (Duration, Mono),
+    /// The time until which an idle disk is probed because of a long stall.
+    watched_until: Mono,
     checked_at: Mono,
     /// The end of the last pause of this process.
     running_since: Mono,
@@ -143,14 +149,19 @@ impl DiskWatch {
         if took >= STALL_MIN {
             measured.last_stall = (took, now);
         }
+        if took >= WATCHED_FROM {
+            measured.watched_until = now.plus(WATCHED_FOR);
+        }
     }
 
-    /// Measures the disk of `dir` with a small write, if it was slow and has been idle since. Blocks.
+    /// Measures the disk of `dir` with a small write, if it was slow or has stalled, and is idle. Blocks.
     pub(crate) fn probe_if_due(&self, dir: &Path) {
         {
             let measured = self.measured.lock();
             let was_slow = measured.latency().max(measured.syncs[SAMPLES - 1]) >= PROBED_FROM;
-            if !was_slow || clock::now().since(measured.synced_at) < PROBE_EVERY {
+            let now = clock::now();
+            let is_suspect = was_slow || now < measured.watched_until;
+            if !is_suspect || now.since(measured.synced_at) < PROBE_EVERY {
                 return;
             }
         }

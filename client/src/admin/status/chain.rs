@@ -8,6 +8,9 @@ use catena_proto::wire;
 use super::{ChainState, ChainSummary, LearnerSummary, MemberRole, MemberSummary};
 use crate::admin::ClusterView;
 
+/// The time without a lease after which a chain is blocked, when no leader is there to judge it.
+const BLOCKED_AFTER_MS: u64 = 5_000;
+
 /// Summarizes every chain in its newest known epoch, ordered by shard.
 ///
 /// A chain's config also spreads along the chain, so a replica can know a newer epoch than the
@@ -42,6 +45,9 @@ fn summarize(chain: &wire::ChainConfig, view: &ClusterView) -> ChainSummary {
         ((state, reason), Some(full)) => (state, format!("{reason}; {full}")),
     };
     let (state, reason) = match leader_view {
+        Some(leader_view) if leader_view.is_blocked && state != ChainState::Blocked => {
+            (ChainState::Blocked, leader_view.why.clone())
+        }
         Some(leader_view) if state == ChainState::Healthy => {
             check_replication(leader_view, members.len(), &learners)
         }
@@ -49,6 +55,12 @@ fn summarize(chain: &wire::ChainConfig, view: &ClusterView) -> ChainSummary {
             let parent = leader_view.splitting_from_shard_id;
             let reason = format!("the shard is being split off from shard {parent}");
             (ChainState::Reconfiguring, reason)
+        }
+        None if state != ChainState::Blocked
+            && let Some(seconds) = seconds_without_lease(&members) =>
+        {
+            let reason = format!("it has been unable to commit for {seconds} s: {reason}");
+            (ChainState::Blocked, reason)
         }
         _ => (state, reason),
     };
@@ -62,6 +74,15 @@ fn summarize(chain: &wire::ChainConfig, view: &ClusterView) -> ChainSummary {
         learners,
         reason,
     }
+}
+
+/// Returns the time since any member had a lease, if that shows that the chain is blocked. A lease
+/// round takes the same way as a write.
+fn seconds_without_lease(members: &[MemberSummary]) -> Option<u64> {
+    let replicas = members.iter().filter_map(|member| member.replica.as_ref());
+    let known = replicas.filter(|replica| replica.lag_ms > 0 || replica.serving_reads);
+    let lag_ms = known.map(|replica| replica.lag_ms).min()?;
+    (lag_ms >= BLOCKED_AFTER_MS).then_some(lag_ms / 1_000)
 }
 
 /// Returns true if the chain is the child of a pending split, and every member has an intact replica

@@ -333,3 +333,32 @@ fn child_of_a_pending_split_is_reconfiguring_while_its_parent_is_intact() {
     view.nodes.get_mut(&2).expect("node 2").status = Err("connection refused".into());
     assert_eq!(view.status().chains[1].state, Blocked);
 }
+
+#[test]
+fn a_chain_that_cannot_commit_is_blocked_with_or_without_a_leader() {
+    let mut view = healthy();
+    for (lag_ms, state) in [(4_900, Degraded), (5_000, Blocked)] {
+        for node in 1..=3 {
+            let replica = &mut response(&mut view, node).replicas[0];
+            (replica.serving_reads, replica.lag_ms) = (false, lag_ms + node - 1);
+        }
+        assert_eq!(view.status().chains[0].state, state);
+    }
+    for (is_blocked, state) in [(false, Degraded), (true, Blocked)] {
+        let status = Ok(wire::MasterStatusResponse {
+            role: "leader".into(),
+            chains: vec![wire::ChainView {
+                shard_id: 1,
+                is_blocked,
+                why: "the leader's diagnosis".into(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        });
+        let addr = "m:1".to_owned();
+        view.masters.insert(1, MasterResponse { addr, status });
+        let chain = &view.status().chains[0];
+        assert_eq!(chain.state, state);
+        assert_eq!(chain.reason == "the leader's diagnosis", is_blocked);
+    }
+}

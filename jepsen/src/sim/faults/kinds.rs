@@ -123,18 +123,22 @@ catena_proto::named! {
         ThrottledPushes = "throttled-pushes",
         /// The engine of a node, mostly of a present or future learner, is slow or stalls.
         SlowEngine = "slow-engine",
+        /// Neither its peers nor the masters can connect to a node, which still reaches them.
+        ClosedPort = "closed-port",
+        /// As the only kind: connections fail in a pattern. Seeds below 12288 are all patterns among three hosts.
+        Patterns = "patterns",
     }
 }
 
 /// The set of fault kinds that a run may use. The default is all kinds but
-/// [`Fault::Transactions`].
+/// [`Fault::Transactions`] and [`Fault::Patterns`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Faults(BTreeSet<Fault>);
 
 impl Default for Faults {
     fn default() -> Self {
         let kinds = Fault::ALL.iter().copied();
-        Self::only(kinds.filter(|kind| *kind != Fault::Transactions))
+        Self::only(kinds.filter(|kind| !matches!(kind, Fault::Transactions | Fault::Patterns)))
     }
 }
 
@@ -200,7 +204,8 @@ mod tests {
         assert_eq!("loss,crash".parse(), Ok(some));
         assert_eq!(Faults::default().argument(), "");
         assert_eq!("none".parse(), Ok(Faults::only([])));
-        let most = Faults::only(Fault::ALL.iter().copied());
+        let mut most = Faults::only(Fault::ALL.iter().copied());
+        most.retain(|kind| *kind != Fault::Patterns);
         assert_eq!(most.argument(), " --faults all,transactions");
         assert_eq!("all,transactions".parse(), Ok(most));
         assert!("los".parse::<Faults>().is_err());

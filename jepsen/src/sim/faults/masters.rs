@@ -40,7 +40,7 @@ pub(in crate::sim) fn draw_action(
         _ => format!(" late {}", 1 + rng.below(3)),
     };
     let other = rng.pick(&nodes)?;
-    let (kind, command) = match rng.below(38) {
+    let (kind, command) = match rng.below(40) {
         0..=2 => (Fault::LeaderChange, format!("lead {m}{late}")),
         3 | 4 => (Fault::StaleLeader, format!("usurp {m}{late}")),
         5 => (Fault::NoLeader, "deposed".to_owned()),
@@ -103,6 +103,7 @@ pub(in crate::sim) fn draw_action(
         }
         32 => (Fault::Restore, "restore masters".to_owned()),
         33 => (Fault::IdleNode, format!("load {n} none")),
+        38 => (Fault::ClosedPort, format!("block *->{n} node")),
         other => return Some((None, recover(other, masters, (n, m)))),
     };
     faults.has(kind).then_some((Some(kind), command))
@@ -116,6 +117,7 @@ fn recover(roll: u64, masters: &Masters, (n, m): (u64, usize)) -> String {
         19 => "store up".to_owned(),
         34 | 35 => "backup masters".to_owned(),
         36 | 37 => format!("load {n} usual"),
+        39 => format!("unblock *->{n} node"),
         20 | 21 => format!("mstart {m}"),
         16 => "mheal".to_owned(),
         _ if masters.leader().is_some() => "mheal".to_owned(),

@@ -10,16 +10,21 @@ use catena_chainnode::replica::Input;
 use catena_chainnode::sim::World;
 use catena_proto::config::{ClusterConfig, ConfigPosition, Delta};
 use catena_proto::ids::{DiskId, Incarnation, NodeId, Seq, ShardId};
+use catena_proto::internal::reachability::lost_peers;
 use catena_proto::level::ProtocolRange;
 use catena_proto::report::{
-    Deletion, ItemRefused, LinkReport, NodeHealth, NodeOpen, PeerLatency, RANGE_CEDED,
-    ReplicaReport, Report,
+    Deletion, ForwardedLinks, ItemRefused, LinkReport, NodeHealth, NodeOpen, PeerLatency,
+    RANGE_CEDED, ReplicaReport, Report,
 };
 use catena_proto::stats::RequestStats;
 use catena_proto::time::Mono;
 
 use super::CLUSTER;
+use super::network::Route;
 use super::rollouts::Load;
+
+/// The latency that a node measures on each working link.
+const ROUND_TRIP: Duration = Duration::from_millis(1);
 
 /// The way in which a simulated node handles pushed configs: normally, or with an injected fault.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,7 +45,8 @@ pub(super) enum Mode {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Subscription {
     pub(super) stream: u64,
-    pub(super) master: usize,
+    pub(super) route: Route,
+    pub(super) opened_at: Mono,
     pub(super) last_received: Mono,
     /// True while a restored master has queried the node's config and not yet pushed a new one.
     pub(super) is_queried: bool,
@@ -62,6 +68,8 @@ pub(super) struct Agent {
     pub(super) mode: Mode,
     mutant: Option<acceptor::Mutant>,
     pub(super) subscribed: Option<Subscription>,
+    /// The time of the last frame from any master, or of the start.
+    pub(super) master_heard: Mono,
     pub(super) cursor: usize,
     pub(super) retry_at: Mono,
     pub(super) store_at: Mono,
@@ -72,6 +80,9 @@ pub(super) struct Agent {
     /// The time of the last message from each peer.
     last_received: BTreeMap<u64, Mono>,
     broken: BTreeSet<u64>,
+    /// The peers that this node has lost, and those that each peer has last named as lost.
+    pub(super) lost: Vec<NodeId>,
+    lost_by: BTreeMap<u64, Vec<NodeId>>,
     /// The last time at which the process ran. `awake` and `asleep` are the end and start of its
     /// last pause.
     pub(super) last_ran: Mono,
@@ -98,6 +109,7 @@ impl Agent {
             mode: Mode::Normal,
             mutant,
             subscribed: None,
+            master_heard: Mono::ZERO,
             cursor: 0,
             retry_at: Mono::ZERO,
             store_at: Mono::ZERO,
@@ -107,6 +119,8 @@ impl Agent {
             effective: ConfigPosition::default(),
             last_received: BTreeMap::new(),
             broken: BTreeSet::new(),
+            lost: Vec::new(),
+            lost_by: BTreeMap::new(),
             last_ran: Mono::ZERO,
             awake: Mono::ZERO,
             asleep: Mono::ZERO,
@@ -137,6 +151,7 @@ impl Agent {
             testimony.resume(clock);
         }
         self.started = world.now;
+        self.master_heard = world.now;
         self.last_ran = world.now;
         self.apply_config(n, world);
     }
@@ -244,7 +259,7 @@ impl Agent {
         self.apply_config(n, world);
     }
 
-    pub(super) fn open(&self, n: u64) -> NodeOpen {
+    pub(super) fn open(&self, n: u64, zones: u64) -> NodeOpen {
         NodeOpen {
             cluster: CLUSTER,
             node: NodeId::new(n),
@@ -252,22 +267,26 @@ impl Agent {
             incarnation: self.incarnation,
             addr: format!("node-{n}:1"),
             http: format!("node-{n}:2"),
-            zone: String::new(),
+            zone: n
+                .checked_rem(zones)
+                .map_or_else(String::new, |zone| format!("z{zone}")),
             position: self.config.position,
             speaks: ProtocolRange::of_this_build("sim"),
         }
     }
 
-    /// Records that the process runs at `now` and receives heartbeats from `reachable`.
-    pub(super) fn heartbeat(&mut self, now: Mono, reachable: &[u64]) {
+    /// Records that the process runs at `now` and receives heartbeats from the `reachable` peers,
+    /// each with the peers that it has lost.
+    pub(super) fn heartbeat(&mut self, now: Mono, reachable: Vec<(u64, Vec<NodeId>)>) {
         if now.since(self.last_ran) >= Duration::from_millis(200) {
             (self.asleep, self.awake) = (self.last_ran, now);
         }
         self.last_ran = now;
         self.load.advance(now, self.crash_guard.in_force());
-        for peer in reachable {
-            self.last_received.insert(*peer, now);
-            self.broken.remove(peer);
+        for (peer, lost) in reachable {
+            self.last_received.insert(peer, now);
+            self.broken.remove(&peer);
+            self.lost_by.insert(peer, lost);
         }
     }
 
@@ -311,10 +330,22 @@ impl Agent {
                 fellow: NodeId::new(peer),
                 alive,
                 silent: last_received.map(|at| now.since(at)),
-                pace: PeerLatency::default(),
+                pace: PeerLatency {
+                    link: alive.then_some(ROUND_TRIP),
+                    ..PeerLatency::default()
+                },
             });
         }
+        self.lost = lost_peers(&links, silence);
         links
+    }
+
+    fn forwarded(&self, links: &[LinkReport]) -> Vec<ForwardedLinks> {
+        let forwarded = links.iter().filter(|link| link.alive).filter_map(|link| {
+            let lost = self.lost_by.get(&link.fellow.get())?;
+            (!lost.is_empty()).then(|| ForwardedLinks::new(link.fellow, lost.clone()))
+        });
+        forwarded.collect()
     }
 
     fn health(&mut self, n: u64, world: &World) -> NodeHealth {
@@ -356,13 +387,15 @@ impl Agent {
         let now = world.now;
         self.update_effective(n, world);
         let replicas = Self::replicas(n, world);
+        let links = self.links(n, now);
         let mut report = Report {
             no: self.no,
             acked: self.config.position,
             effective: self.effective,
             config_source: self.source.to_owned(),
             replicas,
-            links: self.links(n, now),
+            forwarded: self.forwarded(&links),
+            links,
             read_only: false,
             uptime: now.since(self.started),
             alarms: Vec::new(),
@@ -399,6 +432,8 @@ fn stable_fields(report: &Report, link_silence: Duration) -> Report {
     for link in &mut stable.links {
         link.silent = link.is_lost(link_silence).then_some(Duration::MAX);
     }
+    let news = report.forwarded.first();
+    stable.forwarded = Vec::from_iter(news.map(|_| ForwardedLinks::new(NodeId::ZERO, Vec::new())));
     stable.health = report.health.map(|health| health.urgent_part());
     for replica in &mut stable.replicas {
         replica.last = Seq::ZERO;
@@ -406,6 +441,7 @@ fn stable_fields(report: &Report, link_silence: Duration) -> Report {
         replica.commit = replica.last;
         replica.applied = replica.last;
         replica.serving_reads = false;
+        replica.copied_bytes = None;
     }
     stable
 }

@@ -11,6 +11,7 @@ use catena_proto::time::Mono;
 
 use super::agent::{Agent, Mode, Subscription};
 use super::link::{ToMaster, ToNode};
+use super::network::Route;
 use super::{CLUSTER, Masters};
 use crate::sim::mutants::ControlMutant;
 
@@ -20,6 +21,8 @@ const MASTER_SILENCE_MAX: Duration = Duration::from_secs(3);
 /// peer.
 const SEARCH_AFTER: Duration = Duration::from_millis(1_500);
 const URGENT_SEARCH_AFTER: Duration = Duration::from_millis(500);
+/// The time after which a node with a relayed subscription returns to the leader, if it can.
+const DIRECT_RETRY: Duration = Duration::from_secs(5);
 /// The delay between attempts to connect to a master.
 const RECONNECT_DELAY: Duration = Duration::from_millis(150);
 /// The interval at which a node without a master polls the snapshot store.
@@ -81,9 +84,10 @@ impl Masters {
             .collect();
         for n in &running {
             let reach = |o: &&u64| **o != *n && !world.is_partitioned(**o, *n);
-            let reachable: Vec<u64> = running.iter().filter(reach).copied().collect();
+            let with_lost = |peer: &u64| Some((*peer, self.agents.get(peer)?.lost.clone()));
+            let reachable = running.iter().filter(reach).filter_map(with_lost).collect();
             if let Some(agent) = self.agents.get_mut(n) {
-                agent.heartbeat(world.now, &reachable);
+                agent.heartbeat(world.now, reachable);
             }
         }
         for n in running {
@@ -98,7 +102,7 @@ impl Masters {
     fn receive_frames(&mut self, n: u64, world: &mut World) {
         let now = world.now;
         while let Some(subscribed) = self.agents.get(&n).and_then(|a| a.subscribed) {
-            let reachable = !self.cut.contains(&(n, subscribed.master));
+            let reachable = self.carries(subscribed.route);
             let silent = now.since(subscribed.last_received) >= MASTER_SILENCE_MAX;
             let message = match reachable {
                 true => self.links.recv_at_node(subscribed.stream, now),
@@ -113,6 +117,7 @@ impl Masters {
                 }
                 return;
             };
+            agent.master_heard = now;
             if let Some(subscribed) = &mut agent.subscribed {
                 subscribed.last_received = now;
                 subscribed.is_queried |= matches!(message, ToNode::Frame(MasterFrame::Tell(_)));
@@ -148,7 +153,7 @@ impl Masters {
                 }
                 ToNode::Frame(MasterFrame::ReadSnapshot(_)) => {
                     self.disconnect(n, now);
-                    self.catch_up(n, subscribed.master, world);
+                    self.catch_up(n, subscribed.route.master, world);
                 }
                 ToNode::Frame(MasterFrame::Push(delta)) => {
                     match agent.accept_delta(n, world, &delta) {
@@ -197,7 +202,14 @@ impl Masters {
         agent.retry_at = now.plus(RECONNECT_DELAY);
     }
 
-    /// Leaves a silent master for another one that leads.
+    /// Returns the route on which node `n` would subscribe at `master` now. It asks for a relay only
+    /// after it has tried the leader for some time.
+    fn usable_route(&self, n: u64, master: usize, now: Mono) -> Option<Route> {
+        let silence = now.since(self.agents.get(&n)?.master_heard);
+        (self.route(n, master)).filter(|route| route.via.is_none() || silence >= SEARCH_AFTER)
+    }
+
+    /// Leaves a silent master for another route to a leader, and a relay for the leader itself.
     fn find_other_leader(&mut self, n: u64, now: Mono) {
         let Some((agent, subscribed)) = self.agents.get(&n).and_then(|a| Some((a, a.subscribed?)))
         else {
@@ -212,11 +224,16 @@ impl Masters {
         } else {
             SEARCH_AFTER
         };
-        let leads = |m: &usize| {
-            *m != subscribed.master && self.reaches(n, *m) && self.masters[*m].term.is_some()
-        };
-        let leader = (0..self.masters.len()).find(leads);
-        if let Some(leader) = leader.filter(|_| now.since(subscribed.last_received) >= limit) {
+        let is_silent = now.since(subscribed.last_received) >= limit;
+        let tries_direct =
+            subscribed.route.via.is_some() && now.since(subscribed.opened_at) >= DIRECT_RETRY;
+        if !is_silent && !tries_direct {
+            return;
+        }
+        let mut routes = (0..self.masters.len()).filter_map(|m| self.usable_route(n, m, now));
+        let is_better =
+            |route: &Route| *route != subscribed.route && (is_silent || route.via.is_none());
+        if let Some(Route { master: leader, .. }) = routes.find(is_better) {
             self.disconnect(n, now);
             if let Some(agent) = self.agents.get_mut(&n) {
                 (agent.cursor, agent.retry_at) = (leader, now);
@@ -232,26 +249,29 @@ impl Masters {
         if agent.subscribed.is_some() || now < agent.retry_at || count == 0 {
             return;
         }
-        let master = agent.cursor % count;
-        let leads = self.reaches(n, master) && self.masters[master].term.is_some();
-        let stream = leads.then(|| self.links.open(n, master));
+        let route = self.usable_route(n, agent.cursor % count, now);
+        let stream = route.map(|route| (self.links.open(route), route));
         let Some(agent) = self.agents.get_mut(&n) else {
             return;
         };
-        let Some(stream) = stream else {
+        let Some((stream, route)) = stream else {
             agent.cursor += 1;
             agent.retry_at = now.plus(RECONNECT_DELAY);
             return;
         };
         agent.subscribed = Some(Subscription {
             stream,
-            master,
+            route,
+            opened_at: now,
             last_received: now,
             is_queried: false,
         });
         agent.force_report();
-        self.links
-            .send_to_master(stream, now, ToMaster::Frame(NodeFrame::Open(agent.open(n))));
+        self.links.send_to_master(
+            stream,
+            now,
+            ToMaster::Frame(NodeFrame::Open(agent.open(n, self.zones))),
+        );
     }
 
     fn report(&mut self, n: u64, world: &World) {

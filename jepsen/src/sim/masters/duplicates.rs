@@ -26,7 +26,7 @@ impl Masters {
             let open = NodeOpen {
                 incarnation: Incarnation::new(u64::MAX),
                 addr: format!("copy-{n}:1"),
-                ..original.open(*n)
+                ..original.open(*n, self.zones)
             };
             let links = &mut self.links;
             let id = SubscriptionId(u64::MAX);

@@ -14,7 +14,7 @@ use catena_master::control::{AbsenceReason, Discrepancy, Observed};
 use catena_master::state::{
     Applied, ChainStep, Change, Command, Controller, Evidence, MasterState, Removal, WallMs,
 };
-use catena_proto::config::{ChainPhase, ClusterConfig, ConfigPosition};
+use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, ConfigPosition};
 use catena_proto::ids::{DiskId, Epoch, NodeId, Seq, ShardId};
 use catena_proto::limits::LEASE_MAX;
 use catena_proto::time::Mono;
@@ -48,6 +48,8 @@ pub(super) struct Invariants {
     known: BTreeMap<(ShardId, Epoch), BTreeSet<NodeId>>,
     /// The control loop's exclusions since each chain was last at full length and in sync.
     unhealed: Vec<(WallMs, NodeId, ShardId)>,
+    /// The chains, each with its epoch, from which an exclusion was proposed while they served.
+    serving: BTreeSet<(ShardId, Epoch)>,
     /// The nodes that the control loop excluded and that have not been appended since.
     out: BTreeSet<NodeId>,
     /// The newest config position and epochs that each disk has held.
@@ -63,19 +65,6 @@ pub(super) struct Proposed<'a> {
     pub(super) agents: &'a BTreeMap<u64, Agent>,
     /// The leader's observations of the nodes.
     pub(super) observed: &'a Observed,
-}
-
-/// Returns true if the reports of node `n` actually reach `master` now.
-fn reaches(
-    world: &World,
-    agents: &BTreeMap<u64, Agent>,
-    cut: &BTreeSet<(u64, usize)>,
-    (n, master): (u64, usize),
-) -> bool {
-    let subscribed = agents.get(&n).and_then(|a| a.subscribed);
-    subscribed.is_some_and(|s| s.master == master)
-        && !cut.contains(&(n, master))
-        && world.is_running(n)
 }
 
 /// M4, R4: checks that an appended node has been up for longer than `L_max` and has caught up.
@@ -152,6 +141,31 @@ fn check_placement(world: &mut World, after: &MasterState, command: &Command) {
     }
 }
 
+/// Returns true if the leader can see that `chain` commits: each member has long had a working disk and
+/// links to the others, and reports that it is in sync in the chain's epoch.
+fn serves(world: &World, proposed: &Proposed<'_>, chain: &ChainConfig) -> bool {
+    let is_old = |at: &Mono| world.now.since(*at) > CONFIRMED_WITHIN;
+    let has_links = |agent: &Agent| {
+        let members = chain.members.iter();
+        (members.filter_map(|member| agent.found_broken.get(&member.node.get()))).all(is_old)
+    };
+    chain.members.iter().all(|member| {
+        let seen = proposed.observed.node(member.node);
+        let replica = seen.and_then(|seen| seen.replica(chain.shard));
+        let agent = proposed.agents.get(&member.node.get());
+        replica.is_some_and(|it| it.epoch == chain.epoch && it.serving_reads)
+            && seen
+                .and_then(|seen| seen.last.as_ref()?.report.health)
+                .is_some_and(|it| it.disk_stall.is_zero())
+            && agent.is_some_and(|it| is_old(&it.started) && has_links(it))
+    })
+}
+
+/// Returns true if a broken link is among the stated causes of a removal.
+fn is_for_link(command: &Command) -> bool {
+    command.cause.contains("subchain")
+}
+
 /// Returns the shard and the removals if the command is an exclusion by the membership controller.
 fn exclusions(command: &Command) -> Option<(ShardId, &[Removal])> {
     match &command.change {
@@ -174,19 +188,9 @@ impl Invariants {
         }
     }
 
-    /// Records which nodes reach a leader at the start of its iteration.
-    pub(super) fn record_reachability(
-        &mut self,
-        world: &World,
-        master: usize,
-        agents: &BTreeMap<u64, Agent>,
-        cut: &BTreeSet<(u64, usize)>,
-    ) {
-        for n in agents.keys() {
-            if reaches(world, agents, cut, (*n, master)) {
-                self.reached.insert((*n, master), world.now);
-            }
-        }
+    /// Records that a node's subscription to a master works.
+    pub(super) fn on_reached(&mut self, now: Mono, pair: (u64, usize)) {
+        self.reached.insert(pair, now);
     }
 
     /// Records that a master received a message that a node sent at `sent_at`, or a disconnect if
@@ -257,6 +261,9 @@ impl Invariants {
         let Some(chain) = config.chains.get(&shard) else {
             return;
         };
+        if serves(world, proposed, chain) {
+            self.serving.insert((shard, chain.epoch));
+        }
         for removal in removals {
             let node = removal.node;
             let n = node.get();
@@ -283,7 +290,9 @@ impl Invariants {
                 AbsenceReason::Broken,
                 AbsenceReason::Silent,
             ];
-            let death = signs.iter().any(|sign| why.contains(sign.as_str()));
+            // The cause covers all the members that leave, each for its own reason.
+            let is_stated = |sign| why.contains(&Discrepancy::SeemsDead { node, sign }.to_string());
+            let death = signs.into_iter().any(is_stated);
             let lately = self.last_reached(proposed.master, |o| o == n);
             if !death && world.now.since(lately) <= CONFIRMED_WITHIN {
                 continue;
@@ -291,7 +300,10 @@ impl Invariants {
             let recent = |at: &Mono| world.now.since(*at) <= CONFIRMED_WITHIN;
             let saw = |agent: &Agent| agent.found_broken.get(&n).is_some_and(recent);
             let mut peers = proposed.agents.iter().filter(|(f, _)| **f != n);
-            let is_confirmed = peers.any(|(_, agent)| saw(agent));
+            let own = proposed.agents.get(&n).into_iter();
+            let mut own = own.flat_map(|agent| agent.found_broken.values());
+            let is_confirmed = peers.any(|(_, agent)| saw(agent))
+                || (is_for_link(proposed.command) && own.any(recent));
             if !is_confirmed {
                 let what =
                     format!("node {n} is excluded, but no peer's link to it was broken: {why}");
@@ -358,9 +370,10 @@ impl Invariants {
         if let Some((shard, removals)) = exclusions(command) {
             let chain = before.and_then(|c| c.chains.get(&shard));
             // C4: a chain that is being created has never served, so the budgets do not apply.
-            let serves = chain.is_some_and(|c| c.phase != ChainPhase::Creating);
-            for removal in removals.iter().filter(|_| serves) {
-                self.excluded(world, agents, after, command, (shard, removal));
+            if let Some(chain) = chain.filter(|c| c.phase != ChainPhase::Creating) {
+                for removal in removals {
+                    self.excluded(world, agents, after, command, (chain, removal));
+                }
             }
         }
         self.heal(after);
@@ -372,16 +385,17 @@ impl Invariants {
         agents: &BTreeMap<u64, Agent>,
         after: &MasterState,
         command: &Command,
-        (shard, removal): (ShardId, &Removal),
+        (chain, removal): (&ChainConfig, &Removal),
     ) {
-        let node = removal.node;
+        let (shard, node) = (chain.shard, removal.node);
+        let was_serving = self.serving.contains(&(shard, chain.epoch));
         let every = u64::try_from(EXCLUSION_INTERVAL.as_millis()).unwrap_or(u64::MAX);
         let soon = |at: &WallMs| command.at.0.abs_diff(at.0) < every;
         let other = self
             .unhealed
             .iter()
             .find(|(at, other, _)| *other != node && soon(at));
-        if let Some((at, other, _)) = other {
+        if let Some((at, other, _)) = other.filter(|_| was_serving) {
             let ms = command.at.0.abs_diff(at.0);
             let what = format!(
                 "node {node} is excluded {ms} ms after node {other}: {}",
@@ -389,7 +403,7 @@ impl Invariants {
             );
             world
                 .oracle
-                .report_violation("budget: one exclusion per 10 s", what);
+                .report_violation("budget: one exclusion per 10 s from a serving chain", what);
         }
         self.unhealed.push((command.at, node, shard));
         self.out.insert(node);
@@ -399,7 +413,11 @@ impl Invariants {
         };
         let others = self.out.iter().filter(|n| **n != node && away(n)).count();
         let registered = after.config().map_or(0, |c| c.nodes.len());
-        if others >= out_of_service_max(registered) && removal.evidence != Evidence::Unsynced {
+        let copies = after.shard(shard).map_or(0, |it| it.in_sync().len());
+        let is_limited = (was_serving || copies < 2) && removal.evidence != Evidence::Unsynced;
+        // A member that leaves because of a broken link is still in service.
+        let is_faulty = !is_for_link(command);
+        if is_limited && others + usize::from(is_faulty) > out_of_service_max(registered) {
             let what = format!(
                 "node {node} is excluded while {others} of {registered} nodes are already \
                  excluded and down"

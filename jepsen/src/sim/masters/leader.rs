@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use catena_chainnode::sim::World;
+use catena_master::control::ProbeOutcome;
 use catena_master::leader::{Leader, Rejection, StepInput, StepOutput, SubscriptionId};
 use catena_master::state::{Change, Command, Controller, MasterState, Mutant};
 use catena_proto::config::{ConfigPosition, Settings};
@@ -15,6 +16,7 @@ use catena_proto::time::Mono;
 
 use super::invariants::Proposed;
 use super::link::{Sender, ToMaster, ToNode};
+use super::network::Route;
 use super::{CLUSTER, Masters, duplicates, rollouts};
 use crate::sim::mutants::ControlMutant;
 
@@ -62,6 +64,8 @@ pub(super) struct Term {
     stored_at: Option<Mono>,
     /// The node whose push the rate limit refused in the last step.
     throttled: Option<u64>,
+    /// The probes in flight, each with the time at which it ends.
+    probes: Vec<(Mono, NodeId, ProbeOutcome)>,
     /// The time at which another master was elected without this one noticing.
     pub(super) deposed: Option<Mono>,
 }
@@ -77,6 +81,7 @@ impl Master {
             stored: ConfigPosition::default(),
             stored_at: None,
             throttled: None,
+            probes: Vec::new(),
             deposed: None,
         });
     }
@@ -104,6 +109,7 @@ impl Masters {
             self.commit_proposals(m, &mut term, world);
             self.subscribe_duplicates(&mut term.leader, world);
             self.lead(m, &mut term, world);
+            self.run_probes(m, &mut term, world);
             self.write_snapshot(m, &mut term, world);
             self.masters[m].term = Some(term);
         }
@@ -133,12 +139,10 @@ impl Masters {
     fn receive_from_nodes(&mut self, m: usize, term: &mut Term, world: &mut World) {
         let now = world.now;
         for id in self.links.of_master(m) {
-            let Some(node) = self.links.get(id).map(|s| s.node) else {
+            let route = self.links.get(id).map(|stream| stream.route);
+            let Some(Route { node, .. }) = route.filter(|route| self.carries(*route)) else {
                 continue;
             };
-            if self.cut.contains(&(node, m)) {
-                continue;
-            }
             let name = NodeId::new(node);
             while let Some((at, message)) = self.links.recv_at_master(id, now) {
                 let subscription = SubscriptionId(id);
@@ -187,9 +191,13 @@ impl Masters {
 
     /// Runs one iteration of the leader and checks its proposals.
     fn lead(&mut self, m: usize, term: &mut Term, world: &mut World) {
-        self.invariants
-            .record_reachability(world, m, &self.agents, &self.cut);
         let now = world.now;
+        for subscription in self.agents.values().filter_map(|agent| agent.subscribed) {
+            let route = subscription.route;
+            if route.master == m && self.carries(route) && world.is_running(route.node) {
+                self.invariants.on_reached(now, (route.node, m));
+            }
+        }
         let state = &self.masters[m].state;
         let create = state.config().is_none().then(|| Change::CreateCluster {
             cluster: CLUSTER,
@@ -235,6 +243,19 @@ impl Masters {
             term.proposed_at = now;
         }
         term.proposing.extend(commands);
+    }
+
+    /// Starts the probes that the leader has asked for, and passes it the outcomes of those that end.
+    fn run_probes(&mut self, m: usize, term: &mut Term, world: &World) {
+        for node in std::mem::take(&mut self.links.probed) {
+            for by in 0..self.masters.len() {
+                let (took, outcome) = self.probe(world, (m, by), node.get());
+                term.probes.push((world.now.plus(took), node, outcome));
+            }
+        }
+        for (_, node, outcome) in term.probes.extract_if(.., |(due, ..)| *due <= world.now) {
+            term.leader.on_probe(world.now, node, outcome);
+        }
     }
 
     /// Writes a snapshot periodically, and sooner when the config has changed.

@@ -6,8 +6,11 @@ use std::time::Duration;
 
 use catena_master::leader::{Sent, SubscriptionId, Transport};
 use catena_proto::config::ConfigPosition;
+use catena_proto::ids::NodeId;
 use catena_proto::report::{MasterFrame, NodeFrame};
 use catena_proto::time::Mono;
+
+use super::network::Route;
 
 /// A message from a node to a master.
 #[derive(Clone, Debug)]
@@ -26,8 +29,7 @@ pub(super) enum ToNode {
 /// The two message queues of one node's subscription to a master.
 #[derive(Clone, Debug)]
 pub(super) struct Stream {
-    pub(super) node: u64,
-    pub(super) master: usize,
+    pub(super) route: Route,
     /// The messages in flight to the master, as (arrival time, send time, message).
     up: VecDeque<(Mono, Mono, ToMaster)>,
     down: VecDeque<(Mono, ToNode)>,
@@ -47,14 +49,24 @@ pub(super) struct Links {
     pub(super) pushed: BTreeMap<u64, ConfigPosition>,
     /// The node whose push the rate limit has just refused.
     pub(super) throttled: Option<u64>,
+    /// The nodes that the leader has just asked to probe.
+    pub(super) probed: Vec<NodeId>,
+    /// The number of masters, each of which takes part in a probe.
+    masters: usize,
 }
 
 impl Links {
-    pub(super) fn open(&mut self, node: u64, master: usize) -> u64 {
+    pub(super) fn new(masters: usize) -> Self {
+        Self {
+            masters,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn open(&mut self, route: Route) -> u64 {
         self.made += 1;
         let stream = Stream {
-            node,
-            master,
+            route,
             up: VecDeque::new(),
             down: VecDeque::new(),
         };
@@ -72,19 +84,22 @@ impl Links {
 
     /// Returns the streams of a master, oldest first.
     pub(super) fn of_master(&self, master: usize) -> Vec<u64> {
-        let of = self.streams.iter().filter(|(_, s)| s.master == master);
+        let of = self
+            .streams
+            .iter()
+            .filter(|(_, s)| s.route.master == master);
         of.map(|(id, _)| *id).collect()
     }
 
     pub(super) fn send_to_master(&mut self, id: u64, now: Mono, what: ToMaster) {
-        let delay = self.streams.get(&id).map(|s| self.delay(s.node));
+        let delay = self.streams.get(&id).map(|s| self.delay(s.route.node));
         if let (Some(stream), Some(delay)) = (self.streams.get_mut(&id), delay) {
             stream.up.push_back((now.plus(delay), now, what));
         }
     }
 
     pub(super) fn send_to_node(&mut self, id: u64, now: Mono, what: ToNode) {
-        let delay = self.streams.get(&id).map(|s| self.delay(s.node));
+        let delay = self.streams.get(&id).map(|s| self.delay(s.route.node));
         if let (Some(stream), Some(delay)) = (self.streams.get_mut(&id), delay) {
             stream.down.push_back((now.plus(delay), what));
         }
@@ -125,7 +140,11 @@ impl Transport for Sender<'_> {
             MasterFrame::ReadSnapshot(newest) => Some(*newest),
             _ => None,
         };
-        let push = self.links.get(to.0).map(|stream| stream.node).zip(position);
+        let push = self
+            .links
+            .get(to.0)
+            .map(|stream| stream.route.node)
+            .zip(position);
         if !matches!(frame, MasterFrame::Alive | MasterFrame::Delete(_)) {
             if self.now.since(self.links.pushed_at) < self.links.push_interval {
                 self.links.throttled = push.map(|(node, _)| node);
@@ -145,5 +164,10 @@ impl Transport for Sender<'_> {
     fn close(&mut self, subscription: SubscriptionId) {
         self.links
             .send_to_node(subscription.0, self.now, ToNode::Closed);
+    }
+
+    fn probe(&mut self, node: NodeId) -> usize {
+        self.links.probed.push(node);
+        self.links.masters
     }
 }

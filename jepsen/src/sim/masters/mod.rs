@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `agent`, `agent_loop` | the node's side: config, subscription, reports |
 //! | `link` | message queues between nodes and masters |
+//! | `network` | failed connections, and the relays, probes and elections that follow |
 //! | `leader` | one master: its state and its term |
 //! | `duplicates` | second processes with the identity of a running node |
 //! | `store` | the snapshot store |
@@ -25,6 +26,7 @@ mod duplicates;
 mod invariants;
 mod leader;
 mod link;
+mod network;
 mod queries;
 mod restore;
 mod rollouts;
@@ -44,6 +46,8 @@ use self::agent::Agent;
 use self::invariants::Invariants;
 use self::leader::Master;
 use self::link::Links;
+pub(super) use self::network::ELECTION_MS;
+use self::network::Network;
 use self::store::Store;
 use super::mutants::{AnyMutant, ControlMutant};
 
@@ -69,8 +73,9 @@ pub(in crate::sim) struct Masters {
     split_keys: Vec<Bytes>,
     agents: BTreeMap<u64, Agent>,
     links: Links,
-    /// The pairs of node and master that are partitioned.
-    cut: BTreeSet<(u64, usize)>,
+    network: Network,
+    /// The number of zones, which the nodes are in by turns; zero if they have no labels.
+    pub(super) zones: u64,
     store: Store,
     invariants: Invariants,
     next_iteration: Mono,
@@ -110,8 +115,9 @@ impl Masters {
             replicas,
             split_keys: world.split_keys(),
             agents: BTreeMap::new(),
-            links: Links::default(),
-            cut: BTreeSet::new(),
+            links: Links::new(count),
+            network: Network::default(),
+            zones: 0,
             store: Store::default(),
             invariants: Invariants::default(),
             next_iteration: now,
@@ -139,6 +145,7 @@ impl Masters {
     }
 
     fn iterate(&mut self, world: &mut World) {
+        self.hold_election(world);
         self.run_agents(world);
         while self.leader.is_some()
             && self
@@ -186,9 +193,5 @@ impl Masters {
 
     fn wall(now: Mono) -> WallMs {
         WallMs(WALL_BEGIN_MS + now.as_millis())
-    }
-
-    fn reaches(&self, node: u64, master: usize) -> bool {
-        self.masters.get(master).is_some_and(|m| m.up) && !self.cut.contains(&(node, master))
     }
 }

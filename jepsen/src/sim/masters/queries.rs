@@ -2,7 +2,7 @@
 
 use catena_chainnode::sim::World;
 use catena_master::control::PLACEMENT;
-use catena_proto::config::ChainConfig;
+use catena_proto::config::{ChainConfig, ConfigPosition};
 use catena_proto::ids::{NodeId, ShardId};
 
 use super::Masters;
@@ -90,6 +90,17 @@ impl Masters {
         lines.into_iter().rev().collect()
     }
 
+    /// Returns the position of the newest committed config.
+    pub(in crate::sim) fn position(&self) -> ConfigPosition {
+        self.truth.position()
+    }
+
+    /// Returns the members of `shard` that are recorded as in sync.
+    pub(in crate::sim) fn in_sync(&self, shard: ShardId) -> impl Iterator<Item = u64> {
+        let record = self.truth.shard(shard).into_iter();
+        record.flat_map(|record| record.in_sync().iter().map(|node| node.get()))
+    }
+
     /// Returns the number of masters.
     pub(in crate::sim) fn count(&self) -> usize {
         self.masters.len()
@@ -124,6 +135,6 @@ impl Masters {
     /// Returns true if node `n` has a working subscription to the current leader.
     pub(in crate::sim) fn is_subscribed(&self, n: u64) -> bool {
         let to = self.agents.get(&n).and_then(|a| a.subscribed);
-        to.is_some_and(|s| Some(s.master) == self.leader && !self.cut.contains(&(n, s.master)))
+        to.is_some_and(|s| Some(s.route.master) == self.leader && self.carries(s.route))
     }
 }

@@ -2,13 +2,15 @@
 //!
 //! | command | effect |
 //! |---|---|
-//! | `masters 3 REPLICAS` | starts three masters, with 0 as leader; they create a cluster of the nodes |
+//! | `masters 3 REPLICAS [ZONES]` | starts three masters, with 0 as leader; they create a cluster of the nodes |
 //! | `lead M [late K]` | M is elected; the old leader steps down, and K of its proposals still commit |
 //! | `usurp M [late K]` | the same, but the old leader does not notice |
 //! | `deposed` | there is no leader, as if a majority were down |
 //! | `mcrash M`, `mstart M` | crashes or starts a master |
 //! | `mcut N M`, `mheal N M` | partitions node N from master M, or heals that |
-//! | `alone M`, `mheal` | partitions M from all nodes; heals all partitions of masters |
+//! | `alone M`, `mheal` | partitions M from all nodes and relays; heals all partitions of masters |
+//! | `hosts 1,2,3` | the masters run on the hosts of these nodes, and hold their own elections |
+//! | `block A->B node\|master`, `unblock …` | host A, or `*` for all, cannot dial this port of host B |
 //! | `mlag M`, `mgo M` | a master stops or resumes applying commands |
 //! | `mode N normal\|deaf\|nack\|unwritable\|flapping` | sets how a node handles configs |
 //! | `copy N` | a second process subscribes from a copy of the node's directory |
@@ -25,7 +27,7 @@
 //! | `op move F T`, `op order A,B,C` | replaces member F with node T; reorders the members |
 //! | `op split KEY` | an operator splits the shard |
 //! | `op settings good\|bad\|pause\|resume` | starts, pauses or resumes a settings rollout |
-//! | `expect outside N` | checks that no chain has N |
+//! | `expect outside N`, `expect inside N` | checks that no chain has N, or that the shard's chain has |
 //! | `expect epoch N EPOCH` | checks that the config of node N has the chain in this or a later epoch |
 //! | `expect converged`, `expect no-duplicates` | checks the desired state; that all duplicates exited |
 
@@ -49,8 +51,8 @@ impl Masters {
         words: &[&str],
     ) -> Option<()> {
         match words {
-            ["lead", m, rest @ ..] => self.elect(world, m, rest, true)?,
-            ["usurp", m, rest @ ..] => self.elect(world, m, rest, false)?,
+            ["lead", m, rest @ ..] => self.elect(world, self.index(m)?, late(rest)?, true),
+            ["usurp", m, rest @ ..] => self.elect(world, self.index(m)?, late(rest)?, false),
             ["deposed"] => self.depose(world, 0, false),
             ["mcrash", m] => {
                 let m = self.index(m)?;
@@ -64,19 +66,26 @@ impl Masters {
                 let m = self.index(m)?;
                 self.masters[m].up = true;
             }
-            ["mcut", n, m] => {
-                let pair = (n.parse().ok()?, self.index(m)?);
-                self.cut.insert(pair);
+            [verb @ ("mcut" | "mheal"), n, m] => {
+                let (n, m) = (n.parse().ok()?, self.index(m)?);
+                self.network.set_partitioned(n, m, *verb == "mcut");
             }
-            ["mheal", n, m] => {
-                let pair = (n.parse().ok()?, self.index(m)?);
-                self.cut.remove(&pair);
-            }
-            ["mheal"] => self.cut.clear(),
+            ["mheal"] => self.network.heal(),
             ["alone", m] => {
                 let m = self.index(m)?;
-                self.cut.extend(world.nodes.keys().map(|n| (*n, m)));
+                for n in world.nodes.keys() {
+                    self.network.set_partitioned(*n, m, true);
+                }
+                let others = (0..self.masters.len()).filter(|other| *other != m);
+                (self.network.master_to_master).extend(others.map(|other| (m, other)));
             }
+            ["hosts", nodes] => {
+                let hosts = nodes.split(',').map(|n| n.parse().ok());
+                let hosts = hosts.collect::<Option<Vec<u64>>>();
+                self.network.hosts = hosts.filter(|hosts| hosts.len() == self.masters.len())?;
+            }
+            ["block", link, port] => self.block(world, (link, port), true)?,
+            ["unblock", link, port] => self.block(world, (link, port), false)?,
             ["mlag", m] => {
                 let m = self.index(m)?;
                 self.masters[m].lags = true;
@@ -175,6 +184,12 @@ impl Masters {
                 let chain = chains.find(|chain| chain.position(node).is_some());
                 let violation = chain.map(|c| format!("node {node} is in shard {}", c.shard));
                 ("a stale member is removed, like a dead one", violation)
+            }
+            ["inside", n] => {
+                let node = NodeId::new(n.parse().ok()?);
+                let position = self.truth.config()?.chains.get(&shard)?.position(node);
+                let violation = position.is_none().then(|| format!("node {node} has left"));
+                ("a removal waits for the members that stay", violation)
             }
             ["epoch", n, epoch] => {
                 let chain = self.agents.get(&n.parse().ok()?)?.config.chains.get(&shard);
@@ -291,15 +306,9 @@ impl Masters {
     }
 
     /// Elects a new leader. The old leader's proposals are committed before the new one's, or lost.
-    fn elect(&mut self, world: &mut World, m: &str, rest: &[&str], knows: bool) -> Option<()> {
-        let m = self.index(m)?;
-        let late = match rest {
-            [] => 0,
-            ["late", k] => k.parse().ok()?,
-            _ => return None,
-        };
+    pub(super) fn elect(&mut self, world: &mut World, m: usize, late: usize, knows: bool) {
         if self.leader == Some(m) || !self.masters[m].up {
-            return Some(());
+            return;
         }
         self.depose(world, late, knows);
         // A deposed leader that is elected again has learned that its old term is over.
@@ -313,10 +322,9 @@ impl Masters {
         master.applied = self.log.len();
         master.begin(world.now, self.control_mutant);
         self.leader = Some(m);
-        Some(())
     }
 
-    fn depose(&mut self, world: &mut World, late: usize, knows: bool) {
+    pub(super) fn depose(&mut self, world: &mut World, late: usize, knows: bool) {
         let Some(old) = self.leader.take() else {
             return;
         };
@@ -334,5 +342,14 @@ impl Masters {
         } else if let Some(term) = &mut self.masters[old].term {
             term.deposed = Some(world.now);
         }
+    }
+}
+
+/// Parses the number of the old leader's proposals that still commit.
+fn late(words: &[&str]) -> Option<usize> {
+    match words {
+        [] => Some(0),
+        ["late", count] => count.parse().ok(),
+        _ => None,
     }
 }

@@ -142,6 +142,26 @@ impl fmt::Display for Discrepancy {
             Self::Blocked { shard } => {
                 write!(f, "no in-sync member of shard {shard} is reachable")
             }
+            Self::NotCommitting { shard, lasted } => {
+                let seconds = lasted.as_secs();
+                write!(f, "shard {shard} has been unable to commit for {seconds} s")
+            }
+            Self::StuckLearner {
+                shard,
+                node,
+                cut_off_from,
+                ..
+            } => {
+                write!(f, "learner {node} of shard {shard} makes no progress")?;
+                match cut_off_from {
+                    Some(tail) => write!(f, ": its link with the tail, node {tail}, is broken"),
+                    None => Ok(()),
+                }
+            }
+            Self::PortClosed { node } => write!(
+                f,
+                "node {node} reports, but neither its peers nor the masters can connect to it"
+            ),
         }
     }
 }

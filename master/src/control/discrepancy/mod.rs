@@ -88,7 +88,7 @@ pub enum Discrepancy {
         /// The symptom: the node never subscribed, lost its subscription, or stopped reporting.
         sign: AbsenceReason,
     },
-    /// Two chain neighbors both report to the leader, but at least one cannot reach the other.
+    /// Two peers are running, but at least one cannot reach the other.
     LinkBroken {
         /// The node with the lower ID.
         low: NodeId,
@@ -292,6 +292,29 @@ pub enum Discrepancy {
         /// The shard.
         shard: ShardId,
     },
+    /// A chain's first reporting member has uncommitted writes or no lease, and commits nothing.
+    NotCommitting {
+        /// The shard.
+        shard: ShardId,
+        /// The time for which this leader has observed that.
+        lasted: Duration,
+    },
+    /// A learner does not report, has no link to the tail, or has long made no progress.
+    StuckLearner {
+        /// The shard.
+        shard: ShardId,
+        /// The learner.
+        node: NodeId,
+        /// The time since its last progress.
+        idle: Duration,
+        /// The tail, if its link with the learner is broken.
+        cut_off_from: Option<NodeId>,
+    },
+    /// A node reports to the leader, but neither its peers nor the masters can dial it.
+    PortClosed {
+        /// The node.
+        node: NodeId,
+    },
 }
 
 /// The reason why a learner is dropped.
@@ -369,6 +392,9 @@ impl Discrepancy {
             Self::LastInSyncStale { .. } => "last-in-sync-stale",
             Self::Blocked { .. } => "blocked",
             Self::Untold { .. } => "untold",
+            Self::NotCommitting { .. } => "not-committing",
+            Self::StuckLearner { .. } => "stuck-learner",
+            Self::PortClosed { .. } => "port-closed",
         }
     }
 
@@ -386,6 +412,7 @@ impl Discrepancy {
             | Self::SplitDue { .. }
             | Self::Returned { .. }
             | Self::Leaving { .. }
+            | Self::PortClosed { .. }
             | Self::Refusing { .. } => None,
             Self::Created { shard, .. }
             | Self::InSyncUnconfirmed { shard, .. }
@@ -403,6 +430,8 @@ impl Discrepancy {
             | Self::RedundantReplica { shard, .. }
             | Self::LastInSyncStale { shard, .. }
             | Self::Untold { shard, .. }
+            | Self::NotCommitting { shard, .. }
+            | Self::StuckLearner { shard, .. }
             | Self::Blocked { shard } => Some(*shard),
         }
     }
@@ -418,6 +447,7 @@ impl Discrepancy {
             | Self::SplitDue { .. }
             | Self::Uneven { .. }
             | Self::Splitting { .. }
+            | Self::NotCommitting { .. }
             | Self::Blocked { .. } => None,
             Self::MoveStuck { to, .. } => Some(*to),
             Self::LinkBroken { low, .. } => Some(*low),
@@ -438,6 +468,8 @@ impl Discrepancy {
             | Self::UselessLearner { node, .. }
             | Self::RedundantReplica { node, .. }
             | Self::LastInSyncStale { node, .. }
+            | Self::StuckLearner { node, .. }
+            | Self::PortClosed { node }
             | Self::Untold { node, .. } => Some(*node),
         }
     }

@@ -1,13 +1,11 @@
 //! Admission to chains: spares and returning nodes join as learners, and are appended once they
 //! have caught up (M4).
 
-use std::collections::BTreeSet;
-
 use catena_proto::ids::{NodeId, ShardId};
 
 use super::budget::TransferBudget;
-use super::candidates::{choose, is_free};
-use super::{full_disk, slow};
+use super::candidates::{awaits_return, choose, is_free, may_append};
+use super::learners;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::limits::SPARE_AFTER;
 use crate::control::round::Round;
@@ -24,8 +22,7 @@ enum Need {
 
 /// Drops useless learners, appends those that have caught up, and adds learners to short chains.
 pub(crate) fn run(round: &mut Round<'_>) {
-    let mut dropped = drop_useless(round);
-    drop_slow(round, &mut dropped);
+    let dropped = learners::drop_hopeless(round);
     append(round);
     let is_short = |found: &Discrepancy| matches!(found, Discrepancy::Short { .. });
     if round.pending.is_empty() && !round.found.iter().any(is_short) {
@@ -38,43 +35,6 @@ pub(crate) fn run(round: &mut Round<'_>) {
     fill(round, Need::Move, &mut budget);
 }
 
-fn drop_useless(round: &mut Round<'_>) -> BTreeSet<(ShardId, NodeId)> {
-    let mut dropped = BTreeSet::new();
-    for discrepancy in round.found {
-        if let Discrepancy::UselessLearner { shard, node, .. } = discrepancy {
-            let (shard, node) = (*shard, *node);
-            dropped.insert((shard, node));
-            round.propose(discrepancy.to_string(), Change::DropLearner { shard, node });
-        }
-    }
-    dropped
-}
-
-/// Drops a learner that is too slow to be appended, if another node can fill its chain instead.
-fn drop_slow(round: &mut Round<'_>, dropped: &mut BTreeSet<(ShardId, NodeId)>) {
-    for learner in &round.config.learners {
-        let (shard, node) = (learner.shard, learner.node);
-        let Some((slow, (chain, record))) = round.too_slow.get(&node).zip(round.shard(shard))
-        else {
-            continue;
-        };
-        let is_requested =
-            record.wanted().contains(&node) || record.moves().values().any(|to| *to == node);
-        if is_requested || !slow::is_slow_by_itself(round, node) || dropped.contains(&(shard, node))
-        {
-            continue;
-        }
-        let budget = TransferBudget::of(round, BTreeSet::new()).without_budget();
-        let other = choose(round, chain, record, &budget, true).map(|(other, _)| other);
-        let is_better =
-            |other| !round.too_slow.contains_key(&other) && !round.history.is_evicted(other);
-        if other.is_some_and(is_better) {
-            dropped.insert((shard, node));
-            round.propose(slow.to_string(), Change::DropLearner { shard, node });
-        }
-    }
-}
-
 fn append(round: &mut Round<'_>) {
     for discrepancy in round.found {
         let Discrepancy::CaughtUp {
@@ -83,7 +43,7 @@ fn append(round: &mut Round<'_>) {
         else {
             continue;
         };
-        if round.is_healthy(*node) && slow::may_append(round, *shard, *node) {
+        if round.is_healthy(*node) && may_append(round, *shard, *node) {
             let step = ChainStep::Append {
                 node: *node,
                 disk: *disk,
@@ -181,7 +141,7 @@ fn fill(round: &mut Round<'_>, need: Need, budget: &mut TransferBudget) {
         let spares_too = is_full_length
             || round.age(discrepancy) >= SPARE_AFTER
             || record.in_sync().len() < 2
-            || full_disk::has_lost_full_member(round, shard);
+            || !awaits_return(round, chain);
         let Some((node, reason)) = choose(round, chain, record, budget, spares_too) else {
             continue;
         };

@@ -3,15 +3,18 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fmt;
-use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, ChainPhase};
-use catena_proto::ids::NodeId;
+use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::limits::CHAIN_MEMBERS_MAX;
 
 use super::budget::TransferBudget;
+use crate::control::limits::{EVICTION_LEAVES_MIN, FLAP_WAIT_MAX};
+use crate::control::observe::node_state::NodeState;
+use crate::control::observe::probes::Port;
 use crate::control::round::Round;
 use crate::state::ShardRecord;
+use crate::state::ledger::{Departure, wall_distance};
 
 /// The reason why a node cannot join a chain now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,10 +29,8 @@ pub(crate) enum Ineligible {
     Unhealthy,
     /// The node's disk is almost full, and it would need a full state transfer.
     LowSpace,
-    /// The node's disk or link is too slow, or was recently.
-    Slow,
-    /// The node was excluded repeatedly, and must wait for this long.
-    Flapping(Duration),
+    /// The node is slow, stalled or evicted.
+    Distrusted(NodeState),
     /// The transfer budget of the node or of the cluster is used up.
     Busy,
 }
@@ -42,12 +43,7 @@ impl fmt::Display for Ineligible {
             Self::Unwanted => f.write_str("was removed from the chain by an operator"),
             Self::Unhealthy => f.write_str("is not reporting, is stale or has a full disk"),
             Self::LowSpace => f.write_str("is low on disk space"),
-            Self::Slow => f.write_str("has a slow disk or link, or was just evicted for one"),
-            Self::Flapping(left) => write!(
-                f,
-                "is flapping and must wait another {} s",
-                left.as_secs() + 1
-            ),
+            Self::Distrusted(state) => write!(f, "is {state}"),
             Self::Busy => f.write_str("is waiting for the state transfer budget"),
         }
     }
@@ -71,13 +67,55 @@ pub(crate) fn ineligibility(
         Some(Ineligible::Unhealthy)
     } else if round.is_short_of_space(node) && !is_returning(round, chain, record, node) {
         Some(Ineligible::LowSpace)
-    } else if super::slow::is_distrusted(round, record, node) {
-        Some(Ineligible::Slow)
-    } else if let Some(left) = round.history.flap_backoff(node, round.wall) {
-        Some(Ineligible::Flapping(left))
+    } else if !is_trusted(round, chain.shard, record, node) {
+        Some(Ineligible::Distrusted(round.state(node)))
     } else {
         (!budget.allows_learner(node)).then_some(Ineligible::Busy)
     }
+}
+
+/// Returns true if the node's state lets it join the chain. A chain with a single copy takes any
+/// node whose disk responds, though not at once the one that has just failed it.
+fn is_trusted(round: &Round<'_>, shard: ShardId, record: &ShardRecord, node: NodeId) -> bool {
+    let is_needed =
+        record.in_sync().len() < EVICTION_LEAVES_MIN.min(round.desired.replicas_wanted());
+    let has_just_failed =
+        |last: &Departure| last.node == node && wall_distance(round.wall, last.at) < FLAP_WAIT_MAX;
+    match round.state(node) {
+        NodeState::Healthy | NodeState::OnProbation { .. } => true,
+        NodeState::Stalled => false,
+        NodeState::Slow { .. } => is_needed,
+        NodeState::Evicted { .. } => {
+            is_needed && !(round.ledger.departures(shard).last()).is_some_and(has_just_failed)
+        }
+    }
+}
+
+/// Returns true if a learner that has caught up may become a member.
+pub(super) fn may_append(round: &Round<'_>, shard: ShardId, node: NodeId) -> bool {
+    let Some((chain, record)) = round.shard(shard) else {
+        return false;
+    };
+    // A node may have been evicted for its link, which can be measured only now that it has one.
+    let is_measured = |(from, to): (NodeId, NodeId)| {
+        let link = round.observed.node(from).and_then(|seen| seen.link(to));
+        link.is_some_and(|link| link.pace.link.is_some())
+    };
+    let mut links = (chain.tail().into_iter()).flat_map(|t| [(t.node, node), (node, t.node)]);
+    let is_tested = !round.observed.states().get(node).is_penalized || links.any(is_measured);
+    record.wanted().contains(&node) || (is_trusted(round, shard, record, node) && is_tested)
+}
+
+/// Returns false if the member that the chain lost last cannot return soon, so that waiting for it
+/// would only delay a spare.
+pub(crate) fn awaits_return(round: &Round<'_>, chain: &ChainConfig) -> bool {
+    let mut departures = round.ledger.departures(chain.shard).iter().rev();
+    let lost = departures.find(|departure| chain.position(departure.node).is_none());
+    lost.is_none_or(|Departure { node, .. }| {
+        !round.full.contains_key(node)
+            && !round.observed.states().get(*node).is_penalized
+            && round.observed.probes.port(*node) != Port::Closed
+    })
 }
 
 /// Returns true if `node` left the chain for a restart, a failure or a reordering, and still has
@@ -89,7 +127,8 @@ fn is_returning(
     record: &ShardRecord,
     node: NodeId,
 ) -> bool {
-    let left = round.history.left.contains_key(&(chain.shard, node));
+    let left =
+        (round.ledger.departures(chain.shard).iter()).any(|departure| departure.node == node);
     let seen = round.observed.node(node);
     (left || record.order().contains(&node))
         && seen.is_some_and(|seen| seen.replica(chain.shard).is_some())
@@ -146,7 +185,7 @@ impl SelectionReason {
 
 /// Selects the best node to join the chain. Recent members come first. Spares are ranked by whether
 /// they add a new zone, then by their load and data, then by their number of chains. Nodes that are
-/// slow or short of disk space come last.
+/// not healthy, have a closed port or are short of disk space come last.
 pub(crate) fn choose(
     round: &Round<'_>,
     chain: &ChainConfig,
@@ -162,21 +201,30 @@ pub(crate) fn choose(
         .map(|info| info.zone.as_str())
         .filter(|zone| !zone.is_empty())
         .collect();
-    let candidates = round.config.nodes.values().filter_map(|info| {
+    // After the loss of a zone, every chain waits for its former member. That must cost little.
+    let departures = round.ledger.departures(shard);
+    let former = departures
+        .iter()
+        .map(|departure| &departure.node)
+        .chain(record.order());
+    let former = former
+        .filter(|_| !spares_too)
+        .filter_map(|node| round.config.nodes.get(node));
+    let all = spares_too.then(|| round.config.nodes.values());
+    let candidates = former.chain(all.into_iter().flatten()).filter_map(|info| {
         let node = info.node;
-        let left = round.history.left.get(&(shard, node)).copied();
+        let left = departures
+            .iter()
+            .position(|departure| departure.node == node);
         let reason = match left {
             _ if record.order().contains(&node) => SelectionReason::Reordering,
             Some(_) => SelectionReason::RecentMember,
             None => SelectionReason::Spare,
         };
-        if reason == SelectionReason::Spare && !spares_too {
-            return None;
-        }
         ineligibility(round, chain, record, budget, node)
             .is_none()
             .then_some((
-                round.too_slow.contains_key(&node) || round.history.is_evicted(node),
+                !round.is_sound(node),
                 reason != SelectionReason::Reordering && !round.has_capacity(node),
                 reason,
                 Reverse(left),

@@ -2,18 +2,24 @@
 //! sync status, short chains, and the progress of learners.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, Member};
+use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, Learner, Member};
 use catena_proto::ids::{DiskId, Epoch, NodeId};
-use catena_proto::limits::LEASE_MAX;
+use catena_proto::limits::{LEASE_MAX, VALUE_BYTES_MAX};
 use catena_proto::report::{RANGE_CEDED, ReplicaReport, ReplicaRole};
 use catena_proto::time::Mono;
 
 use super::deletion;
-use crate::control::discrepancy::{AbsenceReason, Discrepancy, DropReason};
-use crate::control::limits::{LEARNER_GONE_AFTER, LEARNER_LAG_RECORDS_MAX, LEARNER_LAG_TIME_MAX};
-use crate::control::observe::failure_detector::{broken_links, in_service, is_broken};
+use crate::control::discrepancy::{Discrepancy, DropReason};
+use crate::control::limits::{
+    ALARM_AFTER, LEARNER_GONE_AFTER, LEARNER_IDLE_MAX, LEARNER_LAG_RECORDS_MAX,
+    LEARNER_LAG_TIME_MAX, LEARNERS_PER_NODE_MAX,
+};
+use crate::control::observe::probes::Port;
+use crate::control::observe::reachability::Reachability;
 use crate::control::observe::{Observed, ObservedNode, Subscription};
+use crate::control::round::in_service;
 use crate::control::split;
 use crate::state::{MasterState, Mutant, PendingSplit, ShardRecord};
 
@@ -27,6 +33,7 @@ pub(crate) fn compare(
     let nodes = config.nodes.values();
     let comparison = Comparison {
         disks: nodes.map(|info| (info.node, info.disk)).collect(),
+        reachability: Reachability::of(desired, observed, now),
         desired,
         config,
         observed,
@@ -34,7 +41,7 @@ pub(crate) fn compare(
     };
     let mut found = Vec::new();
     comparison.nodes(&mut found);
-    let links = broken_links(config, observed, now).into_iter();
+    let links = comparison.reachability.broken_links().into_iter();
     found.extend(links.map(|(low, high)| Discrepancy::LinkBroken { low, high }));
     let chains: Vec<_> = desired.chains_with_records().collect();
     for (chain, record) in &chains {
@@ -52,6 +59,7 @@ pub(crate) fn compare(
 struct Comparison<'a> {
     /// The disk of each registered node. The config's map is too slow for a lookup per member.
     disks: BTreeMap<NodeId, DiskId>,
+    reachability: Reachability,
     desired: &'a MasterState,
     config: &'a ClusterConfig,
     observed: &'a Observed,
@@ -65,7 +73,7 @@ impl Comparison<'_> {
         for (node, registered) in &self.config.nodes {
             let node = *node;
             let seen = self.observed.node(node);
-            if let Some(sign) = self.absence(seen)
+            if let Some(sign) = self.observed.absence(node, self.now)
                 && serving.contains(&node)
             {
                 found.push(Discrepancy::SeemsDead { node, sign });
@@ -83,6 +91,9 @@ impl Comparison<'_> {
             if seen.is_full() && seen.is_reporting(self.now) {
                 found.push(Discrepancy::DiskFull { node });
             }
+            if self.observed.probes.port(node) == Port::Closed {
+                found.push(Discrepancy::PortClosed { node });
+            }
             let serves = follow.contains(&node) || serving.contains(&node);
             self.versions(node, seen, serves, found);
             if let Some(refusal) = &seen.refusal {
@@ -92,14 +103,6 @@ impl Comparison<'_> {
                     reason: refusal.reason.clone(),
                 });
             }
-        }
-    }
-
-    fn absence(&self, seen: Option<&ObservedNode>) -> Option<AbsenceReason> {
-        match seen {
-            None => Some(AbsenceReason::NeverCame),
-            Some(seen) if !seen.is_connected() => Some(AbsenceReason::Broken),
-            Some(seen) => seen.is_silent(self.now).then_some(AbsenceReason::Silent),
         }
     }
 
@@ -285,10 +288,8 @@ impl Comparison<'_> {
         {
             return;
         }
-        let mut living = record.in_sync().iter().filter(|node| {
-            let seen = self.observed.node(**node);
-            self.absence(seen).is_none()
-        });
+        let in_sync = record.in_sync().iter();
+        let mut living = in_sync.filter(|node| self.observed.absence(**node, self.now).is_none());
         match (living.next(), living.next()) {
             (None, _) => found.push(Discrepancy::Blocked { shard }),
             (Some(last), None) if behind.contains(last) => {
@@ -296,6 +297,18 @@ impl Comparison<'_> {
             }
             _ => {}
         }
+        let lasted = self.standstill(chain);
+        if lasted >= ALARM_AFTER {
+            found.push(Discrepancy::NotCommitting { shard, lasted });
+        }
+    }
+
+    /// Returns the time for which the chain has been unable to commit, as far as its first reporting
+    /// member shows.
+    fn standstill(&self, chain: &ChainConfig) -> Duration {
+        let mut members = (chain.members.iter()).filter_map(|m| self.observed.node(m.node));
+        let first = members.find(|seen| seen.is_reporting(self.now));
+        first.map_or(Duration::ZERO, |s| s.standstill(chain.shard, self.now))
     }
 
     fn learners(&self, chain: &ChainConfig, record: &ShardRecord, found: &mut Vec<Discrepancy>) {
@@ -334,23 +347,50 @@ impl Comparison<'_> {
                     && seen.is_none_or(|seen| Some(seen.disk) == registered)
             };
             let all_in_sync = chain.members.iter().all(|member| is_in_sync(member.node));
-            let seen = self.observed.node(node);
-            let Some(seen) = seen.filter(|s| s.is_reporting(self.now)) else {
-                continue;
-            };
             let in_time = all_in_sync || self.desired.has_mutant(Mutant::AppendBeforeInSync);
-            if !in_time || chain.phase == ChainPhase::Creating || seen.disk != learner.disk {
-                continue;
-            }
-            if let Some(lag) = self.caught_up(chain, node, seen) {
-                found.push(Discrepancy::CaughtUp {
-                    shard,
-                    node,
-                    disk: learner.disk,
-                    lag,
-                });
+            if in_time && chain.phase == ChainPhase::Serving {
+                found.extend(self.progress(chain, learner));
             }
         }
+    }
+
+    /// Returns a discrepancy for a learner that has caught up, or that is not on its way there.
+    fn progress(&self, chain: &ChainConfig, learner: &Learner) -> Option<Discrepancy> {
+        let Learner { shard, node, disk } = *learner;
+        let seen = self.observed.node(node);
+        let idle = seen.map_or(Duration::ZERO, |seen| seen.standstill(shard, self.now));
+        let seen = seen.filter(|seen| seen.is_reporting(self.now) && seen.disk == disk);
+        // The tail will be its predecessor. Over a broken link it would never get in sync, and would
+        // block every write.
+        let tail = chain.tail()?.node;
+        let has_link = !self.reachability.is_broken(tail, node) && self.reachability.is_heard(tail);
+        if let Some(lag) = seen.and_then(|seen| self.caught_up(chain, seen))
+            && (has_link || self.desired.has_mutant(Mutant::LearnerAppendedEarly))
+        {
+            return Some(Discrepancy::CaughtUp {
+                shard,
+                node,
+                disk,
+                lag,
+            });
+        }
+        // At a low rate limit, a chunk waits for those of all the node's other transfers.
+        let queued_bytes = (LEARNERS_PER_NODE_MAX * VALUE_BYTES_MAX) as u64;
+        let queued_secs = queued_bytes / self.config.settings.repair_bytes_per_s.max(1);
+        let is_stuck = !has_link
+            || seen.is_none_or(|seen| seen.replica(shard).is_none())
+            || idle >= LEARNER_IDLE_MAX + Duration::from_secs(queued_secs);
+        // A learner is not to blame for a chain that does not serve, a tail that may not know of it,
+        // or its own late push.
+        let is_excused = !self.observed.is_reporting(tail, self.now)
+            || self.standstill(chain) >= ALARM_AFTER
+            || self.observed.backlog.waiting().contains(&node);
+        (is_stuck && !is_excused).then_some(Discrepancy::StuckLearner {
+            shard,
+            node,
+            idle,
+            cut_off_from: (!has_link).then_some(tail),
+        })
     }
 
     fn is_long_gone(&self, node: NodeId) -> bool {
@@ -367,7 +407,7 @@ impl Comparison<'_> {
     ///
     /// Reports are a second apart, which is many records under load. The chain's commit point is
     /// therefore extrapolated to the time of the learner's report, using the commit rate.
-    fn caught_up(&self, chain: &ChainConfig, node: NodeId, learner: &ObservedNode) -> Option<u64> {
+    fn caught_up(&self, chain: &ChainConfig, learner: &ObservedNode) -> Option<u64> {
         let shard = chain.shard;
         let replica = learner.replica(shard)?;
         let reported = learner.last.as_ref()?;
@@ -380,12 +420,6 @@ impl Comparison<'_> {
             || replica.copying
             || uptime <= LEASE_MAX
         {
-            return None;
-        }
-        // The tail will be its predecessor. Over a broken link it would never get in sync, and
-        // would block every write.
-        let tail = chain.tail()?.node;
-        if is_broken(self.observed, tail, node) {
             return None;
         }
         let members = chain.members.iter();

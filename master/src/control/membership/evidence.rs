@@ -4,8 +4,9 @@ use catena_proto::config::ChainPhase;
 use catena_proto::ids::{Epoch, NodeId, ShardId};
 use catena_proto::time::Mono;
 
-use crate::control::observe::failure_detector::confirming_peer;
+use crate::control::observe::reachability::{Reachability, Unheard};
 use crate::control::observe::{Observed, ObservedNode};
+use crate::control::round::Round;
 use crate::control::split;
 use crate::state::{Evidence, MasterState, Mutant, PendingSplit};
 
@@ -58,16 +59,61 @@ pub fn removal_evidence(
     node: NodeId,
     now: Mono,
 ) -> Result<Evidence, String> {
-    evidence(desired, observed, shard, node, now).map_err(|error| error.to_string())
+    let sources = Sources {
+        desired,
+        observed,
+        reachability: &Reachability::of(desired, observed, now),
+        now,
+    };
+    gather(sources, shard, node, |_| true).map_err(|error| error.to_string())
 }
 
-pub(crate) fn evidence(
-    desired: &MasterState,
-    observed: &Observed,
+/// Like [`removal_evidence`], for the removal of one member by a controller.
+pub(in crate::control) fn evidence(
+    round: &Round<'_>,
     shard: ShardId,
     node: NodeId,
-    now: Mono,
 ) -> Result<Evidence, NoEvidence> {
+    evidence_among(round, shard, node, |_| true)
+}
+
+/// Like [`evidence`], when several members leave at once. It rests on a member that `stays`.
+pub(super) fn evidence_among(
+    round: &Round<'_>,
+    shard: ShardId,
+    node: NodeId,
+    stays: impl Fn(NodeId) -> bool,
+) -> Result<Evidence, NoEvidence> {
+    let sources = Sources {
+        desired: round.desired,
+        observed: round.observed,
+        reachability: &round.reachability,
+        now: round.now,
+    };
+    gather(sources, shard, node, stays)
+}
+
+/// The knowledge from which evidence is built.
+#[derive(Clone, Copy)]
+struct Sources<'a> {
+    desired: &'a MasterState,
+    observed: &'a Observed,
+    reachability: &'a Reachability,
+    now: Mono,
+}
+
+fn gather(
+    sources: Sources<'_>,
+    shard: ShardId,
+    node: NodeId,
+    stays: impl Fn(NodeId) -> bool,
+) -> Result<Evidence, NoEvidence> {
+    let Sources {
+        desired,
+        observed,
+        reachability,
+        now,
+    } = sources;
     let no_member = NoEvidence::NotMember { shard, node };
     let Some((config, record)) = desired.config().zip(desired.shard(shard)) else {
         return Err(no_member);
@@ -103,8 +149,7 @@ pub(crate) fn evidence(
     }
 
     let last_sign = observed.last_sign(node);
-    let seen = observed.node(node);
-    let gone = seen.is_none_or(|seen| !seen.is_connected() || seen.is_silent(now));
+    let gone = observed.absence(node, now).is_some();
     let is_current =
         |seen: &ObservedNode| seen.replica(shard).is_some_and(|r| r.epoch == chain.epoch);
     // A survivor must be reporting with the disk in its member entry. If the suspect is
@@ -112,7 +157,7 @@ pub(crate) fn evidence(
     let staying: Vec<(NodeId, &ObservedNode)> = chain
         .members
         .iter()
-        .filter(|m| m.node != node && in_sync.contains(&m.node))
+        .filter(|m| m.node != node && stays(m.node) && in_sync.contains(&m.node))
         .filter_map(|m| {
             let seen = observed.node(m.node)?;
             let newer = seen.last.as_ref().is_some_and(|r| r.at > last_sign);
@@ -127,8 +172,7 @@ pub(crate) fn evidence(
         .collect();
     let current = staying.iter().find(|(_, seen)| is_current(seen));
 
-    if gone
-        && let Ok(witness) = confirming_peer(config, observed, node, now)
+    if let Some(Unheard::Absent(witness)) = reachability.unheard(node)
         // Prefer a survivor in the current epoch; all of them are in sync.
         && let Some((survivor, seen)) = current.or_else(|| staying.first())
     {

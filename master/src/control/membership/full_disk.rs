@@ -15,10 +15,10 @@ use catena_proto::ids::{NodeId, ShardId};
 
 use super::budget::TransferBudget;
 use super::candidates::{choose, ineligibility};
+use crate::control::alarms::Subject;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::discrepancy::RebalanceStep;
-use crate::control::limits::{ALARM_AFTER, FULL_REPLACED_AFTER, NEW_LEADER_GRACE};
-use crate::control::observe::history::{DISK_OF_NODE, disk_of};
+use crate::control::limits::{ALARM_AFTER, FULL_REPLACED_AFTER};
 use crate::control::round::Round;
 use crate::state::ShardRecord;
 
@@ -27,7 +27,8 @@ use crate::state::ShardRecord;
 pub(crate) enum Remedy {
     /// The member is removed now; the other members can accept writes.
     Remove,
-    /// A spare joins first, since the member is the only one or other members are full too.
+    /// A spare joins first, since the others could not accept writes: there are none, they are full
+    /// too, or they cannot reach each other.
     Move,
     /// The chain has to finish a repair or a move first.
     Wait,
@@ -74,7 +75,10 @@ impl Spares {
         if chain.members.len() < wanted || others().any(|n| !record.in_sync().contains(&n)) {
             return Remedy::Wait;
         }
-        if chain.members.len() == 1 || others().any(|n| round.full.contains_key(&n)) {
+        if chain.members.len() == 1
+            || others().any(|n| round.full.contains_key(&n))
+            || round.reachability.needs(chain, node)
+        {
             let is_idle = !has_replacement
                 && learners.is_empty()
                 && record.moves().is_empty()
@@ -137,27 +141,17 @@ pub(crate) fn moves(round: &Round<'_>, moves_max: usize) -> Vec<(String, Rebalan
     moves.take(moves_max).collect()
 }
 
-/// Returns true if a former member of `shard` has a full disk. The chain then does not wait for
-/// that node to return.
-pub(crate) fn has_lost_full_member(round: &Round<'_>, shard: ShardId) -> bool {
-    let mut full = round.full.keys();
-    full.any(|node| round.history.left.contains_key(&(shard, *node)))
-}
-
 /// Raises an alarm for each full node. The event log then shows how often a disk has filled.
 pub(crate) fn raise_alarms(round: &mut Round<'_>) {
-    let age = round.full.iter().filter(|(_, span)| **span >= ALARM_AFTER);
-    // An open alarm continues under a new leader, or one incident would count as two.
-    let is_new_leader = round.now.since(round.observed.leader_since()) < NEW_LEADER_GRACE;
-    let open = round.history.open.keys();
-    let open = open.filter_map(|(_, subject)| disk_of(subject));
-    let open = open.filter(|node| is_new_leader || round.full.contains_key(node));
-    let nodes: Vec<NodeId> = age.map(|(node, _)| *node).chain(open).collect();
-    for node in nodes {
-        let cause = format!(
-            "{}, so its chains refuse writes: free space on it, or start a spare node",
-            Discrepancy::DiskFull { node }
-        );
-        round.alarms.alarm(format!("{DISK_OF_NODE}{node}"), cause);
+    for (node, age) in &round.full {
+        // An open alarm continues under a new leader, or one incident would count as two.
+        let subject = Subject::Disk(*node);
+        if *age >= ALARM_AFTER || round.logged_alarms.is_raised(subject) {
+            let cause = format!(
+                "{}, so its chains refuse writes: free space on it, or start a spare node",
+                Discrepancy::DiskFull { node: *node }
+            );
+            round.alarms.alarm(subject, cause);
+        }
     }
 }

@@ -38,7 +38,7 @@ pub(crate) fn run(round: &mut Round<'_>) {
             .filter_map(|chain| {
                 // Missing evidence arrives with a peer's next report. Otherwise the node stops as a
                 // member.
-                let found = evidence(round.desired, round.observed, chain.shard, *node, round.now);
+                let found = evidence(round, chain.shard, *node);
                 Some((chain.shard, found.ok()?))
             })
             .collect();

@@ -4,19 +4,24 @@
 //! member to improve balance; that is the job of `placement`.
 
 mod admit;
+pub(super) mod blocked;
 pub(super) mod budget;
 pub(super) mod candidates;
 mod compare;
 pub(super) mod deletion;
 pub(super) mod evidence;
-pub(super) mod exclude;
+mod exclude;
+pub(super) mod exclusion_budget;
+mod faults;
 pub(super) mod full_disk;
+mod learners;
 mod leave;
 mod lost_split;
 pub(crate) mod recovery;
 pub(super) mod register;
 pub(super) mod slow;
 mod stale;
+mod subchain;
 pub(super) mod sync;
 
 pub(super) use self::compare::compare;
@@ -31,8 +36,15 @@ pub(super) fn run(round: &mut Round<'_>) {
     leave::run(round);
     exclude::run(round);
     stale::reissue(round);
+    admit::run(round);
+}
+
+/// Raises the alarms that apply in this round, also while the controller is paused.
+pub(super) fn raise_alarms(round: &mut Round<'_>) {
+    blocked::raise_alarms(round);
+    stale::raise_alarms(round);
     slow::raise_alarms(round);
     full_disk::raise_alarms(round);
+    learners::raise_alarms(round);
     super::split::raise_alarms(round);
-    admit::run(round);
 }

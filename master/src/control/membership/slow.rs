@@ -1,39 +1,32 @@
-//! Remedies for slow members: alarms, eviction, and the conditions for a return.
+//! Remedies for slow and stalled members: alarms, and their removal or replacement.
 //!
-//! Detection is in `observe::slow`. This module only decides. Removals go through `exclude` and
-//! moves through `placement`, with their budgets.
+//! The node's state says whether one is due. Removals go through `exclude`, and moves through
+//! `placement`.
 
 use std::collections::BTreeSet;
 
-use catena_proto::config::{ChainConfig, ChainPhase, Learner};
-use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::config::{ChainConfig, ChainPhase};
+use catena_proto::ids::NodeId;
 
 use super::budget::TransferBudget;
 use super::candidates::choose;
-use super::exclude::{Suspect, has_healed};
+use super::faults::{Fault, FaultKind};
+use crate::control::alarms::Subject;
 use crate::control::discrepancy::{Discrepancy, RebalanceStep, SlowComponent};
-use crate::control::limits::{
-    DISK_HUNG_AFTER, EVICTED_DISK_MIN, EVICTION_LEAVES_MIN, SLOW_ALARM_AFTER, SLOW_EVICTED_AFTER,
-    SLOW_FACTOR, STALL_EXCLUDED_AFTER,
-};
-use crate::control::observe::history::{AlarmKind, SLOW_MEMBER};
-use crate::control::observe::slow::{disk_wait, is_clearly_slow, is_link_too_slow};
+use crate::control::limits::{EVICTION_LEAVES_MIN, SLOW_ALARM_AFTER, SLOW_FACTOR};
+use crate::control::observe::node_state::NodeState;
+use crate::control::observe::slow::{disk_wait, is_clearly_slow};
 use crate::control::round::Round;
 use crate::state::{Mutant, ShardRecord};
 
 /// Raises an alarm for each node that has been slow for long enough.
 pub(super) fn raise_alarms(round: &mut Round<'_>) {
     for discrepancy in round.found {
-        let Discrepancy::Slow { node, part, .. } = discrepancy else {
+        let Discrepancy::Slow { node, part, .. } = *discrepancy else {
             continue;
         };
-        let subject = format!("node {node}");
-        let is_raised = round
-            .history
-            .open
-            .contains_key(&(AlarmKind::Alarm, subject.clone()));
-        let long = round.age(discrepancy) >= SLOW_ALARM_AFTER;
-        if is_raised || (long && is_clearly_slow(discrepancy)) {
+        let is_due = round.age(discrepancy) >= SLOW_ALARM_AFTER && is_clearly_slow(discrepancy);
+        if is_due || round.logged_alarms.is_raised(Subject::Node(node)) {
             let part = match part {
                 SlowComponent::Log => "disk",
                 SlowComponent::Link => "network link and its load",
@@ -41,115 +34,83 @@ pub(super) fn raise_alarms(round: &mut Round<'_>) {
             let cause = format!(
                 "{discrepancy}: check its {part}, or drain it (`catena node drain {node}`)"
             );
-            round.alarms.alarm(subject, cause);
+            round.alarms.alarm(Subject::Node(node), cause);
         }
     }
 }
 
-/// Returns the members whose disk has stalled or that have long been too slow, each with the chains
-/// that can spare it.
-pub(super) fn suspects(round: &Round<'_>) -> Vec<Suspect> {
-    let slow = round.too_slow.iter();
-    let members = slow.filter(|(node, _)| round.serving.contains(node));
-    let suspects = members.filter_map(|(node, slow)| {
-        let (node, stall) = (*node, round.health(*node).disk_stall);
-        let is_slow = is_due(round, node, slow);
-        let is_stalled =
-            stall >= STALL_EXCLUDED_AFTER && !round.desired.has_mutant(Mutant::StalledDiskStays);
-        if !is_slow && !is_stalled {
+/// Returns the members that are stalled or due for eviction, each with the chains that can spare it.
+pub(super) fn faults<'a>(round: &'a Round<'_>) -> impl Iterator<Item = (NodeId, Fault)> + 'a {
+    round.found.iter().filter_map(|slow| {
+        let Discrepancy::Slow { node, .. } = *slow else {
             return None;
-        }
+        };
+        let stall = round.health(node).disk_stall;
+        let (kind, why) = match round.state(node) {
+            NodeState::Stalled if !round.desired.has_mutant(Mutant::StalledDiskStays) => {
+                let ms = stall.as_millis();
+                let why = format!("the disk of node {node} has not responded for {ms} ms");
+                (FaultKind::Stalled, why)
+            }
+            _ if may_evict(round, node) => (FaultKind::Slow, format!("SLOW_MEMBER: {slow}")),
+            _ => return None,
+        };
+        // A chain gains nothing if its other members share the stall.
         let is_fast = |other| {
             let wait = disk_wait(round.observed, other, round.now);
-            wait.is_some_and(|wait| wait.saturating_mul(SLOW_FACTOR) <= stall)
+            kind == FaultKind::Slow || wait.is_some_and(|wait| wait * SLOW_FACTOR <= stall)
         };
-        let chains = round.config.chains.values().filter(|chain| {
-            can_spare(round, chain, node) && (is_slow || others(chain, node).all(is_fast))
+        let chains = round.desired.chains_with_records();
+        let chains = chains.filter(|(chain, record)| {
+            can_spare(round, chain, record, node) && others(chain, node).all(is_fast)
         });
-        let why = if is_slow {
-            format!("{SLOW_MEMBER}: {slow}")
-        } else {
-            let ms = stall.as_millis();
-            format!("the disk of node {node} has not responded for {ms} ms")
-        };
-        Some(Suspect {
-            node,
+        let fault = Fault {
+            kind,
             why,
-            age: round.age(slow),
-            shards: Some(chains.map(|chain| chain.shard).collect()),
-        })
-    });
-    suspects.collect()
+            since: round.since(slow),
+            shards: Some(chains.map(|(chain, _)| chain.shard).collect()),
+        };
+        Some((node, fault))
+    })
 }
 
-/// Returns a move for a slow member whose chain is too short to evict it first.
+/// Returns a move for a slow member whose chain cannot evict it first: it is too short, or the member
+/// stands between two that cannot reach each other.
 pub(in crate::control) fn replacement(round: &Round<'_>, node: NodeId) -> Option<RebalanceStep> {
-    let slow = round.too_slow.get(&node)?;
     let wanted = round.desired.replicas_wanted();
-    if wanted > EVICTION_LEAVES_MIN || !is_due(round, node, slow) {
+    if !may_evict(round, node) {
         return None;
     }
     let budget = TransferBudget::of(round, BTreeSet::new()).without_budget();
-    round.config.chains.values().find_map(|chain| {
-        let (shard, record) = (chain.shard, round.desired.shard(chain.shard)?);
+    (round.desired.chains_with_records()).find_map(|(chain, record)| {
         let is_settled = chain.members.len() == wanted
             && record.in_sync().len() == wanted
             && record.moves().is_empty()
-            && !budget.has_learner(shard);
-        chain.position(node).filter(|_| is_settled)?;
+            && !budget.has_learner(chain.shard);
+        let can_evict = || wanted > EVICTION_LEAVES_MIN && !round.reachability.needs(chain, node);
+        if !is_settled || chain.position(node).is_none() || can_evict() {
+            return None;
+        }
         let (to, _) = choose(round, chain, record, &budget, true)?;
-        let step = RebalanceStep::Move {
-            shard,
+        round.is_sound(to).then_some(RebalanceStep::Move {
+            shard: chain.shard,
             from: node,
             to,
-        };
-        (!round.too_slow.contains_key(&to)).then_some(step)
-    })
-}
-
-/// Returns true if the node has been too slow for long enough, and no other eviction is unfinished.
-fn is_due(round: &Round<'_>, node: NodeId, slow: &Discrepancy) -> bool {
-    let is_lasting = match slow {
-        // One stall does not count, and in an idle chain the others have no recent measurement.
-        Discrepancy::Slow {
-            part: SlowComponent::Log,
-            others,
-            ..
-        } => {
-            let least = EVICTED_DISK_MIN.max(others.saturating_mul(SLOW_FACTOR));
-            round.health(node).disk_latency >= least && has_writes(round, node)
-        }
-        _ => true,
-    };
-    let mut exclusions = round.history.exclusions.iter();
-    is_slow_by_itself(round, node)
-        && is_lasting
-        && !exclusions.any(|other| {
-            other.node != node && is_resting(round, other.node) && !has_healed(round, other.shard)
-        })
-}
-
-/// Returns true if a node that is too slow has been so for long enough, and is not receiving a copy.
-pub(super) fn is_slow_by_itself(round: &Round<'_>, node: NodeId) -> bool {
-    let is_caught_up = |learner: &Learner| {
-        round.found.iter().any(|discrepancy| {
-            matches!(discrepancy, Discrepancy::CaughtUp { shard, node, .. }
-                if (*shard, *node) == (learner.shard, learner.node))
-        })
-    };
-    let mut learners = round.config.learners.iter();
-    let is_copying = round.health(node).has_bulk_traffic
-        && learners.any(|learner| learner.node == node && !is_caught_up(learner));
-    round.too_slow_for(node) >= Some(SLOW_EVICTED_AFTER) && !is_copying
-}
-
-fn has_writes(round: &Round<'_>, node: NodeId) -> bool {
-    round.observed.node(node).is_some_and(|seen| {
-        let mut replicas = seen.last.iter().flat_map(|last| &last.report.replicas);
-        replicas.any(|replica| {
-            replica.last > replica.commit || seen.commits_per_second(replica.shard) > 0
         })
     })
+}
+
+/// Returns true if the node's eviction is due, and the chains of all other slow nodes have healed.
+fn may_evict(round: &Round<'_>, node: NodeId) -> bool {
+    let is_unfinished = |other: NodeId| {
+        other != node
+            && round.ledger.is_out(other)
+            && round.is_healthy(other)
+            && round.state(other) != NodeState::Healthy
+    };
+    let mut exclusions = round.ledger.exclusions();
+    matches!(round.state(node), NodeState::Slow { is_due: true, .. })
+        && !exclusions.any(|(shard, other)| is_unfinished(other.node) && !round.has_healed(shard))
 }
 
 fn others(chain: &ChainConfig, node: NodeId) -> impl Iterator<Item = NodeId> {
@@ -158,50 +119,9 @@ fn others(chain: &ChainConfig, node: NodeId) -> impl Iterator<Item = NodeId> {
 }
 
 /// Returns true if the chain keeps enough healthy in-sync members without `node`.
-fn can_spare(round: &Round<'_>, chain: &ChainConfig, node: NodeId) -> bool {
-    let in_sync = round.desired.shard(chain.shard).map(ShardRecord::in_sync);
-    let stays = |other: &NodeId| {
-        in_sync.is_some_and(|in_sync| in_sync.contains(other)) && round.is_healthy(*other)
-    };
+fn can_spare(round: &Round<'_>, chain: &ChainConfig, record: &ShardRecord, node: NodeId) -> bool {
+    let stays = |other: &NodeId| record.in_sync().contains(other) && round.is_healthy(*other);
     chain.phase == ChainPhase::Serving
         && chain.position(node).is_some()
         && others(chain, node).filter(stays).count() >= EVICTION_LEAVES_MIN
-}
-
-/// Returns true if the node is excluded only because it is slow. It can still rejoin a chain that
-/// needs it, so it is not out of service.
-pub(super) fn is_resting(round: &Round<'_>, node: NodeId) -> bool {
-    round.history.out.contains(&node)
-        && (round.history.is_evicted(node) || round.too_slow.contains_key(&node))
-        && round.is_healthy(node)
-        && round.health(node).disk_stall < DISK_HUNG_AFTER
-}
-
-/// Returns true if the node is too slow for a chain, or was evicted and has not been fast for long. A
-/// chain that is down to one member takes any node whose disk responds.
-pub(super) fn is_distrusted(round: &Round<'_>, record: &ShardRecord, node: NodeId) -> bool {
-    // Its own catch-up does not excuse the link for which it may have been evicted.
-    let has_slow_link = |d: &Discrepancy| d.node() == Some(node) && is_link_too_slow(d);
-    let is_slow = round.too_slow.contains_key(&node)
-        || round.history.slow_backoff(node, round.wall).is_some()
-        || (round.history.is_evicted(node)
-            && (round.too_slow_for(node).is_some() || round.found.iter().any(has_slow_link)));
-    let is_needed =
-        record.in_sync().len() < EVICTION_LEAVES_MIN.min(round.desired.replicas_wanted());
-    is_slow && (!is_needed || round.health(node).disk_stall >= DISK_HUNG_AFTER)
-}
-
-/// Returns true if a learner is fast enough to become a member. Only as a learner does an evicted
-/// node have links to measure.
-pub(super) fn may_append(round: &Round<'_>, shard: ShardId, node: NodeId) -> bool {
-    let Some((chain, record)) = round.shard(shard) else {
-        return false;
-    };
-    let is_measured = || {
-        let tail = chain.tail().and_then(|tail| round.observed.node(tail.node));
-        tail.and_then(|seen| seen.link(node)?.pace.link).is_some()
-    };
-    record.wanted().contains(&node)
-        || (!is_distrusted(round, record, node)
-            && (!round.history.is_evicted(node) || is_measured()))
 }

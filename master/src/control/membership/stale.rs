@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use catena_proto::ids::NodeId;
+use catena_proto::ids::{NodeId, ShardId};
 
+use crate::control::alarms::Subject;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::limits::{PUSH_RETRY_AFTER, REISSUE_INTERVAL, STALE_EXCLUDED_AFTER};
-use crate::control::observe::history::wall_distance;
 use crate::control::round::Round;
 use crate::state::ChainStep;
+use crate::state::ledger::is_within;
 
 /// Repeats the push to each stale node, which is the mildest remedy.
 pub(super) fn retry_pushes(round: &mut Round<'_>) {
@@ -26,30 +27,58 @@ pub(super) fn retry_pushes(round: &mut Round<'_>) {
     }
 }
 
-/// Handles a stale last in-sync member, which cannot be excluded: raises an alarm and reissues the
-/// chain in a new epoch.
+/// Returns true if the node is reporting and has had enough time to accept its push. A master that
+/// is slow to push must not blame the node. Silent nodes are left to failure detection.
+pub(super) fn had_time_to_accept(round: &Round<'_>, node: NodeId) -> bool {
+    round.observed.node(node).is_some_and(|seen| {
+        // An acknowledgment precedes the report that shows whether the config is in effect.
+        let due = round.observed.position_due(node, round.desired.position());
+        let has_it = (seen.last.as_ref()).is_some_and(|last| {
+            let (acked, effective) = (last.report.acked, last.report.effective);
+            // While the config keeps changing, no report is of the newest one.
+            acked >= due || (seen.acked >= due && effective < acked)
+        });
+        let unanswered = seen.unanswered_since;
+        let long = unanswered.is_some_and(|at| round.now.since(at) >= STALE_EXCLUDED_AFTER);
+        let refuses = seen.refusal.is_some();
+        seen.is_reporting(round.now)
+            && !seen.is_catching_up(round.now)
+            && (has_it || long || refuses)
+    })
+}
+
+/// Returns the last in-sync members that have long been stale. They cannot be excluded.
+fn last_in_sync(round: &Round<'_>) -> Vec<(ShardId, NodeId)> {
+    let stale = round.found.iter().filter_map(|found| match *found {
+        Discrepancy::LastInSyncStale { shard, node } => {
+            (round.age(found) >= STALE_EXCLUDED_AFTER).then_some((shard, node))
+        }
+        _ => None,
+    });
+    stale.collect()
+}
+
+/// Reissues, in a new epoch, each chain whose last in-sync member is stale.
 pub(super) fn reissue(round: &mut Round<'_>) {
-    for discrepancy in round.found {
-        let Discrepancy::LastInSyncStale { shard, node } = discrepancy else {
-            continue;
-        };
-        if round.age(discrepancy) < STALE_EXCLUDED_AFTER {
-            continue;
+    for (shard, node) in last_in_sync(round) {
+        let reissued_at = round.ledger.shards.get(&shard).and_then(|e| e.reissued_at);
+        if !is_within(reissued_at, REISSUE_INTERVAL, round.wall) {
+            let reason = describe_lag(round, node);
+            let cause = format!("{reason}; shard {shard} is reissued for its last in-sync member");
+            round.reconfigure(shard, cause, ChainStep::Reissue);
         }
-        let reason = describe_lag(round, *node);
-        round.alarms.alarm(
-            format!("shard {shard} node {node}"),
-            format!(
-                "{reason}; it is the last in-sync member of shard {shard} and is not \
-                     excluded: fix or restart it"
-            ),
+    }
+}
+
+/// Raises an alarm for each chain whose last in-sync member is stale.
+pub(super) fn raise_alarms(round: &mut Round<'_>) {
+    for (shard, node) in last_in_sync(round) {
+        let cause = format!(
+            "{}; it is the last in-sync member of shard {shard} and is not excluded: fix or \
+             restart it",
+            describe_lag(round, node)
         );
-        let recent = round.history.reissued.get(shard);
-        if recent.is_some_and(|at| wall_distance(round.wall, *at) < REISSUE_INTERVAL) {
-            continue;
-        }
-        let cause = format!("{reason}; shard {shard} is reissued for its last in-sync member");
-        round.reconfigure(*shard, cause, ChainStep::Reissue);
+        round.alarms.alarm(Subject::Replica(shard, node), cause);
     }
 }
 

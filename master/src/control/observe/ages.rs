@@ -1,7 +1,6 @@
 //! Tracks how long each discrepancy has lasted, so that controllers can apply timeouts.
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use catena_proto::config::ConfigPosition;
@@ -9,9 +8,7 @@ use catena_proto::ids::{Epoch, NodeId, ShardId};
 use catena_proto::time::Mono;
 
 use super::Observed;
-use super::slow::is_too_slow;
 use crate::control::discrepancy::{Discrepancy, DropReason};
-use crate::control::limits::SLOW_TRUSTED_AFTER;
 
 /// The identity of a discrepancy across comparisons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -88,9 +85,6 @@ impl Discrepancy {
 #[derive(Clone, Debug, Default)]
 pub struct DiscrepancyAges {
     entries: BTreeMap<Key, Entry>,
-    /// The last unbroken period in which each node was too slow, unless that is long over.
-    too_slow: BTreeMap<NodeId, RangeInclusive<Mono>>,
-    recorded_at: Mono,
 }
 
 impl DiscrepancyAges {
@@ -106,25 +100,6 @@ impl DiscrepancyAges {
             let seen = observed.node(node);
             seen.is_some_and(|seen| !seen.is_connected() || seen.last.is_none())
         });
-        let before = std::mem::replace(&mut self.recorded_at, now);
-        let too_slow = found.iter().filter(|d| is_too_slow(d, observed));
-        for node in too_slow.filter_map(Discrepancy::node) {
-            let unbroken = self
-                .too_slow
-                .get(&node)
-                .filter(|period| *period.end() == before);
-            let since = unbroken.map_or(now, |period| *period.start());
-            self.too_slow.insert(node, since..=now);
-        }
-        self.too_slow
-            .retain(|_, period| now.since(*period.end()) < SLOW_TRUSTED_AFTER);
-    }
-
-    /// Returns the length of the period in which a node is or recently was too slow. It is shorter
-    /// than the age of its discrepancy if the node was mildly slow before.
-    pub(crate) fn too_slow_for(&self, node: NodeId) -> Option<Duration> {
-        let period = self.too_slow.get(&node)?;
-        Some(period.end().since(*period.start()))
     }
 
     fn update(&mut self, found: &[Discrepancy], now: Mono, is_unheard: impl Fn(NodeId) -> bool) {

@@ -1,15 +1,17 @@
-//! Observed state: what the leader has learned from node reports and from the event log.
+//! Observed state: what the leader has learned from node reports and probes.
 //!
-//! Failure detection and slow-node detection are derived from it here. Nothing in this module
-//! proposes a command.
+//! The picture of who can reach whom, and each node's state, are derived from it here. Nothing in
+//! this module proposes a command.
 
 mod ages;
-pub(super) mod failure_detector;
 mod held_configs;
-pub(super) mod history;
 mod load_history;
+pub(super) mod node_state;
 mod observed;
+pub(super) mod probes;
+mod progress;
 mod push_backlog;
+pub(super) mod reachability;
 mod shard_load;
 pub(super) mod slow;
 

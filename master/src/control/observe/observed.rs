@@ -17,10 +17,16 @@ use catena_proto::time::Mono;
 
 use super::held_configs::HeldConfigs;
 use super::load_history::LoadHistory;
+use super::node_state::NodeStates;
+use super::probes::Probes;
+use super::progress::Standstills;
 use super::push_backlog::PushBacklog;
+use super::{reachability, slow};
+use crate::control::discrepancy::{AbsenceReason, Discrepancy};
 use crate::control::limits::{
     COMMITS_PER_SECOND_MAX, PUSH_RETRY_AFTER, RATE_SPAN_MIN, SILENT_AFTER,
 };
+use crate::state::{MasterState, WallMs};
 
 /// The leader's observations of all nodes in its term; bounded by [`NODES_MAX`].
 #[derive(Clone, Debug)]
@@ -31,6 +37,8 @@ pub struct Observed {
     held_configs: HeldConfigs,
     load_history: LoadHistory,
     pub(crate) backlog: PushBacklog,
+    pub(crate) probes: Probes,
+    states: NodeStates,
 }
 
 /// The state of a node's stream to this leader.
@@ -91,6 +99,7 @@ pub struct ObservedNode {
     pub last: Option<ReceivedReport>,
     /// The commit points of an earlier report, for computing the commit rate.
     commits_before: Option<(Mono, BTreeMap<ShardId, Seq>)>,
+    standstills: Standstills,
     /// The newest config position pushed to the node.
     pub sent: ConfigPosition,
     /// The time of the latest push.
@@ -197,6 +206,13 @@ impl ObservedNode {
         report.replicas.get(at).filter(|r| r.shard == shard)
     }
 
+    /// Returns the time for which the node's reports have shown its replica of `shard` waiting without
+    /// progress.
+    pub(crate) fn standstill(&self, shard: ShardId, now: Mono) -> Duration {
+        let since = self.standstills.since(shard);
+        since.map_or(Duration::ZERO, |since| now.since(since))
+    }
+
     /// Returns the entry for the link to `peer` in the newest report.
     #[must_use]
     pub fn link(&self, peer: NodeId) -> Option<&LinkReport> {
@@ -239,6 +255,8 @@ impl Observed {
             held_configs: HeldConfigs::default(),
             load_history: LoadHistory::default(),
             backlog: PushBacklog::default(),
+            probes: Probes::default(),
+            states: NodeStates::default(),
         }
     }
 
@@ -277,6 +295,15 @@ impl Observed {
         self.node(node).is_some_and(|seen| seen.is_reporting(now))
     }
 
+    /// Returns the reason why this leader does not hear `node`, or `None` if it does.
+    pub(crate) fn absence(&self, node: NodeId, now: Mono) -> Option<AbsenceReason> {
+        match self.node(node) {
+            None => Some(AbsenceReason::NeverCame),
+            Some(seen) if !seen.is_connected() => Some(AbsenceReason::Broken),
+            Some(seen) => seen.is_silent(now).then_some(AbsenceReason::Silent),
+        }
+    }
+
     /// Returns the time of the last frame from `node`, or the start of this term if there was none.
     #[must_use]
     pub fn last_sign(&self, node: NodeId) -> Mono {
@@ -309,6 +336,7 @@ impl Observed {
             speaks: open.speaks.clone(),
             last: None,
             commits_before: None,
+            standstills: Standstills::default(),
             sent: open.position,
             sent_at: None,
             unanswered_since: None,
@@ -335,7 +363,7 @@ impl Observed {
                 .filter(|r| !r.is_overcome(before.acked, open.position));
             if before.incarnation == open.incarnation {
                 (seen.last, seen.commits_before) = (before.last, before.commits_before);
-                seen.effective = before.effective;
+                (seen.effective, seen.standstills) = (before.effective, before.standstills);
             }
         }
         self.nodes.insert(open.node, seen);
@@ -371,6 +399,8 @@ impl Observed {
         report.replicas.sort_by_key(|replica| replica.shard);
         report.load.shards.sort_by_key(|load| load.shard);
         report.links.sort_by_key(|link| link.fellow);
+        let previous = seen.last.as_ref().map_or(&[][..], |l| &l.report.replicas);
+        seen.standstills.record(now, previous, &report);
         seen.last = Some(ReceivedReport { at: now, report });
     }
 
@@ -410,11 +440,34 @@ impl Observed {
     /// Marks the nodes that both this leader and their peers have lost, until their next report. Call
     /// it before each comparison.
     pub(crate) fn record_lost(&mut self, config: &ClusterConfig, now: Mono) {
-        for node in super::failure_detector::lost_nodes(config, self, now) {
+        for node in reachability::lost_nodes(config, self, now) {
             self.nodes
                 .entry(node)
                 .and_modify(|seen| seen.is_lost = true);
         }
+    }
+
+    /// Starts the probes that are due. `start` returns the number of masters that will respond. Call
+    /// it before each comparison.
+    pub(crate) fn start_probes(&mut self, now: Mono, start: impl FnMut(NodeId) -> usize) {
+        self.probes.schedule(&self.nodes, now, start);
+    }
+
+    /// Returns the state of each node, as of the last comparison.
+    pub(crate) const fn states(&self) -> &NodeStates {
+        &self.states
+    }
+
+    /// Advances the nodes' states. Call it after each comparison.
+    pub(crate) fn record_states(
+        &mut self,
+        desired: &MasterState,
+        found: &[Discrepancy],
+        (now, wall): (Mono, WallMs),
+    ) {
+        let ledger = desired.ledger();
+        let symptoms = slow::symptoms(found, self, &ledger);
+        self.states.advance(&symptoms, &ledger, (now, wall));
     }
 
     /// Returns the configs that nodes have returned after a restore.

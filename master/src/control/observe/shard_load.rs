@@ -92,6 +92,7 @@ mod tests {
             fenced: false,
             serving_reads: true,
             data_range: None,
+            copied_bytes: None,
             copying: false,
             why: String::new(),
         };
@@ -116,6 +117,7 @@ mod tests {
             figures: Default::default(),
             settings: Default::default(),
             leaving: false,
+            forwarded: Vec::new(),
             load: NodeLoad {
                 shards: vec![load],
                 ..NodeLoad::default()

@@ -10,14 +10,16 @@ use std::time::Duration;
 
 use catena_proto::config::ClusterConfig;
 use catena_proto::ids::NodeId;
-use catena_proto::report::PeerLatency;
+use catena_proto::report::{PeerLatency, ReplicaRole};
 use catena_proto::time::Mono;
 
-use super::Observed;
+use super::{Observed, ObservedNode};
 use crate::control::discrepancy::{Discrepancy, SlowComponent};
 use crate::control::limits::{
     EVICTED_DISK_MIN, EVICTED_LINK_MIN, SLOW_FACTOR, SLOW_LINK_MIN, SLOW_LOG_MIN,
+    STALL_EXCLUDED_AFTER, STALL_RELAPSE_MIN,
 };
+use crate::state::ledger::Ledger;
 
 /// Hysteresis: a node stays slow until it falls below half of the thresholds, so that a borderline
 /// node does not flap.
@@ -159,31 +161,65 @@ fn compare_disks(
         .collect()
 }
 
-/// Returns true if a chain is better off without the node: its disk or its link is far slower than
-/// its peers', and its load does not explain that.
-pub(crate) fn is_too_slow(discrepancy: &Discrepancy, observed: &Observed) -> bool {
-    let Discrepancy::Slow { node, part, .. } = discrepancy else {
-        return false;
-    };
-    let Some(health) = observed.node(*node).and_then(super::ObservedNode::health) else {
-        return false;
-    };
-    is_clearly_slow(discrepancy)
-        && match part {
-            SlowComponent::Log => health.disk_wait() >= EVICTED_DISK_MIN,
-            SlowComponent::Link => {
-                is_link_too_slow(discrepancy) && !health.is_overloaded && !health.has_bulk_traffic
-            }
-        }
+/// What a node's measurements show at the moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Symptom {
+    /// Nothing, or a slowness that a chain can bear.
+    None,
+    /// It is too slow for a member, but a single call, a state transfer or an idle chain may be the
+    /// reason.
+    Suspect,
+    /// One disk call has taken about a second.
+    Paused,
+    /// It is too slow for a member, by itself.
+    Slow,
+    /// A disk call has not returned for [`STALL_EXCLUDED_AFTER`].
+    Stalled,
 }
 
-/// Returns true if a link is too slow for a member, whatever the cause.
-pub(crate) fn is_link_too_slow(discrepancy: &Discrepancy) -> bool {
-    let is_long = matches!(
-        discrepancy,
-        Discrepancy::Slow { part: SlowComponent::Link, took, .. } if *took >= EVICTED_LINK_MIN
-    );
-    is_long && is_clearly_slow(discrepancy)
+/// Returns the symptoms of the nodes that `found` has as slow.
+pub(super) fn symptoms(
+    found: &[Discrepancy],
+    observed: &Observed,
+    ledger: &Ledger,
+) -> BTreeMap<NodeId, Symptom> {
+    let slow = found.iter().filter(|slow| is_clearly_slow(slow));
+    let symptoms = slow.filter_map(|slow| {
+        let node = slow.node()?;
+        let is_evicted = ledger.is_out(node) && observed.states().get(node).is_penalized;
+        Some((node, symptom(slow, observed.node(node)?, is_evicted)?))
+    });
+    symptoms.collect()
+}
+
+/// Classifies a slow node. Returns `None` for one of release 0.3, which does not measure itself.
+fn symptom(slow: &Discrepancy, seen: &ObservedNode, is_evicted: bool) -> Option<Symptom> {
+    let Discrepancy::Slow {
+        part, took, others, ..
+    } = *slow
+    else {
+        return None;
+    };
+    let health = seen.health()?;
+    let replicas = || seen.last.iter().flat_map(|last| &last.report.replicas);
+    let is_copying = health.has_bulk_traffic
+        && replicas().any(|replica| replica.standing == ReplicaRole::Learner && replica.copying);
+    // In an idle chain, the other members have no recent measurement to compare with.
+    let has_writes = replicas()
+        .any(|replica| replica.last > replica.commit || seen.commits_per_second(replica.shard) > 0);
+    let is_sustained =
+        health.disk_latency >= EVICTED_DISK_MIN.max(others.saturating_mul(SLOW_FACTOR));
+    let is_busy = health.is_overloaded || health.has_bulk_traffic;
+    Some(match part {
+        SlowComponent::Log if health.disk_stall >= STALL_EXCLUDED_AFTER => Symptom::Stalled,
+        SlowComponent::Log if is_sustained && has_writes && !is_copying => Symptom::Slow,
+        SlowComponent::Log if health.disk_wait() >= STALL_RELAPSE_MIN => Symptom::Paused,
+        SlowComponent::Log if health.disk_wait() >= EVICTED_DISK_MIN => Symptom::Suspect,
+        SlowComponent::Link if took >= EVICTED_LINK_MIN && !is_busy => Symptom::Slow,
+        // Its own catch-up does not excuse the link for which it may have been evicted.
+        SlowComponent::Link if took >= EVICTED_LINK_MIN && is_evicted => Symptom::Suspect,
+        SlowComponent::Log | SlowComponent::Link => Symptom::None,
+    })
 }
 
 /// Returns true if the node exceeds the full thresholds for an alarm or a demotion, not just the

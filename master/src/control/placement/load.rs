@@ -15,6 +15,8 @@ use super::search::Search;
 use super::{all_in_sync_except, returning_nodes};
 use crate::control::balance::{Balance, member_nodes};
 use crate::control::discrepancy::{BalanceStep, Discrepancy, RebalanceStep};
+use crate::control::observe::node_state::NodeState;
+use crate::control::observe::probes::Port;
 use crate::control::observe::{Observed, ObservedNode, ShardHistory};
 use crate::state::{MasterState, ShardRecord};
 
@@ -42,7 +44,9 @@ pub(crate) struct LoadModel<'a> {
     /// The zone of each node that has one. The config's map is too slow for a lookup per member.
     zones: BTreeMap<NodeId, &'a str>,
     balance: Balance,
-    /// The nodes that could join another chain, those in the fewest chains first.
+    /// The nodes that an operator's move may add to a chain.
+    able: BTreeSet<NodeId>,
+    /// Those of them that are healthy, and so may get more load; those in the fewest chains first.
     available: Vec<NodeId>,
     /// The chains that have their desired length, are in sync, and have no pending change.
     settled: Vec<&'a ChainConfig>,
@@ -60,6 +64,7 @@ impl<'a> LoadModel<'a> {
             loads: BTreeMap::new(),
             zones: zoned.map(|info| (info.node, info.zone.as_str())).collect(),
             balance: Balance::new(desired, config, observed),
+            able: BTreeSet::new(),
             available: Vec::new(),
             settled: Vec::new(),
             stable: true,
@@ -83,7 +88,7 @@ impl<'a> LoadModel<'a> {
                 (true, _) => {}
             }
         }
-        let available = config.nodes.values().filter(|info| {
+        let able = config.nodes.values().filter(|info| {
             let seen = observed.node(info.node);
             let reports = |seen: &ObservedNode| {
                 let full = seen.last.as_ref().is_none_or(|r| r.report.read_only);
@@ -91,7 +96,12 @@ impl<'a> LoadModel<'a> {
             };
             seen.is_some_and(reports) && !desired.is_draining(info.node)
         });
-        model.available = available.map(|info| info.node).collect();
+        model.able = able.map(|info| info.node).collect();
+        let is_healthy = |node: &NodeId| {
+            observed.states().get(*node).state == NodeState::Healthy
+                && observed.probes.port(*node) != Port::Closed
+        };
+        model.available = model.able.iter().copied().filter(is_healthy).collect();
         let loads = &model.loads;
         let carried = |node: &NodeId| loads.get(node).map_or(0, |load| load.chains);
         model.available.sort_by_key(|node| (carried(node), *node));
@@ -179,10 +189,10 @@ impl<'a> LoadModel<'a> {
                 let longer = chain.members.len() > self.desired.replicas_wanted();
                 let stuck = match is_in(to) {
                     false => {
-                        !self.available.contains(to)
+                        !self.able.contains(to)
                             || self.desired.is_move_obsolete(chain, record, *from)
                     }
-                    true => !longer && self.available.iter().all(is_in),
+                    true => !longer && self.able.iter().all(is_in),
                 };
                 if stuck {
                     found.push(Discrepancy::MoveStuck {

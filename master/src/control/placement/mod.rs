@@ -24,9 +24,10 @@ use super::limits::{
 use super::membership::MEMBERSHIP;
 use super::membership::evidence::evidence;
 use super::membership::full_disk;
-use super::observe::history::is_within;
+use super::observe::node_state::NodeState;
 use super::observe::slow::is_clearly_slow;
 use super::round::Round;
+use crate::state::ledger::is_within;
 use crate::state::{
     ChainStep, Change, DesiredNodeState, MasterState, Mutant, Removal, ShardRecord, next_to_rejoin,
 };
@@ -97,7 +98,7 @@ fn remove(round: &mut Round<'_>, chain: &ChainConfig, node: NodeId, cause: Strin
     if round.is_changed(shard) || chain.phase == ChainPhase::Creating || !others_in_sync {
         return;
     }
-    if let Ok(evidence) = evidence(round.desired, round.observed, shard, node, round.now) {
+    if let Ok(evidence) = evidence(round, shard, node) {
         let removal = Removal { node, evidence };
         round.reconfigure(shard, cause, ChainStep::Remove(vec![removal]));
     }
@@ -158,6 +159,14 @@ fn reorder(round: &mut Round<'_>) {
             && all_in_sync_except(chain, record, None)
             && round.config.learners.len() < moves_max(round.config.nodes.len())
         {
+            let picture = &round.reachability;
+            if picture.needs(chain, node) || picture.blocks(order.iter().copied()) {
+                let cause =
+                    format!("a broken link would block shard {shard} on the way to that order");
+                let order = Vec::new();
+                round.propose(cause, Change::OrderChain { shard, order });
+                continue;
+            }
             let cause = format!("node {node} moves to its new position in shard {shard}");
             remove(round, chain, node, cause);
         }
@@ -193,14 +202,20 @@ fn begin(round: &mut Round<'_>) {
             Discrepancy::Uneven { .. } | Discrepancy::Imbalanced { .. }
         );
         // One step per round, so that the next one accounts for it. A slow node gets no more load.
-        let is_slow = |n| slow.contains(&n) || round.history.slow_backoff(n, round.wall).is_some();
-        let burdens = |step: &RebalanceStep| step.gaining_node().is_some_and(is_slow);
+        let burdens = |step: &RebalanceStep| step.gaining_node().is_some_and(|n| slow.contains(&n));
         if balances && (rebalanced || steps.iter().any(burdens)) {
+            continue;
+        }
+        let replaces_slow = match (discrepancy, &steps[..]) {
+            (Discrepancy::Slow { node, .. }, [RebalanceStep::Move { .. }]) => Some(*node),
+            _ => None,
+        };
+        if replaces_slow.is_none() && !steps.iter().all(|step| can_complete(round, step)) {
             continue;
         }
         // A node that was full has space again because it lost its chains: it would fill again.
         let refills = |step: &RebalanceStep| match *step {
-            RebalanceStep::Move { to, .. } => round.history.times_full(to, round.wall) > 0,
+            RebalanceStep::Move { to, .. } => round.logged_alarms.times_full(to) > 0,
             RebalanceStep::Order { .. } => false,
         };
         if !wait.is_zero() && steps.iter().any(refills) {
@@ -219,8 +234,29 @@ fn begin(round: &mut Round<'_>) {
             for step in steps {
                 round.propose(discrepancy.to_string(), step.change());
             }
+            // Its disk may be slow only under load, so that it would get the chain back.
+            if let Some(node) =
+                replaces_slow.filter(|n| !round.observed.states().get(*n).is_penalized)
+            {
+                round.penalize(node, format!("node {node} is being replaced as slow"));
+            }
         }
     }
+}
+
+/// Returns true if every node that the step adds, or removes and adds again, is healthy, and no
+/// members that it may make neighbors have a broken link.
+fn can_complete(round: &Round<'_>, step: &RebalanceStep) -> bool {
+    let Some(chain) = round.config.chains.get(&step.shard()) else {
+        return false;
+    };
+    let members = || chain.members.iter().map(|member| member.node);
+    let joining = match step {
+        RebalanceStep::Move { to, .. } => std::slice::from_ref(to),
+        RebalanceStep::Order { order, .. } => order,
+    };
+    (joining.iter()).all(|node| round.state(*node) == NodeState::Healthy)
+        && !members().any(|a| members().any(|b| round.reachability.is_down(a, b)))
 }
 
 /// Returns the changes to one chain that remedy a discrepancy, and the age from which they are due.
@@ -259,8 +295,9 @@ fn wait_for_load(round: &Round<'_>, step: &BalanceStep) -> Duration {
     let is_recent = |at| is_within(at, REBALANCE_AFTER, round.wall);
     let is_move = matches!(step.changes[..], [RebalanceStep::Move { .. }, ..]);
     // A rolling restart moves nothing, and a hot spot that jumps does not keep a shard moving.
-    let is_calm = !is_recent(round.history.member_lost)
-        && !is_recent(round.history.moved.get(&step.shard).copied());
+    let entry = round.ledger.shards.get(&step.shard);
+    let is_calm = !is_recent(round.ledger.member_lost_at)
+        && !is_recent(entry.and_then(|entry| entry.move_requested_at));
     if !(round.desired.is_scaling() && step.measure == Measure::Load && is_move && is_calm) {
         return REBALANCE_AFTER;
     }
@@ -272,9 +309,7 @@ fn wait_for_load(round: &Round<'_>, step: &BalanceStep) -> Duration {
 /// acknowledges every write. Other positions gain nothing from a reordering, because a write waits
 /// for every member.
 fn demote_slow_head(round: &Round<'_>, slow: &Discrepancy, node: NodeId) -> Option<RebalanceStep> {
-    // A node that is too slow would not be appended again.
-    let may_rejoin = !round.too_slow.contains_key(&node);
-    if round.age(slow) < SLOW_HEAD_DEMOTED_AFTER || !is_clearly_slow(slow) || !may_rejoin {
+    if round.age(slow) < SLOW_HEAD_DEMOTED_AFTER || !is_clearly_slow(slow) {
         return None;
     }
     let slow = slow_nodes(round);

@@ -25,6 +25,7 @@ use catena_proto::limits::RESTORE_FENCE_DURATION;
 use catena_proto::time::Mono;
 
 use self::layout::Layout;
+use super::alarms::Subject;
 use super::discrepancy::Discrepancy;
 use super::limits::{ALARM_AFTER, NEW_LEADER_GRACE};
 use super::observe::Observed;
@@ -36,8 +37,6 @@ const QUERY_RETRY_AFTER: Duration = Duration::from_secs(2);
 /// The maximum number of chains, and of nodes, in one `Adopt` command. This keeps it far below
 /// Raft's size limit.
 const ADOPTED_PER_COMMAND_MAX: usize = 1_000;
-/// The subject of the hold that a frozen state raises.
-const SUBJECT: &str = "restore";
 
 /// Returns the nodes whose configs the leader should request: those that have not responded, and
 /// those that report an epoch newer than any returned config.
@@ -135,7 +134,7 @@ pub(super) fn act(round: &mut Round<'_>, frozen: Frozen) {
              config: start the missing nodes, or run `catena master thaw`",
             named(&missing)
         );
-        round.alarms.hold(SUBJECT.to_owned(), cause);
+        round.alarms.hold(Subject::Restore, cause);
     }
 }
 

@@ -21,11 +21,11 @@ use super::limits::{
 };
 use super::membership::MEMBERSHIP;
 use super::observe::Observed;
-use super::observe::history::{History, is_within};
 use super::placement::PLACEMENT;
 use super::placement::load::LoadModel;
 use super::round::Round;
 use super::split::check_split;
+use crate::state::ledger::is_within;
 use crate::state::{Change, MasterState, WallMs};
 
 /// Returns the shards that are too large or hot, whether or not the controller is on.
@@ -46,7 +46,7 @@ pub fn scaling_findings(desired: &MasterState, observed: &Observed, now: Mono) -
 /// Counts the automatic splits within `window` before `wall`.
 #[must_use]
 pub fn automatic_splits(desired: &MasterState, window: Duration, wall: WallMs) -> usize {
-    History::read(desired.events()).splits_within(window, wall)
+    desired.ledger().splits_within(window, wall)
 }
 
 /// Returns the splits that the controller would make.
@@ -100,7 +100,7 @@ pub(super) fn budget(round: &Round<'_>) -> Result<usize, String> {
     let mut allowed = usize::MAX;
     for (window, factor) in SPLIT_BUDGETS {
         let (made, limit) = (
-            round.history.splits_within(window, round.wall),
+            round.ledger.splits_within(window, round.wall),
             factor * per_minute,
         );
         if made >= limit {
@@ -127,10 +127,10 @@ pub(super) fn delay(round: &Round<'_>, due: &Discrepancy) -> Option<String> {
                 "no half could move while the {name} controller is paused"
             ));
         }
-        if is_within(round.history.member_lost, REBALANCE_AFTER, round.wall) {
+        if is_within(round.ledger.member_lost_at, REBALANCE_AFTER, round.wall) {
             return Some("a chain has lost a member within the last minute".to_owned());
         }
-        if is_within(round.history.registered, NODES_ARRIVE_WITHIN, round.wall) {
+        if is_within(round.ledger.registered_at, NODES_ARRIVE_WITHIN, round.wall) {
             return Some("a node has just registered, and more may follow".to_owned());
         }
         // A small excess may be noise.

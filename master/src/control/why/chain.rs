@@ -6,14 +6,15 @@ use catena_proto::ids::ShardId;
 use super::{
     Explanation, add_open_alarms, add_paused_controllers, drop_overrides, full_disk, with_age,
 };
+use crate::control::alarms::Subject;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::limits::SPARE_AFTER;
 use crate::control::membership::MEMBERSHIP;
+use crate::control::membership::blocked::diagnose;
 use crate::control::membership::budget::TransferBudget;
 use crate::control::membership::candidates::{
-    Ineligible, choose, describe_no_candidate, ineligibility,
+    Ineligible, awaits_return, choose, describe_no_candidate, ineligibility,
 };
-use crate::control::membership::full_disk::has_lost_full_member;
 use crate::control::membership::recovery::{Recovery, RemainingData};
 use crate::control::round::Round;
 use crate::control::split;
@@ -60,6 +61,16 @@ pub(super) fn explain(
                 explanation.blocked_by.push(with_age(round, discrepancy));
                 recovery(round, chain, record, &mut explanation);
             }
+            Discrepancy::NotCommitting { .. } if is_blocked => {}
+            Discrepancy::NotCommitting { .. } => {
+                let (cause, remedy) = diagnose(round, shard);
+                explanation
+                    .blocked_by
+                    .push(format!("{discrepancy}: {cause}"));
+                // A paused controller has a line of its own.
+                let is_paused = round.desired.is_paused(MEMBERSHIP);
+                explanation.to_do.extend(remedy.filter(|_| !is_paused));
+            }
             Discrepancy::RedundantReplica { .. } | Discrepancy::Splitting { .. } => {}
             other => explanation.waits_for.push(with_age(round, other)),
         }
@@ -83,10 +94,14 @@ pub(super) fn explain(
     if !(explanation.waits_for.is_empty() && explanation.blocked_by.is_empty()) {
         add_paused_controllers(round, &mut explanation);
     }
-    let subject = format!("shard {shard}");
-    add_open_alarms(round, &mut explanation, |about| {
-        about == subject || about.starts_with(&format!("{subject} "))
-    });
+    // The lines above have the present cause of a chain that does not commit.
+    let is_standing = |found: &Discrepancy| matches!(found, Discrepancy::NotCommitting { shard: of, .. } if *of == shard);
+    let has_cause = !is_blocked && round.found.iter().any(is_standing);
+    let members = chain.members.iter().map(|member| member.node);
+    let learners = round.config.learners_of(shard).iter().map(|l| l.node);
+    let replicas = members.chain(learners).map(|n| Subject::Replica(shard, n));
+    let subjects = replicas.chain((!has_cause).then_some(Subject::Shard(shard)));
+    add_open_alarms(round, &mut explanation, subjects);
     if is_blocked {
         drop_overrides(&mut explanation);
     }
@@ -170,10 +185,12 @@ pub(super) fn explain_join(
             &mut explanation.blocked_by,
             format!("shard {shard}: {line}"),
         );
-        let is_slow =
-            |node| ineligibility(round, chain, record, &unbounded, node) == Some(Ineligible::Slow);
-        let line = if round.config.nodes.keys().copied().any(is_slow) {
-            "start another node, or check the disk and the link of the slow one"
+        let is_distrusted = |node| {
+            let reason = ineligibility(round, chain, record, &unbounded, node);
+            matches!(reason, Some(Ineligible::Distrusted(_)))
+        };
+        let line = if round.config.nodes.keys().copied().any(is_distrusted) {
+            "start another node, or see `catena why node/NODE` for one that is kept out"
         } else {
             "start another node, or one that is down"
         };
@@ -182,10 +199,7 @@ pub(super) fn explain_join(
         || (is_full_length && !budget.allows_move())
     {
         Explanation::add(&mut explanation.budgets, budget.describe());
-    } else if !is_full_length
-        && round.age(short) < SPARE_AFTER
-        && !has_lost_full_member(round, shard)
-    {
+    } else if !is_full_length && round.age(short) < SPARE_AFTER && awaits_return(round, chain) {
         explanation.waits_for.push(format!(
             "shard {shard}: the lost member has {} s to return before a state transfer to \
              another node starts",

@@ -64,7 +64,7 @@ pub(super) fn node(round: &Round<'_>, node: NodeId, explanation: &mut Explanatio
     if round.is_short_of_space(node) {
         explanation.to_do.push(format!("free space on node {node}"));
     }
-    let times = round.history.times_full(node, round.wall);
+    let times = round.logged_alarms.times_full(node);
     if times >= FULL_TIMES_MAX {
         explanation.budgets.push(format!(
             "its disk filled {times} times within {} minutes: it replaces no full member",

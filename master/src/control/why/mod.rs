@@ -11,21 +11,22 @@ mod locks;
 mod node;
 mod scaling;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::time::Mono;
 
+use super::alarms::Subject;
 use super::discrepancy::Discrepancy;
 use super::limits::NEW_LEADER_GRACE;
 use super::membership::MEMBERSHIP;
+use super::membership::blocked;
 use super::membership::budget::TransferBudget;
-use super::membership::exclude::OVERRIDE;
+use super::membership::exclusion_budget::OVERRIDE;
 use super::observe::DiscrepancyAges;
 use super::observe::Observed;
-use super::observe::history::AlarmKind;
 use super::placement::PLACEMENT;
 use super::round::Round;
 use crate::state::{MasterState, WallMs};
@@ -159,24 +160,36 @@ pub fn explain(
     Some(explanation)
 }
 
-/// Adds the open holds and alarms whose subject matches `is_about` or is cluster-wide.
+/// Returns each chain that has been unable to commit for five seconds, with the cause and the remedy.
+pub(crate) fn blocked_chains(
+    desired: &MasterState,
+    observed: &Observed,
+    found: &[Discrepancy],
+    ages: &DiscrepancyAges,
+    (now, wall): (Mono, WallMs),
+) -> BTreeMap<ShardId, String> {
+    let is_standing = |found: &Discrepancy| matches!(found, Discrepancy::NotCommitting { .. });
+    if !found.iter().any(is_standing) {
+        return BTreeMap::new();
+    }
+    let Some(round) = Round::new(desired, observed, found, ages, now, wall) else {
+        return BTreeMap::new();
+    };
+    let described = found.iter().filter_map(|d| blocked::describe(&round, d));
+    described.collect()
+}
+
+/// Adds the open holds and alarms that are about one of `subjects`, or cluster-wide.
 fn add_open_alarms(
     round: &Round<'_>,
     explanation: &mut Explanation,
-    is_about: impl Fn(&str) -> bool,
+    subjects: impl IntoIterator<Item = Subject>,
 ) {
-    for (_, subject) in round.history.open.keys() {
-        if !is_about(subject) && subject != "cluster" && subject != "pushes" {
-            continue;
-        }
-        let mut events = round.desired.events().rev();
-        let begun = events.find(|event| {
-            let begins = AlarmKind::parse(&event.action).is_some_and(|(_, begins)| begins);
-            begins && event.subject == *subject
-        });
-        if let Some(event) = begun {
-            Explanation::add(&mut explanation.blocked_by, event.cause.clone());
-        }
+    let subjects = subjects
+        .into_iter()
+        .chain([Subject::Cluster, Subject::Pushes]);
+    for cause in round.logged_alarms.causes(subjects) {
+        Explanation::add(&mut explanation.blocked_by, cause.to_owned());
     }
 }
 

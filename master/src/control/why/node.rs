@@ -1,15 +1,19 @@
 //! Explains the state of a node, and the progress of its drain.
 
 use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::level::Level;
 
 use super::chain::explain_join;
 use super::{
     Explanation, add_open_alarms, add_paused_controllers, drop_overrides, full_disk, with_age,
 };
+use crate::control::alarms::Subject;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::membership::budget::TransferBudget;
 use crate::control::membership::deletion;
 use crate::control::membership::evidence::evidence;
+use crate::control::observe::node_state::NodeState;
+use crate::control::observe::probes::Port;
 use crate::control::round::Round;
 use crate::state::DesiredNodeState;
 
@@ -26,9 +30,11 @@ pub(super) fn explain(round: &Round<'_>, node: NodeId) -> Option<Explanation> {
         .filter(|l| l.node == node)
         .count();
     let lives = round.observed.is_reporting(node, round.now);
-    let reports = match lives {
-        true => "reporting",
-        false => "not reporting",
+    let state = round.state(node);
+    let reports = match (lives, state) {
+        (true, NodeState::Healthy) => "reporting".to_owned(),
+        (true, _) => format!("reporting, {state}"),
+        (false, _) => "not reporting".to_owned(),
     };
     let mut explanation = Explanation {
         state: format!("{reports}; member of {member} chains, learner of {follows}"),
@@ -42,23 +48,7 @@ pub(super) fn explain(round: &Round<'_>, node: NodeId) -> Option<Explanation> {
         explanation.waits_for.push(with_age(round, discrepancy));
     }
     full_disk::node(round, node, &mut explanation);
-    let flap_backoff = round.history.flap_backoff(node, round.wall);
-    if let Some(left) = flap_backoff {
-        explanation.budgets.push(format!(
-            "it is flapping, and can rejoin in {} s at the earliest",
-            left.as_secs() + 1
-        ));
-    }
-    let is_evicted = lives && round.history.is_evicted(node);
-    if is_evicted {
-        let left = round.history.slow_backoff(node, round.wall);
-        let earliest = left.map_or_else(String::new, |left| {
-            format!(", in {} s at the earliest", left.as_secs() + 1)
-        });
-        explanation.waits_for.push(format!(
-            "it was evicted as slow, and can rejoin once it is fast{earliest}"
-        ));
-    }
+    explain_penalty(round, node, &mut explanation);
     let blocked = blocked_shard_of(round, node);
     match round.desired.desired_state(node) {
         _ if blocked.is_some() => {}
@@ -77,8 +67,11 @@ pub(super) fn explain(round: &Round<'_>, node: NodeId) -> Option<Explanation> {
         None if !lives => explanation.to_do.push(format!(
             "start it; if it is lost permanently: `catena node decommission {node}`"
         )),
-        None if is_evicted || round.is_short_of_space(node) => {}
-        None if !round.serving.contains(&node) && follows == 0 && flap_backoff.is_none() => {
+        None if state != NodeState::Healthy || round.is_short_of_space(node) => {}
+        None if !round.serving.contains(&node)
+            && follows == 0
+            && round.observed.probes.port(node) != Port::Closed =>
+        {
             let line = "no chain needs a member: it is a spare";
             explanation.waits_for.push(line.to_owned());
         }
@@ -92,10 +85,11 @@ pub(super) fn explain(round: &Round<'_>, node: NodeId) -> Option<Explanation> {
             explanation.waits_for.push(line);
         }
     }
-    let subject = format!("node {node}");
-    add_open_alarms(round, &mut explanation, |about| {
-        about == subject || about.ends_with(&format!(" {subject}"))
-    });
+    let seen = round.observed.node(node).and_then(|s| s.last.as_ref());
+    let replicas = seen.into_iter().flat_map(|last| &last.report.replicas);
+    let replicas = replicas.map(|replica| Subject::Replica(replica.shard, node));
+    let own = [Subject::Node, Subject::Disk, Subject::Port].map(|subject| subject(node));
+    add_open_alarms(round, &mut explanation, replicas.chain(own));
     if let Some(shard) = blocked {
         drop_overrides(&mut explanation);
         explanation.to_do.push(format!(
@@ -103,6 +97,25 @@ pub(super) fn explain(round: &Round<'_>, node: NodeId) -> Option<Explanation> {
         ));
     }
     Some(explanation)
+}
+
+/// Explains what a node's past failures keep it from, and how an operator can end that.
+fn explain_penalty(round: &Round<'_>, node: NodeId, explanation: &mut Explanation) {
+    if !round.observed.states().get(node).is_penalized {
+        return;
+    }
+    let state = round.state(node);
+    let consequence = match state {
+        NodeState::OnProbation { .. } => "it joins only chains that no healthy node can repair",
+        _ => "it joins no chain that has two copies",
+    };
+    explanation.budgets.push(format!(
+        "it has failed repeatedly, or was slow, and is {state}: {consequence}"
+    ));
+    if round.config.level >= Level::RELEASE_0_5 {
+        let line = format!("once its fault is fixed: `catena node undrain {node}`");
+        explanation.to_do.push(line);
+    }
 }
 
 /// Returns a shard whose chain lists `node` and has no running member in sync. No member can be
@@ -172,7 +185,7 @@ pub(super) fn drain(
             let line = format!("shard {shard}: node {} is not in sync yet", other.node);
             explanation.waits_for.push(line);
         } else {
-            let found = evidence(round.desired, round.observed, shard, node, round.now);
+            let found = evidence(round, shard, node);
             explanation.waits_for.push(match found {
                 Ok(_) => format!("shard {shard}: node {node} is being removed"),
                 Err(rule) => rule.to_string(),

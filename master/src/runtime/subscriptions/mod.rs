@@ -9,13 +9,13 @@ pub(super) mod streams;
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use catena_proto::access::Identity;
 use catena_proto::conversion::ParseError;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::NodeId;
+use catena_proto::internal::reachability::RELAYED;
 use catena_proto::level::ProtocolRange;
 use catena_proto::report::{NodeFrame, NodeOpen};
 use catena_proto::{limits, wire};
@@ -24,15 +24,15 @@ use futures::Stream;
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::push_limiter::ByteBudget;
 use super::context::MasterContext;
-use super::inbox::LeaderEvent;
+use super::inbox::{FRAMES_MAX, LeaderEvent};
+use super::relay::follower::TunnelSlot;
 use crate::leader::SubscriptionId;
 
-/// The capacity of a node's outgoing queue, which holds a push and the heartbeats after it.
-const FRAMES_MAX: usize = 4;
 /// The time within which a subscription must send its first frame.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of subscriptions: two per node, since a node may restart before its old
@@ -45,8 +45,8 @@ const OVERLOADED_RETRY: Duration = Duration::from_secs(1);
 pub(crate) struct ControlService {
     context: Arc<MasterContext>,
     inbox: mpsc::Sender<LeaderEvent>,
+    tunnel: Arc<TunnelSlot>,
     speaks: ProtocolRange,
-    count: AtomicU64,
     open: Arc<tokio::sync::Semaphore>,
     /// The rate limit for full configs. Nodes normally start from the snapshot store.
     fetches: ByteBudget,
@@ -56,13 +56,14 @@ impl ControlService {
     pub(crate) fn new(
         context: Arc<MasterContext>,
         inbox: mpsc::Sender<LeaderEvent>,
+        tunnel: Arc<TunnelSlot>,
         speaks: ProtocolRange,
     ) -> Self {
         Self {
             context,
             inbox,
+            tunnel,
             speaks,
-            count: AtomicU64::new(0),
             open: Arc::new(tokio::sync::Semaphore::new(SUBSCRIPTIONS_MAX)),
             fetches: ByteBudget::new(),
         }
@@ -78,7 +79,13 @@ impl wire::control_server::Control for ControlService {
         &self,
         request: Request<Streaming<wire::NodeFrame>>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
-        self.context.check_leading()?;
+        let is_relayed = !self.context.is_leading();
+        let inbox = if is_relayed {
+            let tunnel = self.tunnel.inbox_for(&self.context, request.metadata());
+            tunnel.ok_or_else(|| self.context.not_leader())?
+        } else {
+            self.inbox.clone()
+        };
         let mut cut = self.context.cut_nodes.subscribe();
         if *cut.borrow_and_update() {
             return Err(Status::unavailable(
@@ -108,12 +115,12 @@ impl wire::control_server::Control for ControlService {
         if caller.is_tls() {
             self.context.node_tables(|tables| tables.expect(node));
         }
-        let id = SubscriptionId(self.count.fetch_add(1, Ordering::Relaxed));
+        let id = self.context.next_subscription();
         let (out, incoming) = mpsc::channel(FRAMES_MAX);
         // Only the leader task keeps the stream open, so it ends when the task drops the node.
         let weak = out.downgrade();
-        self.forward(LeaderEvent::Opened(id, open, out)).await?;
-        let inbox = self.inbox.clone();
+        let opened = inbox.send(LeaderEvent::Opened(id, open, out)).await;
+        opened.map_err(|_| leader_gone())?;
         let stopped = self.context.stopped();
         tokio::spawn(async move {
             let error = tokio::select! {
@@ -129,7 +136,12 @@ impl wire::control_server::Control for ControlService {
             }
             drop(permit);
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(incoming))))
+        let frames: Self::SubscribeStream = Box::pin(ReceiverStream::new(incoming));
+        let mut response = Response::new(frames);
+        if is_relayed {
+            (response.metadata_mut()).insert(RELAYED, MetadataValue::from_static("1"));
+        }
+        Ok(response)
     }
 
     async fn fetch_config(
@@ -176,13 +188,11 @@ impl ControlService {
             .check(level.unwrap_or_default(), who, &open.speaks);
         checked.map_err(|error| Refusal::new(Reason::Invalid, error.to_string()).to_status())
     }
+}
 
-    async fn forward(&self, event: LeaderEvent) -> Result<(), Status> {
-        self.inbox
-            .send(event)
-            .await
-            .map_err(|_| Status::unavailable("the master is shutting down"))
-    }
+/// Returns the status for a subscription whose leader task, or whose tunnel to it, has ended.
+fn leader_gone() -> Status {
+    Status::unavailable("this master is shutting down, or has lost the leader")
 }
 
 fn check_sender(caller: &Caller, claimed: NodeId) -> Result<(), Status> {
@@ -218,7 +228,7 @@ async fn listen(
             }
         };
         if inbox.send(event).await.is_err() {
-            return Status::unavailable("the master is shutting down");
+            return leader_gone();
         }
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::NodeId;
 use catena_proto::report::MasterFrame;
 use catena_proto::time::Mono;
 use catena_proto::{redirect, wire};
@@ -13,6 +14,7 @@ use tonic::Status;
 use super::push_limiter::PushLimiter;
 use crate::leader::{AddressTaken, Rejection, Sent, SubscriptionId, Transport};
 use crate::runtime::inbox::Outgoing;
+use crate::runtime::relay::leader::Relays;
 
 /// The retry delay for a restarted node whose previous stream has not closed yet.
 const CONTESTED_RETRY: Duration = Duration::from_millis(100);
@@ -24,13 +26,15 @@ const ADDRESS_RETRY: Duration = Duration::from_secs(1);
 pub(crate) struct Streams {
     senders: BTreeMap<SubscriptionId, Outgoing>,
     pub(crate) limiter: PushLimiter,
+    pub(in crate::runtime) relays: Relays,
 }
 
 impl Streams {
-    pub(crate) fn new(now: Mono) -> Self {
+    pub(in crate::runtime) fn new(now: Mono, relays: Relays) -> Self {
         Self {
             senders: BTreeMap::new(),
             limiter: PushLimiter::new(now),
+            relays,
         }
     }
 
@@ -54,6 +58,10 @@ impl Transport for Streams {
 
     fn close(&mut self, subscription: SubscriptionId) {
         self.senders.remove(&subscription);
+    }
+
+    fn probe(&mut self, node: NodeId) -> usize {
+        self.relays.probe(node)
     }
 }
 

@@ -13,6 +13,7 @@ use catena_proto::wire;
 use super::clock;
 use crate::control::{self, Discrepancy, DiscrepancyAges, Observed, ObservedNode, Target};
 use crate::rollout::RolloutController;
+use crate::state::ledger::Ledger;
 use crate::state::{Controller, DesiredNodeState, Event, MasterState};
 
 /// The event actions that open a hold or alarm, each with the alarm's name. With the suffix `OVER`
@@ -55,7 +56,8 @@ impl LeaderView {
         let members = config.chains.values().flat_map(|chain| &chain.members);
         let members: BTreeSet<NodeId> = members.map(|member| member.node).collect();
         let follow: BTreeSet<NodeId> = config.learners.iter().map(|l| l.node).collect();
-        let (left, most_severe) = (last_removals(state), most_severe(found));
+        let (ledger, most_severe) = (state.ledger(), most_severe(found));
+        let blocked = control::blocked_chains(state, observed, found, ages, (now, clock::wall()));
         let nodes = config.nodes.keys().map(|node| {
             let is_member = members.contains(node);
             let is_learner = follow.contains(node);
@@ -68,7 +70,7 @@ impl LeaderView {
                         "up"
                     }
                 }
-                Some(seen) if seen.is_reporting(now) => idle_status(state, &left, *node),
+                Some(seen) if seen.is_reporting(now) => idle_status(state, &ledger, *node),
                 _ if observed.is_unknown(*node, now) => "unknown",
                 _ if is_member || dead.contains(node) && is_learner => "suspect",
                 _ => "down",
@@ -94,9 +96,10 @@ impl LeaderView {
                 shard_id: shard.get(),
                 in_sync_node_ids: in_sync.unwrap_or_default(),
                 learners: learners(config, observed, chain),
-                why: most_severe
-                    .get(shard)
-                    .map_or_else(String::new, ToString::to_string),
+                why: (blocked.get(shard).cloned())
+                    .or_else(|| most_severe.get(shard).map(ToString::to_string))
+                    .unwrap_or_default(),
+                is_blocked: blocked.contains_key(shard),
                 splitting_from_shard_id: (state.pending_split(*shard))
                     .filter(|split| split.child == *shard)
                     .map_or(0, |split| split.parent.get()),
@@ -163,31 +166,15 @@ const fn explain_target(desired: DesiredNodeState, node: NodeId) -> Target {
 }
 
 /// Returns the status of a reporting node that is in no chain.
-fn idle_status(
-    state: &MasterState,
-    left: &BTreeMap<&str, &Controller>,
-    node: NodeId,
-) -> &'static str {
+fn idle_status(state: &MasterState, ledger: &Ledger, node: NodeId) -> &'static str {
     if state.is_draining(node) {
         return "drained";
     }
-    match left.get(node.to_string().as_str()) {
+    match ledger.nodes.get(&node).and_then(|e| e.removed_by.as_ref()) {
         // A node that was moved out is a spare, and one that left for a restart is about to rejoin.
         None | Some(Controller::Placement | Controller::System) => "up",
         Some(_) => "excluded",
     }
-}
-
-/// Returns the controller that last removed each node from a chain, keyed by the node ID as text.
-fn last_removals(state: &MasterState) -> BTreeMap<&str, &Controller> {
-    let removals = state.events().filter(|e| e.action == "remove-member");
-    removals
-        .filter_map(|event| {
-            // The subject has the form `shard 1 node 3`.
-            let (_, node) = event.subject.rsplit_once("node ")?;
-            Some((node, &event.by))
-        })
-        .collect()
 }
 
 fn node_view(node: NodeId, status: &str, seen: Option<&ObservedNode>, now: Mono) -> wire::NodeView {

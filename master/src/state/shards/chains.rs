@@ -10,6 +10,7 @@ use catena_proto::level::Level;
 
 use super::reconfigure::{self, StepContext};
 use crate::state::command::{Applied, ChainStep, Command, Controller, Evidence, Refused, Removal};
+use crate::state::ledger::Fact;
 use crate::state::{MasterState, Mutant, ShardRecord};
 
 /// The maximum number of learners per shard, including those that operators add. A source replica
@@ -150,6 +151,7 @@ impl MasterState {
             ChainStep::Remove(removals) => {
                 for removal in removals {
                     self.log_removal(command, shard, removal);
+                    self.record_fact(command, Fact::Removed(shard, removal.node));
                 }
             }
             ChainStep::Append { node, .. } => {
@@ -157,8 +159,12 @@ impl MasterState {
                 record.wanted.remove(node);
                 record.unwanted.remove(node);
                 self.log_member(command, "append-member", shard, *node);
+                self.record_fact(command, Fact::Appended(shard, *node));
             }
-            ChainStep::Reissue => self.log(command, "reissue", &format!("shard {shard}")),
+            ChainStep::Reissue => {
+                self.log(command, "reissue", &format!("shard {shard}"));
+                self.record_fact(command, Fact::Reissued(shard));
+            }
             ChainStep::Recover { node } => {
                 // M3: the node is declared in sync. Its data is authoritative from now on, and M2
                 // forbids removing it.
@@ -225,6 +231,7 @@ impl MasterState {
             return Ok(Applied::Kept);
         }
         let delta = self.publish(vec![self.learners_without(shard, node)]);
+        self.record_fact(command, Fact::LearnerDropped(shard));
         self.log_member(command, "drop-learner", shard, node);
         Ok(Applied::Changed(delta))
     }

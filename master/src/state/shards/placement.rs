@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::reconfigure;
 use crate::state::command::{Applied, Command, Controller, Refused};
+use crate::state::ledger::Fact;
 use crate::state::{MasterState, Mutant, ShardRecord};
 
 #[doc(hidden)]
@@ -125,13 +126,15 @@ impl MasterState {
     ) -> Result<Applied, Refused> {
         self.registered(node)?;
         let held = self.desired_state(node);
-        if held == state {
+        let is_undrain = state == Some(DesiredNodeState::Return);
+        let is_pardon = is_undrain && self.has_penalty(node);
+        if held == state && !is_pardon {
             return Ok(Applied::Kept);
         }
         let action = match state {
             Some(DesiredNodeState::Drain) => "drain",
             Some(DesiredNodeState::Decommission) => "decommission",
-            Some(DesiredNodeState::Return) if !self.is_draining(node) => {
+            Some(DesiredNodeState::Return) if !self.is_draining(node) && !is_pardon => {
                 return Err(Refused::Invalid(format!(
                     "node {node} is neither drained nor decommissioned: there is nothing to undo"
                 )));
@@ -153,6 +156,9 @@ impl MasterState {
             });
         }
         self.log(command, action, &format!("node {node}"));
+        if is_undrain {
+            self.record_fact(command, Fact::Undrained(node));
+        }
         Ok(Applied::Kept)
     }
 
@@ -233,6 +239,7 @@ impl MasterState {
         let annotated =
             command.with_cause(&format!("{} (node {to} takes its place)", command.cause));
         self.log_member(&annotated, "move-member", shard, from);
+        self.record_fact(command, Fact::MoveRequested(shard));
         Ok(Applied::Kept)
     }
 
@@ -335,6 +342,7 @@ impl MasterState {
         self.desired_states.remove(&node);
         let delta = self.publish(items);
         self.log(command, "forget", &format!("node {node}"));
+        self.record_fact(command, Fact::Forgotten(node));
         Ok(Applied::Changed(delta))
     }
 }

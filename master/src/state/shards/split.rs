@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::reconfigure::{named, outside, rule};
 use crate::state::command::{Applied, Command, Controller, Refused};
+use crate::state::ledger::Fact;
 use crate::state::{MasterState, ShardRecord};
 
 /// The total size of the shard boundaries beyond which split keys must be short. A config contains
@@ -167,6 +168,7 @@ impl MasterState {
             printable(key)
         ));
         self.log(&annotated, "split", &format!("shard {shard}"));
+        self.record_fact(command, Fact::Split);
         Ok(Applied::Changed(delta))
     }
 

@@ -4,12 +4,13 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::super::chain::{self, LinkOpen};
+use super::super::control::lost_nodes;
 use super::fields::{
     Fields, fixed_key, number_bytes, number_key, open_part, part_bytes, part_key, put_number,
 };
 use super::{ParseError, unreadable};
 use crate::codec::{Frame, check_parts};
-use crate::ids::{Epoch, Incarnation, LinkId, RoundNo, Seq, ShardId};
+use crate::ids::{Epoch, Incarnation, LinkId, NodeId, RoundNo, Seq, ShardId};
 use crate::message::{Body, CommitUp, Forward, Message, Round};
 use crate::record::Group;
 use crate::wire;
@@ -42,6 +43,8 @@ pub struct LinkFrame {
     pub messages: Vec<Message>,
     /// A latency probe, present in some frames.
     pub pulse: Option<wire::Pulse>,
+    /// The peers that the sender has lost. Only in frames whose pulse is a new probe.
+    pub lost: Vec<NodeId>,
 }
 
 impl From<LinkFrame> for wire::LinkFrame {
@@ -50,6 +53,7 @@ impl From<LinkFrame> for wire::LinkFrame {
             open: frame.open.map(|open| (*open).into()),
             messages: frame.messages.into_iter().map(Into::into).collect(),
             pulse: frame.pulse,
+            lost_node_ids: frame.lost.into_iter().map(NodeId::get).collect(),
         }
     }
 }
@@ -63,6 +67,7 @@ impl TryFrom<wire::LinkFrame> for LinkFrame {
             open: from.open.map(LinkOpen::try_from).transpose()?.map(Box::new),
             messages: messages.collect::<Result<_, _>>()?,
             pulse: from.pulse,
+            lost: lost_nodes(from.lost_node_ids)?,
         })
     }
 }

@@ -35,7 +35,7 @@ Examples:
   catena node drain 3
   catena why drain/3                        # explain a drain that does not finish")]
     Drain(change::Args),
-    /// Cancel a drain or decommission, and move the node's share of replicas back
+    /// Cancel a drain, a decommission or a wait after failures, and move the node's share of replicas back
     #[command(after_help = "Examples:\n  catena node undrain 3")]
     Undrain(change::Args),
     /// Move all replicas off a node that is being retired

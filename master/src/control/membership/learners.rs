@@ -1,0 +1,150 @@
+//! The end of learners that do not become members: those that are useless, and those that are stuck.
+//!
+//! A chain has one learner at a time, so one that never catches up keeps every spare out. It is
+//! replaced if a healthy node can take over, and is penalized so that it is not chosen again soon.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use catena_proto::ids::{NodeId, ShardId};
+
+use super::budget::TransferBudget;
+use super::candidates::{choose, may_append};
+use crate::control::alarms::Subject;
+use crate::control::discrepancy::Discrepancy;
+use crate::control::limits::{
+    ALARM_AFTER, LEARNER_PATIENCE_MAX, LEARNER_STUCK_AFTER, SLOW_EVICTED_AFTER,
+};
+use crate::control::observe::node_state::NodeState;
+use crate::control::observe::probes::Port;
+use crate::control::round::Round;
+use crate::state::{Change, Mutant};
+
+/// Drops the learners that cannot or need not become members. Returns them, with their shards.
+pub(super) fn drop_hopeless(round: &mut Round<'_>) -> BTreeSet<(ShardId, NodeId)> {
+    let mut dropped = BTreeSet::new();
+    for discrepancy in round.found {
+        if let Discrepancy::UselessLearner { shard, node, .. } = *discrepancy {
+            dropped.insert((shard, node));
+            round.propose(discrepancy.to_string(), Change::DropLearner { shard, node });
+        }
+    }
+    let stuck = stuck(round);
+    if stuck.is_empty() || round.desired.has_mutant(Mutant::StuckLearnerStays) {
+        return dropped;
+    }
+    let budget = TransferBudget::of(round, BTreeSet::new()).without_budget();
+    let mut penalized = BTreeSet::new();
+    for (shard, node, why, waited) in stuck {
+        let Some((chain, record)) = round.shard(shard) else {
+            continue;
+        };
+        if record.wanted().contains(&node) || dropped.contains(&(shard, node)) {
+            continue;
+        }
+        let replaced = record.moves().iter().find(|(_, to)| **to == node);
+        let other = choose(round, chain, record, &budget, true);
+        let has_other = other.is_some_and(|(other, _)| round.is_sound(other));
+        // A move can simply be given up, because the member that was to leave is still there.
+        let is_optional =
+            replaced.is_some() && chain.members.len() >= round.desired.replicas_wanted();
+        if !is_optional && (!has_other || waited < patience(round, shard)) {
+            continue;
+        }
+        if let Some((from, _)) = replaced {
+            let (from, to) = (*from, None);
+            let cause = format!("{why}: the move is canceled");
+            round.propose(cause, Change::MoveMember { shard, from, to });
+        }
+        dropped.insert((shard, node));
+        round.mark_changed(shard);
+        round.propose(why.clone(), Change::DropLearner { shard, node });
+        let is_waiting = matches!(round.state(node), NodeState::Evicted { .. });
+        if !is_waiting && penalized.insert(node) {
+            round.penalize(node, why);
+        }
+    }
+    dropped
+}
+
+/// Raises an alarm for each learner that is stuck and has not been replaced.
+pub(super) fn raise_alarms(round: &mut Round<'_>) {
+    for discrepancy in round.found {
+        let Discrepancy::StuckLearner { shard, node, .. } = *discrepancy else {
+            continue;
+        };
+        let subject = Subject::Replica(shard, node);
+        let is_due = is_stuck(round, discrepancy) && !round.is_changed(shard);
+        // A closed port has an alarm of its own.
+        let is_due = is_due && round.observed.probes.port(node) != Port::Closed;
+        if is_due || round.logged_alarms.is_raised(subject) {
+            let remedy = "check its network and the tail's, including the MTU, and its disk, or start a spare node";
+            let cause = format!("{discrepancy}: {remedy}");
+            round.alarms.alarm(subject, cause);
+        }
+    }
+}
+
+/// Returns the time for which a chain keeps a stuck learner at least. It doubles with each one that the
+/// chain has given up in a row, because the fault may be the tail's, and then no spare can do better.
+fn patience(round: &Round<'_>, shard: ShardId) -> Duration {
+    let dropped = round
+        .ledger
+        .shards
+        .get(&shard)
+        .map_or(0, |it| it.dropped_learners);
+    let factor = 2_u32.saturating_pow(dropped) - 1;
+    LEARNER_STUCK_AFTER
+        .saturating_mul(factor)
+        .min(LEARNER_PATIENCE_MAX)
+}
+
+/// Returns the learners that will not become members soon, each with the reason and its age.
+fn stuck(round: &Round<'_>) -> Vec<(ShardId, NodeId, String, Duration)> {
+    let mut stuck = Vec::new();
+    for discrepancy in round.found {
+        let age = || round.age(discrepancy);
+        match *discrepancy {
+            Discrepancy::StuckLearner {
+                shard, node, idle, ..
+            } if is_stuck(round, discrepancy) => {
+                stuck.push((shard, node, discrepancy.to_string(), age().max(idle)));
+            }
+            Discrepancy::CaughtUp { shard, node, .. }
+                if age() >= SLOW_EVICTED_AFTER
+                    && !may_append(round, shard, node)
+                    // Its other state transfers may be what slows it down.
+                    && !round.health(node).has_bulk_traffic =>
+            {
+                let why = format!("learner {node} of shard {shard} is {}", round.state(node));
+                stuck.push((shard, node, why, age()));
+            }
+            Discrepancy::Slow { node, .. }
+                if matches!(round.state(node), NodeState::Slow { is_due: true, .. }) =>
+            {
+                let learners = round.config.learners.iter().filter(|l| l.node == node);
+                stuck.extend(learners.map(|l| (l.shard, node, discrepancy.to_string(), age())));
+            }
+            _ => {}
+        }
+    }
+    stuck
+}
+
+/// Returns true if a learner's trouble has lasted long enough. A link that reconnects now and then
+/// restarts the discrepancy's age, but not the time without progress.
+fn is_stuck(round: &Round<'_>, discrepancy: &Discrepancy) -> bool {
+    let Discrepancy::StuckLearner {
+        node,
+        idle,
+        cut_off_from,
+        ..
+    } = *discrepancy
+    else {
+        return false;
+    };
+    let is_evident = (cut_off_from.is_some() && idle >= LEARNER_STUCK_AFTER)
+        || round.observed.probes.port(node) == Port::Closed;
+    let age = round.age(discrepancy);
+    age >= LEARNER_STUCK_AFTER || (is_evident && age >= ALARM_AFTER)
+}

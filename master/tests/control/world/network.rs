@@ -1,0 +1,78 @@
+//! The network of a scenario: broken links, closed ports, and what the nodes and probes make of them.
+
+use std::collections::BTreeSet;
+
+use catena_master::control::ProbeOutcome;
+use catena_proto::config::ChainConfig;
+use catena_proto::ids::NodeId;
+use catena_proto::report::{ForwardedLinks, LinkReport};
+
+use super::World;
+
+impl World {
+    pub(crate) fn cut_master(&mut self, id: NodeId, cut: bool) {
+        let now = self.now;
+        self.node(id).master_cut = cut;
+        if cut {
+            self.disconnect(id);
+        } else if self.nodes[&id].up && !self.nodes[&id].connected {
+            self.node(id).opens_at = Some(now + 200);
+        }
+    }
+
+    pub(crate) fn cut(&mut self, from: NodeId, to: NodeId, cut: bool) {
+        if cut {
+            self.cuts.insert((from, to));
+        } else {
+            self.cuts.remove(&(from, to));
+        }
+    }
+
+    pub(crate) fn close_port(&mut self, id: NodeId, is_closed: bool) {
+        if is_closed {
+            self.closed_ports.insert(id);
+        } else {
+            self.closed_ports.remove(&id);
+        }
+    }
+
+    pub(super) fn probe(&self, id: NodeId) -> ProbeOutcome {
+        if self.are_probes_blocked || self.closed_ports.contains(&id) || !self.nodes[&id].up {
+            ProbeOutcome::Failed
+        } else {
+            ProbeOutcome::Connected
+        }
+    }
+
+    pub(super) fn exchange_heartbeats(&mut self) {
+        let running = self.nodes.values().filter(|n| n.up && !n.stopped);
+        let running: BTreeSet<NodeId> = running.map(|n| n.id).collect();
+        for node in self.nodes.values_mut() {
+            if !running.contains(&node.id) || self.closed_ports.contains(&node.id) {
+                continue;
+            }
+            for from in &running {
+                if *from != node.id && !self.cuts.contains(&(*from, node.id)) {
+                    node.last_contact.insert(*from, self.now);
+                }
+            }
+        }
+    }
+
+    /// Returns the lost links of the peers that are alive in `links`.
+    pub(super) fn forwarded(&self, links: &[LinkReport]) -> Vec<ForwardedLinks> {
+        let peers = links.iter().filter(|link| link.alive);
+        let peers = peers.map(|link| &self.nodes[&link.fellow]);
+        let peers = peers.filter(|peer| !peer.lost.is_empty());
+        peers
+            .map(|peer| ForwardedLinks::new(peer.id, peer.lost.clone()))
+            .collect()
+    }
+
+    /// Returns true if all neighbors in `chain` have just heard each other.
+    pub(super) fn works(&self, chain: &ChainConfig) -> bool {
+        let hears = |a: NodeId, b: NodeId| self.nodes[&a].last_contact.get(&b) == Some(&self.now);
+        let mut neighbors = chain.members.windows(2);
+        neighbors.all(|pair| hears(pair[0].node, pair[1].node) && hears(pair[1].node, pair[0].node))
+    }
+}
