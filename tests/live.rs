@@ -33,7 +33,11 @@ fn live(more: &[&str]) -> (String, Value) {
 }
 
 fn live_with(size: &str, more: &[&str]) -> (String, Value) {
-    let small = format!("jepsen live {size} --masters 1 --clients 3 --output json");
+    live_with_masters(1, size, more)
+}
+
+fn live_with_masters(masters: u32, size: &str, more: &[&str]) -> (String, Value) {
+    let small = format!("jepsen live {size} --masters {masters} --clients 3 --output json");
     let args: Vec<&str> = small.split(' ').chain(more.iter().copied()).collect();
     let (status, stdout, stderr) = catena(&args);
     assert_eq!(status, 0, "{stdout}\n{stderr}");
@@ -108,6 +112,26 @@ fn a_run_through_kills_partitions_and_splits_is_linearizable_and_a_doubled_write
         stdout.starts_with("not linearizable") && stdout.contains("incr"),
         "{stdout}"
     );
+}
+
+#[test]
+#[ignore = "slow"]
+fn chains_heal_in_time_from_a_closed_port_and_from_a_partitioned_zone() {
+    let (_, listed, _) = catena(&["jepsen", "live", "--list-faults"]);
+    let is_missing = |line: &&str| line.starts_with("pattern") && line.contains("unavailable");
+    if let Some(why) = listed.lines().find(is_missing) {
+        return require::skip("namespaces", why);
+    }
+    let dir = tempfile::tempdir().expect("a directory");
+    let history = dir.path().join("history.jsonl").display().to_string();
+    let flags = "--seed 257 --faults pattern --zoned --workload register --history".split(' ');
+    let flags: Vec<&str> = flags.chain([history.as_str()]).collect();
+    let (stderr, _) = live_with_masters(3, "--seconds 20 --nodes 6", &flags);
+    for pattern in ["the port of node 1 is closed", "zone-1 is partitioned"] {
+        assert!(stderr.contains(pattern), "{stderr}");
+    }
+    // A busy machine may not have complete chains before both, which skips a check.
+    assert!(stderr.contains("; shards [1, 2] must serve"), "{stderr}");
 }
 
 /// A short version of the long runs without masters and without a snapshot store.

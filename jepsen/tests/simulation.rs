@@ -19,15 +19,16 @@ fn setup(config_source: ConfigSource, steps: u64) -> Setup {
 }
 
 /// Runs the seeds on all cores, because one test would otherwise run alone for over a minute.
-fn assert_passes(seeds: Range<u64>, setup: &Setup) -> Summary {
-    let count = seeds.end - seeds.start;
+fn assert_passes(seeds: impl Iterator<Item = u64>, setup: &Setup) -> Summary {
+    let seeds = Vec::from_iter(seeds).into_iter();
+    let count = seeds.len() as u64;
     let (seeds, summary) = (Mutex::new(seeds), Mutex::new(Summary::default()));
     let next_seed = || seeds.lock().next();
     let work = || {
         while let Some(seed) = next_seed() {
             let outcome = simulate(seed, setup).unwrap_or_else(|failure| {
                 // Stop the other threads.
-                *seeds.lock() = 0..0;
+                *seeds.lock() = Vec::new().into_iter();
                 let failure = failure.shrunk();
                 panic!("{failure}\n{}", failure.details());
             });
@@ -160,4 +161,32 @@ fn regression_scripts_pass() {
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+fn patterns() -> Setup {
+    Setup {
+        faults: Faults::only([Fault::Patterns]),
+        ..Setup::new(0)
+    }
+}
+
+/// The number of seeds that enumerate the patterns among three hosts.
+const ENUMERATED: u64 = 12_288;
+
+#[test]
+fn chains_serve_under_some_patterns_of_failed_connections() {
+    assert_passes((0..ENUMERATED).step_by(1_009), &patterns());
+}
+
+/// All of them take minutes even in a release build: `catena jepsen sim --faults patterns`.
+#[test]
+#[ignore = "slow"]
+fn chains_serve_under_each_failed_connection_and_under_more_patterns() {
+    let single = (0..3).flat_map(|leader| (0..12).map(move |bit| leader << 12 | 1 << bit));
+    // These once lost a member too many, or waited for one that could not help.
+    let hard = [5_032, 8_929, 9_435, 10_539, 10_746, 12_059];
+    let more = (0..ENUMERATED)
+        .step_by(211)
+        .chain(ENUMERATED..ENUMERATED + 6);
+    assert_passes(single.chain(hard).chain(more), &patterns());
 }

@@ -44,3 +44,15 @@ fn a_reconnect_storm_keeps_the_push_rate_of_the_leader_bounded() {
         "{change} bytes for {SHARDS} changes and {NODES} nodes"
     );
 }
+
+#[test]
+#[ignore = "slow"]
+fn every_chain_serves_again_after_the_zone_of_the_leader_goes_silent() {
+    let line = "jepsen scale --nodes 36 --shards 120 --seconds 1 --lose-zone 60 --output json";
+    let args: Vec<&str> = line.split(' ').collect();
+    let parts = harness::run(&args).ended(0).lines();
+    let zone = parts.iter().find(|line| line["part"] == "zone");
+    let zone = zone.expect("the phase has run");
+    assert!(zone["blocked_chains"].is_null(), "{zone}");
+    assert!(zone["subscriptions_opened"].as_u64() >= Some(24), "{zone}");
+}
