@@ -179,13 +179,16 @@ impl Decision<'_> {
         };
         let is_drastic = leaving > staying || (staying == 1 && self.leaving.iter().any(is_running));
         // After an outage of power or of the whole network, the staying members are only the first back.
-        let returns =
-            self.staying
-                .iter()
-                .filter_map(|node| match round.observed.node(*node)?.subscription {
-                    Subscription::Connected { since } => Some(since),
-                    Subscription::Broken { .. } => None,
-                });
+        let subscribed_at = |node| match round.observed.node(node)?.subscription {
+            Subscription::Connected { since } => Some(since),
+            Subscription::Broken { .. } => None,
+        };
+        let closed_at = |node| {
+            let closed_at = round.observed.probes.last_closed_at(node);
+            closed_at.filter(|_| !round.desired.has_mutant(Mutant::ClosedPortKept))
+        };
+        let back_at = |node| subscribed_at(node).max(closed_at(node));
+        let returns = self.staying.iter().copied().filter_map(back_at);
         let is_recent = |since: Mono| round.now.since(since) < DRASTIC_REMOVAL_AFTER;
         let is_early = self.network_faults().next().is_some()
             && self.network_faults().chain(returns).any(is_recent);

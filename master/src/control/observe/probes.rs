@@ -61,6 +61,8 @@ pub(crate) struct Probes {
     suspects: BTreeMap<NodeId, Probe>,
     controls: BTreeMap<NodeId, Probe>,
     has_connected: bool,
+    /// The last time at which each port that has been closed counted as closed.
+    closed_at: BTreeMap<NodeId, Mono>,
 }
 
 impl Probes {
@@ -72,6 +74,10 @@ impl Probes {
             }
             _ => Port::Open,
         }
+    }
+
+    pub(crate) fn last_closed_at(&self, node: NodeId) -> Option<Mono> {
+        self.closed_at.get(&node).copied()
     }
 
     /// Returns true if `node` hears none of its peers.
@@ -90,8 +96,12 @@ impl Probes {
             let report = seen.last.as_ref().filter(|_| seen.is_reporting(now));
             let links = report.map_or(&[][..], |last| &last.report.links);
             let hears_peer = links.iter().any(|link| link.alive);
+            let is_closed = self.port(*node) == Port::Closed;
+            if is_closed {
+                self.closed_at.insert(*node, now);
+            }
             // A node outside all chains has no links, so only a probe can clear it.
-            let is_suspect = !links.is_empty() || self.port(*node) == Port::Closed;
+            let is_suspect = !links.is_empty() || is_closed;
             if report.is_some() && !hears_peer && is_suspect {
                 self.suspects.entry(*node).or_insert(Probe::NEW);
             } else if self.suspects.get(node).is_some_and(Probe::is_idle) {
