@@ -247,8 +247,8 @@ impl Cause {
         match self {
             Self::Unreachable(_) => "check the endpoints, and that a node is listening there",
             Self::NoLeader(_) => {
-                "start the masters that are down; `catena status` shows them. Reads and \
-                 writes are not affected"
+                "start the masters that are down; `catena status` shows them. Healthy \
+                 chains are not affected"
             }
             Self::NotReady(_) | Self::Interrupted(_) | Self::SessionLost(_) => {
                 "try again; `catena status` shows what the chain is waiting for"

@@ -235,6 +235,13 @@ impl<'a> Round<'a> {
         seen.and_then(ObservedNode::health).unwrap_or_default()
     }
 
+    /// Returns true if the last report of a silent node showed a stalled disk. Such a node closes its
+    /// streams, so it looks like a dead one.
+    pub(super) fn left_with_stalled_disk(&self, node: NodeId) -> bool {
+        !self.observed.is_reporting(node, self.now)
+            && self.health(node).disk_stall >= super::limits::STALL_EXCLUDED_AFTER
+    }
+
     /// Returns true if a node reports that its disk is full or almost full.
     pub(super) fn is_short_of_space(&self, node: NodeId) -> bool {
         let seen = self.observed.node(node);

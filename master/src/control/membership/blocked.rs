@@ -76,19 +76,27 @@ pub(in crate::control) fn diagnose(round: &Round<'_>, shard: ShardId) -> (String
     };
     let members = || chain.members.iter().map(|member| member.node);
     let faults = members().filter_map(|node| Some((node, member_fault(round, chain, node)?)));
-    let neighbors = chain.members.windows(2).map(|p| (p[0].node, p[1].node));
-    let links = neighbors.filter(|(a, b)| round.reachability.is_broken(*a, *b));
-    let links = links.map(|(a, b)| (b, round.reachability.describe(a, b)));
-    let (culprits, causes): (Vec<NodeId>, Vec<String>) = faults.chain(links).unzip();
-    let Some(culprit) = culprits.first() else {
+    let (mut culprits, mut causes): (Vec<NodeId>, Vec<String>) = faults.unzip();
+    for (a, b) in members().zip(members().skip(1)) {
+        if round.reachability.is_broken(a, b) {
+            causes.push(round.reachability.describe(a, b));
+            if !culprits.contains(&a) && !culprits.contains(&b) {
+                culprits.push(b);
+            }
+        }
+    }
+    let Some((last, others)) = culprits.split_last() else {
         return (describe_wait(round, chain), None);
     };
     let is_usable = |node: NodeId| record.in_sync().contains(&node) && !culprits.contains(&node);
     let command = if round.desired.is_paused(MEMBERSHIP) {
         Some(format!("`catena controller resume {MEMBERSHIP}`"))
     } else {
+        // The chain stays blocked until the last of them has left, so only that removal can wait.
+        let remove = |node| format!("`catena chain remove-member {shard} {node} --no-wait`, then ");
+        let earlier: String = others.iter().map(remove).collect();
         let can_go_on = members().any(is_usable);
-        can_go_on.then(|| format!("`catena chain remove-member {shard} {culprit}`"))
+        can_go_on.then(|| format!("{earlier}`catena chain remove-member {shard} {last}`"))
     };
     let remedy = command.map(|command| format!("fix that, or run {command}"));
     (causes.join(", and "), remedy)
@@ -98,7 +106,9 @@ pub(in crate::control) fn diagnose(round: &Round<'_>, shard: ShardId) -> (String
 fn member_fault(round: &Round<'_>, chain: &ChainConfig, node: NodeId) -> Option<String> {
     let seen = round.observed.node(node);
     let replica = seen.and_then(|seen| seen.replica(chain.shard));
-    let fault = if !round.reachability.is_heard(node) {
+    let fault = if round.left_with_stalled_disk(node) {
+        "has stopped reporting since its disk stalled".to_owned()
+    } else if !round.reachability.is_heard(node) {
         "is down or cut off".to_owned()
     } else if round.observed.probes.port(node) == Port::Closed {
         "cannot be dialed".to_owned()

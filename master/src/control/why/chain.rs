@@ -1,7 +1,7 @@
 //! Explains the state of a chain.
 
 use catena_proto::config::{ChainConfig, ChainPhase};
-use catena_proto::ids::ShardId;
+use catena_proto::ids::{NodeId, ShardId};
 
 use super::{
     Explanation, add_open_alarms, add_paused_controllers, drop_overrides, full_disk, with_age,
@@ -151,6 +151,11 @@ fn recovery(
     ));
 }
 
+/// Returns the advice for a node that an operator has removed from a chain.
+pub(super) fn add_back(shard: ShardId, node: NodeId) -> String {
+    format!("to undo the removal of node {node}: `catena chain add-member {shard} {node}`")
+}
+
 /// Explains what delays the new member of a chain that is short or is losing a member.
 pub(super) fn explain_join(
     round: &Round<'_>,
@@ -195,6 +200,8 @@ pub(super) fn explain_join(
             "start another node, or one that is down"
         };
         Explanation::add(&mut explanation.to_do, line.to_owned());
+        let removed = record.unwanted().iter().filter(|n| round.is_healthy(**n));
+        (explanation.to_do).extend(removed.map(|node| add_back(shard, *node)));
     } else if choose(round, chain, record, budget, true).is_none()
         || (is_full_length && !budget.allows_move())
     {

@@ -3,7 +3,7 @@
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::level::Level;
 
-use super::chain::explain_join;
+use super::chain::{add_back, explain_join};
 use super::{
     Explanation, add_open_alarms, add_paused_controllers, drop_overrides, full_disk, with_age,
 };
@@ -61,6 +61,10 @@ pub(super) fn explain(round: &Round<'_>, node: NodeId) -> Option<Explanation> {
             let line = "the leader is new, and has had no report from it yet";
             explanation.waits_for.push(line.to_owned());
         }
+        None if round.left_with_stalled_disk(node) => {
+            let line = "check its disk, which was stalled when the node last reported";
+            explanation.to_do.push(line.to_owned());
+        }
         None if !lives && member == 0 => explanation.to_do.push(format!(
             "start it; if it is lost permanently: `catena node forget {node}`"
         )),
@@ -72,8 +76,14 @@ pub(super) fn explain(round: &Round<'_>, node: NodeId) -> Option<Explanation> {
             && follows == 0
             && round.observed.probes.port(node) != Port::Closed =>
         {
-            let line = "no chain needs a member: it is a spare";
-            explanation.waits_for.push(line.to_owned());
+            let mut chains = round.desired.chains_with_records();
+            match chains.find(|(_, record)| record.unwanted().contains(&node)) {
+                Some((chain, _)) => explanation.to_do.push(add_back(chain.shard, node)),
+                None => {
+                    let line = "no chain needs a member: it is a spare";
+                    explanation.waits_for.push(line.to_owned());
+                }
+            }
         }
         None => {}
     }

@@ -48,7 +48,7 @@ pub(super) fn control_plane_warning(status: &ClusterStatus) -> Option<&'static s
             "this cluster has no masters: reads and writes continue, but a failed node is not replaced"
         }
         _ => {
-            "the control plane is unreachable: reads and writes continue, but there is no failover \
+            "the control plane is unreachable: healthy chains keep serving, but there is no failover \
              until a majority of the masters is back, and under-replicated chains are not detected"
         }
     })
