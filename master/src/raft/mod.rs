@@ -430,6 +430,7 @@ impl RaftHandle {
     pub fn metrics(&self) -> RaftStatus {
         let leader = self.elections.leader();
         let is_leaderless = self.elections.with(|elector, _| elector.is_leaderless());
+        let leads = self.elections.with(|elector, local| elector.leads(local));
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let role = match metrics.state {
@@ -439,7 +440,9 @@ impl RaftHandle {
             ServerState::Follower if is_leaderless => "candidate",
             ServerState::Follower => "follower",
             ServerState::Candidate => "candidate",
-            ServerState::Leader => "leader",
+            ServerState::Leader if leads => "leader",
+            // Raft keeps a leader that is cut off in its role until it hears of a later term.
+            ServerState::Leader => "candidate",
             ServerState::Shutdown => "stopped",
         };
         let members = metrics.membership_config.membership();
