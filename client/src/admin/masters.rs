@@ -142,12 +142,21 @@ impl Masters {
             name: name.to_owned(),
             paused,
         };
-        // The request is idempotent, so it is retried like a read.
-        self.call_leader(timeout, false, async |mut admin| {
-            admin.switch_controller(request.clone()).await
-        })
-        .await
-        .map(|_| ())
+        let switch = async |is_change, timeout| {
+            let switched = self.call_leader(timeout, is_change, async |mut admin| {
+                admin.switch_controller(request.clone()).await
+            });
+            switched.await.map(drop)
+        };
+        let began = tokio::time::Instant::now();
+        match switch(true, timeout).await {
+            // The request is idempotent, so it is then retried like a read.
+            Err(error) if error.is_unknown() => {
+                let left = timeout.saturating_sub(began.elapsed());
+                switch(false, left).await.or(Err(error))
+            }
+            switched => switched,
+        }
     }
 
     /// Returns the current and earlier versions of the cluster settings, newest first.
