@@ -285,7 +285,10 @@ impl Attempts {
     pub fn error(&self, verdict: Verdict, failure: &AttemptError, at: &RetryContext) -> Error {
         let late = at.elapsed.saturating_add(at.pause) >= at.timeout
             || self.is_last_lock_wait(failure, at);
-        let cause = cause(failure, verdict, late.then_some(at.timeout));
+        // A request is given up before its timeout if its node has left the chain.
+        let waited = Duration::from_millis(at.elapsed.as_millis().try_into().unwrap_or(u64::MAX));
+        let early = matches!(failure, AttemptError::Silent).then_some(waited);
+        let cause = cause(failure, verdict, late.then_some(at.timeout).or(early));
         match verdict {
             Verdict::Failed => Error::Failed(cause),
             Verdict::Unknown => Error::Unknown(cause),
@@ -301,7 +304,7 @@ pub(crate) fn describe(refusal: &Refusal) -> String {
     }
 }
 
-/// Maps an attempt error to a cause. `late` is the timeout, if it ended the operation.
+/// Maps an attempt error to a cause. `late` is the time waited, if waiting ended the operation.
 fn cause(failure: &AttemptError, verdict: Verdict, late: Option<Duration>) -> Cause {
     let refusal = match failure {
         AttemptError::NotSent(why) => {
@@ -393,6 +396,10 @@ mod tests {
         let lost = AttemptError::Lost("reset".into());
         let mut once = Attempts::new(Kind::Once);
         assert_eq!(once.decide(&lost, &CONTEXT), Next::GiveUp(Verdict::Unknown));
+        let elapsed = Duration::from_millis(700);
+        let early = RetryContext { elapsed, ..CONTEXT };
+        let error = once.error(Verdict::Unknown, &AttemptError::Silent, &early);
+        assert!(error.to_string().contains("within 700ms"), "{error}");
         let mut session = Attempts::new(Kind::Session);
         assert_eq!(session.decide(&lost, &CONTEXT), reroute(10));
     }
