@@ -1,46 +1,49 @@
-//! A connection to Redis in RESP2. It holds one reply at a time, whatever the server sends.
+//! A connection to one Redis server. The `redis` crate speaks the protocol; this module opens the
+//! socket, and bounds the time and the size of each exchange.
 
 use std::io::{self, ErrorKind};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use catena_resp::Socket;
+use redis::aio::MultiplexedConnection;
+use redis::{Pipeline, RedisConnectionInfo, RedisError, Value};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncRead, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 
 use super::address::Address;
 
-/// Maximum length of a status, an error or a header.
-const LINE_BYTES_MAX: u64 = 4096;
-/// The part of a string that must arrive within one timeout.
-const READ_BYTES: usize = 64 << 10;
-
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Reply {
-    Status(String),
-    Error(String),
-    Integer(i64),
-    Null,
-    /// A string, cut to the length that the reader asked for.
-    Bulk(Vec<u8>),
-    /// The length of an array, whose items are the next replies.
-    Array(usize),
-}
+/// Maximum size of the replies to one pipeline. Values are measured before they are requested, so
+/// only huge keys, or a value that grows in between, come near it.
+const REPLIES_BYTES_MAX: usize = 64 << 20;
 
 pub(super) struct Connection {
-    socket: BufReader<Box<dyn Socket>>,
-    /// The commands that the next read sends first.
-    unsent: Vec<u8>,
+    redis: MultiplexedConnection,
+    /// The bytes that have arrived since the last pipeline was sent.
+    received: Arc<AtomicUsize>,
     timeout: Duration,
+    /// The task that owns the socket. It ends when this is dropped.
+    _driver: JoinSet<()>,
 }
 
 /// Returns the error for a reply that Redis would not send.
 pub(super) fn malformed() -> io::Error {
     let why = "the response is not in Redis's protocol";
     io::Error::new(ErrorKind::InvalidData, why)
+}
+
+fn io_error(error: RedisError) -> io::Error {
+    match error.kind() {
+        redis::ErrorKind::ParseError => malformed(),
+        _ => io::Error::other(error),
+    }
 }
 
 async fn within<T>(timeout: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
@@ -58,110 +61,94 @@ impl Connection {
             let socket = TcpStream::connect((address.host.as_str(), address.port)).await?;
             socket.set_nodelay(true)?;
             let Some(tls) = tls else {
-                return Ok(Self::over(Box::new(socket), timeout));
+                return Self::over(Box::new(socket), timeout).await;
             };
             let name = ServerName::try_from(address.host.clone()).map_err(io::Error::other)?;
             let socket = TlsConnector::from(tls).connect(name, socket).await?;
-            Ok(Self::over(Box::new(socket), timeout))
+            Self::over(Box::new(socket), timeout).await
         };
         within(timeout, Box::pin(opening)).await
     }
 
-    fn over(socket: Box<dyn Socket>, timeout: Duration) -> Self {
-        Self {
-            socket: BufReader::with_capacity(READ_BYTES, socket),
-            unsent: Vec::new(),
+    async fn over(socket: Box<dyn Socket>, timeout: Duration) -> io::Result<Self> {
+        let (input, output) = tokio::io::split(socket);
+        let received = Arc::<AtomicUsize>::default();
+        let input = Bounded {
+            input,
+            received: Arc::clone(&received),
+        };
+        // The caller logs in, because the crate accepts only passwords that are UTF-8.
+        let anonymous = RedisConnectionInfo::default();
+        let opening = MultiplexedConnection::new(&anonymous, tokio::io::join(input, output));
+        let (redis, task) = opening.await.map_err(io_error)?;
+        let mut driver = JoinSet::new();
+        driver.spawn(task);
+        Ok(Self {
+            redis,
+            received,
             timeout,
-        }
-    }
-
-    /// Adds a command to the pipeline.
-    pub(super) fn send(&mut self, words: &[&[u8]]) {
-        self.unsent.extend(format!("*{}\r\n", words.len()).bytes());
-        for word in words {
-            self.unsent.extend(format!("${}\r\n", word.len()).bytes());
-            self.unsent.extend_from_slice(word);
-            self.unsent.extend_from_slice(b"\r\n");
-        }
-    }
-
-    /// Returns the next reply. Of a string, it keeps `bytes_max` and one byte to show an excess.
-    pub(super) async fn read(&mut self, bytes_max: usize) -> io::Result<Reply> {
-        for part in std::mem::take(&mut self.unsent).chunks(READ_BYTES) {
-            within(self.timeout, self.socket.write_all(part)).await?;
-            within(self.timeout, self.socket.flush()).await?;
-        }
-        let line = self.read_line().await?;
-        let (kind, text) = line.split_at_checked(1).ok_or_else(malformed)?;
-        let length = || text.parse::<usize>().map_err(|_| malformed());
-        Ok(match (kind, text) {
-            ("+", _) => Reply::Status(text.to_owned()),
-            ("-", _) => Reply::Error(text.to_owned()),
-            (":", _) => Reply::Integer(text.parse().map_err(|_| malformed())?),
-            ("$" | "*", "-1") => Reply::Null,
-            ("$", _) => Reply::Bulk(self.read_string(length()?, bytes_max + 1).await?),
-            ("*", _) => Reply::Array(length()?),
-            _ => return Err(malformed()),
+            _driver: driver,
         })
     }
 
-    async fn read_line(&mut self) -> io::Result<String> {
-        let (mut line, mut input) = (Vec::new(), (&mut self.socket).take(LINE_BYTES_MAX));
-        if within(self.timeout, input.read_until(b'\n', &mut line)).await? == 0 {
-            let why = "the server closed the connection";
-            return Err(io::Error::new(ErrorKind::UnexpectedEof, why));
+    /// Returns one reply for each command. An error of Redis is a reply too.
+    pub(super) async fn exchange(&mut self, commands: &Pipeline) -> io::Result<Vec<Value>> {
+        if commands.is_empty() {
+            return Ok(Vec::new());
         }
-        let line = line.strip_suffix(b"\r\n").ok_or_else(malformed)?;
-        Ok(String::from_utf8_lossy(line).into_owned())
+        self.received.store(0, Ordering::Relaxed);
+        let replies = self.redis.send_packed_commands(commands, 0, commands.len());
+        within(self.timeout, async { replies.await.map_err(io_error) }).await
     }
+}
 
-    async fn read_string(&mut self, length: usize, kept_max: usize) -> io::Result<Vec<u8>> {
-        let (mut kept, mut left) = (Vec::with_capacity(length.min(kept_max)), length);
-        let mut buffer = vec![0; length.min(READ_BYTES)];
-        while left > 0 {
-            let part = &mut buffer[..left.min(READ_BYTES)];
-            within(self.timeout, self.socket.read_exact(part)).await?;
-            kept.extend_from_slice(&part[..part.len().min(kept_max - kept.len())]);
-            left -= part.len();
+/// A reader that fails after [`REPLIES_BYTES_MAX`], because the crate keeps whole replies in memory.
+struct Bounded<R> {
+    input: R,
+    received: Arc<AtomicUsize>,
+}
+
+impl<R: AsyncRead + Unpin> AsyncRead for Bounded<R> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.received.load(Ordering::Relaxed) > REPLIES_BYTES_MAX {
+            let why = format!("a response exceeds {} MiB", REPLIES_BYTES_MAX >> 20);
+            return Poll::Ready(Err(io::Error::other(why)));
         }
-        if !self.read_line().await?.is_empty() {
-            return Err(malformed());
-        }
-        Ok(kept)
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.input).poll_read(context, buffer))?;
+        let read = buffer.filled().len() - before;
+        self.received.fetch_add(read, Ordering::Relaxed);
+        Poll::Ready(Ok(()))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
     use super::*;
 
-    fn receiving(input: &[u8]) -> Connection {
-        let socket = Box::new(io::Cursor::new(input.to_vec()));
-        Connection::over(socket, Duration::from_secs(60))
+    /// Returns the error of a connection whose server sends `start`, and then `x` without end.
+    async fn error_after(start: &'static str) -> String {
+        let (socket, mut server) = tokio::io::duplex(1 << 20);
+        tokio::spawn(async move {
+            server.read_u8().await?;
+            server.write_all(start.as_bytes()).await?;
+            tokio::io::copy(&mut tokio::io::repeat(b'x'), &mut server).await
+        });
+        let opened = Connection::over(Box::new(socket), Duration::from_secs(60)).await;
+        opened.err().expect(start).to_string()
     }
 
     #[tokio::test]
-    async fn a_long_string_is_cut_and_the_next_reply_is_intact() {
-        let long = "x".repeat(3 * READ_BYTES + 1);
-        let mut connection = receiving(format!("${}\r\n{long}\r\n:7\r\n", long.len()).as_bytes());
-        assert_eq!(connection.read(2).await.unwrap(), Reply::Bulk("xxx".into()));
-        assert_eq!(connection.read(2).await.unwrap(), Reply::Integer(7));
-    }
-
-    #[tokio::test]
-    async fn input_of_another_protocol_is_an_error() {
-        for input in [
-            "",
-            "\r\n",
-            "é\r\n",
-            "HTTP/1.1 400 Bad Request\r\n",
-            "$18446744073709551615\r\nshort",
-            "$1\r\nab\r\n",
-            "*-2\r\n",
-            &format!("+{}\r\n", "x".repeat(5000)),
-        ] {
-            let read = receiving(input.as_bytes()).read(10).await;
-            assert!(read.is_err(), "{input}");
-        }
+    async fn another_protocol_and_an_endless_reply_are_errors() {
+        let error = error_after("HTTP/1.1 400 Bad Request\r\n").await;
+        assert!(error.contains("not in Redis's protocol"), "{error}");
+        let error = error_after("$9000000000\r\n").await;
+        assert!(error.contains("exceeds 64 MiB"), "{error}");
     }
 }

@@ -10,9 +10,13 @@ use super::report::Report;
 use super::source::{Entry, Skip, Source, SourceError};
 use crate::cli::exit::Failure;
 
-/// The size of the values at which no more are requested from Redis, or held before they are
-/// written.
+/// The number and the size of the rows that are collected and then written together.
+const CHUNK_ROWS_MAX: usize = 1000;
 const CHUNK_BYTES_MAX: usize = 8 << 20;
+/// The bytes around a value in the replies to `GET` and `PTTL`.
+const REPLY_OVERHEAD_BYTES: usize = 32;
+/// The interval at which the server's free memory is read again.
+const INFO_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) enum CopyError {
@@ -34,20 +38,36 @@ pub(super) struct Copier<'a, 'out> {
     pub(super) report: &'a mut Report<'out>,
     /// The prefix of the rows to write; `None` if Catena has no such database.
     pub(super) prefix: Option<&'static [u8]>,
+    pub(super) unwritten: Chunk,
+}
+
+/// Rows that have been read from Redis, and the size of their values.
+#[derive(Default)]
+pub(super) struct Chunk {
+    rows: Vec<(Vec<u8>, Entry)>,
+    bytes: usize,
 }
 
 impl Copier<'_, '_> {
-    /// Copies the keys of `database` that match `pattern`.
-    pub(super) async fn run(&mut self, database: u32, pattern: &[u8]) -> Result<(), CopyError> {
-        let mut cursor = b"0".to_vec();
+    /// Copies the keys of `database` that match `pattern`. Returns the number of keys scanned.
+    pub(super) async fn run(&mut self, database: u32, pattern: &[u8]) -> Result<u64, CopyError> {
+        let (mut cursor, mut scanned, mut measured_at) = (b"0".to_vec(), 0, Instant::now());
         loop {
             let (next, keys) = self.source.scan(&cursor, pattern).await?;
+            scanned += keys.len() as u64;
             self.copy_page(keys).await?;
             self.report.end_page(database).map_err(CopyError::Output)?;
             if next == b"0" {
-                return Ok(());
+                return self.write().await.map(|()| scanned);
             }
             cursor = next;
+            if measured_at.elapsed() >= INFO_INTERVAL {
+                measured_at = Instant::now();
+                match self.source.info().await {
+                    Ok(_) | Err(SourceError::Refused(..)) => {}
+                    Err(why) => return Err(why.into()),
+                }
+            }
         }
     }
 
@@ -60,52 +80,52 @@ impl Copier<'_, '_> {
             self.report.skip(key, Skip::KeyTooLong);
         }
         let lengths = self.source.lengths(&keys).await?;
-        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        let (mut window, mut bytes) = (Vec::new(), 0);
         for (key, length) in keys.into_iter().zip(lengths) {
-            match length {
-                Ok(length) => {
-                    chunk.push(key);
-                    bytes += length;
+            let length = match length {
+                Ok(length) => length + REPLY_OVERHEAD_BYTES,
+                Err(why) => {
+                    self.report.skip(key, why);
+                    continue;
                 }
-                Err(why) => self.report.skip(key, why),
-            }
-            if bytes >= CHUNK_BYTES_MAX {
-                self.copy_chunk(prefix, std::mem::take(&mut chunk)).await?;
+            };
+            if bytes + length > self.source.window_bytes {
+                self.read(prefix, std::mem::take(&mut window)).await?;
                 bytes = 0;
             }
+            window.push(key);
+            bytes += length;
         }
-        self.copy_chunk(prefix, chunk).await
+        self.read(prefix, window).await
     }
 
-    async fn copy_chunk(&mut self, prefix: &[u8], keys: Vec<Vec<u8>>) -> Result<(), CopyError> {
-        let Some(client) = self.client else {
+    /// Reads `keys` in one pipeline, and writes the rows once they fill a chunk.
+    async fn read(&mut self, prefix: &[u8], keys: Vec<Vec<u8>>) -> Result<(), CopyError> {
+        if self.client.is_none() {
             self.report.copied += keys.len() as u64;
             return Ok(());
-        };
-        keys.iter().for_each(|key| self.source.request_entry(key));
-        let (mut rows, mut bytes) = (Vec::new(), 0);
-        for key in keys {
-            match self.source.read_entry().await? {
+        }
+        let entries = self.source.entries(&keys).await?;
+        for (key, entry) in keys.into_iter().zip(entries) {
+            match entry {
                 Ok(entry) => {
-                    bytes += entry.value.len();
-                    rows.push(([prefix, &key].concat(), entry));
+                    self.unwritten.bytes += entry.value.len();
+                    self.unwritten.rows.push(([prefix, &key].concat(), entry));
                 }
                 Err(why) => self.report.skip(key, why),
             }
-            // The values may have grown since they were measured.
-            if bytes >= CHUNK_BYTES_MAX {
-                self.write(client, std::mem::take(&mut rows)).await?;
-                bytes = 0;
-            }
         }
-        self.write(client, rows).await
+        if self.unwritten.rows.len() >= CHUNK_ROWS_MAX || self.unwritten.bytes >= CHUNK_BYTES_MAX {
+            self.write().await?;
+        }
+        Ok(())
     }
 
-    async fn write(
-        &mut self,
-        client: &Client,
-        rows: Vec<(Vec<u8>, Entry)>,
-    ) -> Result<(), CopyError> {
+    async fn write(&mut self) -> Result<(), CopyError> {
+        let Some(client) = self.client else {
+            return Ok(());
+        };
+        let rows = std::mem::take(&mut self.unwritten).rows;
         let put = |(row, entry): (Vec<u8>, Entry)| async move {
             let Some(deadline) = entry.deadline else {
                 return client.put(row, entry.value).await;

@@ -4,7 +4,9 @@
 mod address;
 mod connection;
 mod copy;
+mod info;
 mod report;
+mod servers;
 mod source;
 mod tls;
 
@@ -12,15 +14,15 @@ use std::io::ErrorKind;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
-use catena_client::Options;
+use catena_client::{Client, Options};
 use catena_input::{limits, text};
 use catena_resp::internal::database_prefix;
 
 use self::address::Address;
-use self::connection::Connection;
-use self::copy::{Copier, CopyError};
+use self::copy::{Chunk, Copier, CopyError};
 use self::report::Report;
-use self::source::{Source, SourceError};
+use self::servers::{Located, Server, Servers};
+use self::source::SourceError;
 use self::tls::TlsArgs;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, format_keys, note, printable};
@@ -34,6 +36,9 @@ const NAME: &str = "import-redis";
 Each skipped key is printed with its reason: its type, key_too_long, value_too_large, denied,
 database_above_15, or gone if it disappeared during the copy. Only denied keys fail the command. A
 server that is loading, or a replica whose link to its master is down, is refused.
+
+Any node of a Redis or Valkey cluster stands for all its masters. The command fails if a server
+evicts keys or slots move during the copy, and warns if it cannot show that it has seen every key.
 
 The copy is not a snapshot, so stop the writers first. Existing keys are overwritten, and other keys
 are kept. Exit status 6 means that some keys may have been written: run the command again.
@@ -80,10 +85,9 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     if !args.dry_run {
         global.endpoints()?;
     }
-    let failed = |why| source_failure(&what, &address, why);
-    let opened = Connection::open(&address, tls, global.timeout).await;
-    let mut source = Source(opened.map_err(|why| failed(why.into()))?);
-    let (databases, keys) = prepare(&mut source, &address).await.map_err(failed)?;
+    let failed = |(address, why): Located| source_failure(&address, why);
+    let opening = Servers::open(&address, tls, global.timeout);
+    let mut servers = Box::pin(opening).await.map_err(failed)?;
 
     let options = Options {
         timeout: global.timeout,
@@ -94,27 +98,22 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     if !args.dry_run {
         client = Some(global.connect(options).await?);
     }
-    let mut report = Report::new(output, keys.filter(|_| args.pattern == "*"));
+    let is_filtered = args.pattern != "*";
+    let mut report = Report::new(output, servers.keys().filter(|_| !is_filtered));
     let copying = async {
-        for database in databases {
-            // A server with only one database may have no SELECT. Database 0 comes first.
-            if database != 0 {
-                let number = database.to_string();
-                source.run("SELECT", &[number.as_bytes()]).await?;
-            }
-            let mut copier = Copier {
-                source: &mut source,
-                client: client.as_ref(),
-                report: &mut report,
-                prefix: database_prefix(args.to_db.unwrap_or(database)),
-            };
-            copier.run(database, args.pattern.as_bytes()).await?;
+        for server in &mut servers.all {
+            let copied = copy(server, client.as_ref(), &args, &mut report).await;
+            copied.map_err(|error| match error {
+                CopyError::Source(why) => source_failure(&server.address, why),
+                CopyError::Write(error) => Failure::write(&what, &error),
+                CopyError::Output(failure) if args.dry_run => failure,
+                // A closed stdout is no success here, because the copy is incomplete.
+                CopyError::Output(failure) => {
+                    Failure::local(&what, failure.why, "send stdout to a file")
+                }
+            })?;
         }
-        // A replica may have lost its master meanwhile.
-        match source.check_current().await {
-            Ok(()) | Err(SourceError::Refused(..)) => Ok(()),
-            Err(why) => Err(CopyError::Source(why)),
-        }
+        servers.doubts(is_filtered).await.map_err(failed)
     };
     let copied = Box::pin(copying).await;
     report.clear_progress();
@@ -122,22 +121,21 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         client.close().await;
     }
     let failure = match copied {
-        Ok(()) if report.denied == 0 => return report.print_result(args.dry_run),
-        Ok(()) => {
+        Ok(doubts) if report.denied == 0 => {
+            for doubt in &doubts {
+                note(&format!("warning: the copy may be incomplete: {doubt}\n"));
+            }
+            return report.print_result(args.dry_run, doubts.is_empty());
+        }
+        Ok(_) => {
             // A closed stdout must not hide this failure.
-            let _ = report.print_result(args.dry_run);
+            let _ = report.print_result(args.dry_run, false);
             let why = format!("the Redis user may not read {}", format_keys(report.denied));
             let help = "allow that user all keys with the ACL rule %R~*, or leave the others out \
                         with --match";
             Failure::new(Exit::Denied, "source_refused", &what, why, help)
         }
-        Err(CopyError::Source(why)) => failed(why),
-        Err(CopyError::Write(error)) => Failure::write(&what, &error),
-        Err(CopyError::Output(failure)) if args.dry_run => failure,
-        // A closed stdout is no success here, because the copy is incomplete.
-        Err(CopyError::Output(failure)) => {
-            Failure::local(&what, failure.why, "send stdout to a file")
-        }
+        Err(failure) => failure,
     };
     let help = format!("{}; repeating the command is safe", failure.help);
     let written = if args.dry_run { 0 } else { report.copied };
@@ -186,49 +184,33 @@ fn parse_address(args: &Args) -> Result<Address, Failure> {
     Ok(address)
 }
 
-/// Logs in. Returns the databases to copy in ascending order, and their keys if Redis reports them.
-async fn prepare(
-    source: &mut Source,
-    address: &Address,
-) -> Result<(Vec<u32>, Option<u64>), SourceError> {
-    if let Some(password) = &address.password {
-        let words = Vec::from_iter(address.user.as_deref().into_iter().chain([&password[..]]));
-        source.run("AUTH", &words).await?;
-    }
-    match (source.check_current().await, address.database) {
-        // A user who may only read keys has no right to INFO.
-        (Err(SourceError::Refused(_, reply)), Some(database)) => {
-            if !reply.starts_with("NOAUTH") {
-                note("warning: Redis refuses INFO: make sure that it is no outdated replica\n");
-            }
-            return Ok((vec![database], None));
+/// Copies the databases of one server. `client` is `None` in a dry run.
+async fn copy(
+    server: &mut Server,
+    client: Option<&Client>,
+    args: &Args,
+    report: &mut Report<'_>,
+) -> Result<(), CopyError> {
+    for database in server.databases() {
+        // A server with only one database may have no SELECT. Database 0 comes first.
+        if database != 0 {
+            let number = database.to_string();
+            server.source.query("SELECT", &[number.as_bytes()]).await?;
         }
-        (checked, _) => checked?,
+        let mut copier = Copier {
+            source: &mut server.source,
+            client,
+            report,
+            prefix: database_prefix(args.to_db.unwrap_or(database)),
+            unwritten: Chunk::default(),
+        };
+        server.scanned += copier.run(database, args.pattern.as_bytes()).await?;
     }
-    let mut sizes = source.databases().await?;
-    let server = source.info("server").await?;
-    if server.contains("redis_mode:sentinel") {
-        let why = "this is a sentinel, which holds no keys".into();
-        return Err(SourceError::Refused("SCAN", why));
-    }
-    if server.contains("redis_mode:cluster") {
-        note("warning: this is one node of a Redis Cluster: run the command for each master\n");
-    }
-    if let Some(wanted) = address.database {
-        let found = sizes.iter().find(|(database, _)| *database == wanted);
-        sizes = vec![found.copied().unwrap_or((wanted, 0))];
-    } else if server.contains("catena_version:") {
-        // Its counts may be incomplete, and then omit a database.
-        let all = (0..).take_while(|database| database_prefix(*database).is_some());
-        return Ok((all.collect(), None));
-    }
-    sizes.sort_unstable();
-    let keys = (sizes.iter()).fold(0, |sum: u64, (_, keys)| sum.saturating_add(*keys));
-    let databases = sizes.into_iter().map(|(database, _)| database);
-    Ok((databases.collect(), Some(keys)))
+    Ok(())
 }
 
-fn source_failure(what: &str, address: &Address, error: SourceError) -> Failure {
+fn source_failure(address: &Address, error: SourceError) -> Failure {
+    let what = &format!("{NAME} {address}");
     let stale =
         |why: &str, help: &str| Failure::new(Exit::Unavailable, "source_stale", what, why, help);
     let (command, reply) = match error {
@@ -244,6 +226,23 @@ fn source_failure(what: &str, address: &Address, error: SourceError) -> Failure 
                 "Redis is still loading its keys",
                 "wait for loading:0 in INFO",
             );
+        }
+        SourceError::Evicted(keys) => {
+            return stale(
+                &format!("Redis evicted {} during the copy", format_keys(keys)),
+                "give it room with CONFIG SET maxmemory, or set maxmemory-policy to noeviction",
+            );
+        }
+        SourceError::Resharded => {
+            return stale(
+                "slots of this cluster are moving to other masters, so keys may be missed",
+                "wait until the resharding or failover has ended",
+            );
+        }
+        SourceError::Sentinel => {
+            let why = "this is a sentinel, which holds no keys";
+            let help = "copy from the master that SENTINEL GET-MASTER-ADDR-BY-NAME names";
+            return Failure::new(Exit::Failed, "source_refused", what, why, help);
         }
         SourceError::Refused(command, reply) => (command, reply),
         SourceError::Connection(why) => {
@@ -271,7 +270,7 @@ fn source_failure(what: &str, address: &Address, error: SourceError) -> Failure 
         ),
         (_, Some("NOPERM")) => (
             Exit::Denied,
-            "allow the Redis user SELECT, SCAN, TYPE, STRLEN, GET and PTTL",
+            "allow the Redis user SELECT, SCAN, TYPE, STRLEN, GET, PTTL and CLUSTER SLOTS",
         ),
         _ => (
             Exit::Failed,

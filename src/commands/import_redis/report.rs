@@ -28,6 +28,8 @@ struct ResultLine<'a> {
     skipped: u64,
     skipped_by_reason: &'a BTreeMap<String, u64>,
     dry_run: bool,
+    /// True if every key of the source is known to be copied or named as skipped.
+    complete: bool,
 }
 
 pub(super) struct Report<'a> {
@@ -108,13 +110,14 @@ impl<'a> Report<'a> {
         self.bar.finish_and_clear();
     }
 
-    pub(super) fn print_result(&mut self, dry_run: bool) -> Result<(), Failure> {
+    pub(super) fn print_result(&mut self, dry_run: bool, complete: bool) -> Result<(), Failure> {
         if self.output.is_json() {
             return self.output.json(&ResultLine {
                 copied: self.copied,
                 skipped: self.skipped,
                 skipped_by_reason: &self.skipped_by_reason,
                 dry_run,
+                complete,
             });
         }
         let verb = if dry_run { "would copy" } else { "copied" };

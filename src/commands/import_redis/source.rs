@@ -4,16 +4,16 @@ use std::fmt;
 use std::io;
 use std::time::{Duration, Instant};
 
-use catena_proto::limits::{KEY_BYTES_MAX, TTL_MAX, VALUE_BYTES_MAX};
+use catena_proto::limits::{TTL_MAX, VALUE_BYTES_MAX};
+use redis::{Pipeline, Value};
 
-use super::connection::{Connection, Reply, malformed};
+use super::connection::{Connection, malformed};
+use super::info::{Info, WINDOW_BYTES_MIN};
 
-/// The `COUNT` of a `SCAN`: few enough keys that no other client of Redis notices the delay.
-const PAGE_KEYS: usize = 1000;
-/// Maximum keys in a reply to `SCAN`, which can exceed its `COUNT` by a hash bucket.
-const PAGE_KEYS_MAX: usize = 16 * PAGE_KEYS;
-/// Maximum length of a section of `INFO`.
-const INFO_BYTES_MAX: usize = 1 << 20;
+/// The largest `COUNT` of a `SCAN`: few enough keys that no other client of Redis notices the delay.
+const PAGE_KEYS_MAX: usize = 1000;
+/// The bytes that are allowed for each key of a page: its name in the reply, and in two commands.
+const PAGE_BYTES_PER_KEY: usize = 256;
 
 #[derive(Debug)]
 pub(super) enum SourceError {
@@ -24,6 +24,12 @@ pub(super) enum SourceError {
     Disconnected,
     /// The server has not read all its keys from disk yet.
     Loading,
+    /// The server is a sentinel, which holds no keys.
+    Sentinel,
+    /// The server has evicted this many keys during the copy.
+    Evicted(u64),
+    /// Slots have moved between the servers of a cluster during the copy.
+    Resharded,
 }
 
 impl From<io::Error> for SourceError {
@@ -67,71 +73,79 @@ pub(super) struct Entry {
     pub(super) deadline: Option<Instant>,
 }
 
-pub(super) struct Source(pub(super) Connection);
+pub(super) struct Source {
+    connection: Connection,
+    /// The bytes of commands and replies that the server has memory for, as of the last `INFO`.
+    pub(super) window_bytes: usize,
+}
 
-fn unexpected(command: &'static str, reply: Reply) -> SourceError {
-    match reply {
-        Reply::Error(text) => SourceError::Refused(command, text),
-        _ => malformed().into(),
+fn unexpected(command: &'static str, reply: &Value) -> SourceError {
+    let Value::ServerError(error) = reply else {
+        return malformed().into();
+    };
+    match (error.code(), error.details().unwrap_or_default()) {
+        ("MOVED" | "ASK", _) => SourceError::Resharded,
+        (code, details) => SourceError::Refused(command, format!("{code} {details}")),
     }
 }
 
 /// Returns the reason to skip a key that `reply` gives, or else its error.
-fn skip_of(command: &'static str, reply: Reply) -> Result<Skip, SourceError> {
-    match reply {
-        Reply::Null | Reply::Integer(-2) => Ok(Skip::Gone),
-        Reply::Error(text) if text.starts_with("WRONGTYPE") => Ok(Skip::Gone),
+fn skip_of(command: &'static str, reply: &Value) -> Result<Skip, SourceError> {
+    if matches!(reply, Value::Nil | Value::Int(-2)) {
+        return Ok(Skip::Gone);
+    }
+    match unexpected(command, reply) {
+        SourceError::Refused(_, text) if text.starts_with("WRONGTYPE") => Ok(Skip::Gone),
         // The error for a forbidden command, which would skip every key, says "to run".
-        Reply::Error(text) if text.starts_with("NOPERM") && text.contains("to access") => {
+        SourceError::Refused(_, text)
+            if text.starts_with("NOPERM") && text.contains("to access") =>
+        {
             Ok(Skip::Denied)
         }
-        other => Err(unexpected(command, other)),
+        error => Err(error),
+    }
+}
+
+fn string(command: &'static str, reply: Value) -> Result<Vec<u8>, SourceError> {
+    match reply {
+        Value::BulkString(bytes) => Ok(bytes),
+        other => Err(unexpected(command, &other)),
     }
 }
 
 impl Source {
-    /// Runs a command whose reply is a status.
-    pub(super) async fn run(
+    pub(super) const fn new(connection: Connection) -> Self {
+        Self {
+            connection,
+            window_bytes: WINDOW_BYTES_MIN,
+        }
+    }
+
+    /// Runs one command. Fails if Redis replies with an error.
+    pub(super) async fn query(
         &mut self,
         command: &'static str,
         args: &[&[u8]],
-    ) -> Result<(), SourceError> {
-        self.0.send(&[&[command.as_bytes()], args].concat());
-        match self.0.read(0).await? {
-            Reply::Status(_) => Ok(()),
-            other => Err(unexpected(command, other)),
+    ) -> Result<Value, SourceError> {
+        let mut commands = Pipeline::new();
+        commands.cmd(command).arg(args);
+        match self.connection.exchange(&commands).await?.pop() {
+            Some(error @ Value::ServerError(_)) => Err(unexpected(command, &error)),
+            reply => Ok(reply.ok_or_else(malformed)?),
         }
     }
 
-    pub(super) async fn info(&mut self, section: &str) -> Result<String, SourceError> {
-        self.0.send(&[b"INFO", section.as_bytes()]);
-        let text = self.read_string("INFO", INFO_BYTES_MAX).await?;
-        Ok(String::from_utf8_lossy(&text).into_owned())
-    }
-
-    /// Checks that the server's keys are complete and current, which no reply to a read shows.
-    pub(super) async fn check_current(&mut self) -> Result<(), SourceError> {
-        let has = |info: String, field: &str| info.lines().any(|line| line == field);
-        if has(self.info("persistence").await?, "loading:1") {
-            return Err(SourceError::Loading);
+    /// Returns the server's state. Fails unless its keys are complete and current, which no reply to
+    /// a read shows.
+    pub(super) async fn info(&mut self) -> Result<Info, SourceError> {
+        let text = string("INFO", self.query("INFO", &[]).await?)?;
+        let info = Info(String::from_utf8_lossy(&text).into_owned());
+        self.window_bytes = info.window_bytes();
+        match (info.field("loading"), info.field("master_link_status")) {
+            (Some("1"), _) => Err(SourceError::Loading),
+            (_, Some("down")) => Err(SourceError::Disconnected),
+            _ => Ok(info),
         }
-        if has(self.info("replication").await?, "master_link_status:down") {
-            return Err(SourceError::Disconnected);
-        }
-        Ok(())
-    }
-
-    /// Returns the number and the size of each database that has keys.
-    pub(super) async fn databases(&mut self) -> Result<Vec<(u32, u64)>, SourceError> {
-        let parse = |line: &str| {
-            let (number, fields) = line.strip_prefix("db")?.split_once(":keys=")?;
-            Some((
-                number.parse().ok()?,
-                fields.split(',').next()?.parse().ok()?,
-            ))
-        };
-        let text = self.info("keyspace").await?;
-        Ok(text.lines().filter_map(parse).collect())
     }
 
     /// Returns the next cursor, and a page of keys.
@@ -140,40 +154,31 @@ impl Source {
         cursor: &[u8],
         pattern: &[u8],
     ) -> Result<(Vec<u8>, Vec<Vec<u8>>), SourceError> {
-        let count = PAGE_KEYS.to_string();
-        let words = [
-            b"SCAN",
-            cursor,
-            b"MATCH",
-            pattern,
-            b"COUNT",
-            count.as_bytes(),
-        ];
-        self.0.send(&words);
-        match self.0.read(0).await? {
-            Reply::Array(2) => {}
-            other => return Err(unexpected("SCAN", other)),
-        }
-        let cursor = self.read_string("SCAN", KEY_BYTES_MAX).await?;
-        let Reply::Array(count @ ..=PAGE_KEYS_MAX) = self.0.read(0).await? else {
+        let count = PAGE_KEYS_MAX.min(self.window_bytes / PAGE_BYTES_PER_KEY);
+        let count = count.to_string();
+        let words = [cursor, b"MATCH", pattern, b"COUNT", count.as_bytes()];
+        let reply = self.query("SCAN", &words).await?.into_sequence().ok();
+        let Some(Ok([cursor, Value::Array(keys)])) = reply.map(<[Value; 2]>::try_from) else {
             return Err(malformed().into());
         };
-        let mut keys = Vec::with_capacity(count);
-        for _ in 0..count {
-            keys.push(self.read_string("SCAN", KEY_BYTES_MAX).await?);
-        }
-        Ok((cursor, keys))
+        let keys = keys.into_iter().map(|key| string("SCAN", key));
+        Ok((string("SCAN", cursor)?, keys.collect::<Result<_, _>>()?))
     }
 
-    async fn read_string(
+    /// Runs two commands for each key, and returns the pairs of replies.
+    async fn query_each(
         &mut self,
-        command: &'static str,
-        bytes_max: usize,
-    ) -> Result<Vec<u8>, SourceError> {
-        match self.0.read(bytes_max).await? {
-            Reply::Bulk(bytes) => Ok(bytes),
-            other => Err(unexpected(command, other)),
+        [first, second]: [&str; 2],
+        keys: &[Vec<u8>],
+    ) -> io::Result<impl Iterator<Item = (Value, Value)> + use<>> {
+        let mut commands = Pipeline::new();
+        for key in keys {
+            commands.cmd(first).arg(key).cmd(second).arg(key);
         }
+        let mut replies = self.connection.exchange(&commands).await?.into_iter();
+        Ok(std::iter::from_fn(move || {
+            replies.next().zip(replies.next())
+        }))
     }
 
     /// Returns the length of each key's value, or the reason to skip the key.
@@ -181,43 +186,42 @@ impl Source {
         &mut self,
         keys: &[Vec<u8>],
     ) -> Result<Vec<Result<usize, Skip>>, SourceError> {
-        for key in keys {
-            self.0.send(&[b"TYPE", key]);
-            self.0.send(&[b"STRLEN", key]);
-        }
-        let mut lengths = Vec::with_capacity(keys.len());
-        for _ in keys {
-            lengths.push(match (self.0.read(0).await?, self.0.read(0).await?) {
-                (Reply::Status(kind), _) if kind == "none" => Err(Skip::Gone),
-                (Reply::Status(kind), _) if kind != "string" => Err(Skip::NotAString(kind)),
-                (Reply::Status(_), Reply::Integer(length)) => (usize::try_from(length).ok())
+        let length = |replies| {
+            Ok(match replies {
+                (Value::SimpleString(kind), _) if kind == "none" => Err(Skip::Gone),
+                (Value::SimpleString(kind), _) if kind != "string" => Err(Skip::NotAString(kind)),
+                (Value::SimpleString(_), Value::Int(length)) => (usize::try_from(length).ok())
                     .filter(|length| *length <= VALUE_BYTES_MAX)
                     .ok_or(Skip::ValueTooLarge),
-                (Reply::Status(_), other) => Err(skip_of("STRLEN", other)?),
-                (other, _) => Err(skip_of("TYPE", other)?),
-            });
-        }
-        Ok(lengths)
+                (Value::SimpleString(_), other) => Err(skip_of("STRLEN", &other)?),
+                (other, _) => Err(skip_of("TYPE", &other)?),
+            })
+        };
+        let replies = self.query_each(["TYPE", "STRLEN"], keys).await?;
+        replies.map(length).collect()
     }
 
-    /// Requests the entry of a key, which [`Self::read_entry`] returns in its turn.
-    pub(super) fn request_entry(&mut self, key: &[u8]) {
-        self.0.send(&[b"GET", key]);
-        self.0.send(&[b"PTTL", key]);
-    }
-
-    /// Returns the next entry. Its TTL counts from the reply's arrival, so no key expires early.
-    pub(super) async fn read_entry(&mut self) -> Result<Result<Entry, Skip>, SourceError> {
-        let value = self.0.read(VALUE_BYTES_MAX).await?;
-        Ok(match (value, self.0.read(0).await?) {
-            (Reply::Bulk(value), _) if value.len() > VALUE_BYTES_MAX => Err(Skip::ValueTooLarge),
-            (Reply::Bulk(value), Reply::Integer(ttl_ms @ -1..)) => {
-                let ttl = u64::try_from(ttl_ms).ok().map(Duration::from_millis);
-                let deadline = ttl.map(|ttl| Instant::now() + ttl.min(TTL_MAX));
-                Ok(Entry { value, deadline })
-            }
-            (Reply::Bulk(_), other) => Err(skip_of("PTTL", other)?),
-            (other, _) => Err(skip_of("GET", other)?),
-        })
+    /// Returns the entry of each key, or the reason to skip it. A TTL counts from the arrival of the
+    /// replies, so no key expires early.
+    pub(super) async fn entries(
+        &mut self,
+        keys: &[Vec<u8>],
+    ) -> Result<Vec<Result<Entry, Skip>>, SourceError> {
+        let entry = |replies| {
+            Ok(match replies {
+                (Value::BulkString(value), _) if value.len() > VALUE_BYTES_MAX => {
+                    Err(Skip::ValueTooLarge)
+                }
+                (Value::BulkString(value), Value::Int(ttl_ms @ -1..)) => {
+                    let ttl = u64::try_from(ttl_ms).ok().map(Duration::from_millis);
+                    let deadline = ttl.map(|ttl| Instant::now() + ttl.min(TTL_MAX));
+                    Ok(Entry { value, deadline })
+                }
+                (Value::BulkString(_), other) => Err(skip_of("PTTL", &other)?),
+                (other, _) => Err(skip_of("GET", &other)?),
+            })
+        };
+        let replies = self.query_each(["GET", "PTTL"], keys).await?;
+        replies.map(entry).collect()
     }
 }

@@ -1,10 +1,13 @@
 //! `catena import-redis`, from a real Redis.
 
+use std::net::SocketAddr;
+use std::path::Path;
+
 use catena_proto::access::Identity;
 use catena_proto::ids::{ClusterId, NodeId};
 use catena_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use catena_security::issue::{Authority, Validity};
-use catena_testkit::{WAIT_TIMEOUT, ports};
+use catena_testkit::{WAIT_TIMEOUT, ports, wait_until};
 use serde_json::json;
 
 use crate::harness::daemon::Daemon;
@@ -83,7 +86,7 @@ fn strings_are_copied_with_their_ttls_and_all_other_keys_are_named() {
     let mut lines = copied.ended(0).lines();
     let result = lines.pop().expect("a result");
     assert!(
-        result["copied"] == 2507 && result["skipped"] == 4,
+        result["copied"] == 2507 && result["skipped"] == 4 && result["complete"] == true,
         "{result}"
     );
     lines.sort_by_key(|line| line["reason"].to_string());
@@ -112,7 +115,11 @@ fn strings_are_copied_with_their_ttls_and_all_other_keys_are_named() {
     catena.run("SELECT 5");
     assert_eq!(catena.run("KEYS *"), Value::bulks(&["a"]));
     import(&format!("redis://reader:p%40ss@{addr}/3 --match b")).ended(7);
-    import(&format!("redis://reader:p%40ss@{addr}/3 --match a")).ended(0);
+    let unproven = import(&format!("redis://reader:p%40ss@{addr}/3 --match a")).ended(0);
+    assert!(
+        unproven.stderr.contains("may be incomplete"),
+        "{unproven:?}"
+    );
 
     // This master never responds.
     let master = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -125,4 +132,88 @@ fn strings_are_copied_with_their_ttls_and_all_other_keys_are_named() {
     assert!(stale.stderr.contains("REPLICAOF NO ONE"), "{stale:?}");
     catena.run("SELECT 6");
     assert_eq!(catena.run("DBSIZE"), Value::Integer(0));
+}
+
+/// Starts a Redis with further lines of `config`.
+fn start_redis(dir: &Path, config: &str) -> Option<(Daemon, SocketAddr, Connection)> {
+    let (mut server, addr) = (tools::redis("redis-server")?, ports::free());
+    let port = addr.port();
+    let config = format!("bind 127.0.0.1\nport {port}\nsave ''\nlogfile /dev/stderr\n{config}\n");
+    server.current_dir(dir);
+    server.arg(write(dir, &format!("{port}.conf"), &config));
+    let server = Daemon::start(&mut server, dir.join(format!("{port}.log")));
+    Some((server, addr, Connection::open(addr)))
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_nearly_full_redis_evicts_nothing_or_the_copy_fails() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let Some((_server, addr, mut redis)) = start_redis(dir.path(), "maxmemory-policy allkeys-lru")
+    else {
+        return;
+    };
+    let cluster = Cluster::start_with_resp(1);
+    let import = || cluster.run(&["import-redis", &addr.to_string(), "--output", "json"]);
+    let leave_free = |redis: &mut Connection, bytes: u64| {
+        let info = redis.run("INFO memory").text();
+        let used = info.lines().find_map(|it| it.strip_prefix("used_memory:"));
+        let used: u64 = used.expect("a field").parse().expect("a number");
+        redis.run(&format!("CONFIG SET maxmemory {}", used + bytes));
+    };
+    let fill = "for i=1,2000 do redis.call('set',i,string.rep('x',10000)) end";
+    redis.call(&["EVAL", fill, "0"]);
+    leave_free(&mut redis, 400_000);
+    let result = import().ended(0).json();
+    assert_eq!(
+        (&result["copied"], &result["complete"]),
+        (&json!(2000), &json!(true))
+    );
+    assert_eq!(redis.run("DBSIZE"), Value::Integer(2000));
+
+    // The reply with this value alone exceeds the free memory.
+    redis.run("CONFIG SET maxmemory 0");
+    redis.run("SETRANGE large 2000000 x");
+    leave_free(&mut redis, 400_000);
+    let failed = import().ended(6);
+    assert!(failed.stderr.contains("evicted"), "{failed:?}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn one_node_stands_for_its_whole_cluster() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let start = |name: &str| {
+        let bus = ports::free().port();
+        let config = format!("cluster-enabled yes\ncluster-config-file {name}\ncluster-port {bus}");
+        Some((start_redis(dir.path(), &config)?, bus))
+    };
+    let Some((((_a, addr, mut a), _), ((_b, other, mut b), bus))) = start("a").zip(start("b"))
+    else {
+        return;
+    };
+    a.run("CLUSTER ADDSLOTSRANGE 0 8191");
+    b.run("CLUSTER ADDSLOTSRANGE 8192 16383");
+    a.run(&format!("CLUSTER MEET 127.0.0.1 {} {bus}", other.port()));
+    // The key `b` is in slot 3300, and `a` in slot 15495.
+    wait_until("both masters serve", || {
+        a.run("SET b 1") == Value::ok() && b.run("SET a 2") == Value::ok()
+    });
+    let cluster = Cluster::start_with_resp(1);
+    let import = || cluster.run(&["import-redis", &addr.to_string(), "--output", "json"]);
+    assert_eq!(import().ended(0).json()["complete"], true);
+    let mut catena = Connection::open(cluster.resp_addr(1));
+    assert_eq!(catena.run("MGET a b"), Value::bulks(&["2", "1"]));
+
+    // A key that is on its way to another master is not silently left out.
+    let (from, to) = (a.run("CLUSTER MYID").text(), b.run("CLUSTER MYID").text());
+    b.run(&format!("CLUSTER SETSLOT 3300 IMPORTING {from}"));
+    a.run(&format!("CLUSTER SETSLOT 3300 MIGRATING {to}"));
+    let moved = a.run(&format!("MIGRATE 127.0.0.1 {} b 0 60000", other.port()));
+    assert_eq!(moved, Value::ok());
+    let failed = import();
+    assert!(
+        failed.status != 0 && failed.stderr.contains("slots"),
+        "{failed:?}"
+    );
 }
