@@ -74,19 +74,30 @@ fn check_hosts(arguments: &[String], is_file: &dyn Fn(&str) -> bool) -> Result<(
         let why = "it looks like a heading or a subcommand";
         return refuse(first, why, "give only hosts, or see --help");
     }
-    let is_ip = |word: &str| word.parse::<IpAddr>().is_ok();
-    let is_pair = |pair: &[&str]| matches!(pair, [a, b] if is_ip(a) != is_ip(b));
     let has_comma = arguments.iter().any(|it| it.contains(','));
-    let is_one_order = words.iter().step_by(2).all(|it| is_ip(it) == is_ip(first));
-    if words.len() >= 4 && words.chunks(2).all(is_pair) && is_one_order && !has_comma {
+    if !has_comma && has_aliases(&words) {
         return Err(Failure::usage(
             "hosts",
-            "addresses and names alternate, as in /etc/hosts, so each machine may be listed twice",
+            "addresses and names alternate, as in /etc/hosts, so a machine may be listed several times",
             "give either the names or the addresses; if all are different machines, separate them \
              with commas",
         ));
     }
     Ok(())
+}
+
+/// Returns true if `words` are probably the lines of a table that gives each machine an address and
+/// one or more names.
+fn has_aliases(words: &[&str]) -> bool {
+    let is_ip = |word: &&str| word.parse::<IpAddr>().is_ok();
+    let addresses = words.iter().filter(|word| is_ip(word)).count();
+    let are_apart = words.windows(2).all(|pair| !pair.iter().all(is_ip));
+    let is_table = are_apart && words.first().map(is_ip) != words.last().map(is_ip);
+    // A single line shows by a name with and without its domain.
+    let names = || words.iter().filter(|word| !is_ip(word));
+    let is_listed = |short: &str| names().any(|name| *name == short);
+    let has_short_name = names().any(|name| name.split_once('.').is_some_and(|it| is_listed(it.0)));
+    is_table && (addresses > 1 || has_short_name)
 }
 
 /// Splits a command line at its flags. Also returns the hosts that follow no flag.
@@ -260,11 +271,22 @@ mod tests {
             ("Hostname a b", "heading"),
             ("help", "subcommand"),
             ("10.0.0.1 a 10.0.0.2 b", "/etc/hosts"),
+            ("a 10.0.0.1 b 10.0.0.2", "/etc/hosts"),
+            ("10.0.0.1 a.lan a 10.0.0.2 b.lan b", "/etc/hosts"),
+            ("10.0.0.1 a ::2 b db backup", "/etc/hosts"),
+            ("10.0.0.1 a.lan a", "/etc/hosts"),
         ] {
             let failure = check_hosts(&words(line), &is_file).expect_err(line);
             assert!(failure.why.contains(expected), "{line}: {failure:?}");
         }
-        for line in ["hosts.txt.", "db1 db2", "3", "10.0.0.1,a,10.0.0.2,b"] {
+        for line in [
+            "hosts.txt.",
+            "db1 db2",
+            "3",
+            "10.0.0.1,a,10.0.0.2,b",
+            "10.0.0.1 a b",
+            "10.0.0.1 10.0.0.2 a",
+        ] {
             check_hosts(&words(line), &is_file).expect(line);
         }
     }
