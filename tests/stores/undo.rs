@@ -7,7 +7,8 @@ use catena_testkit::{require, wait_until};
 use serde_json::{Value, json};
 
 use super::backups::{OFTEN, backup, contents, directory, fill, instant, start, wait_restorable};
-use super::harness::{self, Cluster, catena, finish};
+use super::harness::daemon::Daemon;
+use super::harness::{self, Cluster, Finished, catena, finish};
 
 const SMALL: [&str; 6] = [
     "--masters",
@@ -144,6 +145,51 @@ fn a_deleted_prefix_is_put_back_as_of_its_event_beside_newer_writes() {
     other.json(&["del", "other"]);
     backup(Some(&other), &store, "restore", &["--to", at, "--all"]).ended(0);
     assert!(other.json(&["get", "other"])["version"].as_u64() > Some(1_000_000_000_000));
+}
+
+#[test]
+fn no_restore_or_import_gives_a_lock_back_to_its_former_holder() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let store = directory(&scratch.path().join("store"));
+    let cluster = start(&store, &SMALL);
+    wait_restorable(&store, instant());
+    let log = scratch.path().join("holder.log");
+    let holder = Daemon::start(&mut cluster.command(&["elect", "app/leader", "A"]), log);
+    wait_until("A leads", || {
+        cluster.run(&["elect", "app/leader", "--show"]).status == 0
+    });
+    cluster.json(&["put", "app/data", "1"]);
+    cluster.json(&["put", "resp/0/job", "A", "--ttl", "5m"]);
+    cluster.json(&["put", "resp/0/session", "1", "--ttl", "1h"]);
+    let file = scratch.path().join("export.jsonl").display().to_string();
+    cluster.json(&["export", &file]);
+    let at = instant();
+    wait_restorable(&store, at);
+    drop(holder);
+
+    let at = at.to_string();
+    let restore = |flags: &[&str]| {
+        let args = [&["--to", &at], flags].concat();
+        backup(Some(&cluster), &store, "restore", &args)
+    };
+    let ways: [&dyn Fn() -> Finished; 4] = [
+        &|| restore(&["--all"]),
+        &|| restore(&["--all", "--overwrite"]),
+        &|| restore(&[]),
+        &|| cluster.run(&["import", &file, "--output", "json"]),
+    ];
+    for bring_back in ways {
+        cluster.json(&["del", "--all"]);
+        let result = bring_back().ended(0).json();
+        assert_eq!(result["skipped"], json!({"lock": 1, "redis_lock": 1}));
+        let keys = Vec::from_iter(contents(&cluster).into_keys());
+        assert_eq!(keys, ["\"app/data\"", "\"resp/0/session\""]);
+    }
+
+    // Nobody has lost a lock in a new cluster, so a migration is complete.
+    let other = Cluster::start(&SMALL[..4]);
+    assert_eq!(other.json(&["import", &file])["rows"], 4);
+    assert_eq!(other.json(&["import", &file])["rows"], 2);
 }
 
 #[test]

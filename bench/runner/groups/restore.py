@@ -1,5 +1,7 @@
 """The time and memory of a backup and its restore at two sizes, and the backup's cost for puts.
 
+The first row compares `restore --prefix` alone and beside writers of the same keys.
+
 Needs GNU time.
 
 examples:
@@ -15,12 +17,15 @@ from pathlib import Path
 
 from runner.arguments import Parser
 from runner.cluster import Cluster, dev
-from runner.process import BenchError, Scope, require, seconds_until
+from runner.process import BenchError, Scope, require, seconds_until, sleep
 from runner.report import Row, Rows, note, ratios
 
 # One node on each side: three replicas on one machine would measure its disk.
 SMALL: Row = dict(nodes=1, masters=1, memory_budget="256MiB")
 BACKUP_TIMEOUT_S = 3600
+PUT_BACK_KEYS = 20_000
+PUT_BACK_WRITES_PER_S = 400
+PUT_BACK_ROUNDS = 3
 
 
 def add_flags(parser: Parser) -> None:
@@ -59,6 +64,33 @@ def restore(binary: str, store: Path) -> Row:
     return {"keys": keys, "seconds": seconds} | peaks
 
 
+def put_back(binary: str, store: Path) -> Row:
+    with dev(binary, masters=1, backup_store=store) as cluster:
+        cluster.preload(keys=PUT_BACK_KEYS)
+        to_ms = round(time.time() * 1e3)
+        wait_for_backup(cluster, store)
+
+        def seconds(has_writers: bool) -> float:
+            cluster.run("del", prefix="bench/")
+            writers = None
+            if has_writers:
+                rate, keys = PUT_BACK_WRITES_PER_S, PUT_BACK_KEYS
+                writers = cluster.start("bench", workload="put", rate=rate, keys=keys, seconds=600)
+                sleep(1, writers)
+            started = time.monotonic()
+            cluster.run("backup", "restore", store, prefix="bench/", to=to_ms)
+            elapsed = time.monotonic() - started
+            if writers:
+                writers.kill()
+                writers.wait()
+            return elapsed
+
+        rounds = [(seconds(True), seconds(False)) for _ in range(PUT_BACK_ROUNDS)]
+    shutil.rmtree(store)
+    beside, alone = map(list, zip(*rounds, strict=True))
+    return {"put_back_seconds": round(min(alone), 2), "beside_writers": ratios(beside, alone)}
+
+
 def puts(args: Namespace, store: Path | None) -> float:
     with dev(args.binary, backup_store=store) as cluster:
         result = cluster.bench(workload="put", clients=256, keys=100_000, seconds=args.seconds)
@@ -70,6 +102,7 @@ def run(args: Namespace) -> Rows:
     require("time", "GNU time")
     with Scope() as scope:
         store, log = scope.dir / "backup", scope.dir / "log"
+        yield put_back(args.binary, store)
         for keys in (args.keys, 10 * args.keys):
             note(f"backing up and restoring {keys:,} keys")
             with dev(args.binary, backup_store=store, backup_rate="1GiB", **SMALL) as cluster:

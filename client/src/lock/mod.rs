@@ -30,6 +30,8 @@ pub use self::request::LockRequest;
 pub use self::rules::lease::LockLoss;
 use self::rules::lease::Reading;
 pub use self::rules::row::Holder;
+pub use self::rules::row::is_lock_row;
+pub use self::rules::ticket::is_waiter_key;
 use crate::limits::PAUSE_MIN;
 use crate::{Batch, BatchOutcome, Cause, Client, Error, Expect};
 

@@ -42,7 +42,7 @@ pub mod internal {
     pub use crate::access::{Authenticator, Caller, Credentials, Need};
     pub use crate::config::{Config, Mutant, parse_namespace};
     pub use crate::limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
-    pub use crate::rows::namespace_divided_by;
+    pub use crate::rows::{is_ephemeral_row, namespace_divided_by};
     pub use crate::server::{Connect, Server};
 
     /// The messages of etcd's API, and gRPC clients for it.

@@ -37,6 +37,20 @@ pub fn namespace_divided_by(key: &[u8]) -> Option<(String, Bytes)> {
     divides.then(|| (format!("{ETCD_PREFIX}{name}/"), Rows::new(name).state))
 }
 
+/// Returns true for a row that lasts only while a client or a listener renews it: a lease, a key
+/// that has one, or a listener's own claim.
+#[must_use]
+pub fn is_ephemeral_row(key: &[u8], value: &Bytes) -> bool {
+    let rest = key.strip_prefix(ETCD_PREFIX.as_bytes());
+    let Some(name) = rest.and_then(|rest| rest.splitn(2, |byte| *byte == b'/').nth(1)) else {
+        return false;
+    };
+    if name.starts_with(KEYS) {
+        return StoredValue::decode(value.clone()).is_ok_and(|stored| stored.lease != 0);
+    }
+    name == GATE || name.starts_with(MEMBERS) || name.strip_prefix(LEASES).and_then(hex).is_some()
+}
+
 /// The names of one namespace's rows.
 #[derive(Debug)]
 pub(crate) struct Rows {

@@ -4,6 +4,7 @@
 //! means that nothing was written, and a lost response is an unknown outcome (exit status 6).
 
 mod batch;
+pub(crate) mod claims;
 mod del;
 pub(super) mod dump;
 mod export;

@@ -3,10 +3,10 @@
 use catena_daemon::clock::wall_ms;
 use catena_testkit::{eventually_some, wait_until};
 
-use super::{Seen, assert_lease_lives, assert_writable};
+use super::{LEASE, Seen, TTL, assert_lease_lives, assert_writable};
 use crate::harness::{Cluster, run};
 use crate::port::{COMPACTED, Port, revision};
-use crate::requests::{compact, delete, get, get_at, grant, put_leased, watch};
+use crate::requests::{compact, delete, get, get_at, grant, put_leased, time_to_live, watch};
 
 /// A cluster with a backup.
 struct Source {
@@ -60,7 +60,11 @@ async fn assert_restored(cluster: &Cluster, seen: &Seen, lost: i64) -> i64 {
         for old in [seen.first, seen.last, lost] {
             port.assert_compacted(old).await;
         }
-        assert_lease_lives(&port).await;
+        if seen.kvs.iter().any(|kv| kv.lease == LEASE) {
+            assert_lease_lives(&port).await;
+        } else {
+            assert_eq!(port.ok(time_to_live(LEASE)).await.ttl, -1);
+        }
     }
     let port = Port::of(cluster, 1).await;
     port.wait_gone("short").await;
@@ -72,7 +76,7 @@ async fn assert_restored(cluster: &Cluster, seen: &Seen, lost: i64) -> i64 {
 async fn a_restore_keeps_keys_and_leases_and_repeats_no_revision() {
     let source = Source::start();
     let old = Port::of(&source.cluster, 1).await;
-    let seen = Seen::write(&old).await;
+    let mut seen = Seen::write(&old).await;
     old.ok(grant(8, 3)).await;
     old.ok(put_leased("short", 8)).await;
     let time = source.restorable_time();
@@ -88,6 +92,8 @@ async fn a_restore_keeps_keys_and_leases_and_repeats_no_revision() {
     let lost = old.put("lost", "2").await;
     source.cluster.run(&["del", "--all", "--yes"]).ended(0);
     source.restore(&source.cluster, &time, &[]);
+    // The lease's holder still reaches this cluster, and may have been told that it has ended.
+    seen.kvs.retain(|kv| kv.lease == 0);
     assert!(assert_restored(&source.cluster, &seen, lost).await > lost);
 }
 
@@ -113,13 +119,14 @@ async fn keys_that_are_put_back_or_imported_get_new_revisions() {
         port.once_refused(get_at("*", deleted), COMPACTED).await;
         port.assert_compacted(deleted).await;
         let all = port.ok(get("*")).await;
-        assert_eq!(Seen::contents(&all.kvs), Seen::contents(&seen.kvs));
+        let unleased = Vec::from_iter(seen.kvs.iter().filter(|kv| kv.lease == 0).cloned());
+        assert_eq!(Seen::contents(&all.kvs), Seen::contents(&unleased));
         assert!(all.kvs.iter().all(|kv| kv.mod_revision > deleted));
-        assert_lease_lives(&port).await;
+        assert_eq!(port.renew(LEASE).await, Ok(TTL));
     }
     let written = assert_writable(&port).await;
     port.ok(compact(written)).await;
-    assert_eq!(port.count("*").await, 4);
+    assert_eq!(port.count("*").await, 3);
 
     let new = Cluster::start(&["--nodes", "1"]);
     let port = Port::of(&new, 1).await;

@@ -46,6 +46,12 @@ impl Holder {
     }
 }
 
+/// Returns true if `value` is the row of a lock or an election.
+#[must_use]
+pub fn is_lock_row(value: &Bytes) -> bool {
+    value.starts_with(TAG.as_bytes()) && Holder::decode(value).is_some()
+}
+
 /// A contender's next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {

@@ -31,8 +31,13 @@ pub(crate) fn key_behind(name: &[u8], last: Option<&[u8]>, owner: &str) -> Optio
 
 /// Returns true if `name` would lie in the queue of another lock.
 pub(crate) fn is_reserved(name: &[u8]) -> bool {
-    let prefix = [name, b"/"].concat();
-    prefix.windows(INFIX.len()).any(|it| it == INFIX.as_bytes())
+    is_waiter_key(&[name, b"/"].concat())
+}
+
+/// Returns true if `key` lies in the queue of a lock.
+#[must_use]
+pub fn is_waiter_key(key: &[u8]) -> bool {
+    key.windows(INFIX.len()).any(|it| it == INFIX.as_bytes())
 }
 
 #[cfg(test)]

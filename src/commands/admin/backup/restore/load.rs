@@ -1,7 +1,7 @@
 //! Loads a backup's rows into an empty cluster, with their old versions.
 
 use catena_client::admin::restore::{self, OperationRecord, RestoredRow};
-use catena_client::{Client, ScanRange, Seq};
+use catena_client::{Client, KeyRange, ScanRange, Seq};
 use catena_proto::config::key_after;
 use catena_proto::internal::audit;
 use catena_proto::wire::OperationKind;
@@ -10,10 +10,12 @@ use futures::TryStreamExt;
 use super::Job;
 use super::metadata::read_events;
 use super::put_back::put_back;
+use super::report::Report;
 use super::rows::Count;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::format_keys;
 use crate::commands::admin::cluster;
+use crate::commands::data::claims::Skipped;
 
 /// The error code for a cluster that has keys which the restore does not.
 pub(super) const NOT_EMPTY: &str = "not_empty";
@@ -23,7 +25,7 @@ const BATCHES_IN_FLIGHT_MAX: usize = 4;
 pub(super) async fn run(
     job: &Job<'_>,
     record: &mut OperationRecord<'_>,
-    warnings: &mut Vec<String>,
+    report: &mut Report,
 ) -> Result<Count, Failure> {
     let (what, client) = (job.source.what, job.client);
     // Clients may have seen later versions of the keys that are missing now.
@@ -31,7 +33,7 @@ pub(super) async fn run(
     if is_in_use {
         let why =
             "the cluster has no record of an interrupted restore, so missing keys get new versions";
-        warnings.push(why.into());
+        report.warnings.push(why.into());
     }
     let raised = restore::raise_versions(client, job.source.plan.version_floor).await;
     raised.map_err(|error| Failure::write(what, &error))?;
@@ -50,9 +52,13 @@ pub(super) async fn run(
         loaded.map_err(|error| Failure::write(what, &error))?;
         Ok((count, foreign))
     };
-    let mut loads = job
-        .source
-        .unordered()
+    // The clients of the old cluster still reach this one, if it is the same.
+    let (has_clients, mut skipped) = (is_in_use || job.is_in_place(), Skipped::default());
+    let mut loads = (job.source.unordered())
+        .map_ok(|batch| match has_clients {
+            true => job.without_claims(batch, &mut skipped),
+            false => batch,
+        })
         .map_ok(load)
         .try_buffer_unordered(BATCHES_IN_FLIGHT_MAX);
     let (mut loaded, mut foreign) = (Count::default(), 0);
@@ -61,12 +67,15 @@ pub(super) async fn run(
         foreign += differing;
         record.progress(loaded.keys).await;
     }
+    drop(loads);
+    let keys = loaded.keys + skipped.count();
+    report.skip(skipped);
     let why = if foreign > 0 {
         format!(
             "the cluster has another version of {} than the backup had at that time",
             format_keys(foreign)
         )
-    } else if job.args.resume && has_more_keys_than(what, client, loaded.keys).await? {
+    } else if job.args.resume && has_more_keys_than(what, client, keys).await? {
         "the cluster now has more keys than the backup had at that time".to_owned()
     } else {
         return Ok(loaded);
@@ -87,13 +96,16 @@ async fn may_be_interrupted(job: &Job<'_>) -> bool {
     let logged = events
         .iter()
         .rfind(|event| event.action == audit::RESTORE_KEYS);
-    let is_unfinished = logged.map(|event| event.cause.contains(audit::UNFINISHED));
+    // The restore of a prefix is never resumed, and its end may not be on record yet.
+    let all = audit::describe_range(&KeyRange::all());
+    let is_unfinished =
+        logged.map(|event| event.subject == all && event.cause.contains(audit::UNFINISHED));
     if !job.is_in_place() {
         return is_unfinished.unwrap_or(true);
     }
     let mut uploaded = job.source.backup.operations().into_iter();
     let uploaded = uploaded.rfind(|operation| operation.kind() == OperationKind::Restore);
-    is_unfinished == Some(true) || uploaded.is_some_and(|restore| !restore.complete)
+    is_unfinished == Some(true) || uploaded.is_some_and(|it| it.range == all && !it.complete)
 }
 
 /// Counts the keys of `batch` that the cluster has in another version, unless a client wrote that

@@ -9,10 +9,11 @@ mod report;
 mod rows;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use catena_backup::read::{Backup, Plan};
 use catena_backup::{BackupError, BackupStore};
-use catena_client::admin::restore::OperationRecord;
+use catena_client::admin::restore::{OperationRecord, RestoredRow};
 use catena_client::{Client, KeyRange, Options};
 use catena_daemon::clock::wall_ms;
 use catena_proto::ids::ClusterId;
@@ -26,6 +27,7 @@ use crate::cli::output::Output;
 use crate::cli::{Global, arguments};
 use crate::commands::admin::timestamp;
 use crate::commands::data::Encoding;
+use crate::commands::data::claims::{Claim, Skipped};
 use crate::commands::data::dump::Destination;
 
 /// The age below which a time that the backup lacks may only be waiting for its upload.
@@ -40,7 +42,8 @@ until it has made no progress for --timeout. There are three ways to restore:
   (default)  Loads keys, settings and users into the empty cluster at --endpoints, which may have
              any number of nodes and shards. Keys keep their versions, and new versions are higher
              than any old one. Keep applications away until the command has finished.
-  --prefix   Puts keys back into a cluster that is in use, as new writes. Keys that exist are kept.
+  --prefix   Puts keys back into a cluster that is in use, as new writes. Keys that exist are kept,
+             and locks and leases are skipped.
   --to-file  Writes a file for `catena import`, and needs no cluster.
 
 Examples:
@@ -177,6 +180,30 @@ impl Job<'_> {
             && self.source.plan.source.shares_a_disk_with(nodes.iter())
     }
 
+    /// Removes the locks and leases from `rows`, and adds them to `skipped`.
+    fn without_claims(
+        &self,
+        mut rows: Vec<RestoredRow>,
+        skipped: &mut Skipped,
+    ) -> Vec<RestoredRow> {
+        let ends = self
+            .source
+            .plan
+            .shards
+            .iter()
+            .map(|shard| shard.complete_ms);
+        let at_ms = self.args.to.or(ends.max()).filter(|at_ms| *at_ms > 0);
+        let age = Duration::from_millis(at_ms.map_or(0, |at_ms| wall_ms().saturating_sub(at_ms)));
+        rows.retain(|row| {
+            let ttl = row.ttl.map(|ttl| ttl.saturating_sub(age));
+            let claim = Claim::of(&row.key, &row.value, ttl);
+            claim
+                .inspect(|claim| skipped.add(*claim, &row.key))
+                .is_none()
+        });
+        rows
+    }
+
     async fn run(&self, report: &mut Report) -> Result<(), Failure> {
         let (what, from) = (self.source.what, self.from);
         if from == self.client.cluster() && !self.is_in_place() {
@@ -206,7 +233,7 @@ impl Job<'_> {
             if let Some(changes) = &changes {
                 changes.apply_split_policy(self, report).await?;
             }
-            let loaded = load::run(self, &mut record, &mut report.warnings).await?;
+            let loaded = load::run(self, &mut record, report).await?;
             report.count(loaded);
             // Last, so that the applications' credentials work only once the data is there.
             match &changes {

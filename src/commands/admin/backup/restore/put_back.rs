@@ -7,17 +7,18 @@
 use std::time::Duration;
 
 use catena_client::admin::restore::{self, OperationRecord, RestoredRow};
-use catena_client::{Batch, BatchOutcome, Cause, Error, Expect};
-use catena_proto::limits::BATCH_OPS_MAX;
+use catena_client::{Batch, BatchOutcome, Error, Expect};
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::Job;
 use super::report::Report;
 use super::rows::Count;
 use crate::cli::exit::Failure;
+use crate::commands::data::claims::Skipped;
 
-/// The rows of one write. Each has a condition and a change.
-const ROWS_PER_WRITE_MAX: usize = BATCH_OPS_MAX / 2;
+/// Concurrent writes for one batch. Each row is a write of its own, so a conflict with a client's
+/// write affects no other row.
+const WRITES_IN_FLIGHT_MAX: usize = 512;
 /// Batches of about 1 MiB that are in progress at once. Few, because the cluster serves others.
 const BATCHES_IN_FLIGHT_MAX: usize = 2;
 /// Concurrent reads for one batch. Each may return a value of the largest size.
@@ -62,9 +63,9 @@ pub(super) async fn run(
             .await
             .map_err(|error| Failure::write(what, &error))
     };
-    let mut batches = job
-        .source
-        .unordered()
+    let mut skipped = Skipped::default();
+    let mut batches = (job.source.unordered())
+        .map_ok(|batch| job.without_claims(batch, &mut skipped))
         .map_ok(put_back)
         .try_buffer_unordered(BATCHES_IN_FLIGHT_MAX);
     let mut total = Tally::default();
@@ -74,7 +75,9 @@ pub(super) async fn run(
         total.unchanged += tally.unchanged;
         record.progress(total.written.keys).await;
     }
+    drop(batches);
     report.put_back(total, floor);
+    report.skip(skipped);
     Ok(())
 }
 
@@ -89,24 +92,12 @@ pub(super) async fn put_back(job: &Job<'_>, batch: &[RestoredRow]) -> Result<Tal
             Found::Absent | Found::Different => wanted.push(row),
         }
     }
-    // The rows are independent, so no write pays for spanning shards.
-    let locate = |row: &RestoredRow| job.client.locate(&row.key);
-    let shards = wanted.chunk_by(|row, next| locate(row) == locate(next));
-    let mut writes = Vec::from_iter(shards.flat_map(|rows| rows.chunks(ROWS_PER_WRITE_MAX)));
-    writes.reverse();
-    while let Some(rows) = writes.pop() {
-        let outcome = job.client.batch(write(rows, job.args.overwrite)).await;
-        match outcome.map(|response| response.done) {
-            Ok(BatchOutcome::Written(_)) => tally.written.add(Count::of(rows.iter().copied())),
-            Ok(_) if rows.len() == 1 => tally.kept += 1,
-            Err(error) if rows.len() == 1 || !matches!(error.cause(), Cause::CrossShard(_)) => {
-                return Err(error);
-            }
-            // A client has written one of the keys, or an older cluster has split their shard.
-            _ => {
-                let (first, second) = rows.split_at(rows.len() / 2);
-                writes.extend([second, first]);
-            }
+    let writes = stream::iter(wanted).map(|row| write(job, row));
+    let mut writes = writes.buffer_unordered(WRITES_IN_FLIGHT_MAX);
+    while let Some(written) = writes.try_next().await? {
+        match written {
+            Some(count) => tally.written.add(count),
+            None => tally.kept += 1,
         }
     }
     Ok(tally)
@@ -122,17 +113,16 @@ async fn compare(job: &Job<'_>, row: &RestoredRow) -> Result<Found, Error> {
     })
 }
 
-fn write(rows: &[&RestoredRow], overwrites: bool) -> Batch {
-    let mut batch = Batch::new();
-    for row in rows {
-        let (key, value) = (row.key.clone(), row.value.clone());
-        if !overwrites {
-            batch = batch.expect(key.clone(), Expect::Absent);
-        }
-        batch = match row.ttl_ms() {
-            Some(ttl_ms) => batch.put_with_ttl(key, value, Duration::from_millis(ttl_ms)),
-            None => batch.put(key, value),
-        };
+/// Writes a row. Returns `None` if a client has written its key first.
+async fn write(job: &Job<'_>, row: &RestoredRow) -> Result<Option<Count>, Error> {
+    let (key, value, mut batch) = (row.key.clone(), row.value.clone(), Batch::new());
+    if !job.args.overwrite {
+        batch = batch.expect(key.clone(), Expect::Absent);
     }
-    batch
+    batch = match row.ttl_ms() {
+        Some(ttl_ms) => batch.put_with_ttl(key, value, Duration::from_millis(ttl_ms)),
+        None => batch.put(key, value),
+    };
+    let outcome = job.client.batch(batch).await?.done;
+    Ok(matches!(outcome, BatchOutcome::Written(_)).then(|| Count::of([row])))
 }

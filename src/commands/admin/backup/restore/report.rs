@@ -13,6 +13,7 @@ use crate::cli::exit::Failure;
 use crate::cli::output::{Output, format_bytes, format_keys, note};
 use crate::commands::admin::backup::store::time;
 use crate::commands::admin::timestamp::rfc3339;
+use crate::commands::data::claims::Skipped;
 
 /// The difference between the ends of two shards' backups that is worth a warning. It is far more
 /// than uploads cause.
@@ -34,6 +35,9 @@ pub(super) struct Report {
     /// With `--prefix`, the keys that have the backup's value already.
     #[serde(skip_serializing_if = "Option::is_none")]
     unchanged: Option<u64>,
+    /// The locks and leases that a cluster in use did not get, by kind.
+    #[serde(skip_serializing_if = "Skipped::is_empty")]
+    skipped: Skipped,
     #[serde(skip_serializing_if = "Option::is_none")]
     file: Option<String>,
     /// Every later version is higher than this.
@@ -70,6 +74,7 @@ impl Report {
             bytes: 0,
             kept: None,
             unchanged: None,
+            skipped: Skipped::default(),
             file: args.to_file.as_ref().map(|path| path.display().to_string()),
             version_floor: plan.version_floor.get(),
             shards: shards.collect(),
@@ -91,9 +96,14 @@ impl Report {
         self.version_floor = version_floor.get();
     }
 
+    pub(super) fn skip(&mut self, skipped: Skipped) {
+        self.warnings.extend(skipped.warning());
+        self.skipped = skipped;
+    }
+
     /// Warns if no key was restored, and names the range delete that may be the reason.
     pub(super) fn explain_nothing(&mut self, args: &Args, operations: &[RecordedOperation]) {
-        if self.keys > 0 || self.partial {
+        if self.keys > 0 || self.partial || !self.skipped.is_empty() {
             return;
         }
         if self.kept.unwrap_or(0) + self.unchanged.unwrap_or(0) == 0 {
