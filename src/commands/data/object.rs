@@ -37,12 +37,28 @@ const NAMES: [&str; 17] = [
 ];
 /// The further fields of an operation of a batch. An import skips them like any unknown field.
 const RANGE_NAMES: [&str; 3] = ["prefix", "from", "to"];
-/// The fields by which a row or a response of etcd is recognized.
-const ETCD_NAMES: [&str; 3] = ["create_revision", "mod_revision", "kvs"];
 const ARRAY_ADVICE: &str = "write one object per line, not an array; `jq -c '.[]'` converts it";
 const BYTES_FORM: &str = "a string in quotes, or {\"base64\":\"…\"}";
 /// Floats up to this magnitude represent whole numbers exactly.
 const EXACT_FLOAT_MAX: f64 = (1u64 << 53) as f64;
+
+/// Another store, whose export has base64 in plain strings.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Exporter {
+    Etcd,
+    Consul,
+}
+
+impl Exporter {
+    /// Returns the store whose rows or responses have a field of this name.
+    fn of_field(name: &str) -> Option<Self> {
+        match name {
+            "create_revision" | "mod_revision" | "kvs" => Some(Self::Etcd),
+            "flags" | "Flags" | "ModifyIndex" => Some(Self::Consul),
+            _ => None,
+        }
+    }
+}
 
 #[derive(Debug)]
 enum Field {
@@ -61,7 +77,7 @@ pub(super) struct Object {
     fields: BTreeMap<&'static str, Field>,
     /// The first field name that is not in [`NAMES`].
     unknown: Option<String>,
-    has_etcd_fields: bool,
+    exporter: Option<Exporter>,
 }
 
 impl Object {
@@ -83,9 +99,9 @@ impl Object {
         }
     }
 
-    /// Returns true if the object has one of [`ETCD_NAMES`].
-    pub(super) const fn has_etcd_fields(&self) -> bool {
-        self.has_etcd_fields
+    /// Returns the store that the object's further fields point to.
+    pub(super) const fn exporter(&self) -> Option<Exporter> {
+        self.exporter
     }
 
     /// Returns the first field name that is not in [`NAMES`].
@@ -228,7 +244,7 @@ impl<'de> Visitor<'de> for ObjectVisitor {
             let mut names = NAMES.iter().chain(self.0).copied();
             let Some(name) = names.find(|name| name.eq_ignore_ascii_case(&written)) else {
                 map.next_value::<IgnoredAny>()?;
-                object.has_etcd_fields |= ETCD_NAMES.contains(&written.as_str());
+                object.exporter = object.exporter.or(Exporter::of_field(&written));
                 object
                     .unknown
                     .get_or_insert_with(|| written.chars().take(64).collect());

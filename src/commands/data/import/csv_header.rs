@@ -165,6 +165,14 @@ impl Header {
         text.iter().all(is_drawn) && is_wide && spans_columns
     }
 
+    /// Returns true if `record` has several lines, and each has as many tabs as a row.
+    pub(super) fn fits_each_line_of(&self, record: &Record) -> bool {
+        let lines = record.text().split(|byte| is_line_end(*byte));
+        let mut lines = lines.filter(|line| !line.is_empty());
+        let is_row = |line: &[u8]| line.split(|byte| *byte == b'\t').count() == self.width;
+        lines.clone().count() > 1 && lines.all(is_row)
+    }
+
     /// Returns the row that `record` holds.
     pub(super) fn row(&self, record: &Record) -> Result<Row, String> {
         let mut unnamed = record.fields().skip(self.width);
@@ -196,6 +204,7 @@ impl Header {
         record: &'a Record,
         column: Option<usize>,
     ) -> Result<Option<&'a str>, &'static str> {
+        let column = column.filter(|at| !record.is_null(*at));
         let Some(field) = column.and_then(|at| record.get(at)) else {
             return Ok(None);
         };

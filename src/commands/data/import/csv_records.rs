@@ -15,6 +15,17 @@ pub(super) const fn is_line_end(byte: u8) -> bool {
     matches!(byte, b'\n' | b'\r')
 }
 
+/// The way in which a file writes the separators and line ends within its fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Escaping {
+    /// In double quotes, as in RFC 4180 and spreadsheets
+    Quotes,
+    /// With backslashes, as PostgreSQL's COPY and MySQL's INTO OUTFILE do
+    Backslash,
+    /// Not at all: quotes and backslashes are data
+    None,
+}
+
 /// A field of a record, without its quotes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Field<'a> {
@@ -39,6 +50,8 @@ pub(super) struct Record {
     bytes: Vec<u8>,
     /// The end of each field in `bytes`, and whether it was quoted.
     ends: Vec<(u32, bool)>,
+    /// The positions of the fields that are written as `\N`, in ascending order.
+    nulls: Vec<usize>,
 }
 
 impl Record {
@@ -58,6 +71,16 @@ impl Record {
         (0..).map_while(|at| Some(self.get(at)?.bytes))
     }
 
+    /// Returns true if the field at `at` is SQL's NULL.
+    pub(super) fn is_null(&self, at: usize) -> bool {
+        self.nulls.binary_search(&at).is_ok()
+    }
+
+    /// Returns true if some field is in quotes.
+    pub(super) fn has_quotes(&self) -> bool {
+        self.ends.iter().any(|(_, is_quoted)| *is_quoted)
+    }
+
     /// Returns true if the fields hold only white space.
     pub(super) fn is_blank(&self) -> bool {
         self.bytes.trim_ascii().is_empty()
@@ -66,7 +89,8 @@ impl Record {
     fn bad_quote(&self, why: &str) -> io::Error {
         let line = self.line;
         invalid(format!(
-            "line {line}: {why}; inside quotes, write a quote as \"\""
+            "line {line}: {why}; inside quotes, write a quote as \"\", or pass --escaping none if \
+             quotes are data"
         ))
     }
 }
@@ -79,6 +103,7 @@ pub(super) struct Records<R> {
     /// True if spaces before a quote are never data. Otherwise they are skipped only if the rest of
     /// the field is quoted and on the same line, so that ` "so" she said` stays as written.
     pub(super) is_padded: bool,
+    pub(super) escaping: Escaping,
     line: u64,
     is_after_cr: bool,
     /// The bytes read for the current record, including the empty lines before it.
@@ -92,6 +117,7 @@ impl<R: BufRead> Records<R> {
             input,
             delimiter,
             is_padded: false,
+            escaping: Escaping::Quotes,
             line,
             is_after_cr: false,
             record_bytes: 0,
@@ -105,6 +131,7 @@ impl<R: BufRead> Records<R> {
         record.text.clear();
         record.bytes.clear();
         record.ends.clear();
+        record.nulls.clear();
         while record.text.first().is_none_or(|byte| is_line_end(*byte)) {
             record.text.clear();
             record.line = self.line;
@@ -129,7 +156,8 @@ impl<R: BufRead> Records<R> {
     /// Adds the field that starts at `start` of the record's text, and returns its end.
     fn field(&mut self, record: &mut Record, start: usize) -> io::Result<usize> {
         let opening = self.after_spaces(&record.text, start);
-        let mut is_quoted = record.text.get(opening) == Some(&b'"');
+        let mut is_quoted =
+            self.escaping == Escaping::Quotes && record.text.get(opening) == Some(&b'"');
         if is_quoted && opening > start && !self.is_padded {
             let closing = closing_quote(&record.text, opening + 1);
             let end = closing.map(|at| self.after_spaces(&record.text, at + 1));
@@ -144,6 +172,8 @@ impl<R: BufRead> Records<R> {
                 return Err(record.bad_quote("text follows a closing quote"));
             }
             record.has_padded_quotes |= opening > start || end > closing + 1;
+        } else if self.escaping == Escaping::Backslash {
+            end = self.unescape(record, start)?;
         } else {
             while !self.is_field_end(&record.text, end) {
                 end += 1;
@@ -176,6 +206,28 @@ impl<R: BufRead> Records<R> {
             }
         }
         Ok(closing)
+    }
+
+    /// Adds the content of a field with backslash escapes, and returns its end.
+    fn unescape(&mut self, record: &mut Record, start: usize) -> io::Result<usize> {
+        let mut at = start;
+        while !self.is_field_end(&record.text, at) {
+            let (byte, length) = match record.text[at..] {
+                [b'\\', b'N', ..] if at == start && self.is_field_end(&record.text, at + 2) => {
+                    record.nulls.push(record.ends.len());
+                    return Ok(at + 2);
+                }
+                [b'\\', _, ..] => escaped_byte(&record.text[at + 1..]),
+                _ => (record.text[at], 1),
+            };
+            record.bytes.push(byte);
+            at += length;
+            // MySQL escapes a line end by putting a backslash before it.
+            if at == record.text.len() && is_line_end(record.text[at - 1]) {
+                self.append_line(record)?;
+            }
+        }
+        Ok(at)
     }
 
     /// Appends the input up to and including the next CR or LF to the record's text. Returns false
@@ -213,6 +265,32 @@ impl<R: BufRead> Records<R> {
         text.get(at)
             .is_none_or(|byte| *byte == self.delimiter || is_line_end(*byte))
     }
+}
+
+/// Returns the byte that the text after a backslash stands for, and the length of both.
+fn escaped_byte(text: &[u8]) -> (u8, usize) {
+    let number = |digits: &[u8], radix, digits_max| {
+        let digits = digits.iter().take(digits_max);
+        let digits = digits.map_while(|digit| char::from(*digit).to_digit(radix));
+        digits.fold((0, 0), |(sum, count), digit| {
+            (sum * radix + digit, count + 1)
+        })
+    };
+    let (byte, length) = match text {
+        [b'0'..=b'7', ..] => number(text, 8, 3),
+        [b'x', first, ..] if first.is_ascii_hexdigit() => {
+            let (byte, digits) = number(&text[1..], 16, 2);
+            (byte, 1 + digits)
+        }
+        [b'b', ..] => (0x08, 1),
+        [b't', ..] => (0x09, 1),
+        [b'n', ..] => (0x0a, 1),
+        [b'v', ..] => (0x0b, 1),
+        [b'f', ..] => (0x0c, 1),
+        [b'r', ..] => (0x0d, 1),
+        _ => (text[0].into(), 1),
+    };
+    (byte as u8, 1 + length)
 }
 
 /// Returns the position of the first quote from `at` on that is not doubled.

@@ -6,10 +6,12 @@ use std::io::{self, BufReader, Read};
 use catena_input::text::invalid;
 
 use super::csv_header::{self, HEADER_LINE_MAX, Header, Start};
-use super::csv_records::{Record, Records};
+use super::csv_records::{Escaping, Record, Records};
 use super::rows::{Row, Summary, Warning};
 
 const SEPARATELY: &str = "import each file separately";
+/// The starts of lines that are far more likely comments than keys.
+const COMMENTS: [&[u8]; 3] = [b"# ", b"// ", b"-- "];
 
 /// A reader of CSV rows.
 #[derive(Debug)]
@@ -18,6 +20,8 @@ pub(super) struct CsvRows<R> {
     record: Record,
     header: Header,
     start: Start,
+    /// True if the user has not said how the file is escaped.
+    is_guessing: bool,
     /// True if no row has been read since the last header.
     is_below_header: bool,
     /// The line of the last row that started a file, and may therefore be a title.
@@ -28,10 +32,16 @@ pub(super) struct CsvRows<R> {
 impl<R: Read> CsvRows<R> {
     /// Creates a reader of `input`, which must start at the header line. Adds warnings about
     /// ignored text and columns to `summary`.
-    pub(super) fn new(input: R, start: Start, summary: &mut Summary) -> io::Result<Self> {
+    pub(super) fn new(
+        input: R,
+        start: Start,
+        escaping: Option<Escaping>,
+        summary: &mut Summary,
+    ) -> io::Result<Self> {
         let mut records = Records::new(BufReader::new(input), start.delimiter, start.line);
         let mut names = Record::default();
         records.read(&mut names)?;
+        records.escaping = escaping.unwrap_or(Escaping::Quotes);
         if start.has_title {
             summary.warn(Warning::Title, || {
                 let line = start.line;
@@ -43,6 +53,7 @@ impl<R: Read> CsvRows<R> {
             record: Record::default(),
             header: Header::new(names).map_err(invalid)?,
             start,
+            is_guessing: escaping.is_none(),
             is_below_header: true,
             bom_line: None,
             number: 0,
@@ -76,7 +87,10 @@ impl<R: Read> CsvRows<R> {
                 return Ok(None);
             }
             self.number += 1;
-            if self.record.is_blank() {
+            // A dump of PostgreSQL ends its rows so.
+            let is_end =
+                self.records.escaping == Escaping::Backslash && self.record.text() == b"\\.";
+            if self.record.is_blank() || is_end {
                 continue;
             }
             if std::mem::take(&mut self.is_below_header)
@@ -101,6 +115,9 @@ impl<R: Read> CsvRows<R> {
                 self.bom_line = Some(self.record.line);
             }
             self.warn_of_guesses(has_names, summary);
+            if self.is_guessing {
+                self.check_dialect(summary)?;
+            }
             let located = |why| invalid(format!("row {} after the header: {why}", self.number));
             return row.map(Some).map_err(|why| self.explain(located(why)));
         }
@@ -147,6 +164,50 @@ impl<R: Read> CsvRows<R> {
                 )
             });
         }
+    }
+
+    /// Refuses the current row if its file is probably not RFC 4180, and warns if it may not be.
+    /// Tab-separated text has no standard: spreadsheets use quotes, databases backslashes, and most
+    /// scripts neither.
+    fn check_dialect(&self, summary: &mut Summary) -> io::Result<()> {
+        let (line, text) = (self.record.line, self.record.text());
+        if COMMENTS.iter().any(|start| text.starts_with(start)) {
+            return Err(self.at_line(
+                "this looks like a comment: remove it, or pass --escaping quotes to read it as a row",
+            ));
+        }
+        if text.starts_with(b"#") {
+            summary.warn(Warning::Comment, || {
+                format!("line {line} starts with #, and is read as a row, not as a comment")
+            });
+        }
+        if self.start.delimiter != b'\t' {
+            return Ok(());
+        }
+        if self.header.fits_each_line_of(&self.record) {
+            return Err(self.at_line(
+                "a quote would join this line and the following rows into one value: pass \
+                 --escaping none if quotes are data, or else --escaping quotes",
+            ));
+        }
+        if self.record.has_quotes() {
+            summary.warn(Warning::Quotes, || {
+                format!(
+                    "quotes around fields are removed, first in line {line}; if they are data, \
+                     pass --escaping none"
+                )
+            });
+        }
+        let is_escape = |pair: &[u8]| pair[0] == b'\\' && b"\\Nbfnrtv".contains(&pair[1]);
+        if text.windows(2).any(is_escape) {
+            summary.warn(Warning::Backslash, || {
+                format!(
+                    "backslashes are read as data, first in line {line}; for the output of \
+                     PostgreSQL's COPY or of MySQL, pass --escaping backslash"
+                )
+            });
+        }
+        Ok(())
     }
 
     /// Replaces the error of the current record if that record is not meant as a row.

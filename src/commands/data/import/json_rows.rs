@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use catena_input::text::{Lines, invalid};
 
-use super::etcd::Evidence;
+use super::encoded::Evidence;
 use super::rows::{Row, Summary, Warning};
 use crate::cli::output::JsonBytes;
 use crate::commands::data::dump::{FORMAT, RowChecksum, RowLine, Trailer};
@@ -31,7 +31,7 @@ enum State {
 pub(super) struct JsonRows<R> {
     lines: Lines<R>,
     state: State,
-    etcd: Evidence,
+    evidence: Evidence,
 }
 
 impl<R: Read> JsonRows<R> {
@@ -39,7 +39,7 @@ impl<R: Read> JsonRows<R> {
         Self {
             lines,
             state: State::Start,
-            etcd: Evidence::default(),
+            evidence: Evidence::default(),
         }
     }
 
@@ -48,7 +48,7 @@ impl<R: Read> JsonRows<R> {
         while let Some((number, line)) = self.lines.next_non_blank()? {
             let row = self
                 .state
-                .on_line(number, line.trim(), &mut self.etcd, summary);
+                .on_line(number, line.trim(), &mut self.evidence, summary);
             if let Some(row) = row.map_err(|why| invalid(format!("line {number}: {why}")))? {
                 return Ok(Some(row));
             }
@@ -58,7 +58,7 @@ impl<R: Read> JsonRows<R> {
             State::Export { .. } => Err(invalid(
                 "the export ends early: its checksum line is missing",
             )),
-            State::Plain => self.etcd.verdict().map(|()| None).map_err(invalid),
+            State::Plain => self.evidence.verdict().map(|()| None).map_err(invalid),
             State::ExportEnded => Ok(None),
         }
     }
@@ -69,7 +69,7 @@ impl State {
         &mut self,
         number: u64,
         line: &str,
-        etcd: &mut Evidence,
+        evidence: &mut Evidence,
         summary: &mut Summary,
     ) -> Result<Option<Row>, String> {
         let mut object: Object = serde_json::from_str(line).map_err(|why| match self {
@@ -155,7 +155,7 @@ impl State {
             }
             Self::Start | Self::Plain => *self = Self::Plain,
         }
-        etcd.add(number, &object)?;
+        evidence.add(number, &object)?;
         if let Some(name) = object.unknown() {
             summary.warn(Warning::Ignored, || {
                 format!("unknown fields such as `{name}` are ignored")

@@ -5,7 +5,7 @@
 mod csv_header;
 mod csv_records;
 mod csv_rows;
-mod etcd;
+mod encoded;
 mod json_rows;
 mod rows;
 
@@ -13,16 +13,18 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::os::fd::AsFd;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use bytes::Bytes;
-use catena_client::{Client, Error, Options};
+use catena_client::{Client, Error, Options, ScanRange};
 use catena_input::{limits, text};
 use futures::future::join_all;
 use indicatif::ProgressBar;
 use serde::Serialize;
 
+use self::csv_records::Escaping;
 use self::rows::{Row, Rows, Summary};
+use super::claims::Skipped;
 use crate::cli::Global;
 use crate::cli::arguments;
 use crate::cli::exit::{Exit, Failure};
@@ -45,6 +47,7 @@ The format is detected from the content:
 
 A row may have a `ttl` (such as 30s) or `ttl_ms`, counted from the time of the import.
 If a key occurs twice, the last row wins. Existing keys are overwritten, and other keys are kept.
+Locks and leases are skipped, unless the cluster is empty and is not the one that exported them.
 
 The whole input is validated before anything is written; piped input is buffered in $TMPDIR. Exit
 status 6 means that some rows may have been written: run the import again.
@@ -52,11 +55,16 @@ status 6 means that some rows may have been written: run the import again.
 Examples:
   catena import /srv/backup/users.jsonl --dry-run
   catena import users.csv
+  psql -c 'COPY pairs TO STDOUT (HEADER)' | catena import - --escaping backslash
   catena export - --endpoints old:7401 | catena import - --endpoints new:7401")]
 pub(crate) struct Args {
     /// Input file, or `-` for stdin
     #[arg(value_parser = arguments::path(), default_value = "-")]
     file: PathBuf,
+    /// How CSV writes separators and line ends within a field [default: quotes, with a warning or
+    /// an error where the input suggests another way]
+    #[arg(long, value_enum)]
+    escaping: Option<Escaping>,
     /// Validate the input and count its rows, without writing
     #[arg(long)]
     dry_run: bool,
@@ -70,6 +78,9 @@ struct ResultLine {
     #[serde(skip_serializing_if = "Option::is_none")]
     from_cluster_id: Option<String>,
     dry_run: bool,
+    /// The locks and leases that were left out, by kind. `rows` does not count them.
+    #[serde(skip_serializing_if = "Skipped::is_empty")]
+    skipped: Skipped,
 }
 
 /// A reader that copies everything it reads to a temporary file, so that piped input can be read
@@ -95,19 +106,20 @@ fn temporary_file_failed(why: io::Error) -> io::Error {
 
 /// Validates the entire input. Returns its summary and a file from which the input can be read
 /// again, except for a pipe in a dry run.
-fn check(path: &Path, is_dry_run: bool) -> io::Result<(File, Summary)> {
+fn check(args: &Args) -> io::Result<(File, Summary)> {
+    let (path, escaping) = (&args.file, args.escaping);
     let mut file = match path.as_os_str() == "-" {
         true => File::from(io::stdin().as_fd().try_clone_to_owned()?),
         false => text::open(path, limits::IMPORT)?,
     };
     if file.metadata()?.is_file() {
         let start = file.stream_position()?;
-        let summary = Rows::new(&file, limits::IMPORT)?.check()?;
+        let summary = Rows::new(&file, limits::IMPORT, escaping)?.check()?;
         file.seek(io::SeekFrom::Start(start))?;
         return Ok((file, summary));
     }
-    if is_dry_run {
-        let summary = Rows::new(&file, limits::IMPORT_PIPE)?.check()?;
+    if args.dry_run {
+        let summary = Rows::new(&file, limits::IMPORT_PIPE, escaping)?.check()?;
         return Ok((file, summary));
     }
     let mut copy = tempfile::tempfile().map_err(temporary_file_failed)?;
@@ -115,7 +127,7 @@ fn check(path: &Path, is_dry_run: bool) -> io::Result<(File, Summary)> {
         input: &file,
         copy: &copy,
     };
-    let summary = Rows::new(tee, limits::IMPORT_PIPE)?.check()?;
+    let summary = Rows::new(tee, limits::IMPORT_PIPE, escaping)?.check()?;
     copy.rewind()?;
     Ok((copy, summary))
 }
@@ -134,21 +146,25 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     let what = format!("import {}", args.file.display());
     let spinner = ProgressBar::new_spinner().with_message("checking the input");
     spinner.enable_steady_tick(std::time::Duration::from_millis(200));
-    let checked = check(&args.file, args.dry_run);
+    let checked = check(&args);
     spinner.finish_and_clear();
     let (file, summary) = checked.map_err(|why| unreadable(&what, &why))?;
     for warning in summary.warnings.values() {
         note(&format!("warning: {what}: {warning}\n"));
     }
-    let rows = summary.rows;
+    let mut skipped = Skipped::default();
     if !args.dry_run {
-        write_all(file, rows, &what, global).await?;
+        let rows = Rows::new(file, limits::IMPORT, args.escaping);
+        let rows = rows.map_err(|why| unreadable(&what, &why))?;
+        skipped = write_all(rows, &summary, &what, global).await?;
     }
+    let rows = summary.rows - skipped.count();
     if output.is_json() {
         return output.json(&ResultLine {
             rows,
             from_cluster_id: summary.cluster_id,
             dry_run: args.dry_run,
+            skipped,
         });
     }
     let verb = match args.dry_run {
@@ -160,8 +176,13 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     output.line(format!("{verb} {keys}{}", origin.unwrap_or_default()).as_bytes())
 }
 
-/// Connects to the cluster and writes all rows of `file`, which has already been validated.
-async fn write_all(file: File, rows: u64, what: &str, global: &Global) -> Result<(), Failure> {
+/// Connects to the cluster and writes the rows that `summary` describes. Returns those left out.
+async fn write_all(
+    rows: Rows<File>,
+    summary: &Summary,
+    what: &str,
+    global: &Global,
+) -> Result<Skipped, Failure> {
     // With a session, a write whose response is lost is retried.
     let options = Options {
         timeout: global.timeout,
@@ -169,25 +190,42 @@ async fn write_all(file: File, rows: u64, what: &str, global: &Global) -> Result
         ..Options::default()
     };
     let client = global.connect(options).await?;
-    let written = ProgressBar::new(rows);
-    let result = write_chunks(&client, file, rows, what, &written).await;
+    let mut skipped = Skipped::default();
+    if !summary.claims.is_empty() && is_in_use(&client, summary).await {
+        skipped = summary.claims.clone();
+    }
+    if let Some(warning) = skipped.warning() {
+        note(&format!("warning: {what}: {warning}\n"));
+    }
+    let written = ProgressBar::new(summary.rows - skipped.count());
+    let is_wanted = |row: &Row| skipped.is_empty() || row.claim().is_none();
+    let result = write_chunks(&client, rows, is_wanted, summary.rows, what, &written).await;
     let count = written.position();
     written.finish_and_clear();
     client.close().await;
-    result.map_err(|failure| failure.after_changes(count, "written"))
+    result.map_err(|failure| failure.after_changes(count, "written"))?;
+    Ok(skipped)
 }
 
-/// Writes the rows of `file` one chunk at a time, and counts each acknowledged write in `written`.
+/// Returns false if no client can have held a lock in the cluster: it is empty, and is not the one
+/// that the rows come from.
+async fn is_in_use(client: &Client, summary: &Summary) -> bool {
+    let mut any = client.scan(ScanRange::all().keys_only().limited(1));
+    summary.cluster_id == Some(client.cluster().to_string())
+        || !matches!(any.next().await, Ok(None))
+}
+
+/// Writes the wanted `rows` one chunk at a time, and counts each acknowledged write in `written`.
 /// Fails if the file no longer has the `checked` rows that its validation counted.
 async fn write_chunks(
     client: &Client,
-    file: File,
+    mut rows: Rows<File>,
+    is_wanted: impl Fn(&Row) -> bool,
     checked: u64,
     what: &str,
     written: &ProgressBar,
 ) -> Result<(), Failure> {
     let unreadable = |why| unreadable(what, &why);
-    let mut rows = Rows::new(file, limits::IMPORT).map_err(unreadable)?;
     loop {
         let chunk = next_chunk(&mut rows).map_err(unreadable)?;
         if chunk.is_empty() && rows.count() != checked {
@@ -202,7 +240,8 @@ async fn write_chunks(
             return Ok(());
         }
         // Every write is awaited: one that was dropped in flight would have an unknown outcome.
-        let results = join_all(chunk.into_values().map(|row| write(client, row))).await;
+        let wanted = chunk.into_values().filter(&is_wanted);
+        let results = join_all(wanted.map(|row| write(client, row))).await;
         written.inc(results.iter().flatten().count() as u64);
         let errors = results.into_iter().filter_map(Result::err);
         if let Some(error) = errors.max_by_key(Error::is_unknown) {

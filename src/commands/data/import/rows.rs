@@ -9,9 +9,10 @@ use catena_input::limits::Limits;
 use catena_input::text::{Decoder, Lines, invalid};
 use catena_proto::limits::{KEY_BYTES_MAX, TTL_MAX, VALUE_BYTES_MAX};
 
-use super::csv_records::is_line_end;
+use super::csv_records::{Escaping, is_line_end};
 use super::csv_rows::CsvRows;
 use super::json_rows::JsonRows;
+use crate::commands::data::claims::{Claim, Skipped};
 
 /// The number of bytes at the start of the input that are examined to detect the format and find
 /// the CSV header.
@@ -46,6 +47,10 @@ impl Row {
         }
         Ok(Self { key, value, ttl })
     }
+
+    pub(super) fn claim(&self) -> Option<Claim> {
+        Claim::of(&self.key, &self.value, self.ttl)
+    }
 }
 
 /// The result of validating an input: its row count, origin and warnings.
@@ -54,6 +59,8 @@ pub(super) struct Summary {
     pub(super) rows: u64,
     /// The cluster that an export was taken from.
     pub(super) cluster_id: Option<String>,
+    /// The rows that a cluster in use does not get.
+    pub(super) claims: Skipped,
     /// The first warning of each kind.
     pub(super) warnings: BTreeMap<Warning, String>,
 }
@@ -74,6 +81,9 @@ pub(super) enum Warning {
     Header,
     RowLikeHeader,
     OpenQuote,
+    Quotes,
+    Backslash,
+    Comment,
 }
 
 type Decoded<R> = Chain<Cursor<Vec<u8>>, Decoder<R>>;
@@ -91,7 +101,7 @@ pub(super) struct Rows<R> {
 
 impl<R: Read> Rows<R> {
     /// Creates a reader, and detects from the start of `input` whether it is JSON lines or CSV.
-    pub(super) fn new(input: R, limits: Limits) -> io::Result<Self> {
+    pub(super) fn new(input: R, limits: Limits, escaping: Option<Escaping>) -> io::Result<Self> {
         let mut decoder = Decoder::new(input, limits)?;
         let mut start = Vec::new();
         decoder
@@ -109,7 +119,12 @@ impl<R: Read> Rows<R> {
                 let header = super::csv_header::find(&start).ok_or_else(|| unrecognized(&start))?;
                 start.drain(..header.offset);
                 let input = Cursor::new(start).chain(decoder);
-                Format::Csv(Box::new(CsvRows::new(input, header, &mut summary)?))
+                Format::Csv(Box::new(CsvRows::new(
+                    input,
+                    header,
+                    escaping,
+                    &mut summary,
+                )?))
             }
         };
         Ok(Self { format, summary })
@@ -133,7 +148,11 @@ impl<R: Read> Rows<R> {
 
     /// Validates all remaining rows, and returns the summary of the input.
     pub(super) fn check(mut self) -> io::Result<Summary> {
-        while self.next_row()?.is_some() {}
+        while let Some(row) = self.next_row()? {
+            if let Some(claim) = row.claim() {
+                self.summary.claims.add(claim, &row.key);
+            }
+        }
         Ok(self.summary)
     }
 }
@@ -167,7 +186,7 @@ mod tests {
     }
 
     fn read(input: impl Read) -> Result<Vec<Row>, String> {
-        let mut rows = Rows::new(input, IMPORT).map_err(|why| why.to_string())?;
+        let mut rows = Rows::new(input, IMPORT, None).map_err(|why| why.to_string())?;
         let all: io::Result<_> = std::iter::from_fn(|| rows.next_row().transpose()).collect();
         all.map_err(|why| why.to_string())
     }
@@ -216,7 +235,7 @@ mod tests {
             .iter()
             .map(show)
             .collect();
-        let summary = Rows::new(text.as_bytes(), IMPORT).and_then(Rows::check);
+        let summary = Rows::new(text.as_bytes(), IMPORT, None).and_then(Rows::check);
         let warnings = summary.expect(text).warnings.into_keys().collect();
         (String::from_utf8(rows.join(&b'|')).expect(text), warnings)
     }
@@ -246,7 +265,7 @@ mod tests {
         for (text, expected) in [
             ("key,value\n\"a\", \"1\"\n", "a=1"),
             ("key,value\n \"a\" ,\t\" 1,\"\"2\" \n", "a= 1,\"2"),
-            ("key\tvalue\na\t \"1\"", "a=1"),
+            ("key;value\na; \"1\"", "a=1"),
             ("\"key\", \"value\"\n\"a\", 1\nb, \"x\ny \"", "a=1|b=x\ny "),
             ("key, value\na, \" 1\"", "a= 1"),
             ("\"key\",\" value\"\n\"a\",\" 1\"", "a=1"),
@@ -270,6 +289,15 @@ mod tests {
             ("key,value\n\"\u{feff}a\",1", "\u{feff}a=1", &[]),
             ("key|value\n-|-\n--|--", "-=-|--=--", &[]),
             ("key,value\n---,", "---=", &[]),
+            ("key,value\n#fff,white", "#fff=white", &[Warning::Comment]),
+            ("key,value\n\"# a\",C:\\tmp", "# a=C:\\tmp", &[]),
+            ("key\tvalue\na\tC:\\tmp", "a=C:\\tmp", &[Warning::Backslash]),
+            ("key\tvalue\na\t\"1\n2\"", "a=1\n2", &[Warning::Quotes]),
+            (
+                r#"{"key":"a","flags":0,"value":"true"}"#,
+                "a=true",
+                &[Warning::Ignored],
+            ),
             (
                 "key,value,ttl\nkey,value,",
                 "key=value",
@@ -348,6 +376,16 @@ mod tests {
                 r#"{"header":{"revision":2},"kvs":[{"key":"Zm9v"}]}"#,
                 "from etcd",
             ),
+            (r#"{"key":"a","flags":0,"value":"YmFy"}"#, "from Consul"),
+            (r#"{"Key":"a","Flags":0,"Value":null}"#, "from Consul"),
+            (
+                "key\tvalue\na\t\"To be\nb\t1\nc\t12\"\n",
+                "line 2: a quote would join",
+            ),
+            (
+                "key,value\n# old, unused\na,1\n",
+                "line 2: this looks like a comment",
+            ),
             (&export().repeat(2), "line 5: another export starts"),
             (
                 &format!("{JSON}{}", export()),
@@ -357,6 +395,41 @@ mod tests {
             let why = read(text.as_bytes()).expect_err(text);
             assert!(why.contains(cause), "{text}: {why}");
         }
+    }
+
+    #[test]
+    fn each_escaping_is_read_as_its_writers_mean_it() {
+        let read = |escaping, rows: &str| {
+            let text = format!("key\tvalue\tttl\n{rows}");
+            let mut rows = Rows::new(text.as_bytes(), IMPORT, Some(escaping))?;
+            let all = std::iter::from_fn(|| rows.next_row().transpose());
+            let values: io::Result<Vec<_>> = all.map(|row| Ok(row?.value)).collect();
+            assert!(rows.summary.warnings.is_empty(), "{text}");
+            values
+        };
+        for (escaping, rows, values) in [
+            (
+                Escaping::None,
+                "a\t\"x\n# b\t\\n\"\n",
+                &["\"x", "\\n\""][..],
+            ),
+            (Escaping::Quotes, "a\t\"x\t\nb\t\\n\"\t\n", &["x\t\nb\t\\n"]),
+            (
+                Escaping::Backslash,
+                "a\t1\\n\\\\t\"\t\\N\n\\.\n",
+                &["1\n\\t\""],
+            ),
+            (Escaping::Backslash, "a\t\\101\\x42\\0\\Nx\\", &["AB\0Nx\\"]),
+            (
+                Escaping::Backslash,
+                "a\t1\\\n2\\\t3\nb\t4",
+                &["1\n2\t3", "4"],
+            ),
+        ] {
+            assert_eq!(read(escaping, rows).expect(rows), values, "{rows}");
+        }
+        let null = read(Escaping::Backslash, "a\t\\N\n").expect_err("NULL is no value");
+        assert!(null.to_string().contains("no `value`"), "{null}");
     }
 
     #[test]
