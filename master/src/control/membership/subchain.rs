@@ -15,7 +15,7 @@ use std::cmp::Reverse;
 
 use catena_proto::ids::NodeId;
 
-/// What the leader knows about a member that has no fault of its own.
+/// The leader's knowledge of a member that has no fault of its own.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Candidate {
     pub(super) node: NodeId,

@@ -28,7 +28,7 @@ use super::observed::{Observed, ObservedNode, ReceivedReport};
 use crate::control::limits::NEW_LEADER_GRACE;
 use crate::state::{MasterState, Mutant};
 
-/// What its peers know about a node that the leader does not hear.
+/// The peers' evidence on a node that does not report to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unheard {
     /// No peer has reported on it since its last contact with the leader.

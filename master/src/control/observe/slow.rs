@@ -161,7 +161,7 @@ fn compare_disks(
         .collect()
 }
 
-/// What a node's measurements show at the moment.
+/// The current result of a node's measurements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Symptom {
     /// Nothing, or a slowness that a chain can bear.

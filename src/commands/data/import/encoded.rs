@@ -25,7 +25,7 @@ const fn encoding(exporter: Exporter) -> (&'static [&'static str], &'static str)
     }
 }
 
-/// What the rows with an exporter's fields have shown so far.
+/// The signs of base64 in the rows so far that have an exporter's fields.
 #[derive(Debug, Default)]
 pub(super) struct Evidence {
     /// The first line that is unlikely to be valid base64 by chance, and the advice for it.
