@@ -385,6 +385,9 @@ fn transactions_across_shards_stay_strictly_serializable_through_kills_and_split
 #[test]
 #[ignore = "slow"]
 fn ageing_keeps_the_contents_right_and_resources_bounded() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let line = "jepsen live --workload ageing --seconds 1 --disk-size 320MiB --masters 1 \
                 --phases queue,churn,fill-delete,foreign-fills-one,data-fills-all \
                 --seed 1 --output json";

@@ -126,7 +126,7 @@ fn traces_of_the_model_are_clean_on_the_production_replica() {
 /// `CATENA_TEST_SLOW=1` adds the scenarios that take from seconds to minutes.
 #[test]
 fn the_rules_of_a_split_hold_in_every_scenario() {
-    let runs_all = std::env::var_os("CATENA_TEST_SLOW").is_some();
+    let runs_all = catena_testkit::require::is_long_run();
     let scenarios = split::Scenario::ALL.iter();
     for scenario in scenarios.filter(|scenario| runs_all || !scenario.is_slow) {
         let report = split::check(scenario.bounds, None, Limits::default());
@@ -158,7 +158,7 @@ fn every_mutation_of_a_split_is_caught_and_every_property_catches_one() {
 #[test]
 #[ignore = "slow"]
 fn the_rules_of_recoveries_after_a_split_hold_in_every_scenario() {
-    let runs_all = std::env::var_os("CATENA_TEST_SLOW").is_some();
+    let runs_all = catena_testkit::require::is_long_run();
     let scenarios = recovery::Scenario::ALL.iter();
     for scenario in scenarios.filter(|scenario| runs_all || !scenario.is_slow) {
         let report = recovery::check(scenario.bounds, None, Limits::default());
@@ -187,7 +187,7 @@ fn every_mutation_of_a_recovery_is_caught_and_every_property_catches_one() {
 #[test]
 #[ignore = "slow"]
 fn the_rules_of_transactions_hold_in_every_scenario() {
-    let runs_all = std::env::var_os("CATENA_TEST_SLOW").is_some();
+    let runs_all = catena_testkit::require::is_long_run();
     let scenarios = transaction::Scenario::ALL.iter();
     for scenario in scenarios.filter(|scenario| runs_all || !scenario.is_slow) {
         let report = transaction::check(scenario.bounds, None, Limits::default());

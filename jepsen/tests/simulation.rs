@@ -11,6 +11,11 @@ use std::ops::Range;
 use catena_jepsen::sim::{ConfigSource, Fault, Faults, Setup, Summary, Trace, run, simulate};
 use parking_lot::Mutex;
 
+/// Scales a number of seeds, or of the events in them, to this run.
+fn sample(long: u32) -> u64 {
+    catena_testkit::require::sample(long).into()
+}
+
 fn setup(config_source: ConfigSource, steps: u64) -> Setup {
     Setup {
         company: Some(config_source),
@@ -70,15 +75,15 @@ fn the_first_seeds_pass() {
 #[test]
 #[ignore = "slow"]
 fn seeds_without_masters_pass() {
-    let summary = assert_passes(0..540, &setup(ConfigSource::Alone, 2_000));
+    let summary = assert_passes(0..sample(540), &setup(ConfigSource::Alone, 2_000));
     assert!(
-        summary.committed > 10_000
-            && summary.epochs > 1_000
-            && summary.faults[&Fault::ShardSplit] > 100
-            && summary.faults[&Fault::SlowEngine] > 100
+        summary.committed > sample(10_000)
+            && summary.epochs > sample(1_000)
+            && summary.faults[&Fault::ShardSplit] > sample(100)
+            && summary.faults[&Fault::SlowEngine] > sample(100)
             && [Fault::StaleRecovery, Fault::LostSplit, Fault::LostState]
                 .iter()
-                .all(|kind| summary.faults[kind] > 20)
+                .all(|kind| summary.faults[kind] > sample(20))
             && summary.shards > summary.seeds * 3 / 2,
         "{}",
         summary.to_text()
@@ -88,12 +93,12 @@ fn seeds_without_masters_pass() {
 #[test]
 #[ignore = "slow"]
 fn seeds_with_masters_pass() {
-    let summary = assert_passes(0..360, &setup(ConfigSource::Masters, 1_200));
+    let summary = assert_passes(0..sample(360), &setup(ConfigSource::Masters, 1_200));
     assert!(
-        summary.committed > 5_000
-            && summary.epochs > 1_500
-            && summary.faults[&Fault::ThrottledPushes] > 100
-            && summary.faults[&Fault::SlowEngine] > 100
+        summary.committed > sample(5_000)
+            && summary.epochs > sample(1_500)
+            && summary.faults[&Fault::ThrottledPushes] > sample(100)
+            && summary.faults[&Fault::SlowEngine] > sample(100)
             && [
                 Fault::SilentMember,
                 Fault::HungMember,
@@ -102,7 +107,7 @@ fn seeds_with_masters_pass() {
                 Fault::SlowMasterDisk
             ]
             .iter()
-            .all(|kind| summary.faults[kind] > 10),
+            .all(|kind| summary.faults[kind] > sample(10)),
         "{}",
         summary.to_text()
     );
@@ -127,8 +132,8 @@ fn the_first_seeds_pass_with_transactions() {
 #[test]
 #[ignore = "slow"]
 fn seeds_with_transactions_pass() {
-    assert_passes_with_transactions(8..88, ConfigSource::Alone, 2_000);
-    assert_passes_with_transactions(4..34, ConfigSource::Masters, 1_200);
+    assert_passes_with_transactions(8..8 + sample(80), ConfigSource::Alone, 2_000);
+    assert_passes_with_transactions(4..4 + sample(30), ConfigSource::Masters, 1_200);
 }
 
 #[test]
@@ -186,7 +191,11 @@ fn chains_serve_under_each_failed_connection_and_under_more_patterns() {
     // These once lost a member too many, or waited for one that could not help.
     let hard = [5_032, 8_929, 9_435, 10_539, 10_746, 12_059];
     let more = (0..ENUMERATED)
-        .step_by(211)
-        .chain(ENUMERATED..ENUMERATED + 6);
+        .step_by(if catena_testkit::require::is_long_run() {
+            211
+        } else {
+            631
+        })
+        .chain(ENUMERATED..ENUMERATED + sample(6));
     assert_passes(single.chain(hard).chain(more), &patterns());
 }

@@ -18,6 +18,27 @@ pub fn skip(prerequisite: &str, why: &str) {
     ));
 }
 
+/// Returns true if `CATENA_TEST_SLOW` asks for the long checks, which CI leaves out.
+#[must_use]
+pub fn is_long_run() -> bool {
+    std::env::var_os("CATENA_TEST_SLOW").is_some()
+}
+
+/// Returns true, and says so, if the calling test must return because it is a long check.
+#[must_use]
+pub fn skips_long_check() -> bool {
+    if !is_long_run() {
+        report("it runs only with CATENA_TEST_SLOW=1");
+    }
+    !is_long_run()
+}
+
+/// Returns the size of a random sample: `long` in a long run, and otherwise a third of that.
+#[must_use]
+pub fn sample(long: u32) -> u32 {
+    if is_long_run() { long } else { long / 3 }
+}
+
 /// Says that the calling test is skipped. The test runner would hide the output of `eprintln!`.
 pub fn report(why: &str) {
     let thread = std::thread::current();

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(200);
 
 /// Polls until `condition` holds. Fails the test with `what` after [`WAIT_TIMEOUT`].
 #[track_caller]
@@ -20,13 +21,18 @@ pub fn wait_until(what: &str, condition: impl FnMut() -> bool) {
 /// Returns true if `condition` holds within [`WAIT_TIMEOUT`].
 pub fn poll_until(mut condition: impl FnMut() -> bool) -> bool {
     let started = Instant::now();
-    while !condition() {
+    loop {
+        let checked = Instant::now();
+        if condition() {
+            return true;
+        }
         if started.elapsed() > WAIT_TIMEOUT {
             return false;
         }
-        std::thread::sleep(POLL_INTERVAL);
+        // Many conditions start a process. In a long wait, those must leave the CPU to the cluster.
+        let pause = (4 * checked.elapsed()).min(started.elapsed() / 10);
+        std::thread::sleep(pause.clamp(POLL_INTERVAL, POLL_INTERVAL_MAX));
     }
-    true
 }
 
 /// Returns the result of `work`. Fails the test with `what` after [`WAIT_TIMEOUT`].

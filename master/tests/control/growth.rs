@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 use catena_master::state::{Change, ScalingChange};
 use catena_proto::ids::NodeId;
 use catena_proto::rng::Rng;
+use catena_testkit::require::is_long_run;
 use proptest::prelude::*;
 
 use crate::traffic::KEYS;
@@ -14,11 +15,6 @@ use crate::world::World;
 
 /// The actions with which the controllers split a shard or begin to rebalance.
 const STEPS: &[&str] = &["split", "move-member", "order"];
-
-/// Returns true if the long versions of the tests run.
-fn is_slow() -> bool {
-    std::env::var_os("CATENA_TEST_SLOW").is_some()
-}
 
 /// Returns three saturated nodes with one shard, with automatic splitting on.
 fn saturated(seed: u64, zone: fn(u64) -> &'static str) -> World {
@@ -82,7 +78,7 @@ fn settles(world: &mut World) -> bool {
 #[ignore = "slow"]
 fn throughput_grows_with_six_and_nine_nodes_and_the_cluster_then_rests() {
     // With seed 28, the best move by gain alone leaves one member behind.
-    for seed in (0..48).filter(|seed| is_slow() || [1, 28].contains(seed)) {
+    for seed in (0..48).filter(|seed| is_long_run() || [1, 28].contains(seed)) {
         let zone: fn(u64) -> &'static str = match seed % 2 {
             0 => |_| "",
             _ => |node| ["a", "b", "c"][node as usize % 3],
@@ -118,7 +114,7 @@ fn throughput_grows_with_six_and_nine_nodes_and_the_cluster_then_rests() {
 
 #[test]
 fn any_number_of_new_nodes_gets_a_share_of_the_load() {
-    for nodes in if is_slow() { 4..=15 } else { 5..=5 } {
+    for nodes in if is_long_run() { 4..=15 } else { 5..=5 } {
         let mut world = saturated(nodes, |_| "");
         world.run(20_000);
         let of_three = world.throughput();
@@ -135,7 +131,7 @@ fn any_number_of_new_nodes_gets_a_share_of_the_load() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: if is_slow() { 48 } else { 3 }, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: if is_long_run() { 48 } else { 3 }, ..ProptestConfig::default() })]
 
     #[test]
     #[ignore = "slow"]

@@ -207,7 +207,7 @@ fn survives(nodes: u64, replicas: usize, shards: usize, faults: &[Fault]) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: catena_testkit::require::sample(48), ..ProptestConfig::default() })]
 
     #[test]
     #[ignore = "slow"]
@@ -223,7 +223,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 16, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: catena_testkit::require::sample(18), ..ProptestConfig::default() })]
 
     /// Each round starts a split, if the cluster allows one, and its faults hit before any fork.
     #[test]

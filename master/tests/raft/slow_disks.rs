@@ -117,8 +117,8 @@ async fn survives(slow: &[u64], delay: Duration) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn there_is_a_stable_leader_whichever_disks_are_slow() {
-    if std::env::var_os("CATENA_TEST_SLOW").is_none() {
-        return require::report("it runs only with CATENA_TEST_SLOW=1");
+    if require::skips_long_check() {
+        return;
     }
     for delay in [300, 700, 1500].map(Duration::from_millis) {
         let sets: [&[u64]; 5] = [&[1], &[2], &[1, 2], &[2, 3], &[1, 2, 3]];
@@ -129,8 +129,8 @@ async fn there_is_a_stable_leader_whichever_disks_are_slow() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn a_cluster_is_created_and_transfers_leadership_on_slow_disks() {
-    if std::env::var_os("CATENA_TEST_SLOW").is_none() {
-        return require::report("it runs only with CATENA_TEST_SLOW=1");
+    if require::skips_long_check() {
+        return;
     }
     let masters = Masters::start(3).await;
     slow_down(&masters, &[1, 2, 3], Duration::from_millis(700));

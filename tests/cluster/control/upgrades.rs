@@ -148,6 +148,9 @@ fn the_level_rises_when_the_last_process_is_upgraded_under_load() {
 #[test]
 #[ignore = "slow"]
 fn a_cluster_at_the_oldest_level_rises_to_the_newest() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     upgrade_from_own_binary_at(Level::OLDEST);
 }
 

@@ -71,7 +71,12 @@ fn dev_killed_at_any_stage_of_its_first_start_starts_with_the_same_command() {
         let dir_text = dir.display().to_string();
         let flags = ["--masters", masters, "--nodes", "2", "--shards", "2"];
         let flags = [&flags[..], &["--dir", &dir_text]].concat();
-        for size in 1.. {
+        let stride = if catena_testkit::require::is_long_run() {
+            1
+        } else {
+            3
+        };
+        for size in (1..).step_by(stride) {
             let mut dev = harness::catena();
             dev.arg("dev").args(&flags).arg("--ready-file").arg(&ready);
             let dev = dev.stdout(Stdio::null()).spawn();

@@ -72,8 +72,8 @@ fn a_large_shard_gets_advice_and_is_split_only_after_scaling_is_enabled() {
 
 #[test]
 fn half_of_a_hot_shard_moves_to_idle_nodes_without_a_failed_request() {
-    if std::env::var_os("CATENA_TEST_SLOW").is_none() {
-        return require::report("it runs only with CATENA_TEST_SLOW=1");
+    if require::skips_long_check() {
+        return;
     }
     let cluster = Cluster::start(&["--masters", "1", "--nodes", "6"]);
     cluster.wait_healthy();

@@ -97,8 +97,8 @@ fn a_batch_that_cannot_span_shards_keeps_only_its_own_shard_from_being_split() {
 
 #[test]
 fn locks_behind_a_stopped_home_raise_an_alarm_until_it_returns() {
-    if std::env::var_os("CATENA_TEST_SLOW").is_none() {
-        return require::report("it runs only with CATENA_TEST_SLOW=1");
+    if require::skips_long_check() {
+        return;
     }
     let (cluster, runtime, client) = start(&["--nodes", "2", "--replicas", "1"]);
     let [home, other] = [1, 2].map(|shard| cluster.with_role(shard, "solo"));

@@ -79,8 +79,8 @@ fn a_watch_on_a_listener_that_cannot_load_gets_an_error_after_which_it_resumes()
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_full_index_refuses_puts_until_keys_are_deleted_and_compacted() {
-    if std::env::var_os("CATENA_TEST_SLOW").is_none() {
-        return require::report("it runs only with CATENA_TEST_SLOW=1");
+    if require::skips_long_check() {
+        return;
     }
     let cluster = Cluster::start(&["--nodes", "1", "--memory-budget", "128MiB"]);
     let port = Port::of(&cluster, 1).await;

@@ -24,7 +24,7 @@ const SLOW_CASES: &[&str] = &[
 
 /// Returns the cases that this run leaves out.
 fn omitted() -> &'static [&'static str] {
-    let runs_all = std::env::var_os("CATENA_TEST_SLOW").is_some() || expected::is_updating();
+    let runs_all = catena_testkit::require::is_long_run() || expected::is_updating();
     if runs_all { &[] } else { SLOW_CASES }
 }
 
