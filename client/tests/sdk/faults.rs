@@ -480,3 +480,12 @@ async fn snapshot_scan_fails_on_nodes_that_ignore_the_option() {
     let row = client.scan(ScanRange::all()).next().await;
     assert!(matches!(row, Ok(Some(_))), "{row:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_controller_switch_waits_for_a_slow_leader() {
+    let cluster = Cluster::start(1, &[]);
+    let id = cluster.world().cluster;
+    let masters = catena_client::Masters::new(cluster.endpoints(), id);
+    let switched = masters.switch_controller("placement", true, long_timeout().timeout);
+    assert_eq!(switched.await, Ok(()));
+}

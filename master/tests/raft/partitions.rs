@@ -111,6 +111,7 @@ async fn check(case: Case) {
             _ => false,
         })
         .await;
+        assert_ne!(masters.raft(old).metrics().role, "leader", "{case:?}");
         let state = masters.raft(masters.leader().await).states();
         let notes = subjects(&state.borrow());
         let has_missed = notes.iter().any(|it| it == "missed");
@@ -187,8 +188,8 @@ fn a_master_that_dials_a_majority_leads_in_the_hardest_partitions() {
 #[test]
 #[ignore = "slow"]
 fn a_master_that_dials_a_majority_leads_in_every_partition_of_three() {
-    if std::env::var_os("CATENA_TEST_SLOW").is_none() {
-        return require::report("it runs only with CATENA_TEST_SLOW=1");
+    if require::skips_long_check() {
+        return;
     }
     let mut cases = Vec::new();
     for pattern in 0..1 << CONNECTIONS.len() {
@@ -213,8 +214,8 @@ fn a_master_that_dials_a_majority_leads_in_every_partition_of_three() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn the_only_master_that_can_dial_leads_although_it_needs_a_snapshot() {
-    if std::env::var_os("CATENA_TEST_SLOW").is_none() {
-        return require::report("it runs only with CATENA_TEST_SLOW=1");
+    if require::skips_long_check() {
+        return;
     }
     // More entries than Raft keeps after a snapshot.
     check(Case::new(3, &[(2, 3)]).with_behind(2, 2_600)).await;

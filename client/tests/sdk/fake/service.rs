@@ -504,7 +504,9 @@ impl Admin for Node {
         &self,
         _: tonic::Request<wire::SwitchControllerRequest>,
     ) -> Result<Response<wire::SwitchControllerResponse>, Status> {
-        Err(Status::unimplemented("a node"))
+        // It stands in for a leader whose commits take longer than an attempt at a read may.
+        tokio::time::sleep(std::time::Duration::from_millis(2_200)).await;
+        Ok(Response::new(wire::SwitchControllerResponse::default()))
     }
     async fn list_settings(
         &self,

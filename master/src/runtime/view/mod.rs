@@ -286,10 +286,14 @@ pub(crate) fn alarms(state: &MasterState) -> Vec<wire::Alarm> {
     }
     raised
         .into_iter()
-        .map(|((name, subject), event)| wire::Alarm {
-            name,
-            since_ms: event.at.0,
-            detail: format!("{subject}: {}", event.cause),
+        .map(|((name, subject), event)| {
+            // An event has no field for the alarm's name, so its cause may begin with that.
+            let cause = event.cause.strip_prefix(&format!("{name}: "));
+            wire::Alarm {
+                detail: format!("{subject}: {}", cause.unwrap_or(&event.cause)),
+                name,
+                since_ms: event.at.0,
+            }
         })
         .collect()
 }
