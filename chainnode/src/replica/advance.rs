@@ -23,6 +23,7 @@ impl Replica {
         self.flush_up(out);
         self.reply_committed(out);
         self.apply_committed(out);
+        self.advance_clock(now);
         self.continue_expiry(now, out);
         self.update_freshness(now);
         self.arm_round(now, out);

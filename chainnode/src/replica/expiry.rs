@@ -1,7 +1,7 @@
 //! TTL expiry: the head finds expired keys in the engine's index, and removes them with a record.
 //!
 //! Until that record is committed the key exists for every reader, so reads need no clock and
-//! members never disagree. Deadlines are in log time, which stops while there is no head.
+//! members never disagree. Deadlines are in log time, which stops while the chain cannot commit.
 
 mod schedule;
 mod search;

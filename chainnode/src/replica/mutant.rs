@@ -57,6 +57,8 @@ catena_proto::named! {
     ExpireIgnoresVersion = "expire-ignores-version",
     /// TTLs count from the head's uptime instead of log time.
     TtlByUptime = "ttl-by-uptime",
+    /// X1: log time runs while the chain cannot commit.
+    TtlCountsOutage = "ttl-counts-outage",
     /// CRAQ: a read does not wait for pending writes to its key.
         ReadIgnoresPending = "read-ignores-pending",
         /// CRAQ: a scan does not wait for pending writes in its range.

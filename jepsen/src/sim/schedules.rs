@@ -101,6 +101,7 @@ pub const SCHEDULES: &[Schedule] = &[
         "ttl-by-uptime",
         "a key expires at its deadline"
     ),
+    schedule!(TtlCountsOutage, "ttl-counts-outage", "X1"),
     schedule!(ReadIgnoresPending, "read-ignores-pending", "no stale read"),
     schedule!(
         ScanIgnoresPending,

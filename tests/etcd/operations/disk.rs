@@ -6,7 +6,7 @@ use catena_jepsen::live::disks::{FaultyDisk, SmallDisk, corruption};
 use catena_testkit::{eventually, require, wait_until};
 use tonic::Code;
 
-use super::{LEASE, Seen, assert_lease_lives, assert_writable};
+use super::{Seen, assert_lease_lives, assert_writable};
 use crate::harness::Cluster;
 use crate::port::{COMPACTED, Port, revision};
 use crate::requests::{compact, delete, get, get_at, put, watch};
@@ -54,7 +54,8 @@ async fn a_full_disk_serves_reads_and_compaction_frees_its_rows() {
     let code = port.once_refused(put("last", "2"), NO_SPACE).await;
     assert_eq!(code, Code::ResourceExhausted);
     port.refuses(delete("plain"), code, NO_SPACE).await;
-    assert!(port.renew(LEASE).await.is_err());
+    // Leases expire on a full disk, so their holders must be able to renew them.
+    assert_lease_lives(&port).await;
     assert_eq!(port.ok(get_at("*", seen.last)).await.kvs, seen.kvs);
     seen.assert_history(&port).await;
 

@@ -1,19 +1,43 @@
 //! Log time: the replicated clock that TTLs and idle sessions use.
+//!
+//! It runs only while the chain can commit (rule X1). The holder of a lease or a lock cannot renew
+//! it during an outage, so that time must not count against its TTL.
 
-use catena_proto::ids::LogTime;
+use std::time::Duration;
+
+use catena_proto::ids::{LogTime, Seq};
 use catena_proto::time::Mono;
 
-/// The replicated log time at this replica: the newest record's time, and the local time from which
+use crate::replica::io::Activity;
+use crate::replica::{Mutant, Replica};
+
+/// The time for which log time keeps running without a commit. A healthy chain commits well within
+/// it, so its TTLs are exact.
+const STOPS_AFTER: Duration = Duration::from_millis(500);
+
+/// The replicated log time at this replica: the newest record's time, and the local period in which
 /// it advances.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::replica) struct LogClock {
     newest: LogTime,
     since: Mono,
+    /// The local time at which the clock stops, unless the chain shows before that it works.
+    until: Mono,
+    /// The commit point after the head's last step.
+    commit: Seq,
+    /// True if the clock had stopped when the last record was created.
+    is_stopped: bool,
 }
 
 impl LogClock {
-    pub(in crate::replica) const fn new(newest: LogTime, since: Mono) -> Self {
-        Self { newest, since }
+    pub(in crate::replica) fn new(newest: LogTime, since: Mono) -> Self {
+        Self {
+            newest,
+            since,
+            until: since.plus(STOPS_AFTER),
+            commit: Seq::ZERO,
+            is_stopped: false,
+        }
     }
 
     /// Advances the clock to the time of an appended record.
@@ -22,29 +46,63 @@ impl LogClock {
     }
 
     /// Resumes from `now` after a restart or a change of head. The gap does not count as log time.
-    pub(in crate::replica) const fn restart(&mut self, now: Mono) {
-        self.since = now;
+    pub(in crate::replica) fn restart(&mut self, now: Mono) {
+        *self = Self::new(self.newest, now);
     }
 
     pub(in crate::replica) const fn newest(&self) -> LogTime {
         self.newest
     }
 
+    pub(in crate::replica) const fn is_stopped(&self) -> bool {
+        self.is_stopped
+    }
+
     /// Returns the log time that a record created now would have.
     pub(in crate::replica) fn at(&self, now: Mono) -> LogTime {
-        let passed = now.since(self.since).as_millis();
-        self.newest
-            .plus_ms(u64::try_from(passed).unwrap_or(u64::MAX))
+        self.newest.plus_ms(self.passed_ms(now))
     }
 
     /// Advances log time by the head's monotonic clock, and returns it for a new record.
     pub(in crate::replica) fn tick(&mut self, now: Mono) -> LogTime {
-        let passed = now.since(self.since);
-        let ms = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
+        let ms = self.passed_ms(now);
         // Advance by whole milliseconds, and keep the remainder for the next record.
-        self.since = self.since.plus(std::time::Duration::from_millis(ms));
+        self.since = self.since.plus(Duration::from_millis(ms));
         self.newest = self.newest.plus_ms(ms);
+        self.is_stopped = now > self.until;
         self.newest
+    }
+
+    fn passed_ms(&self, now: Mono) -> u64 {
+        let passed = now.min(self.until).since(self.since);
+        u64::try_from(passed.as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Lets the clock run for `span` from `now`. If it has stopped, the gap does not count.
+    fn run_for(&mut self, now: Mono, span: Duration) {
+        self.since = self.since.plus(now.since(self.until));
+        self.until = now.plus(span);
+    }
+}
+
+impl Replica {
+    /// X1: decides after each step of the head how much longer log time runs.
+    pub(in crate::replica) fn advance_clock(&mut self, now: Mono) {
+        if !self.is_head() {
+            return;
+        }
+        let commit = self.commit();
+        let has_committed = std::mem::replace(&mut self.clock.commit, commit) < commit;
+        let is_ready = commit == self.last() && self.write_refusal().is_none();
+        if is_ready || self.has_mutant(Mutant::TtlCountsOutage) {
+            // The next round is a step. If it is late, the process was paused.
+            let round = self.settings.round_every(Activity::Idle);
+            self.clock.run_for(now, round + STOPS_AFTER);
+        } else if has_committed && self.head_refusal().is_none() {
+            self.clock.run_for(now, STOPS_AFTER);
+        } else {
+            self.clock.until = self.clock.until.min(now.plus(STOPS_AFTER));
+        }
     }
 }
 

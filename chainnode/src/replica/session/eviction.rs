@@ -106,7 +106,7 @@ impl Replica {
             return false;
         };
         let is_stalled = self.sessions.last_write(victim.id) > self.commit()
-            && victim.used.plus_ms(STALLED_AFTER_MS) <= batch.at;
+            && (victim.used.plus_ms(STALLED_AFTER_MS) <= batch.at || self.clock.is_stopped());
         if !is_stalled {
             self.close_session(batch, victim.id);
         }

@@ -4,12 +4,15 @@
 //! `Commit`. The head refuses what that member could not store, so the chain does not fill with
 //! records that cannot commit and that deletes would have to wait behind.
 
-use catena_proto::batch::{Batch, ChangeOp};
+use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
 use catena_proto::ids::NodeId;
 use catena_proto::message::Shortage;
-use catena_proto::op::{Command, WriteOp};
+use catena_proto::op::{Command, Expect, WriteOp};
 
 use crate::replica::{Mutant, Refusal, Replica};
+
+/// The largest value that a renewal may write on a full disk. It exceeds the largest row of a lock.
+const RENEWAL_BYTES_MAX: usize = 8 << 10;
 
 /// A replica's knowledge of full disks in its chain.
 #[derive(Clone, Copy, Debug, Default)]
@@ -82,7 +85,7 @@ impl Replica {
     }
 }
 
-/// Returns true if a command can write a value. A new TTL counts, because it rewrites the row.
+/// Returns true if a command can add data. A new TTL counts, because it rewrites a row of any size.
 fn adds_data(command: &Command) -> bool {
     match command {
         Command::Write { op, .. } => *op != WriteOp::Delete,
@@ -95,5 +98,59 @@ fn adds_data(command: &Command) -> bool {
 
 pub(in crate::replica) fn batch_adds_data(batch: &Batch) -> bool {
     let mut changes = batch.changes.iter().chain(&batch.otherwise);
-    changes.any(|change| change.op != ChangeOp::Delete)
+    changes.any(|change| change.op != ChangeOp::Delete) && !is_renewal(batch)
+}
+
+/// Returns true if a batch only puts one small row again with a TTL, and cannot make it larger.
+/// Locks and etcd leases are renewed so, and expiry goes on while a disk is full.
+fn is_renewal(batch: &Batch) -> bool {
+    let ([Change { key, op }], []) = (&batch.changes[..], &batch.otherwise[..]) else {
+        return false;
+    };
+    let ChangeOp::Put { value, ttl } = op else {
+        return false;
+    };
+    let keeps_size = |condition: &Condition| match &condition.expect {
+        _ if condition.key != key => false,
+        Expect::Value(old) => old == value,
+        Expect::Present => value.is_empty(),
+        Expect::Version(_) | Expect::Absent => false,
+    };
+    ttl.is_some() && value.len() <= RENEWAL_BYTES_MAX && batch.conditions.iter().any(keeps_size)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn only_a_put_that_cannot_grow_its_row_is_a_renewal() {
+        let adds = |(checked, expect): (&'static str, Expect), value: &Bytes, has_ttl: bool| {
+            let ttl = has_ttl.then_some(Duration::from_secs(5));
+            let (key, value) = (checked.into(), value.clone());
+            batch_adds_data(&Batch {
+                conditions: vec![Condition { key, expect }],
+                changes: vec![Change {
+                    key: "k".into(),
+                    op: ChangeOp::Put { value, ttl },
+                }],
+                ..Batch::default()
+            })
+        };
+        let (empty, small) = (&Bytes::new(), &Bytes::from("holder"));
+        let large = &Bytes::from(vec![0; RENEWAL_BYTES_MAX + 1]);
+        let equals = |value: &Bytes| Expect::Value(value.clone());
+        assert!(!adds(("k", equals(small)), small, true));
+        assert!(!adds(("k", Expect::Present), empty, true));
+        assert!(adds(("k", equals(small)), small, false));
+        assert!(adds(("k", equals(empty)), small, true));
+        assert!(adds(("k", equals(large)), large, true));
+        assert!(adds(("k", Expect::Present), small, true));
+        assert!(adds(("k", Expect::Absent), empty, true));
+        assert!(adds(("other", equals(small)), small, true));
+    }
 }

@@ -3,6 +3,7 @@
 pub(super) mod batch_ttl;
 pub(super) mod full_disks;
 pub(super) mod learners;
+pub(super) mod log_time;
 pub(super) mod master_decisions;
 pub(super) mod oracle;
 pub(super) mod outputs;

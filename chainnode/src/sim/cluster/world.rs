@@ -21,6 +21,7 @@ use crate::replica::{
     Timer,
 };
 use crate::sim::checks::learners::LearnerHistory;
+use crate::sim::checks::log_time::HeadHistory;
 use crate::sim::checks::oracle::Oracle;
 use crate::sim::checks::transactions::Ledger;
 use crate::sim::disk::engine::EnginePace;
@@ -126,6 +127,8 @@ pub struct World {
     /// The read of each node that waits for a commit or a lock.
     pub(in crate::sim) waiting_reads: BTreeMap<u64, WaitingRead>,
     pub(in crate::sim) learner_histories: BTreeMap<(ShardId, u64), LearnerHistory>,
+    /// The oracle's history of each head's log time.
+    pub(in crate::sim) head_histories: BTreeMap<(ShardId, u64), HeadHistory>,
 }
 
 impl World {
@@ -227,6 +230,7 @@ impl World {
         if is_retry {
             self.check_learner(n);
         }
+        self.check_log_time(n);
         self.handle_outputs(n, out);
     }
 
