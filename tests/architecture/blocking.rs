@@ -56,7 +56,8 @@ const MAY_BLOCK: &[(&str, &str)] = &[
     ("chainnode/src/runtime/node/startup.rs", "first_config"),
     ("chainnode/src/runtime/node/startup.rs", "lock_data_dir"),
     ("master/src/runtime/mod.rs", "boot"),
-    // This block runs on a thread of `isolation`.
+    // These blocks run on a thread of `isolation`.
+    ("crates/snapshots/src/address.rs", "remove_unfinished"),
     ("crates/snapshots/src/address.rs", "run"),
     // Fault injection in testing builds.
     ("chainnode/src/runtime/config/settings.rs", "watch"),

@@ -13,7 +13,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, ObjectStore, RetryConfig};
 use url::Url;
 
-use crate::directory::create_directory;
+use crate::directory::{create_directory, remove_staged};
 use crate::error::with_causes;
 use crate::isolation::Threads;
 
@@ -103,6 +103,18 @@ impl Backend {
 
     pub(crate) const fn is_bucket(&self) -> bool {
         matches!(self.kind, Kind::Bucket(_))
+    }
+
+    /// Removes what killed writers have left in `directory` of objects whose names start with
+    /// `prefix`. It only frees space, so failures are ignored. A bucket keeps no such remains.
+    #[doc(hidden)]
+    pub async fn remove_unfinished(&self, directory: &str, prefix: &'static str) {
+        if let Kind::Directory(root, threads) = &self.kind {
+            let dir = root.join(directory);
+            let _ = threads
+                .run(async move { remove_staged(&dir, prefix) })
+                .await;
+        }
     }
 
     /// Runs an operation on the store without blocking the caller's thread.

@@ -5,8 +5,13 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use url::Url;
+
+/// The age at which a staged file has no writer any more. If one is removed too early, because the
+/// file server's clock is wrong, its write fails and is repeated.
+const STAGED_ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
 static UMASK: OnceLock<u32> = OnceLock::new();
 
@@ -36,4 +41,25 @@ pub(crate) fn create_directory(path: &Path) -> io::Result<()> {
         let _ = std::fs::set_permissions(dir, Permissions::from_mode(mode));
     }
     Ok(())
+}
+
+/// Removes the old files `NAME#NUMBER` in `dir` whose names start with `prefix`. Blocks.
+///
+/// `object_store` writes each object to such a file and renames it. It neither lists nor deletes
+/// those that a killed writer leaves.
+pub(crate) fn remove_staged(dir: &Path, prefix: &str) {
+    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+        let name = entry.file_name();
+        let parts = name.to_str().and_then(|name| name.split_once('#'));
+        let is_staged = parts.is_some_and(|(object, number)| {
+            object.starts_with(prefix) && number.parse::<u32>().is_ok()
+        });
+        let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
+        if is_staged
+            && age() > Some(STAGED_ABANDONED_AFTER)
+            && let Err(why) = std::fs::remove_file(entry.path())
+        {
+            tracing::warn!(%why, file = %entry.path().display(), "cannot remove an unfinished object");
+        }
+    }
 }

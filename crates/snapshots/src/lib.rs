@@ -171,9 +171,14 @@ impl SnapshotStore {
     /// have been written nevertheless; retrying is safe.
     pub async fn write(&self, config: &ClusterConfig) -> Result<(), StoreError> {
         let (config, security) = (config.clone(), self.security.clone());
-        let written = self.backend.run(move |store| async move {
+        let write = move |store: Arc<dyn ObjectStore>| async move {
             put(&*store, &security, &config).await?;
             prune(&*store, config.position).await
+        };
+        let written = Box::pin(async {
+            // First, because they may have filled the disk.
+            self.backend.remove_unfinished("", "snapshot-").await;
+            self.backend.run(write).await
         });
         match tokio::time::timeout(WRITE_TIMEOUT, written).await {
             Ok(done) => Ok(done?),

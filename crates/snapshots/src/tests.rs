@@ -97,3 +97,23 @@ async fn a_master_under_a_new_ca_signs_the_snapshot_again() {
         assert_eq!(newest(&node).await, expected);
     }
 }
+
+#[tokio::test]
+async fn a_write_removes_only_the_old_staged_files_of_snapshots() {
+    let dir = TempDir::new().expect("a directory");
+    let staged = |version| format!("{}#1", snapshot::name(config(version).position));
+    let files = [
+        (staged(1), true),
+        (staged(2), false),
+        ("notes#1".to_owned(), true),
+    ];
+    for (name, is_old) in &files {
+        let file = std::fs::File::create(dir.path().join(name)).expect("created");
+        if *is_old {
+            file.set_modified(std::time::UNIX_EPOCH).expect("aged");
+        }
+    }
+    plain(&dir).write(&config(3)).await.expect("written");
+    let kept = files.map(|(name, _)| dir.path().join(name).exists());
+    assert_eq!(kept, [false, true, true]);
+}

@@ -16,7 +16,9 @@ use prost::Message;
 use super::log::LOST_SYNC;
 use super::{OpenRecords, ReplicaState, Shipper};
 use crate::catalog::Retained;
-use crate::names::{CopyId, CopyName, PartName, SegmentName, ShardObject, list_offset};
+use crate::names::{
+    CHECKPOINTS, CONFIGS, CopyId, CopyName, PartName, SegmentName, ShardObject, list_offset,
+};
 use crate::objects::{Manifest, OpenTransaction, Part};
 use crate::store::{BackupError, Listed};
 
@@ -57,6 +59,15 @@ impl Shipper {
     pub(super) async fn maintain(&self, shard: ShardId) -> Result<(), BackupError> {
         let now_ms = self.source.wall_ms();
         if self.progress(shard, |it| it.is_copy_due(now_ms, &self.options)) == Some(true) {
+            let own = [
+                SegmentName::directory,
+                PartName::directory,
+                CopyName::directory,
+            ];
+            let own = own.map(|directory| directory(shard));
+            for directory in own.iter().map(String::as_str).chain([CONFIGS, CHECKPOINTS]) {
+                self.store.remove_unfinished(directory).await;
+            }
             self.copy(shard).await?;
         }
         let expiry = self.expiry();

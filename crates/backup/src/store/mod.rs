@@ -266,6 +266,13 @@ impl ClusterStore {
         BackupError::Corrupt { object, why }
     }
 
+    /// Removes the remains of writes to a directory that were interrupted long ago.
+    pub(crate) async fn remove_unfinished(&self, directory: &str) {
+        let directory = self.locate(directory);
+        let removing = self.store.backend.remove_unfinished(&directory, "");
+        let _ = tokio::time::timeout(BULK_TIMEOUT, removing).await;
+    }
+
     /// Writes an encoded message atomically and durably. Returns the object's size.
     pub(crate) async fn put(&self, path: &str, payload: Vec<u8>) -> Result<u64, BackupError> {
         self.put_as(path, objects::FORMAT, payload).await
