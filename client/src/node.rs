@@ -110,7 +110,7 @@ struct Connection {
 impl Node {
     /// Creates the handle. Connections are established on first use.
     pub(crate) fn new(info: NodeInfo, env: &Environment) -> Result<Self, Error> {
-        let dialer = Dialer::new(&env.connector, &info.addr)?;
+        let dialer = Dialer::new(&env.connector.to_node(info.node), &info.addr)?;
         let is_local = env.connector.is_local(info.node);
         let connection = |_| Connection {
             pipe: Arc::new(Pipe::new(&env.options, Arc::clone(&env.sweep))),

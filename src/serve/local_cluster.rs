@@ -55,7 +55,8 @@ impl LocalCluster {
         caller: Option<&Identity>,
     ) -> impl Fn(Options) -> BoxFuture<'static, Result<Client, catena_client::Error>> + use<> {
         let transport = NodeTransport {
-            delegate: Delegate::new(&self.security, caller),
+            // The only address that the client knows without an ID is this node's own.
+            delegate: Delegate::new(&self.security, caller).to_node(self.node),
             node: self.node,
             pipes: Arc::clone(&self.pipes),
         };
@@ -103,6 +104,14 @@ impl Transport for NodeTransport {
 
     fn authenticate(&self, headers: &mut HeaderMap) {
         self.delegate.name_caller(headers);
+    }
+
+    fn to_node(&self, node: NodeId) -> Option<Arc<dyn Transport>> {
+        Some(Arc::new(Self {
+            delegate: self.delegate.to_node(node),
+            node: self.node,
+            pipes: Arc::clone(&self.pipes),
+        }))
     }
 
     fn local_node(&self) -> Option<NodeId> {

@@ -18,6 +18,7 @@ mod cluster;
 mod console;
 mod errors;
 mod grants;
+mod impostor;
 mod local_pipe;
 mod readiness;
 mod resp;

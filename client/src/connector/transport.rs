@@ -66,6 +66,11 @@ pub trait Transport: Send + Sync {
     /// Adds the credentials to the headers of a call.
     fn authenticate(&self, headers: &mut HeaderMap);
 
+    /// Returns a transport that accepts only the certificate of `node`, if this one checks any.
+    fn to_node(&self, _node: NodeId) -> Option<Arc<dyn Transport>> {
+        None
+    }
+
     /// Returns the node in whose process the client runs.
     fn local_node(&self) -> Option<NodeId> {
         None
@@ -81,6 +86,12 @@ impl Connector {
     /// Returns true if the client runs in the process of `node`.
     pub(crate) fn is_local(&self, node: NodeId) -> bool {
         (self.transport.as_ref()).is_some_and(|transport| transport.local_node() == Some(node))
+    }
+
+    /// Returns the connector for the address of `node`.
+    pub(crate) fn to_node(&self, node: NodeId) -> Self {
+        let exact = (self.transport.as_ref()).and_then(|transport| transport.to_node(node));
+        exact.map_or_else(|| self.clone(), Self::with_transport)
     }
 
     /// Returns a connector that leaves TLS and credentials to `transport`.

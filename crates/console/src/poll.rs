@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_client::admin::ProcessStatus;
 use catena_proto::access::Identity;
+use catena_proto::ids::NodeId;
 use catena_proto::limits::{CONFIG_BYTES_MAX, MASTERS_MAX};
 use catena_proto::wire::{self, admin_client::AdminClient};
 use catena_security::Peer;
@@ -72,6 +73,7 @@ impl Poller {
     async fn complete(&mut self, mut round: Round) -> Responses {
         let me = match self.config.me {
             Identity::Master(_) => Peer::AnyMaster,
+            Identity::Node(node) => Peer::Node(node),
             _ => Peer::AnyNode,
         };
         round.add(&self.config.addr, me);
@@ -222,8 +224,16 @@ impl Round {
             self.add_master(&master.addr);
         }
         if self.sampling.is_none_or(|it| it.interval(config).is_some()) {
+            let mut peers = BTreeMap::new();
             for node in &config.nodes {
-                self.add(&node.addr, Peer::AnyNode);
+                // A replaced node may have left its address to another.
+                let peer = peers
+                    .entry(&node.addr)
+                    .and_modify(|peer| *peer = Peer::AnyNode);
+                peer.or_insert(Peer::Node(NodeId::new(node.node_id)));
+            }
+            for node in &config.nodes {
+                self.add(&node.addr, peers[&node.addr]);
             }
         }
         true

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use catena_proto::access::{FORWARDED_FOR_HEADER, Identity};
 use catena_proto::codec::ALPN_PIPE;
+use catena_proto::ids::NodeId;
 use catena_security::{Peer, Security};
 use futures::future::BoxFuture;
 use tokio::net::TcpStream;
@@ -20,6 +21,7 @@ pub struct Delegate {
     security: Security,
     /// `None` for an anonymous caller.
     caller: Option<HeaderValue>,
+    peer: Peer,
 }
 
 impl Delegate {
@@ -29,6 +31,17 @@ impl Delegate {
         Self {
             security: security.clone(),
             caller: caller.and_then(|caller| caller.to_string().parse().ok()),
+            peer: Peer::AnyNode,
+        }
+    }
+
+    /// Returns a delegate that accepts only the certificate of `node`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_node(&self, node: NodeId) -> Self {
+        Self {
+            peer: Peer::Node(node),
+            ..self.clone()
         }
     }
 
@@ -36,14 +49,14 @@ impl Delegate {
     #[must_use]
     #[inline(never)]
     pub fn lazy_channel(&self, endpoint: &Endpoint) -> Channel {
-        dial::lazy_channel(endpoint, &self.security, Peer::AnyNode)
+        dial::lazy_channel(endpoint, &self.security, self.peer)
     }
 
     /// Connects. The box keeps HTTP/2 and TLS in this crate, which release builds optimize.
     #[inline(never)]
     pub fn connect(&self, endpoint: &Endpoint) -> BoxFuture<'static, Result<Channel, Error>> {
-        let (endpoint, security) = (endpoint.clone(), self.security.clone());
-        Box::pin(async move { dial::connect(&endpoint, &security, Peer::AnyNode).await })
+        let (endpoint, security, peer) = (endpoint.clone(), self.security.clone(), self.peer);
+        Box::pin(async move { dial::connect(&endpoint, &security, peer).await })
     }
 
     /// Opens a connection to `addr` (`host:port`) for a pipe without HTTP/2.
@@ -53,10 +66,10 @@ impl Delegate {
         addr: &str,
         timeout: Duration,
     ) -> BoxFuture<'static, io::Result<Stream<TcpStream>>> {
-        let (addr, security) = (addr.to_owned(), self.security.clone());
-        Box::pin(async move {
-            dial::connect_socket(&addr, &security, Peer::AnyNode, ALPN_PIPE, timeout).await
-        })
+        let (addr, security, peer) = (addr.to_owned(), self.security.clone(), self.peer);
+        Box::pin(
+            async move { dial::connect_socket(&addr, &security, peer, ALPN_PIPE, timeout).await },
+        )
     }
 
     /// Names the caller in the headers of a call.
