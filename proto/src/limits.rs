@@ -123,9 +123,12 @@ pub const WATCHES_PER_NODE_MAX: usize = 1024;
 pub const PREV_VALUES_BYTES_MAX: usize = 64 << 20;
 /// The HTTP/2 stream window of a watch, which bounds the bytes in flight to a stalled reader.
 pub const WATCH_WINDOW_BYTES: u32 = 256 << 10;
-/// The HTTP/2 window of a connection used only for watches. It is large enough that stalled watches
-/// cannot block the others.
-pub const WATCH_CONNECTION_WINDOW_BYTES: u32 = WATCHES_PER_NODE_MAX as u32 * WATCH_WINDOW_BYTES;
+/// The HTTP/2 window of a connection used only for watches. Stalled watches must not block the others,
+/// nor end them: `h2` counts each unread frame as at least 256 bytes, and closes the connection when
+/// that excess reaches half of this window. It is therefore the largest that HTTP/2 allows.
+pub const WATCH_CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
+const _: () =
+    assert!(WATCH_CONNECTION_WINDOW_BYTES > WATCHES_PER_NODE_MAX as u32 * WATCH_WINDOW_BYTES);
 /// Interval between progress notifications of an idle watch. A client that resumes from one
 /// re-reads little of the log.
 pub const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
