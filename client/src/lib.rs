@@ -127,5 +127,6 @@ pub use watch::{Watch, WatchEvent, WatchRange};
 pub mod internal {
     pub use crate::connector::LocalPipe;
     pub use crate::get_each::get_each;
+    pub use crate::lock::follower::Follower;
     pub use crate::lock::{is_lock_row, is_waiter_key};
 }

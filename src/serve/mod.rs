@@ -4,6 +4,7 @@ mod advertise;
 mod client_port;
 mod config;
 mod etcd;
+mod hold;
 mod local_cluster;
 mod logging;
 mod master;

@@ -8,7 +8,7 @@ use crate::{Cause, Client, Error, KeyChange, Seq, Watch, WatchEvent, WatchRange}
 
 /// A reader of a key's current value, and then of each change.
 #[derive(Debug)]
-pub(super) struct Follower {
+pub struct Follower {
     client: Client,
     key: Bytes,
     watch: Option<Watch>,
@@ -19,7 +19,9 @@ pub(super) struct Follower {
 }
 
 impl Follower {
-    pub(super) fn new(client: &Client, key: &Bytes) -> Self {
+    /// Creates a follower of `key`. It sends nothing before the first [`Self::next`].
+    #[must_use]
+    pub fn new(client: &Client, key: &Bytes) -> Self {
         Self {
             client: client.clone(),
             key: key.clone(),
@@ -31,7 +33,10 @@ impl Follower {
 
     /// Returns the next value, which may equal the last, or `None` if the key does not exist. It is
     /// cancel-safe, and may be called again after any error.
-    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Error> {
+    ///
+    /// # Errors
+    /// Those of a watch or a get.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         loop {
             let Some(watch) = &mut self.watch else {
                 return self.restart().await;

@@ -10,7 +10,7 @@
 
 mod contender;
 mod election;
-mod follower;
+pub(crate) mod follower;
 mod held;
 mod queue;
 mod request;

@@ -44,6 +44,7 @@ pub mod internal {
     pub use crate::limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
     pub use crate::rows::{is_ephemeral_row, namespace_divided_by};
     pub use crate::server::{Connect, Server};
+    pub use crate::store::mark_raised;
 
     /// The messages of etcd's API, and gRPC clients for it.
     pub mod wire {

@@ -24,6 +24,8 @@ const TIMER_SUFFIX: &[u8] = b"/timer";
 const MEMBERS: &[u8] = b"members/";
 const REVISION: &[u8] = b"revision";
 const STATE: &[u8] = b"state";
+/// The value of the anchor, if it was last written to record a raise of the shard's versions.
+pub(crate) const RAISED: &str = "raised";
 /// The length of a revision or a lease ID in a name.
 const HEX_DIGITS: usize = 16;
 
@@ -31,10 +33,8 @@ const HEX_DIGITS: usize = 16;
 /// if a listener has used that namespace.
 #[must_use]
 pub fn namespace_divided_by(key: &[u8]) -> Option<(String, Bytes)> {
-    let rest = key.strip_prefix(ETCD_PREFIX.as_bytes())?;
-    let name = str::from_utf8(rest.split(|byte| *byte == b'/').next()?).ok()?;
-    let divides = rest.len() > name.len() + 1;
-    divides.then(|| (format!("{ETCD_PREFIX}{name}/"), Rows::new(name).state))
+    let rows = Rows::containing(key).filter(|rows| key.len() > rows.prefix.len())?;
+    Some((String::from_utf8_lossy(&rows.prefix).into(), rows.state))
 }
 
 /// Returns true for a row that lasts only while a client or a listener renews it: a lease, a key
@@ -55,7 +55,7 @@ pub fn is_ephemeral_row(key: &[u8], value: &Bytes) -> bool {
 #[derive(Debug)]
 pub(crate) struct Rows {
     pub(crate) prefix: Bytes,
-    /// An empty row whose version [`State`] records. A copy with new versions therefore shows.
+    /// A row whose version [`State`] records. A copy with new versions therefore shows.
     pub(crate) anchor: Bytes,
     /// A row that holds back all writes but one (K7).
     pub(crate) gate: Bytes,
@@ -95,6 +95,13 @@ impl Rows {
             state: named(STATE),
             prefix,
         }
+    }
+
+    /// Returns the names of the namespace that `key` would belong to.
+    pub(crate) fn containing(key: &[u8]) -> Option<Self> {
+        let rest = key.strip_prefix(ETCD_PREFIX.as_bytes())?;
+        let end = rest.iter().position(|byte| *byte == b'/')?;
+        Some(Self::new(str::from_utf8(&rest[..end]).ok()?))
     }
 
     pub(crate) fn key(&self, key: &[u8]) -> Bytes {

@@ -13,8 +13,10 @@ use crate::range::KeyRange;
 pub const ETCD_PREFIX: &str = "etcd/";
 /// The keep-together pattern that matches each of those namespaces.
 pub const ETCD_NAMESPACES: &str = "etcd/*/";
-/// After a restore, new versions start at a multiple of this, and at least this far above every
-/// position in the backup. The margin covers the writes that were acknowledged and then lost.
+/// The key that exists while a restore loads the cluster. The listeners refuse clients meanwhile.
+pub const RESTORE_KEY: &str = "resp/internal/restore";
+/// A distance between positions that a shard covers only by a raise of its versions. It exceeds any
+/// number of writes that were acknowledged and then lost.
 pub const VERSION_MARGIN: u64 = 1_000_000_000_000;
 /// Maximum limit of a scan on a pipe, in rows. More small rows would not fit into its response, and
 /// make up for the cost of a stream.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_client::internal::{is_lock_row, is_waiter_key};
 use catena_etcd::internal::is_ephemeral_row;
+use catena_proto::internal::RESTORE_KEY;
 use catena_resp::INTERNAL_PREFIX;
 use catena_resp::internal::database_prefix;
 use serde::Serialize;
@@ -41,7 +42,7 @@ impl Claim {
         };
         match ttl {
             _ if is_ephemeral_row(key, value) => Some(Self::EtcdLease),
-            _ if is_lock_row(value) => Some(Self::Lock),
+            _ if is_lock_row(value) || key == RESTORE_KEY.as_bytes() => Some(Self::Lock),
             Some(_) if is_waiter_key(key) => Some(Self::Waiter),
             Some(ttl) if ttl <= REDIS_LOCK_TTL_MAX && is_redis() => Some(Self::RedisLock),
             _ => None,
@@ -52,7 +53,7 @@ impl Claim {
         match self {
             Self::Lock => "locks",
             Self::Waiter => "waiters for locks",
-            Self::EtcdLease => "etcd leases and their keys",
+            Self::EtcdLease => "etcd leases, their keys, and the listeners' own rows",
             Self::RedisLock => "Redis keys that expire within 15 minutes, which may be locks",
         }
     }
@@ -112,6 +113,7 @@ mod tests {
         for (key, value, ttl, claim) in [
             ("job", "catena-lock/1 me 7 x", long, Some(Claim::Lock)),
             ("job", "catena-lock/1 me 0 ", short, Some(Claim::Lock)),
+            (RESTORE_KEY, "", None, Some(Claim::Lock)),
             (waiter, "", short, Some(Claim::Waiter)),
             (lease, "60", None, Some(Claim::EtcdLease)),
             (timer, "", long, Some(Claim::EtcdLease)),

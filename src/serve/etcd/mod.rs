@@ -136,11 +136,11 @@ impl BoundListener {
     }
 
     /// Loads the namespace and starts accepting connections. The node must be listening.
-    pub(super) fn start(self, is_cut_off: watch::Receiver<bool>) -> RunningListener {
+    pub(super) fn start(self, must_refuse: watch::Receiver<bool>) -> RunningListener {
         let service = self.service;
         let (served, state) = (Arc::clone(&service), service.state.subscribe());
         let accepting = serve_etcd(self.socket, self.limits, &service.security, served, state);
-        let following = Arc::clone(&service).follow(is_cut_off);
+        let following = Arc::clone(&service).follow(must_refuse);
         let both = async {
             tokio::join!(accepting, following);
         };
@@ -174,10 +174,10 @@ impl RunningListener {
 impl Service {
     /// Holds the port while the listener cannot serve. A gRPC client uses every endpoint that keeps
     /// its connection, and retries no write.
-    async fn follow(self: Arc<Self>, mut is_cut_off: watch::Receiver<bool>) {
+    async fn follow(self: Arc<Self>, mut must_refuse: watch::Receiver<bool>) {
         let mut is_loading = self.server.is_loading();
         loop {
-            let is_held = *is_cut_off.borrow_and_update() | *is_loading.borrow_and_update();
+            let is_held = *must_refuse.borrow_and_update() | *is_loading.borrow_and_update();
             let state = if is_held {
                 PortState::Held
             } else {
@@ -186,7 +186,7 @@ impl Service {
             self.server.set_closing(is_held);
             self.state.send_replace(state);
             tokio::select! {
-                Ok(()) = is_cut_off.changed() => {}
+                Ok(()) = must_refuse.changed() => {}
                 Ok(()) = is_loading.changed() => {}
                 else => return,
             }

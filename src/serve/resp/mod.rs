@@ -119,18 +119,21 @@ impl BoundListener {
         registry.register_collector(Box::new(metrics::Sampler(Arc::clone(&self.service))));
     }
 
-    /// Starts accepting connections, except while `is_cut_off`. The node must be listening.
-    pub(super) fn start(self, mut is_cut_off: watch::Receiver<bool>) -> RunningListener {
+    /// Starts accepting connections, except while `is_held`. The node must be listening.
+    pub(super) fn start(self, mut is_held: watch::Receiver<bool>) -> RunningListener {
         let service = self.service;
-        let (security, served) = (&service.security, Arc::clone(&service));
-        let accepting = catena_transport::serve_resp(self.socket, self.limits, security, served);
         let followed = Arc::clone(&service);
         // A Redis client moves to another node only when its connection fails.
+        let hold = move |is_held: bool| {
+            followed.is_cut_off.store(is_held, Ordering::Relaxed);
+            followed.server.set_closing(is_held);
+        };
+        hold(*is_held.borrow_and_update());
+        let (security, served) = (&service.security, Arc::clone(&service));
+        let accepting = catena_transport::serve_resp(self.socket, self.limits, security, served);
         let following = async move {
-            while is_cut_off.changed().await.is_ok() {
-                let is_cut_off = *is_cut_off.borrow();
-                followed.is_cut_off.store(is_cut_off, Ordering::Relaxed);
-                followed.server.set_closing(is_cut_off);
+            while is_held.changed().await.is_ok() {
+                hold(*is_held.borrow());
             }
         };
         let both = async {

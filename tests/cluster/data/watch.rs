@@ -304,8 +304,8 @@ async fn stall(cluster: &Cluster) -> (Vec<u64>, Vec<u64>) {
         written.push(put.expect("the write succeeds").version.get());
     }
     wait_until("the node cancels the watch", || {
-        // The one watch that remains is the feed of the node's etcd listener.
-        cluster.gauge(1, "catena_etcd_ready") == 1.0 && cluster.gauge(1, "catena_watches") == 1.0
+        // The listeners' watches remain: the feed of the etcd namespace, and that for restores.
+        cluster.gauge(1, "catena_etcd_ready") == 1.0 && cluster.gauge(1, "catena_watches") == 2.0
     });
     let mut seen = Vec::new();
     let refusal = loop {

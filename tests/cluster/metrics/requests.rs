@@ -155,15 +155,15 @@ async fn call_every_method(node: &Process) -> Result<(), tonic::Status> {
     Ok(())
 }
 
-/// Starts a cluster whose only client is the test. An etcd listener would be another, so each node
-/// finds that port taken.
+/// Starts a cluster whose only client is the test. A listener would be another, so each node finds
+/// their ports taken.
 fn start_quiet(flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::start(flags);
     let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
     let addr = taken.local_addr().expect("an address").to_string();
     for id in cluster.node_ids() {
         cluster.stop_node(id);
-        cluster.restart_changed(id, &[("--etcd-listen", &addr)]);
+        cluster.restart_changed(id, &[("--etcd-listen", &addr), ("--resp-listen", &addr)]);
         cluster.wait_listening(id);
     }
     cluster.wait_healthy();

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use catena_proto::internal::VERSION_MARGIN;
 use tonic::Code;
 
 use super::{Seen, assert_lease_lives, assert_writable};
@@ -16,6 +15,8 @@ use crate::requests::{get, grant, put, put_leased, watch};
 async fn a_recovered_shard_is_refused_until_its_versions_are_raised() {
     let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "2"]);
     cluster.wait_healthy();
+    // As after a restore, so that the next raise is small.
+    cluster.json(&["chain", "raise-versions", "1"]);
     let port = Port::of(&cluster, 1).await;
     let seen = Seen::write(&port).await;
     let mut open = port.watch(watch("*", 0)).await;
@@ -30,13 +31,13 @@ async fn a_recovered_shard_is_refused_until_its_versions_are_raised() {
     port.refuses(put("new", "1"), Code::FailedPrecondition, advice)
         .await;
 
-    cluster.json(&["chain", "raise-versions", "1"]);
+    let floor = cluster.json(&["chain", "raise-versions", "1"])["floor"].as_i64();
     cluster.restart(2);
     for node in cluster.node_ids() {
         let port = Port::of(&cluster, node).await;
-        let all = port.ok(get("*")).await;
+        let all = port.once_served(get("*")).await;
         assert_eq!(all.kvs, seen.kvs);
-        assert!(revision(all.header) > VERSION_MARGIN.cast_signed());
+        assert!(floor > Some(seen.last) && Some(revision(all.header)) > floor);
         port.assert_compacted(seen.last).await;
         assert_lease_lives(&port).await;
     }

@@ -1,11 +1,17 @@
 //! Restores and imports under listeners that are running (K10).
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
 use catena_daemon::clock::wall_ms;
-use catena_testkit::{eventually_some, wait_until};
+use catena_proto::internal::RESTORE_KEY;
+use catena_testkit::{eventually_some, require, wait_until};
 
 use super::{LEASE, Seen, TTL, assert_lease_lives, assert_writable};
+use crate::credentials::Credentials;
 use crate::harness::{Cluster, run};
-use crate::port::{COMPACTED, Port, revision};
+use crate::port::{COMPACTED, Port, address, revision};
 use crate::requests::{compact, delete, get, get_at, grant, put_leased, time_to_live, watch};
 
 /// A cluster with a backup.
@@ -86,15 +92,66 @@ async fn a_restore_keeps_keys_and_leases_and_repeats_no_revision() {
     let mut early = Port::of(&new, 2).await.watch(watch("*", 0)).await;
     source.restore(&new, &time, &[]);
     early.assert_interrupted().await;
-    assert!(assert_restored(&new, &seen, lost).await > lost);
+    let lost = assert_restored(&new, &seen, lost).await;
     drop(new);
 
-    let lost = old.put("lost", "2").await;
+    // The same backup again, while clients remember the revisions of the first restore.
     source.cluster.run(&["del", "--all", "--yes"]).ended(0);
     source.restore(&source.cluster, &time, &[]);
     // The lease's holder still reaches this cluster, and may have been told that it has ended.
     seen.kvs.retain(|kv| kv.lease == 0);
     assert!(assert_restored(&source.cluster, &seen, lost).await > lost);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_listeners_refuse_clients_until_a_restore_has_finished() {
+    let source = Source::start();
+    let seen = Seen::write(&Port::of(&source.cluster, 1).await).await;
+    let time = source.restorable_time();
+    let mut new = Cluster::start(&["--masters", "1", "--nodes", "1"]);
+    let ping = |cluster: &Cluster| {
+        let mut reply = String::new();
+        let _ = TcpStream::connect(cluster.resp_addr(1)).and_then(|mut redis| {
+            redis.write_all(b"PING\r\nQUIT\r\n")?;
+            redis.read_to_string(&mut reply)
+        });
+        reply
+    };
+    let is_refused = |cluster: &Cluster| ping(cluster).contains("a restore has not finished");
+
+    // The restore is interrupted as soon as it has begun.
+    let command = ["backup", "restore", &source.store, "--to", &time];
+    let mut restore = new.command(&command).spawn().expect("started");
+    let mut has_refused = false;
+    while !has_refused && restore.try_wait().expect("a child").is_none() {
+        has_refused = is_refused(&new);
+    }
+    restore
+        .kill()
+        .and_then(|()| restore.wait())
+        .expect("killed");
+    assert!(has_refused);
+    if new.run(&["get", RESTORE_KEY]).status != 0 {
+        return require::report("the restore had finished before the signal");
+    }
+    let other_time = new
+        .run(&["backup", "restore", &source.store, "--resume"])
+        .ended(6);
+    assert!(other_time.stderr.contains(" --to "), "{other_time:?}");
+
+    new.kill(1);
+    new.restart(1);
+    wait_until("the restarted node refuses too", || is_refused(&new));
+    let port = Port::at(address(&new, 1), &Credentials::default());
+    let early = tokio::time::timeout(Duration::from_secs(1), port.call(get("*")));
+    assert!(!matches!(early.await, Ok(Ok(_))));
+
+    source.restore(&new, &time, &["--resume"]);
+    wait_until("Redis clients are served", || {
+        ping(&new).starts_with("+PONG")
+    });
+    assert_restored(&new, &seen, seen.last).await;
 }
 
 #[tokio::test]

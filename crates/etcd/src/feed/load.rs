@@ -20,7 +20,7 @@ use crate::error::Error;
 use crate::index::{FIRST_REVISION, Index, Key, LIVE};
 use crate::limits::LEASE_TTL_MIN;
 use crate::namespace::Namespace;
-use crate::rows::{Compaction, Name, Rows, decode_value, scan_of};
+use crate::rows::{Compaction, Name, RAISED, Rows, decode_value, scan_of};
 use crate::store::{StateRow, Store, foreign_row, reset, revision_of};
 
 /// Time without a foreign change before a reset, so that a restore or a deletion has ended.
@@ -115,10 +115,13 @@ impl Loader<'_> {
             ))));
         };
         let last = summary.revision.unwrap_or(0).max(row.version);
+        let anchor = self.client.get(self.rows.anchor.clone()).await?;
+        let is_marked =
+            anchor.is_some_and(|row| row.value == RAISED && revision_of(row.version) > last);
         let is_raised = self.feed.position - last > (VERSION_MARGIN / 2).cast_signed();
         let is_recovered = row.state.cluster == self.client.cluster().to_string()
             && row.state.recovered != self.feed.recovered.get();
-        if is_recovered && !is_raised {
+        if is_recovered && !is_raised && !is_marked {
             let shard = self.client.locate(&self.rows.prefix);
             let shard = shard.map_or("SHARD".into(), |location| location.shard.to_string());
             return Err(End::Failed(Error::Refused(format!(

@@ -26,6 +26,7 @@ pub(crate) use self::gate::Gate;
 use self::lead::Lead;
 pub(crate) use self::read::{Entry, foreign_row};
 use self::recent::Recent;
+pub use self::state::mark_raised;
 pub(crate) use self::state::{StateRow, reset};
 use crate::config::Mutant;
 use crate::error::{Error, Result};

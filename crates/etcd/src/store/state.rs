@@ -4,11 +4,14 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use catena_client::{Batch, BatchOutcome, Client, Expect, Swap};
+use catena_proto::config::key_after;
 use catena_proto::ids::Epoch;
+use catena_proto::internal::ETCD_PREFIX;
+use catena_proto::range::KeyRange;
 
 use super::{Outcome, Store, foreign_row, revision_of, version_of};
 use crate::error::{Error, Result};
-use crate::rows::{Compaction, FORMAT, Rows, State};
+use crate::rows::{Compaction, FORMAT, RAISED, Rows, State, scan_of};
 
 /// Attempts to change the row, each of which another listener may overtake.
 const ATTEMPTS_MAX: usize = 8;
@@ -79,6 +82,30 @@ pub(crate) async fn reset(
             revision,
             "compacted the etcd namespace, so that clients list again"
         );
+    }
+    Ok(())
+}
+
+/// Records in each namespace of `range` that its shard's versions have been raised (K10).
+///
+/// # Errors
+/// Those of a scan, a get or a put.
+pub async fn mark_raised(client: &Client, range: &KeyRange) -> Result<(), catena_client::Error> {
+    let mut rest = range.overlap(&KeyRange::prefix(ETCD_PREFIX.into()));
+    while let Some(range) = rest {
+        let mut scan = client.scan(scan_of(range.clone()).keys_only().limited(1));
+        let Some(first) = scan.next().await? else {
+            break;
+        };
+        let mut next = Some(key_after(&first.key));
+        if let Some(rows) = Rows::containing(&first.key) {
+            let state = client.get(rows.state).await?;
+            if state.is_some_and(|row| State::decode(&row.value).is_some()) {
+                client.put(rows.anchor, RAISED).await?;
+            }
+            next = KeyRange::prefix(rows.prefix).end;
+        }
+        rest = next.and_then(|start| range.overlap(&KeyRange { start, end: None }));
     }
     Ok(())
 }

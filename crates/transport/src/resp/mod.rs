@@ -36,7 +36,8 @@ pub(crate) const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
 const FULL: &str = "-ERR max number of clients reached\r\n";
 const TLS_REQUIRED: &str = "-ERR this port requires TLS, but the connection is plaintext: connect \
     with TLS and the cluster's CA certificate\r\n";
-const CUT_OFF: &str = "-UNAVAILABLE this node is cut off from its cluster: use another node\r\n";
+const CUT_OFF: &str = "-UNAVAILABLE this node is cut off from its cluster, or a restore has not \
+                       finished: use another node, or try again later\r\n";
 const TLS_OFF: &str = "-ERR TLS is off on this node: connect in plaintext\r\n";
 
 /// The connection limits of the port.

@@ -1,15 +1,14 @@
 //! `catena chain raise-versions`: skips a shard's log past all versions that it may have lost.
 
-use catena_client::admin::restore::raise_versions_in;
 use catena_client::{KeyRange, Options, Seq};
-use catena_proto::internal::VERSION_MARGIN;
 use serde::Serialize;
 
 use super::no_such_chain;
 use crate::cli::Global;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::output::Output;
+use crate::cli::output::{Output, warn};
 use crate::commands::admin::cluster;
+use crate::commands::admin::version_floor::VersionFloor;
 
 /// The JSON output.
 #[derive(Debug, Serialize)]
@@ -40,14 +39,19 @@ pub(super) async fn run(shard: u64, global: &Global, output: &mut Output) -> Res
             help,
         ));
     };
-    let floor = (last + VERSION_MARGIN).next_multiple_of(VERSION_MARGIN);
+    let floor = VersionFloor::above(Seq::new(last));
     let range = KeyRange {
         start: chain.start,
         end: chain.end,
     };
     let client = global.connect(Options::default()).await?;
-    let raised = raise_versions_in(&client, &range, Seq::new(floor)).await;
-    raised.map_err(|error| Failure::write(what, &error))?;
+    let failed = |error| Failure::write(&what, &error);
+    floor.raise(&client, &range).await.map_err(failed)?;
+    floor.announce(&client, &range).await.map_err(failed)?;
+    if let Some(warning) = floor.warning() {
+        warn(&warning, output.is_json());
+    }
+    let floor = floor.floor.get();
     if output.is_json() {
         return output.json(&RaiseLine { shard, floor });
     }

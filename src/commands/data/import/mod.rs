@@ -61,7 +61,7 @@ pub(crate) struct Args {
     /// Input file, or `-` for stdin
     #[arg(value_parser = arguments::path(), default_value = "-")]
     file: PathBuf,
-    /// How CSV writes separators and line ends within a field [default: quotes, with a warning or
+    /// The way that CSV writes separators and line ends in a field [default: quotes, with a warning or
     /// an error where the input suggests another way]
     #[arg(long, value_enum)]
     escaping: Option<Escaping>,

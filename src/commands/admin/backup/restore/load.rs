@@ -1,13 +1,14 @@
 //! Loads a backup's rows into an empty cluster, with their old versions.
 
 use catena_client::admin::restore::{self, OperationRecord, RestoredRow};
-use catena_client::{Client, KeyRange, ScanRange, Seq};
+use catena_client::{KeyRange, ScanRange, Seq};
 use catena_proto::config::key_after;
-use catena_proto::internal::audit;
+use catena_proto::internal::{VERSION_MARGIN, audit};
 use catena_proto::wire::OperationKind;
 use futures::TryStreamExt;
 
 use super::Job;
+use super::exclusive::{begin, has_more_keys_than};
 use super::metadata::read_events;
 use super::put_back::put_back;
 use super::report::Report;
@@ -26,16 +27,19 @@ pub(super) async fn run(
     job: &Job<'_>,
     record: &mut OperationRecord<'_>,
     report: &mut Report,
+    has_begun: bool,
 ) -> Result<Count, Failure> {
     let (what, client) = (job.source.what, job.client);
     // Clients may have seen later versions of the keys that are missing now.
-    let is_in_use = job.args.resume && !may_be_interrupted(job).await;
+    let is_in_use = job.args.resume && !has_begun && !may_be_interrupted(job).await;
     if is_in_use {
         let why =
             "the cluster has no record of an interrupted restore, so missing keys get new versions";
         report.warnings.push(why.into());
+    } else if job.args.resume && !has_begun {
+        begin(what, client, job.flags()).await?;
     }
-    let raised = restore::raise_versions(client, job.source.plan.version_floor).await;
+    let raised = job.floor.raise(client, &job.range).await;
     raised.map_err(|error| Failure::write(what, &error))?;
     let load = async |batch: Vec<RestoredRow>| {
         let count = Count::of(&batch);
@@ -68,6 +72,11 @@ pub(super) async fn run(
         record.progress(loaded.keys).await;
     }
     drop(loads);
+    if job.from == client.cluster() {
+        // The restored namespaces name this cluster, so their listeners see nothing else that is new.
+        let announced = job.floor.announce(client, &job.range).await;
+        announced.map_err(|error| Failure::write(what, &error))?;
+    }
     let keys = loaded.keys + skipped.count();
     report.skip(skipped);
     let why = if foreign > 0 {
@@ -116,7 +125,8 @@ async fn count_foreign(job: &Job<'_>, batch: &[RestoredRow]) -> Result<u64, Fail
     };
     let range = ScanRange::between(first.key.clone(), Some(key_after(&last.key)));
     let (mut scan, mut foreign) = (job.client.scan(range.keys_only()), 0);
-    let floor: Seq = job.source.plan.version_floor;
+    // A write after an earlier attempt's raise is above both.
+    let floor = (job.source.plan.position_max).max(Seq::new(VERSION_MARGIN));
     while let Some(found) =
         (scan.next().await).map_err(|error| Failure::read(job.source.what, &error))?
     {
@@ -125,17 +135,4 @@ async fn count_foreign(job: &Job<'_>, batch: &[RestoredRow]) -> Result<u64, Fail
         }
     }
     Ok(foreign)
-}
-
-pub(super) async fn has_more_keys_than(
-    what: &str,
-    client: &Client,
-    keys: u64,
-) -> Result<bool, Failure> {
-    let mut scan = client.scan(ScanRange::all().keys_only().limited(keys + 1));
-    let mut found = 0;
-    while let Some(page) = (scan.next_page().await).map_err(|error| Failure::read(what, &error))? {
-        found += page.len() as u64;
-    }
-    Ok(found > keys)
 }

@@ -2,6 +2,7 @@
 //! keys back into a running one, or writes it to a file.
 
 mod access;
+mod exclusive;
 mod load;
 mod metadata;
 mod put_back;
@@ -26,6 +27,7 @@ use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
 use crate::cli::{Global, arguments};
 use crate::commands::admin::timestamp;
+use crate::commands::admin::version_floor::VersionFloor;
 use crate::commands::data::Encoding;
 use crate::commands::data::claims::{Claim, Skipped};
 use crate::commands::data::dump::Destination;
@@ -41,7 +43,8 @@ until it has made no progress for --timeout. There are three ways to restore:
 
   (default)  Loads keys, settings and users into the empty cluster at --endpoints, which may have
              any number of nodes and shards. Keys keep their versions, and new versions are higher
-             than any old one. Keep applications away until the command has finished.
+             than any old one. Redis and etcd clients are refused until the command has finished;
+             keep other applications away.
   --prefix   Puts keys back into a cluster that is in use, as new writes. Keys that exist are kept,
              and locks and leases are skipped.
   --to-file  Writes a file for `catena import`, and needs no cluster.
@@ -135,7 +138,8 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     };
     let (from, backup) = choose(what, &args.source, &store, &clusters).await?;
     let plan = &check(what, &backup, &range, &args).await?;
-    let mut report = Report::new(from, plan, &args);
+    let floor = VersionFloor::above(plan.position_max);
+    let mut report = Report::new(from, plan, floor.floor, &args);
     let source = RowSource {
         what,
         store: &args.source,
@@ -152,6 +156,7 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
                 client: &client,
                 from,
                 range,
+                floor,
                 source,
             };
             Box::pin(job.run(&mut report)).await?;
@@ -169,6 +174,7 @@ struct Job<'a> {
     client: &'a Client,
     from: ClusterId,
     range: KeyRange,
+    floor: VersionFloor,
     source: RowSource<'a>,
 }
 
@@ -178,6 +184,12 @@ impl Job<'_> {
         let nodes = self.client.nodes();
         self.from == self.client.cluster()
             && self.source.plan.source.shares_a_disk_with(nodes.iter())
+    }
+
+    /// Returns the flags that select the restored state.
+    fn flags(&self) -> String {
+        let to = self.args.to.map(|at| format!(" --to {}", time(at)));
+        format!("--from-cluster {}{}", self.from, to.unwrap_or_default())
     }
 
     /// Removes the locks and leases from `rows`, and adds them to `skipped`.
@@ -213,6 +225,11 @@ impl Job<'_> {
                     .into(),
             );
         }
+        if !(self.args.puts_back() && self.is_in_place()) {
+            report.warnings.extend(self.floor.warning());
+        }
+        let has_begun =
+            self.args.resume && exclusive::has_begun(what, self.client, &self.flags()).await?;
         let mut changes = None;
         if self.args.restores_metadata() {
             changes = Some(MetadataChanges::plan(self, &mut report.warnings).await?);
@@ -230,16 +247,26 @@ impl Job<'_> {
                 changes.apply_settings(self, report).await?;
             }
             has_changed = true;
+            if !self.args.resume {
+                exclusive::begin_empty(what, self.client, self.flags()).await?;
+            }
             if let Some(changes) = &changes {
                 changes.apply_split_policy(self, report).await?;
             }
-            let loaded = load::run(self, &mut record, report).await?;
-            report.count(loaded);
-            // Last, so that the applications' credentials work only once the data is there.
-            match &changes {
-                Some(changes) => changes.apply_access(self, report).await,
-                None => Ok(()),
+            match load::run(self, &mut record, report, has_begun).await {
+                Ok(loaded) => report.count(loaded),
+                // Every missing key is loaded, so there is nothing to resume.
+                Err(failure) if failure.code == load::NOT_EMPTY => {
+                    exclusive::end(what, self.client).await?;
+                    return Err(failure);
+                }
+                Err(failure) => return Err(failure),
             }
+            // Last, so that the applications' credentials work only once the data is there.
+            if let Some(changes) = &changes {
+                changes.apply_access(self, report).await?;
+            }
+            exclusive::end(what, self.client).await
         };
         let done = tokio::select! {
             done = Box::pin(work) => done,
@@ -257,7 +284,6 @@ impl Job<'_> {
         if !has_changed || failure.code == load::NOT_EMPTY {
             return failure;
         }
-        let to = self.args.to.map(|at| format!(" --to {}", time(at)));
         let resume = if self.args.puts_back() {
             ""
         } else {
@@ -266,11 +292,7 @@ impl Job<'_> {
         Failure {
             status: Exit::Unknown as u8,
             why: format!("the restore is incomplete: {}", failure.why),
-            help: format!(
-                "run the command again with{resume} --from-cluster {}{}",
-                self.from,
-                to.unwrap_or_default()
-            ),
+            help: format!("run the command again with{resume} {}", self.flags()),
             retryable: false,
             ..failure
         }
@@ -285,16 +307,8 @@ async fn connect(what: &str, args: &Args, global: &Global) -> Result<Client, Fai
         ..Options::default()
     };
     let client = global.connect(options).await?;
-    if !args.puts_back() && load::has_more_keys_than(what, &client, 0).await? && !args.resume {
-        let id = client.cluster();
-        return Err(Failure::new(
-            Exit::Failed,
-            load::NOT_EMPTY,
-            what,
-            format!("cluster {id} already has keys; nothing was changed"),
-            "pass --prefix PREFIX or --all to put old keys back beside them; --resume is only for a \
-             restore that was interrupted",
-        ));
+    if !args.puts_back() && !args.resume {
+        exclusive::check_empty(what, &client).await?;
     }
     Ok(client)
 }

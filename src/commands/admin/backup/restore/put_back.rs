@@ -53,7 +53,7 @@ pub(super) async fn run(
     let floor = if job.is_in_place() {
         plan.position_max
     } else {
-        plan.version_floor
+        job.floor.floor
     };
     let raised = restore::raise_versions_in(job.client, &job.range, floor).await;
     raised.map_err(|error| Failure::write(what, &error))?;

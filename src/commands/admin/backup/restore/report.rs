@@ -60,7 +60,7 @@ struct ShardLine {
 }
 
 impl Report {
-    pub(super) fn new(from: ClusterId, plan: &Plan, args: &Args) -> Self {
+    pub(super) fn new(from: ClusterId, plan: &Plan, version_floor: Seq, args: &Args) -> Self {
         let shards = plan.shards.iter().map(|shard| ShardLine {
             shard: shard.shard.get(),
             seq: shard.position.get(),
@@ -76,7 +76,7 @@ impl Report {
             unchanged: None,
             skipped: Skipped::default(),
             file: args.to_file.as_ref().map(|path| path.display().to_string()),
-            version_floor: plan.version_floor.get(),
+            version_floor: version_floor.get(),
             shards: shards.collect(),
             settings_changed: 0,
             users_changed: 0,
