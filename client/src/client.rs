@@ -119,7 +119,7 @@ impl Client {
         // Concurrent reads share frames.
         let rows = futures::stream::iter(reads).buffered(CONCURRENT_READS_MAX);
         let rows = rows.try_collect().await;
-        if matches!(consistency, Consistency::AtLeast(_)) {
+        if matches!(consistency, Consistency::AtLeast(seq) if seq != crate::Seq::ZERO) {
             // Checked after the reads, when all routes are known. It takes precedence over their
             // errors, which a version of another shard may have caused.
             let shard = |key: &Bytes| {

@@ -23,7 +23,8 @@ pub enum Consistency {
     /// A client that has seen lost writes needs a lease until the shard has passed their position.
     Seen,
     /// The read reflects all writes to the key's shard up to this version, which may come from
-    /// another client. Needs no lease.
+    /// another client. Needs no lease, except with version 0, which a batch across shards returns:
+    /// that read is linearizable.
     ///
     /// Versions of different shards are unrelated, so a read that spans shards fails with
     /// [`Cause::Invalid`](crate::Cause::Invalid).

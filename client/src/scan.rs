@@ -419,7 +419,7 @@ fn check_one_shard(
     request: &ScanRange,
     range: &KeyRange,
 ) -> Result<(), AttemptError> {
-    if matches!(request.consistency, Consistency::AtLeast(_))
+    if matches!(request.consistency, Consistency::AtLeast(seq) if seq != Seq::ZERO)
         && let Some(chain) = next_chain(shared, range, request.reverse)
         && intersect(range, &chain.range) != *range
     {

@@ -258,6 +258,8 @@ impl Topology {
                 }
                 (None, chain.sessions.covering_position()?)
             }
+            // The version of a transaction across shards, which has no position to wait for.
+            Consistency::AtLeast(Seq::ZERO) => return None,
             Consistency::AtLeast(seq) => (None, seq),
         };
         Some(StaleBound { lag_ms_max, seen })

@@ -4,6 +4,7 @@
 //! start in the read pool, so both lease checks enclose the engine read (rule R2).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,11 +17,16 @@ use catena_proto::time::Mono;
 
 use super::ReadPath;
 use crate::engine::{EngineError, StoredRow};
-use crate::replica::{AppendDeltas, KeyState, MissingBase, ReadRefusal, ReadView, Replica};
+use crate::replica::{
+    AppendDeltas, KeyState, MissingBase, ReadRefusal, ReadView, Replica, give_up_at,
+};
 use crate::runtime::base::clock;
 use crate::runtime::state::routes::only;
 use crate::runtime::state::topology::Shard;
 use crate::runtime::storage::read_pool::Lane;
+
+/// The time after which a stale read without a bound takes the home of a lock for blocked.
+const UNBOUNDED_LOCK_WAIT: Duration = Duration::from_secs(1);
 
 /// The storage that a read may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,8 +66,8 @@ pub(crate) fn holds(replica: &Replica, key: &[u8]) -> bool {
     replica.chain().is_none_or(|it| it.range.contains(key))
 }
 
-/// Returns true if a stale read must include some writes. It then waits for locks too (T11): their
-/// transactions may have been acknowledged.
+/// Returns true if a stale read must include some writes. It then fails if a lock stays (T11): that
+/// transaction may have been acknowledged.
 pub(crate) fn is_bounded(bound: StaleBound) -> bool {
     bound != StaleBound::default()
 }
@@ -281,7 +287,7 @@ impl ReadPath {
     }
 
     /// Waits until this replica has committed everything that the client has seen, usually its own
-    /// writes, and for the locks that a bounded read of `range` finds. Returns the bound in positions
+    /// writes, and for the locks that a read of `range` finds. Returns the bound in positions
     /// of this shard.
     pub(crate) async fn wait_for_seen(
         &self,
@@ -292,13 +298,38 @@ impl ReadPath {
     ) -> Result<StaleBound, Refusal> {
         let is_locked = |replica: &Replica, seq| replica.locked_key(range, seq, false).is_some();
         if let Some((view, seq)) = self.stale_wait(shard, bound, is_locked) {
-            // Every member's log has all acknowledged writes. If this one lacks them, the read that
-            // follows is refused.
-            bound.seen = seq;
-            self.wait_for_range(shard, view, range, seq, deadline)
-                .await?;
+            if is_bounded(bound) {
+                // Every member's log has all acknowledged writes. If this one lacks them, the read
+                // that follows is refused.
+                bound.seen = seq;
+                self.wait_for_range(shard, view, range, seq, deadline)
+                    .await?;
+            } else {
+                self.wait_briefly(shard, view, deadline, is_locked).await;
+            }
         }
         Ok(bound)
+    }
+
+    /// Waits for the locks that a stale read without a bound has found in `view`, but never fails it.
+    ///
+    /// A transaction across shards returns version 0, and on the wire that bound looks like none. Its
+    /// client must still read it, and other clients must still read while its home is blocked.
+    pub(crate) async fn wait_briefly(
+        &self,
+        shard: &Shard,
+        view: ReadView,
+        deadline: Mono,
+        is_locked: impl Fn(&Replica, Seq) -> bool,
+    ) {
+        let (now, seq) = (clock::now(), view.commit);
+        let limit = now.plus(UNBOUNDED_LOCK_WAIT);
+        let until = limit.min(give_up_at(now, deadline));
+        let is_blocked = |replica: &Replica| is_locked(replica, seq);
+        let waited = self.wait_while(shard, view, seq, until, is_blocked).await;
+        if waited.is_err() && until == limit {
+            shard.locks_stalled_to.store(seq.get(), Ordering::Relaxed);
+        }
     }
 
     /// Returns the position for whose commit and locks a stale read must wait, if any.
@@ -306,13 +337,15 @@ impl ReadPath {
         &self,
         shard: &Shard,
         bound: StaleBound,
-        is_locked: impl FnOnce(&Replica, Seq) -> bool,
+        is_locked: impl Fn(&Replica, Seq) -> bool,
     ) -> Option<(ReadView, Seq)> {
         let replica = shard.replica.read();
         let view = replica.read_view();
         if view.commit >= bound.seen {
-            return (is_bounded(bound) && is_locked(&replica, view.commit))
-                .then_some((view, view.commit));
+            let stalled = || Seq::new(shard.locks_stalled_to.load(Ordering::Relaxed));
+            let must_wait = is_locked(&replica, view.commit)
+                && (is_bounded(bound) || !is_locked(&replica, stalled()));
+            return must_wait.then_some((view, view.commit));
         }
         drop(replica);
         Some((view, self.position_for(shard, bound.seen)))
@@ -380,7 +413,7 @@ impl ReadPath {
             let why = "the chain changed while the read waited for a transaction; retry";
             return Err(Refusal::new(Reason::TooStale, why));
         }
-        // A read that has not waited may lack a transaction of any age.
+        // A read that has not outlasted the lock may lack a transaction of any age.
         let lag = view
             .lag(clock::now())
             .filter(|_| is_bounded(bound) || !is_locked);

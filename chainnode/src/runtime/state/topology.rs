@@ -30,6 +30,8 @@ pub(crate) struct Shard {
     pub(crate) index_garbage: AtomicU64,
     /// Unix time in milliseconds at which this process first saw the replica fenced, if it is.
     pub(crate) fenced_since_ms: AtomicU64,
+    /// The position up to which every open prepare has outlasted the wait of a stale read.
+    pub(crate) locks_stalled_to: AtomicU64,
     /// True if a client has read since the last lease round.
     has_been_read: AtomicBool,
     pub(crate) meter: Meter,
@@ -50,6 +52,7 @@ impl Shard {
             moved,
             index_garbage: AtomicU64::new(0),
             fenced_since_ms: AtomicU64::new(clock::wall_ms()),
+            locks_stalled_to: AtomicU64::new(0),
             has_been_read: AtomicBool::new(false),
             meter: Meter::default(),
         }

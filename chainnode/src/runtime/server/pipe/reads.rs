@@ -21,7 +21,7 @@ use crate::replica::{KeyState, ReadView, Replica};
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::PIPE_IN_FLIGHT_MAX;
 use crate::runtime::read::ReadPath;
-use crate::runtime::read::point::{Lookup, Source, at_least, holds, state_after};
+use crate::runtime::read::point::{Lookup, Source, at_least, holds, is_bounded, state_after};
 use crate::runtime::state::topology::Shard;
 
 /// The most reads that share one view of their replica.
@@ -131,6 +131,13 @@ impl Connection {
             }
             let path = Arc::clone(&self.ctx.reads);
             let wait = async move {
+                if get.stale.is_some_and(|bound| !is_bounded(bound)) {
+                    let is_locked = |replica: &Replica, seq| replica.is_locked(&get.key, seq);
+                    path.wait_briefly(&shard, view, get.deadline, is_locked)
+                        .await;
+                    get.waited_for = Some(Seq::ZERO);
+                    return (get, Ok(()));
+                }
                 let committed = path
                     .wait_for_key(&shard, view, &get.key, seq, get.deadline)
                     .await;
