@@ -4363,6 +4363,10 @@ pub struct PrepareRecord {
     pub changes: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "6")]
     pub otherwise: ::prost::bytes::Bytes,
+    /// True if `keys` leaves out the keys of the effects, which all have exclusive locks. It needs
+    /// protocol level 5.
+    #[prost(bool, tag = "7")]
+    pub omits_effect_keys: bool,
 }
 impl ::prost::Name for PrepareRecord {
     const NAME: &'static str = "PrepareRecord";
@@ -4554,6 +4558,120 @@ impl ::prost::Name for HoldResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.HoldResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListPreparesRequest {
+    /// The expected cluster, 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// The range of the home keys.
+    #[prost(message, optional, tag = "2")]
+    pub home: ::core::option::Option<KeySpan>,
+}
+impl ::prost::Name for ListPreparesRequest {
+    const NAME: &'static str = "ListPreparesRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ListPreparesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ListPreparesRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListPreparesResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub prepares: ::prost::alloc::vec::Vec<OpenPrepare>,
+    /// The shards whose prepares are all listed.
+    #[prost(uint64, repeated, tag = "2")]
+    pub shard_ids: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for ListPreparesResponse {
+    const NAME: &'static str = "ListPreparesResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ListPreparesResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ListPreparesResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OpenPrepare {
+    #[prost(uint64, tag = "1")]
+    pub shard_id: u64,
+    #[prost(message, optional, tag = "2")]
+    pub attempt: ::core::option::Option<AttemptId>,
+    /// The first of the keys that it would change, as far as they fit into the response.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(uint64, tag = "4")]
+    pub key_count: u64,
+    /// True if the head has logged its resolve, which is not committed yet.
+    #[prost(bool, tag = "5")]
+    pub is_resolved: bool,
+}
+impl ::prost::Name for OpenPrepare {
+    const NAME: &'static str = "OpenPrepare";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.OpenPrepare".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.OpenPrepare".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FindCommitsRequest {
+    /// The expected cluster, 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    #[prost(message, repeated, tag = "2")]
+    pub attempts: ::prost::alloc::vec::Vec<AttemptId>,
+}
+impl ::prost::Name for FindCommitsRequest {
+    const NAME: &'static str = "FindCommitsRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.FindCommitsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.FindCommitsRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Commits {
+    /// The cluster, 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// Each has a `decision`.
+    #[prost(message, repeated, tag = "2")]
+    pub verdicts: ::prost::alloc::vec::Vec<AttemptVerdict>,
+    /// From `FindCommits`: true if some log could not be read.
+    #[prost(bool, tag = "3")]
+    pub is_incomplete: bool,
+}
+impl ::prost::Name for Commits {
+    const NAME: &'static str = "Commits";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.Commits".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.Commits".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeliverCommitsResponse {}
+impl ::prost::Name for DeliverCommitsResponse {
+    const NAME: &'static str = "DeliverCommitsResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.DeliverCommitsResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.DeliverCommitsResponse".into()
     }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -4883,6 +5001,450 @@ pub mod snapshots_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "catena.v1.Snapshots";
     impl<T> tonic::server::NamedService for SnapshotsServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod recovery_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Completes the transactions whose home is about to be recovered with data loss (rule T14).
+    /// Internal: operators use `catena chain recover`. Nodes before 0.5 return UNIMPLEMENTED.
+    #[derive(Debug, Clone)]
+    pub struct RecoveryClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> RecoveryClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> RecoveryClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            RecoveryClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the open prepares that would change keys, in the shards whose head this node is.
+        pub async fn list_prepares(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListPreparesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListPreparesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Recovery/ListPrepares",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Recovery", "ListPrepares"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Searches the logs of all the node's replicas for the commits of attempts.
+        pub async fn find_commits(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FindCommitsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Commits>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Recovery/FindCommits",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Recovery", "FindCommits"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Passes commits that `FindCommits` has returned to the heads that have their prepares. It does not
+        /// wait for the resolves, and is safe to repeat.
+        pub async fn deliver_commits(
+            &mut self,
+            request: impl tonic::IntoRequest<super::Commits>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeliverCommitsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Recovery/DeliverCommits",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Recovery", "DeliverCommits"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod recovery_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with RecoveryServer.
+    #[async_trait]
+    pub trait Recovery: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the open prepares that would change keys, in the shards whose head this node is.
+        async fn list_prepares(
+            &self,
+            request: tonic::Request<super::ListPreparesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListPreparesResponse>,
+            tonic::Status,
+        >;
+        /// Searches the logs of all the node's replicas for the commits of attempts.
+        async fn find_commits(
+            &self,
+            request: tonic::Request<super::FindCommitsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Commits>, tonic::Status>;
+        /// Passes commits that `FindCommits` has returned to the heads that have their prepares. It does not
+        /// wait for the resolves, and is safe to repeat.
+        async fn deliver_commits(
+            &self,
+            request: tonic::Request<super::Commits>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeliverCommitsResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Completes the transactions whose home is about to be recovered with data loss (rule T14).
+    /// Internal: operators use `catena chain recover`. Nodes before 0.5 return UNIMPLEMENTED.
+    #[derive(Debug)]
+    pub struct RecoveryServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> RecoveryServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for RecoveryServer<T>
+    where
+        T: Recovery,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Recovery/ListPrepares" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListPreparesSvc<T: Recovery>(pub Arc<T>);
+                    impl<
+                        T: Recovery,
+                    > tonic::server::UnaryService<super::ListPreparesRequest>
+                    for ListPreparesSvc<T> {
+                        type Response = super::ListPreparesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListPreparesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Recovery>::list_prepares(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListPreparesSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Recovery/FindCommits" => {
+                    #[allow(non_camel_case_types)]
+                    struct FindCommitsSvc<T: Recovery>(pub Arc<T>);
+                    impl<
+                        T: Recovery,
+                    > tonic::server::UnaryService<super::FindCommitsRequest>
+                    for FindCommitsSvc<T> {
+                        type Response = super::Commits;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FindCommitsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Recovery>::find_commits(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FindCommitsSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Recovery/DeliverCommits" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeliverCommitsSvc<T: Recovery>(pub Arc<T>);
+                    impl<T: Recovery> tonic::server::UnaryService<super::Commits>
+                    for DeliverCommitsSvc<T> {
+                        type Response = super::DeliverCommitsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::Commits>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Recovery>::deliver_commits(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeliverCommitsSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for RecoveryServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Recovery";
+    impl<T> tonic::server::NamedService for RecoveryServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -133,6 +133,9 @@ routes! {
     "/catena.v1.Scaling/ChangeScaling" Admin;
     "/catena.v1.Maintenance/Compact" Admin stream;
     "/catena.v1.Maintenance/SampleShard" Admin;
+    "/catena.v1.Recovery/ListPrepares" Admin;
+    "/catena.v1.Recovery/FindCommits" Admin;
+    "/catena.v1.Recovery/DeliverCommits" Admin;
     "/catena.v1.Shards/SplitShard" Admin;
     "/catena.v1.Shards/ListKeepTogether" Monitor;
     "/catena.v1.Shards/ChangeKeepTogether" Admin;

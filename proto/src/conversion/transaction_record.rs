@@ -1,6 +1,8 @@
 //! The stored form of transaction records (`transaction.proto`), and the types that they share with
 //! the messages.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -13,7 +15,7 @@ use crate::internal::transaction::{
     SHARDS_MAX, TransactionRecord, Verdict,
 };
 use crate::range::KeyRange;
-use crate::record::{decode_effects, encode_effects};
+use crate::record::{Effects, decode_effects, encode_effects};
 use crate::wire::{self, transaction_record::Kind};
 
 impl TransactionRecord {
@@ -21,7 +23,7 @@ impl TransactionRecord {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let kind = match self {
-            Self::Prepare(prepare) => Kind::Prepare(prepare_out(prepare)),
+            Self::Prepare(prepare) => Kind::Prepare(prepare_out(prepare, false)),
             Self::Decision(decision) => Kind::Decision(decision_out(decision)),
             Self::Resolve { attempt, verdict } => Kind::Resolve(verdict_out(*attempt, *verdict)),
             Self::Forget { attempt, resolves } => Kind::Forget(wire::ForgetRecord {
@@ -58,7 +60,23 @@ impl TransactionRecord {
     }
 }
 
-fn prepare_out(prepare: &Prepare) -> wire::PrepareRecord {
+impl Prepare {
+    /// Encodes the record with each key once, so that the largest batch fits. It needs level 5.
+    #[must_use]
+    pub fn encode_compactly(&self) -> Bytes {
+        let kind = Some(Kind::Prepare(prepare_out(self, true)));
+        wire::TransactionRecord { kind }.encode_to_vec().into()
+    }
+}
+
+fn effect_keys(effects: &[Effects; 2]) -> impl Iterator<Item = &Bytes> {
+    effects.iter().flatten().map(|effect| &effect.key)
+}
+
+fn prepare_out(prepare: &Prepare, omits_effect_keys: bool) -> wire::PrepareRecord {
+    let omitted = omits_effect_keys.then(|| BTreeSet::from_iter(effect_keys(&prepare.effects)));
+    let is_listed =
+        |(key, _): &&(Bytes, LockMode)| omitted.as_ref().is_none_or(|keys| !keys.contains(key));
     let lock = |(key, mode): &(Bytes, LockMode)| wire::KeyLock {
         key: key.clone(),
         exclusive: *mode == LockMode::Exclusive,
@@ -67,7 +85,13 @@ fn prepare_out(prepare: &Prepare) -> wire::PrepareRecord {
     wire::PrepareRecord {
         attempt: attempt_out(prepare.attempt),
         home_key: prepare.home.clone(),
-        keys: prepare.locks.keys.iter().map(lock).collect(),
+        keys: prepare
+            .locks
+            .keys
+            .iter()
+            .filter(is_listed)
+            .map(lock)
+            .collect(),
         ranges: prepare
             .locks
             .ranges
@@ -77,6 +101,7 @@ fn prepare_out(prepare: &Prepare) -> wire::PrepareRecord {
             .collect(),
         changes,
         otherwise,
+        omits_effect_keys,
     }
 }
 
@@ -89,7 +114,7 @@ fn prepare_in(from: wire::PrepareRecord) -> Result<Prepare, ParseError> {
         };
         Ok((key(lock.key)?, mode))
     };
-    let keys: Vec<_> = from
+    let mut keys: Vec<_> = from
         .keys
         .into_iter()
         .map(lock)
@@ -101,14 +126,19 @@ fn prepare_in(from: wire::PrepareRecord) -> Result<Prepare, ParseError> {
     let ranges = ranges.map(Some).map(span_in).collect::<Result<_, _>>()?;
     let effects =
         |field, bytes| decode_effects(bytes).map_err(|why| invalid(field, why.to_string()));
+    let effects = [
+        effects("changes", &from.changes)?,
+        effects("otherwise", &from.otherwise)?,
+    ];
+    if from.omits_effect_keys {
+        let implied = effect_keys(&effects).map(|key| (key.clone(), LockMode::Exclusive));
+        keys = Vec::from_iter(BTreeMap::from_iter(keys.into_iter().chain(implied)));
+    }
     Ok(Prepare {
         attempt: attempt_in(from.attempt)?,
         home: bound("home_key", from.home_key)?,
         locks: LockSet { keys, ranges },
-        effects: [
-            effects("changes", &from.changes)?,
-            effects("otherwise", &from.otherwise)?,
-        ],
+        effects,
     })
 }
 
@@ -167,6 +197,26 @@ pub(super) fn verdict_in(from: wire::AttemptVerdict) -> Result<Verdict, ParseErr
         branch: branch(from.otherwise),
         decision: position_in(from.decision)?,
     })
+}
+
+impl From<(AttemptId, Verdict)> for wire::AttemptVerdict {
+    fn from((attempt, verdict): (AttemptId, Verdict)) -> Self {
+        verdict_out(attempt, verdict)
+    }
+}
+
+impl TryFrom<wire::AttemptVerdict> for (AttemptId, Verdict) {
+    type Error = ParseError;
+
+    fn try_from(from: wire::AttemptVerdict) -> Result<Self, ParseError> {
+        Ok((attempt_in(from.attempt)?, verdict_in(from)?))
+    }
+}
+
+impl From<AttemptId> for wire::AttemptId {
+    fn from(attempt: AttemptId) -> Self {
+        attempt_out(attempt).unwrap_or_default()
+    }
 }
 
 pub(super) const fn attempt_out(attempt: AttemptId) -> Option<wire::AttemptId> {

@@ -80,6 +80,8 @@ fn batches_are_atomic_across_shards() {
         range_condition_sees_keys_of_every_shard(&client).await;
         keys_expire(&client).await;
         large_values_commit_together(&client).await;
+        the_largest_batch_fits_into_a_prepare(&client).await;
+        version_0_as_a_bound_reads_the_batch(&cluster, &client).await;
         watches_see_each_part(&client).await;
         plain_grpc_retry_runs_once(&cluster, &client).await;
     });
@@ -191,6 +193,38 @@ async fn large_values_commit_together(client: &Client) {
     let rows = read.await.unwrap().rows.unwrap();
     let intact = rows.iter().flatten().filter(|row| row.value == large);
     assert_eq!(intact.count(), 2);
+}
+
+async fn the_largest_batch_fits_into_a_prepare(client: &Client) {
+    // Long keys, nearly all in one shard, whose locks alone would take half of the record.
+    let key = |no: usize| format!("z/many/{no:0260}");
+    let batch = (0..20_000).fold(Batch::new().put("a/many", ""), |batch, no| {
+        batch.put(key(no), "1")
+    });
+    assert_eq!(failed_condition(client, batch).await, None);
+    assert!(client.get(key(19_999)).await.unwrap().is_some());
+}
+
+async fn version_0_as_a_bound_reads_the_batch(cluster: &Cluster, client: &Client) {
+    let mut kv = cluster.kv(cluster.with_role(3, "head")).await;
+    let request = wire::GetRequest {
+        key: "z/zero".into(),
+        stale: Some(wire::Stale::default()),
+        ..Default::default()
+    };
+    for round in 0..40 {
+        let value = round.to_string();
+        let batch = Batch::new().put("a/zero", "").put("z/zero", value.clone());
+        client.batch(batch).await.unwrap();
+        // The same bound travels on a pipe in this form.
+        let stale = Consistency::Stale { lag_ms_max: None };
+        let (unary, piped) =
+            tokio::join!(kv.get(request.clone()), client.get_with("z/zero", stale));
+        assert_eq!(unary.unwrap().into_inner().value, value);
+        assert_eq!(piped.unwrap().unwrap().value, value);
+    }
+    let both = client.get_many(["a/zero", "z/zero"], Consistency::AtLeast(Seq::ZERO));
+    assert!(both.await.unwrap().iter().all(Option::is_some));
 }
 
 async fn watches_see_each_part(client: &Client) {

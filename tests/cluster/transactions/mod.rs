@@ -2,6 +2,7 @@
 
 mod batches;
 mod operations;
+mod recovery;
 mod restores;
 mod scans;
 mod transact;

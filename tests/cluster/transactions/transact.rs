@@ -32,6 +32,7 @@ fn transact_prevents_anomalies() {
     runtime.block_on(async {
         write_skew_is_prevented(&client).await;
         phantom_is_prevented(&client).await;
+        phantom_between_two_scans_is_prevented(&client).await;
         limited_scan_sees_own_writes_and_ignores_later_keys(&client).await;
         index_has_one_entry_per_user(&client).await;
     });
@@ -77,6 +78,19 @@ async fn phantom_is_prevented(client: &Client) {
     counted.await.unwrap();
     assert_eq!(runs.get(), 2);
     assert_eq!(values(client, &["z/count"]).await, ["2"]);
+}
+
+async fn phantom_between_two_scans_is_prevented(client: &Client) {
+    let counted = client.transact(|tx| async move {
+        let first = tx.scan(ScanRange::prefix("twice/")).await?.len();
+        if first == 0 {
+            client.put("twice/phantom", "").await?;
+        }
+        let second = tx.scan(ScanRange::prefix("twice/")).await?.len();
+        tx.put("a/twice", "");
+        Ok::<_, Error>([first, second])
+    });
+    assert_eq!(counted.await.unwrap(), [1, 1]);
 }
 
 async fn limited_scan_sees_own_writes_and_ignores_later_keys(client: &Client) {

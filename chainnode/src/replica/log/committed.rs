@@ -47,6 +47,12 @@ impl Replica {
             && self.has_complete_state()
     }
 
+    /// Returns the records after the commit point, which are all in memory.
+    pub(crate) fn uncommitted_records(&self) -> Vec<Group> {
+        let groups = self.log.read(self.commit(), self.last(), usize::MAX);
+        groups.unwrap_or_default()
+    }
+
     /// Returns the first committed records in (`after`, `to`], or `None` if they are only on disk.
     ///
     /// # Errors

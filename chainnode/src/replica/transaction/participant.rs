@@ -10,6 +10,7 @@ use catena_proto::internal::transaction::{
     AttemptId, LockMode, LockSet, Prepare, PreparePart, Prepared, RECORD_BYTES_MAX,
     TransactionBody, TransactionRecord, Verdict, Vote,
 };
+use catena_proto::level::Level;
 use catena_proto::record::{Effects, Record};
 use catena_proto::time::Mono;
 
@@ -146,7 +147,13 @@ impl Replica {
             locks: locks.clone(),
             effects: evaluation.branches.map(Result::unwrap_or_default),
         });
-        let bytes = record.encode();
+        let mut bytes = record.encode();
+        if let TransactionRecord::Prepare(prepare) = &record
+            && bytes.len() > RECORD_BYTES_MAX
+            && self.level() >= Level::RELEASE_0_5
+        {
+            bytes = prepare.encode_compactly();
+        }
         if bytes.len() > RECORD_BYTES_MAX {
             return Err(Refusal::PartTooLarge { shard });
         }

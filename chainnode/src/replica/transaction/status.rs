@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Seq, ShardId};
+use catena_proto::internal::transaction::{LockMode, Prepare};
 use catena_proto::time::Mono;
 
 use crate::replica::{Mutant, Replica};
@@ -85,6 +86,29 @@ impl Replica {
         let voted = holder.filter(|seq| *seq <= self.commit() && table.is_open(*seq));
         let prepare = voted.and_then(|seq| table.prepare_at(seq));
         prepare.map_or(self.id.shard, |prepare| prepare.attempt.shard)
+    }
+
+    /// Returns the prepares whose resolves are not committed.
+    pub(crate) fn open_prepares(&self) -> impl Iterator<Item = &Prepare> {
+        let table = &self.transactions.table;
+        table.prepares().filter_map(|seq| table.prepare_at(seq))
+    }
+
+    /// Returns true if the log has the resolve of one of [`Self::open_prepares`].
+    pub(crate) fn has_logged_resolve(&self, prepare: &Prepare) -> bool {
+        let table = &self.transactions.table;
+        (table.prepare(prepare.attempt)).is_none_or(|(seq, _)| !table.is_open(seq))
+    }
+
+    /// Returns the keys of this shard that a prepare may change.
+    pub(crate) fn changed_keys<'a>(
+        &'a self,
+        prepare: &'a Prepare,
+    ) -> impl Iterator<Item = &'a Bytes> {
+        let locks = prepare.locks.keys.iter();
+        let changed =
+            locks.filter(|(key, mode)| *mode == LockMode::Exclusive && self.accepts_key(key));
+        changed.map(|(key, _)| key)
     }
 
     fn blocks_reads(&self, prepare: Seq, up_to: Seq) -> bool {

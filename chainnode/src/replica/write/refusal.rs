@@ -156,8 +156,8 @@ pub enum Refusal {
     /// The locks and effects of a transaction in one shard exceed a record. The request was not
     /// executed.
     #[error(
-        "the batch needs more than {} bytes in shard {shard}, where each changed key counts twice: \
-         divide it into several",
+        "the batch needs more than {} bytes in shard {shard}, where its keys and the new values \
+         of both branches count together: divide it into several",
         catena_proto::limits::BATCH_BYTES_MAX
     )]
     PartTooLarge {

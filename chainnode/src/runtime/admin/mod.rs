@@ -6,6 +6,7 @@ mod engine_metrics;
 pub(crate) mod failpoints;
 pub(crate) mod metrics_page;
 pub(crate) mod readiness;
+pub(crate) mod recovery;
 mod replica_metrics;
 pub(crate) mod service;
 mod shard_sample;

@@ -10,9 +10,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, NodeId, ShardId};
+use catena_proto::internal::transaction::Verdict;
 use catena_proto::internal::transaction::{TransactionBody, TransactionMessage};
 use catena_proto::limits;
 use catena_proto::message::{Body, Message};
+use catena_proto::range::printable;
 use catena_proto::time::Mono;
 use tokio::sync::oneshot;
 
@@ -22,6 +24,9 @@ use crate::runtime::base::clock;
 
 /// Minimum interval at which the members of one chain are asked for its route.
 const LOCATE_EVERY: Duration = Duration::from_millis(100);
+
+/// The number of keys that the log names for an aborted transaction.
+const LOGGED_KEYS_MAX: usize = 20;
 
 /// A replica on some node.
 type Address = (NodeId, ShardId);
@@ -142,8 +147,36 @@ impl Driver {
                 }
             }
             _ => {
+                self.log_abort_by_recovery(shard, &message.body);
                 let input = TransactionInput::Message { from, message };
                 self.exchange.push_input(shard, input);
+            }
+        }
+    }
+
+    /// T14: records a prepare that is about to be discarded because its home, which has been
+    /// recovered since, has no decision. A client may have had it confirmed.
+    fn log_abort_by_recovery(&self, shard: ShardId, body: &TransactionBody) {
+        if let TransactionBody::Resolve { attempt, verdict } = body
+            && let Verdict::Undecided { at } = verdict
+            && at.recovered > attempt.origin.epoch
+            && let Some(local) = self.ctx.topology.shard(shard)
+        {
+            let replica = local.replica.read();
+            let prepare = replica
+                .open_prepares()
+                .find(|open| open.attempt == *attempt);
+            let keys = || {
+                prepare
+                    .into_iter()
+                    .flat_map(|open| replica.changed_keys(open))
+            };
+            let first = Vec::from_iter(keys().take(LOGGED_KEYS_MAX).map(|key| printable(key)));
+            if !first.is_empty() {
+                tracing::warn!(
+                    %shard, %attempt, keys = keys().count(), first_keys = first.join(", "),
+                    "aborting a transaction whose home has no decision after its recovery"
+                );
             }
         }
     }

@@ -16,6 +16,7 @@ use crate::runtime::access::sync::AccessSyncService;
 use crate::runtime::admin::compaction::MaintenanceService;
 use crate::runtime::admin::metrics_page::{self, MetricsContext};
 use crate::runtime::admin::readiness::{self, ReadinessContext};
+use crate::runtime::admin::recovery::RecoveryService;
 use crate::runtime::admin::service::{AdminContext, AdminService};
 use crate::runtime::base::grpc::WINDOW_BYTES;
 use crate::runtime::base::limits::STREAMS_MAX;
@@ -105,6 +106,7 @@ pub(super) fn serve_grpc(
         parts.security.clone(),
         Arc::clone(&parts.topology),
     );
+    let recovery = wire::recovery_server::RecoveryServer::new(RecoveryService(Arc::clone(&ctx)));
     let kv = KvService { ctx, forwarder };
     let restore = wire::restore_server::RestoreServer::new(kv.clone())
         .max_decoding_message_size(limits::UNARY_BYTES_MAX);
@@ -164,6 +166,7 @@ pub(super) fn serve_grpc(
         .add_service(admission.guard(snapshots, Callers::Peers))
         .add_service(admission.guard(access, Callers::Peers))
         .add_service(admission.guard(maintenance, Callers::Operators))
+        .add_service(admission.guard(recovery, Callers::Operators))
         .add_service(admission.guard(admin, Callers::Operators));
     let incoming = listener::grpc(socket, &parts.security, move |connection| {
         match connection.is_link() {

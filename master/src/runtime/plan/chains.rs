@@ -250,7 +250,7 @@ fn recovery(
         .is_some_and(|config| config.level >= Level::RELEASE_0_4)
     {
         effects.push(format!(
-            "this can leave half of a transaction: its changes in other shards stay, even if those in shard {shard} are lost"
+            "this can leave half of a transaction: its changes in shard {shard} can be lost while other shards keep theirs, and so can changes that another shard has only prepared"
         ));
     }
     let with_cause = |change| ("an operator accepts data loss".to_owned(), change);

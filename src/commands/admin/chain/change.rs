@@ -4,6 +4,7 @@ use catena_client::admin::{ChainGoal, ChainSummary, ClusterView, Progress};
 use catena_proto::wire;
 use serde::Serialize;
 
+use super::in_doubt::{InDoubt, PartLine};
 use super::no_such_chain;
 use crate::cli::Global;
 use crate::cli::change_flags::{ChangeFlags, confirm_data_loss, wait_with_timeout};
@@ -178,6 +179,9 @@ struct ChangeLine {
     #[serde(skip_serializing_if = "Option::is_none")]
     bytes: Option<u64>,
     effects: Vec<String>,
+    /// For a recovery, the parts that other shards had prepared of this shard's transactions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    transactions: Option<Vec<PartLine>>,
     config_version: Option<u64>,
     /// True if the command waited until the change was complete.
     in_force: bool,
@@ -218,12 +222,11 @@ async fn run(
         common: flags,
         expect_epoch,
     } = flags;
-    let is_recovery = matches!(kind, Kind::Recover(_));
-    if is_recovery {
+    if matches!(kind, Kind::Recover(_)) {
         flags.check_terminal(&what)?;
     }
     let view = cluster::poll(global).await?;
-    check_ids_exist(&what, shard, &nodes, &view)?;
+    let chain = check_ids_exist(&what, shard, &nodes, &view)?;
     let send = async |dry_run| {
         let request = wire::ChangeChainRequest {
             shard_id: shard,
@@ -236,11 +239,26 @@ async fn run(
         let response = masters.change_chain(request, global.timeout).await;
         response.map_err(|error| Failure::write(what.clone(), &error))
     };
-    if flags.needs_confirmation() && (is_recovery || matches!(kind, Kind::Reorder(_))) {
+    let (mut in_doubt, mut doubts) = (None, Vec::new());
+    if let Kind::Recover(node) = kind {
+        // The masters may refuse, which must leave the transactions alone.
         let plan = send(true).await?;
-        if is_recovery {
-            confirm_data_loss(&what, &plan.effects)?;
-        } else if !plan.risks.is_empty() {
+        let found = InDoubt::find(&chain, &view, global).await?;
+        doubts = found.effects(node);
+        doubts.push(format!(
+            "versions and fencing tokens can repeat, and etcd clients are refused, until you run \
+             `catena chain raise-versions {shard}`"
+        ));
+        if flags.needs_confirmation() {
+            confirm_data_loss(&what, &[plan.effects, doubts.clone()].concat())?;
+        }
+        if !flags.dry_run {
+            found.complete(&what).await?;
+        }
+        in_doubt = Some(found.lines());
+    } else if flags.needs_confirmation() && matches!(kind, Kind::Reorder(_)) {
+        let plan = send(true).await?;
+        if !plan.risks.is_empty() {
             confirm_data_loss(&what, &plan.risks)?;
         }
     }
@@ -253,7 +271,8 @@ async fn run(
         before: Membership::of(response.before.as_ref()),
         after: Membership::of(response.after.as_ref()),
         bytes: None,
-        effects: response.effects,
+        effects: [response.effects, doubts].concat(),
+        transactions: in_doubt,
         config_version: response.position.map(|p| p.version),
         in_force: false,
     };
@@ -308,20 +327,16 @@ async fn wait(
     })
 }
 
+/// Returns the shard's chain, if it and the nodes exist.
 fn check_ids_exist(
     what: &str,
     shard: u64,
     nodes: &[u64],
     view: &ClusterView,
-) -> Result<(), Failure> {
-    if !view
-        .status()
-        .chains
-        .iter()
-        .any(|chain| chain.shard == shard)
-    {
-        return Err(no_such_chain(what));
-    }
+) -> Result<ChainSummary, Failure> {
+    let mut chains = view.status().chains.into_iter();
+    let chain = chains.find(|chain| chain.shard == shard);
+    let chain = chain.ok_or_else(|| no_such_chain(what))?;
     if let Some(node) = nodes.iter().find(|node| !view.nodes.contains_key(*node)) {
         return Err(Failure::new(
             Exit::NotFound,
@@ -331,7 +346,7 @@ fn check_ids_exist(
             "`catena node list` shows the nodes",
         ));
     }
-    Ok(())
+    Ok(chain)
 }
 
 fn show(line: &ChangeLine, output: &mut Output) -> Result<(), Failure> {

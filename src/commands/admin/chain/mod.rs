@@ -1,6 +1,7 @@
 //! `catena chain`: shows chains, changes their membership manually, and splits them.
 
 mod change;
+mod in_doubt;
 mod keep_together;
 mod raise;
 mod split;
@@ -81,8 +82,8 @@ Examples:
 Use this when every in-sync member is permanently lost, or when a replica is fenced. The chain
 continues with this node's data; writes that only other members had are lost. If no running node has
 any of the shard's data, the shard restarts empty. `catena why chain/SHARD` suggests the best node.
-This can leave half of a transaction across shards.
-The command shows what will be lost, and asks for confirmation.
+Transactions that some shard has applied are completed in the other shards. The command shows what
+will be lost, with the keys of the remaining transactions, and asks for confirmation.
 
 Examples:
   catena chain recover 1 2 --dry-run
@@ -91,8 +92,8 @@ Examples:
     /// Make a shard's next versions higher than any that it may have lost
     #[command(after_help = "\
 After `catena chain recover`, a shard assigns the versions of lost writes again. This skips its log
-by at least 10^12 positions, so that fencing tokens and etcd revisions only rise. It changes no key,
-needs no master, and cannot be undone.
+to the Unix time in microseconds, so that fencing tokens and etcd revisions only rise. It changes no
+key of an application, needs no master, and cannot be undone.
 
 Examples:
   catena chain raise-versions 1")]
