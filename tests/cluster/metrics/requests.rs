@@ -159,11 +159,13 @@ async fn call_every_method(node: &Process) -> Result<(), tonic::Status> {
 /// their ports taken.
 fn start_quiet(flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::start(flags);
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let addr = taken.local_addr().expect("an address").to_string();
+    let take = |()| std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let taken = [(); 2].map(take);
+    let [etcd, resp] =
+        (taken.each_ref()).map(|port| port.local_addr().expect("an address").to_string());
     for id in cluster.node_ids() {
         cluster.stop_node(id);
-        cluster.restart_changed(id, &[("--etcd-listen", &addr), ("--resp-listen", &addr)]);
+        cluster.restart_changed(id, &[("--etcd-listen", &etcd), ("--resp-listen", &resp)]);
         cluster.wait_listening(id);
     }
     cluster.wait_healthy();
