@@ -30,9 +30,10 @@ impl VersionFloor {
     fn at(position: Seq, clock_us: u64) -> Self {
         let plausible = CLOCK_MIN_US.max(position.get())..VERSION_FLOOR_MAX;
         let is_clock_wrong = !plausible.contains(&clock_us);
-        let floor = match is_clock_wrong {
-            true => (position.get().div_ceil(VERSION_MARGIN) + 1).saturating_mul(VERSION_MARGIN),
-            false => clock_us,
+        let floor = if is_clock_wrong {
+            (position.get().div_ceil(VERSION_MARGIN) + 1).saturating_mul(VERSION_MARGIN)
+        } else {
+            clock_us
         };
         Self {
             position,

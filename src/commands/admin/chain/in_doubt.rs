@@ -242,15 +242,12 @@ impl InDoubt {
                 "the prepared changes of {} in other shards",
                 format_keys(count)
             );
-            effects.extend((count > 0).then(|| match is_committed {
-                true => format!(
+            effects.extend((count > 0).then(|| if is_committed { format!(
                     "{changes} are applied, because their transactions have committed: {keys}"
-                ),
-                false => format!(
+                ) } else { format!(
                     "DATA LOSS: {changes} are discarded unless node {node} has their decisions, \
                      although clients may have had them confirmed: {keys}"
-                ),
-            }));
+                ) }));
         }
         let (shards, nodes) = (&self.unlisted_shards, &self.unsearched_nodes);
         if !shards.is_empty() {

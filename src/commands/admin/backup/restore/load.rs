@@ -59,9 +59,12 @@ pub(super) async fn run(
     // The clients of the old cluster still reach this one, if it is the same.
     let (has_clients, mut skipped) = (is_in_use || job.is_in_place(), Skipped::default());
     let mut loads = (job.source.unordered())
-        .map_ok(|batch| match has_clients {
-            true => job.without_claims(batch, &mut skipped),
-            false => batch,
+        .map_ok(|batch| {
+            if has_clients {
+                job.without_claims(batch, &mut skipped)
+            } else {
+                batch
+            }
         })
         .map_ok(load)
         .try_buffer_unordered(BATCHES_IN_FLIGHT_MAX);
