@@ -9,6 +9,7 @@ use catena_proto::call::WriteResponse;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Seq, ShardId};
 use catena_proto::internal::transaction::Transaction;
+use catena_proto::internal::turn::Queueing;
 use catena_proto::op::{Command, Expect, Outcome, Row};
 
 use crate::client::{unexpected, written};
@@ -19,7 +20,7 @@ use crate::{Cause, Client, Error};
 ///
 /// Conditions and [reads](Batch::read) see the state before the changes. Each key may be changed
 /// once per branch. A batch has at most 30,000 conditions, changes and reads, and 8 MiB of keys and
-/// values, in at most 256 shards. Run it with [`Client::batch`].
+/// values. Run it with [`Client::batch`].
 ///
 /// If the batch spans shards or has a [range](Batch::if_no_other_keys), its result has version 0,
 /// because each shard numbers its own writes. Read a key to get its version.
@@ -44,9 +45,8 @@ pub struct Batch {
     /// True if further changes go to the `otherwise` branch.
     otherwise: bool,
     /// The ranges of [`Batch::if_no_other_keys`].
-    ranges: Vec<KeyRange>,
-    /// True if keys of several shards are an error.
-    within_one_shard: bool,
+    pub(crate) ranges: Vec<KeyRange>,
+    pub(crate) queueing: Queueing,
 }
 
 /// The result of [`Client::batch`].
@@ -119,7 +119,7 @@ impl Batch {
     /// result then always has a version. It cannot have a [range](Batch::if_no_other_keys).
     #[must_use]
     pub fn within_one_shard(mut self) -> Self {
-        self.within_one_shard = true;
+        self.queueing.within_one_shard = true;
         self
     }
 
@@ -205,14 +205,21 @@ impl Batch {
     }
 
     fn into_command(self) -> Result<Command, Error> {
-        let (batch, ranges) = (self.inner, self.ranges.into_boxed_slice());
-        match self.within_one_shard {
-            false => Ok(Command::Transaction(Transaction { batch, ranges })),
-            true if ranges.is_empty() => Ok(Command::Batch(batch)),
-            true => Err(Error::Failed(Cause::Invalid(
+        let (batch, queueing) = (self.inner, self.queueing);
+        if queueing.within_one_shard && !self.ranges.is_empty() {
+            return Err(Error::Failed(Cause::Invalid(
                 "a batch cannot have both within_one_shard and if_no_other_keys; remove one".into(),
-            ))),
+            )));
         }
+        let has_options = queueing.no_wait || !queueing.turns.is_empty();
+        if queueing.within_one_shard && !has_options {
+            return Ok(Command::Batch(batch));
+        }
+        Ok(Command::Transaction(Transaction {
+            batch,
+            ranges: self.ranges.into(),
+            queueing: has_options.then(|| Box::new(queueing)),
+        }))
     }
 
     fn change(mut self, key: impl Into<Bytes>, op: ChangeOp) -> Self {

@@ -17,9 +17,8 @@ use tokio::time::Instant;
 use crate::limits::{PAUSE_MAX, PAUSE_MIN, READ_ATTEMPT_TIMEOUT, WRITE_ATTEMPT_TIMEOUT};
 use crate::node::Node;
 use crate::plan::budget::Budget;
-use crate::plan::contention::Contention;
 use crate::plan::refusals::{Reaction, Refusals};
-use crate::plan::retry::{AttemptError, Attempts, Kind, Next, RetryContext};
+use crate::plan::retry::{AttemptError, Attempts, Kind, Next, RetryContext, Verdict};
 use crate::plan::split;
 use crate::routing::refresh::Refresher;
 use crate::routing::topology::{ChainHandle, Topology};
@@ -32,7 +31,6 @@ pub(crate) struct ClientContext {
     pub(crate) refresher: Refresher,
     started: Instant,
     budget: Mutex<Budget>,
-    pub(crate) contention: Mutex<Contention>,
 }
 
 type Backoff = <ExponentialBuilder as BackoffBuilder>::Backoff;
@@ -120,6 +118,11 @@ impl Operation {
         self.attempts.count()
     }
 
+    /// Returns true if an attempt may have been executed.
+    pub(crate) fn is_uncertain(&self) -> bool {
+        self.attempts.verdict() == Verdict::Unknown
+    }
+
     /// Returns false if TLS or authentication has failed at `node` during this operation.
     pub(crate) fn may_use(&self, node: NodeId) -> bool {
         let retries = self.retries.as_ref();
@@ -130,7 +133,6 @@ impl Operation {
 impl ClientContext {
     pub(crate) fn new(topology: Topology, refresher: Refresher) -> Self {
         Self {
-            contention: Mutex::new(Contention::new(topology.env().options.timeout)),
             topology,
             refresher,
             started: Instant::now(),
@@ -169,7 +171,7 @@ impl ClientContext {
     }
 
     /// Returns the time since the client started.
-    pub(crate) fn uptime(&self) -> Duration {
+    fn uptime(&self) -> Duration {
         self.started.elapsed()
     }
 

@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::batch::{Batch, BatchError};
@@ -125,7 +126,7 @@ impl ClientContext {
             CallResponse::Row { row, freshness } => (Some(row), freshness),
             CallResponse::Absent { freshness } => (None, freshness),
             CallResponse::Refused(refusal) => return Err(AttemptError::Refused(Box::new(refusal))),
-            CallResponse::Outcome(_) | CallResponse::Page(_) => {
+            CallResponse::Outcome(_) | CallResponse::Page(_) | CallResponse::Turn(_) => {
                 let message = "the node returned an unexpected response to a get";
                 return Err(invalid_response(message));
             }
@@ -216,6 +217,7 @@ impl ClientContext {
                 }
                 Err(failure) => failure,
             };
+            declined_to_wait(command, &op, &failure).map_or(Ok(()), Err)?;
             let step = self
                 .handle_failure(&mut op, failure, key, chain, node.id())
                 .await?;
@@ -388,6 +390,18 @@ pub(crate) fn pipe_request<'a>(
     }
 }
 
+/// Returns the error of a batch that has asked not to wait, if that is why a node has refused it.
+fn declined_to_wait(command: &Command, op: &Operation, failure: &AttemptError) -> Option<Error> {
+    let (Command::Transaction(batch), AttemptError::Refused(refusal)) = (command, failure) else {
+        return None;
+    };
+    let is_definite = !refusal.indefinite && !op.is_uncertain();
+    (batch.is_no_wait() && refusal.reason == Reason::Deadline && is_definite).then(|| {
+        let (after, last) = (Duration::ZERO, Some(refusal.message.clone()));
+        Error::Failed(Cause::TimedOut { after, last })
+    })
+}
+
 /// Converts a response on the pipe to the result of a write in `shard`.
 fn written(shard: ShardId, response: CallResponse) -> Result<WriteResponse, AttemptError> {
     match response {
@@ -397,9 +411,10 @@ fn written(shard: ShardId, response: CallResponse) -> Result<WriteResponse, Atte
             found: None,
         }),
         CallResponse::Refused(refusal) => Err(AttemptError::Refused(Box::new(refusal))),
-        CallResponse::Row { .. } | CallResponse::Absent { .. } | CallResponse::Page(_) => {
-            Err(invalid_response("the node returned a row for a write"))
-        }
+        CallResponse::Row { .. }
+        | CallResponse::Absent { .. }
+        | CallResponse::Page(_)
+        | CallResponse::Turn(_) => Err(invalid_response("the node returned a row for a write")),
     }
 }
 
@@ -444,7 +459,7 @@ fn check_command(command: &Command) -> Result<(&Bytes, usize), Error> {
             ))
         }
         Command::Transaction(transaction) => {
-            let Transaction { batch, ranges } = transaction;
+            let Transaction { batch, ranges, .. } = transaction;
             transaction.check().map_err(invalid)?;
             check_keys_and_values(batch)?;
             check_ranges(ranges)?;
@@ -453,13 +468,19 @@ fn check_command(command: &Command) -> Result<(&Bytes, usize), Error> {
             let home = (batch.first_key().or(start)).ok_or_else(|| invalid(BatchError::Empty))?;
             debug_assert_eq!(*home, transaction.home_key(), "rule T1");
             let overhead = (1 + transaction.count()) * REQUEST_OVERHEAD_BYTES_MAX;
-            Ok((home, transaction.bytes() + overhead))
+            Ok((
+                home,
+                transaction.bytes() + transaction.turn_bytes() + overhead,
+            ))
         }
         Command::OpenSession | Command::CloseSession(_) => Err(Error::Failed(Cause::Internal(
             "a session command has no routing key".into(),
         ))),
         Command::RaiseVersions(_) | Command::LoadRows(_) => Err(Error::Failed(Cause::Internal(
             "a restore command is not a write".into(),
+        ))),
+        Command::Turn(_) => Err(Error::Failed(Cause::Internal(
+            "a turn is not a write".into(),
         ))),
     }
 }

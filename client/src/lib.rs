@@ -92,6 +92,7 @@ mod scan;
 mod session;
 mod short_scan;
 mod transaction;
+mod turn;
 mod unary;
 mod watch;
 
@@ -129,4 +130,5 @@ pub mod internal {
     pub use crate::get_each::get_each;
     pub use crate::lock::follower::Follower;
     pub use crate::lock::{is_lock_row, is_waiter_key};
+    pub use crate::turn::{Claim, Contender, Turn, no_wait};
 }

@@ -124,16 +124,13 @@ pub(crate) const RETRIES_SAVED_MAX: u64 = 4096;
 pub(crate) const LOCK_WAIT_RETRY_MIN: Duration = Duration::from_millis(200);
 /// Maximum number of rows of one scan in a transaction. Each becomes a condition of the commit.
 pub(crate) const TRANSACTION_SCAN_ROWS_MAX: usize = 10_000;
-/// Smallest contention window. Timers cannot measure less.
-pub(crate) const CONTENTION_WINDOW_MIN: Duration = Duration::from_millis(1);
-/// Largest contention window. A few hundred transactions on the same keys fit in it, one by one.
-pub(crate) const CONTENTION_WINDOW_MAX: Duration = Duration::from_millis(2500);
-/// Largest window after a single conflict, however slow the try was.
-pub(crate) const CONTENTION_SEED_MAX: Duration = Duration::from_millis(750);
-/// Age at which a transaction's retry delay is shortest, well before the default timeout.
-pub(crate) const CONTENTION_AGE_MAX: Duration = Duration::from_secs(2);
-/// Time without a conflict after which the window closes. It spans a few of the largest windows.
-pub(crate) const CONTENTION_MEMORY: Duration = Duration::from_secs(10);
+/// Time by which a turn is prolonged if its holder still has to wait for one in a later shard.
+pub(crate) const TURN_NEXT_SHARD_WAIT: Duration = Duration::from_millis(250);
+/// Requests for one turn. A head sends a client's requests away if one of its turns has run out.
+pub(crate) const TURN_ATTEMPTS_MAX: u32 = 4;
+/// The longest pause after the first request for a turn that fails, as with a head of release 0.4.
+/// It doubles with each failure, up to [`PAUSE_MAX`].
+pub(crate) const TURNLESS_PAUSE_MIN: Duration = Duration::from_millis(2);
 /// The TTL of a lock that sets none. A holder then survives an outage of 6 s, which is several
 /// failovers.
 pub(crate) const LOCK_TTL_DEFAULT: Duration = Duration::from_secs(10);

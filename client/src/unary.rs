@@ -115,8 +115,10 @@ impl ClientContext {
                     "sessions are opened and closed on the pipe",
                 ));
             }
-            Command::RaiseVersions(_) | Command::LoadRows(_) => {
-                return Err(invalid_response("a restore has its own service"));
+            Command::RaiseVersions(_) | Command::LoadRows(_) | Command::Turn(_) => {
+                return Err(invalid_response(
+                    "restores and turns have their own services",
+                ));
             }
         };
         let response = match UnaryWrite::from(call) {

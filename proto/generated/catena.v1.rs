@@ -528,7 +528,7 @@ pub struct Stale {
     #[prost(uint64, tag = "1")]
     pub lag_ms_max: u64,
     /// Minimum log position of the state, such as the version of the client's last write in this
-    /// shard. 0 means unbounded.
+    /// shard, or its `Outcome.seen_seq`. 0 means unbounded.
     #[prost(uint64, tag = "2")]
     pub seen_seq: u64,
 }
@@ -874,8 +874,8 @@ pub struct Batch {
     /// Keys to return in `WriteResponse.found`, whether or not the conditions hold.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub reads: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// Allows keys of up to 256 shards, and `no_other_keys`. Without it, keys of several shards fail
-    /// with CROSS_SHARD, as they do before protocol level 4.
+    /// Allows keys of several shards, and `no_other_keys`. Without it, keys of several shards fail with
+    /// CROSS_SHARD, as they do before protocol level 4. Before level 5, at most 256 shards are allowed.
     ///
     /// The request and its session belong to the shard of the first key: that of the first condition
     /// on a key, or else of the first change, `otherwise` change, read or range. If the batch does span
@@ -883,6 +883,14 @@ pub struct Batch {
     /// not name the first.
     #[prost(bool, tag = "5")]
     pub across_shards: bool,
+    /// The turns whose rows this batch was computed from, as `Turns.Take` has returned them. The batch
+    /// ends them, and goes before the requests that wait. It cannot have `otherwise` changes.
+    #[prost(message, repeated, tag = "6")]
+    pub turns: ::prost::alloc::vec::Vec<Turn>,
+    /// Fails with DEADLINE instead of waiting for a shard that is known to be unavailable, or for a
+    /// lock that has lasted a second. Nodes before 0.5 ignore it.
+    #[prost(bool, tag = "7")]
+    pub no_wait: bool,
 }
 impl ::prost::Name for Batch {
     const NAME: &'static str = "Batch";
@@ -892,6 +900,102 @@ impl ::prost::Name for Batch {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.Batch".into()
+    }
+}
+/// The keys of one shard that a client's next batch will name. Each list has at most 30000 entries.
+/// For keys of several shards, take a turn in each, in ascending key order.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TurnRequest {
+    /// Optional.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<RequestHeader>,
+    /// Keys that the batch may change. The caller must be allowed to write them.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub writes: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Keys that the batch depends on, whose rows the turn returns. Those that the caller may not write
+    /// are not held.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub reads: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// At most 64 ranges that the batch depends on. Those that the caller may not write are not held.
+    #[prost(message, repeated, tag = "4")]
+    pub ranges: ::prost::alloc::vec::Vec<TurnRange>,
+    /// Milliseconds since the client's first try, which gives the request its position in the queue.
+    /// Start again at 0 after a turn has run out.
+    #[prost(uint32, tag = "5")]
+    pub age_ms: u32,
+    /// The longest time for which the turn lasts, in milliseconds: from 100, the default, to 2500.
+    #[prost(uint32, tag = "6")]
+    pub hold_ms: u32,
+}
+impl ::prost::Name for TurnRequest {
+    const NAME: &'static str = "TurnRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.TurnRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.TurnRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TurnRange {
+    /// First key of the range, inclusive. Empty means the start of the key space.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start_key: ::prost::bytes::Bytes,
+    /// End of the range, exclusive. Absent means the end of the key space.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub end_key: ::core::option::Option<::prost::bytes::Bytes>,
+}
+impl ::prost::Name for TurnRange {
+    const NAME: &'static str = "TurnRange";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.TurnRange".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.TurnRange".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TurnResponse {
+    #[prost(message, optional, tag = "1")]
+    pub turn: ::core::option::Option<Turn>,
+    /// The rows of `reads`, in request order. They may not be committed, and may never be: act on them
+    /// only once a batch with `turn` and a condition for each has succeeded.
+    ///
+    /// Empty for more than 256 rows or 64 KiB. If it is empty, or the request has `ranges`, all earlier
+    /// writes are committed, so that `Get` and `Scan` return the current rows.
+    #[prost(message, repeated, tag = "2")]
+    pub rows: ::prost::alloc::vec::Vec<FoundRow>,
+}
+impl ::prost::Name for TurnResponse {
+    const NAME: &'static str = "TurnResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.TurnResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.TurnResponse".into()
+    }
+}
+/// A granted turn. Clients pass it on unchanged.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Turn {
+    /// A range that covers the turn's keys.
+    #[prost(message, optional, tag = "1")]
+    pub span: ::core::option::Option<TurnRange>,
+    /// 24 opaque bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub token: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for Turn {
+    const NAME: &'static str = "Turn";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.Turn".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.Turn".into()
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1083,6 +1187,10 @@ pub struct Outcome {
     /// For OTHERWISE: the version of the key whose condition failed; 0 if it did not exist.
     #[prost(uint64, tag = "4")]
     pub actual_version: u64,
+    /// Set if changes were applied with `version` 0. Send it as `Stale.seen_seq` to read them, in any
+    /// shard; such a read is linearizable. Nodes before 0.5 leave it 0.
+    #[prost(uint64, tag = "5")]
+    pub seen_seq: u64,
 }
 impl ::prost::Name for Outcome {
     const NAME: &'static str = "Outcome";
@@ -1488,7 +1596,7 @@ pub struct Request {
     #[prost(bytes = "bytes", tag = "6")]
     pub key: ::prost::bytes::Bytes,
     /// The operation. Required.
-    #[prost(oneof = "request::Op", tags = "7, 8, 9, 10, 11, 12, 13, 14, 15, 16")]
+    #[prost(oneof = "request::Op", tags = "7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17")]
     pub op: ::core::option::Option<request::Op>,
 }
 /// Nested message and enum types in `Request`.
@@ -1524,6 +1632,9 @@ pub mod request {
         /// request with INVALID, and keep the pipe open.
         #[prost(message, tag = "16")]
         Scan(super::PipeScan),
+        /// `key` and the request's `header` stay empty. Nodes before catena 0.5 refuse it like `scan`.
+        #[prost(message, tag = "17")]
+        Turn(::prost::alloc::boxed::Box<super::TurnRequest>),
     }
 }
 impl ::prost::Name for Request {
@@ -1668,7 +1779,7 @@ pub struct Response {
     /// The `id` of the request.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    #[prost(oneof = "response::Result", tags = "2, 3, 4, 5, 6")]
+    #[prost(oneof = "response::Result", tags = "2, 3, 4, 5, 6, 7")]
     pub result: ::core::option::Option<response::Result>,
 }
 /// Nested message and enum types in `Response`.
@@ -1690,6 +1801,9 @@ pub mod response {
         /// The rows of a scan.
         #[prost(message, tag = "6")]
         Page(super::ScanResponse),
+        /// A turn was granted.
+        #[prost(message, tag = "7")]
+        Turn(::prost::alloc::boxed::Box<super::TurnResponse>),
     }
 }
 impl ::prost::Name for Response {
@@ -3329,6 +3443,297 @@ pub mod kv_server {
     }
 }
 /// Generated client implementations.
+pub mod turns_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Turns on contended keys. A client that reads and then writes on a condition loses to every faster
+    /// writer. After a conflict it can take a turn instead, during which other writes of its keys wait.
+    /// Any node forwards the call to the head. Nodes before 0.5 return UNIMPLEMENTED.
+    #[derive(Debug, Clone)]
+    pub struct TurnsClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> TurnsClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> TurnsClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            TurnsClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Waits until all older requests for these keys have run, and grants a turn. It ends when a batch
+        /// with the turn in `Batch.turns` arrives, or after `hold_ms`. It fails with DEADLINE once a lock
+        /// or a turn in its way is 1 s old. After any error, continue without a turn. No result depends on
+        /// one, so the batch must keep its conditions.
+        pub async fn take(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TurnRequest>,
+        ) -> std::result::Result<tonic::Response<super::TurnResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/catena.v1.Turns/Take");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("catena.v1.Turns", "Take"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod turns_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with TurnsServer.
+    #[async_trait]
+    pub trait Turns: std::marker::Send + std::marker::Sync + 'static {
+        /// Waits until all older requests for these keys have run, and grants a turn. It ends when a batch
+        /// with the turn in `Batch.turns` arrives, or after `hold_ms`. It fails with DEADLINE once a lock
+        /// or a turn in its way is 1 s old. After any error, continue without a turn. No result depends on
+        /// one, so the batch must keep its conditions.
+        async fn take(
+            &self,
+            request: tonic::Request<super::TurnRequest>,
+        ) -> std::result::Result<tonic::Response<super::TurnResponse>, tonic::Status>;
+    }
+    /// Turns on contended keys. A client that reads and then writes on a condition loses to every faster
+    /// writer. After a conflict it can take a turn instead, during which other writes of its keys wait.
+    /// Any node forwards the call to the head. Nodes before 0.5 return UNIMPLEMENTED.
+    #[derive(Debug)]
+    pub struct TurnsServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> TurnsServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for TurnsServer<T>
+    where
+        T: Turns,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Turns/Take" => {
+                    #[allow(non_camel_case_types)]
+                    struct TakeSvc<T: Turns>(pub Arc<T>);
+                    impl<T: Turns> tonic::server::UnaryService<super::TurnRequest>
+                    for TakeSvc<T> {
+                        type Response = super::TurnResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TurnRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Turns>::take(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TakeSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for TurnsServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Turns";
+    impl<T> tonic::server::NamedService for TurnsServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
 pub mod kv_stream_client {
     #![allow(
         unused_variables,
@@ -4140,7 +4545,7 @@ pub struct PartVote {
     pub attempt: ::core::option::Option<AttemptId>,
     #[prost(uint32, tag = "2")]
     pub part_no: u32,
-    #[prost(oneof = "part_vote::Vote", tags = "3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "part_vote::Vote", tags = "3, 4, 5, 6, 7, 8, 9")]
     pub vote: ::core::option::Option<part_vote::Vote>,
 }
 /// Nested message and enum types in `PartVote`.
@@ -4163,6 +4568,9 @@ pub mod part_vote {
         /// A lock is in the way. This is the shard that must finish the lock's transaction.
         #[prost(uint64, tag = "8")]
         Conflict(u64),
+        /// Needs protocol level 5.
+        #[prost(message, tag = "9")]
+        Stalled(super::PartStalled),
     }
 }
 impl ::prost::Name for PartVote {
@@ -4173,6 +4581,26 @@ impl ::prost::Name for PartVote {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.PartVote".into()
+    }
+}
+/// A lock is in the way that shows no sign of ending.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PartStalled {
+    /// The shard that must finish the lock's transaction.
+    #[prost(uint64, tag = "1")]
+    pub awaited_shard_id: u64,
+    /// A key that both the lock and the part cover.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for PartStalled {
+    const NAME: &'static str = "PartStalled";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.PartStalled".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.PartStalled".into()
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -11,6 +11,7 @@ use crate::batch::Batch;
 use crate::config::{ChainConfig, KeyRange, NodeInfo};
 use crate::errors::Refusal;
 use crate::ids::{ClusterId, Epoch, Seq, SessionId, ShardId};
+use crate::internal::turn::Granted;
 use crate::op::{Command, Found, Outcome, RequestId, Row, WriteOp};
 
 #[doc(hidden)]
@@ -121,6 +122,8 @@ pub enum CallResponse {
     Refused(Refusal),
     /// All rows of a scan.
     Page(Box<ScanPage>),
+    /// A turn was granted.
+    Turn(Box<Granted>),
 }
 
 /// Metadata of every unary request.

@@ -123,6 +123,9 @@ pub const LEVELS: &[(Level, &[&str])] = &[
         &[
             "the ledger of failures and removals in the masters' state, and `PenalizeNode` in their log",
             "undraining a node that is not drained, to clear its failures",
+            "prepares without the locks of the keys that their effects name, and decisions with more \
+             than 256 parts",
+            "turns that deliver uncommitted rows, and the vote for a stalled lock",
         ],
     ),
 ];

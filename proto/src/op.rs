@@ -7,6 +7,7 @@ use bytes::Bytes;
 use crate::batch::Batch;
 use crate::ids::{RequestNo, Seq, SessionId, SlotNo};
 use crate::internal::transaction::Transaction;
+use crate::internal::turn::{Token, TurnRequest};
 use crate::restore::RestoredRow;
 
 /// A condition on a key, in a compare-and-swap or a batch.
@@ -70,7 +71,7 @@ pub struct RequestId {
     pub no: RequestNo,
 }
 
-/// A state-changing request that the head executes and logs.
+/// A request that the head executes. All but a turn change the state, and are logged.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Command {
     /// A write to one key.
@@ -94,6 +95,8 @@ pub enum Command {
     /// Writes those of the rows whose keys do not exist, with their own versions (rule V2). The
     /// keys strictly ascend.
     LoadRows(Vec<RestoredRow>),
+    /// Waits for a turn on some keys (rule Q2).
+    Turn(Box<TurnRequest>),
 }
 
 impl Command {
@@ -106,6 +109,7 @@ impl Command {
                 batch.keys_read().next().is_some()
             }
             Self::LoadRows(_) => true,
+            Self::Turn(turn) => !turn.delivered().is_empty(),
             Self::OpenSession | Self::CloseSession(_) | Self::RaiseVersions(_) => false,
         }
     }
@@ -168,6 +172,8 @@ pub enum Outcome {
     },
     /// The session was closed.
     SessionClosed,
+    /// A turn was granted. This outcome is neither logged nor stored.
+    Granted(Token),
 }
 
 impl Outcome {

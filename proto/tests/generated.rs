@@ -28,10 +28,12 @@ const FILES: [&str; 10] = [
 ];
 
 /// Rare and large variants. Unboxed, they would enlarge every request and response of a pipe.
-const BOXED: [&str; 3] = [
+const BOXED: [&str; 5] = [
     "Request.op.batch",
     "Request.op.cas",
+    "Request.op.turn",
     "Response.result.error",
+    "Response.result.turn",
 ];
 
 fn generate(sources: &Path, out: &Path) -> Result<(), Box<dyn Error>> {

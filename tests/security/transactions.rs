@@ -1,10 +1,14 @@
 //! Grants on the keys and ranges of a transaction or a consistent scan, whose other shards trust
 //! the first.
 
+use std::time::Duration;
+
+use catena_client::internal::{Claim, Contender};
 use catena_client::{Batch, BatchOutcome, Client, Expect, KeyRange, SecurityFailure};
 use catena_proto::errors::Reason;
 use catena_proto::wire;
-use catena_testkit::wait_until;
+use catena_testkit::{WAIT_TIMEOUT, wait_until};
+use tokio::time::Instant;
 
 use crate::client::reason;
 use crate::cluster::{NODES, SecureCluster};
@@ -63,7 +67,31 @@ async fn transactions_and_consistent_scans_need_the_grants_on_every_key_and_rang
         }
     }
     assert_eq!(cluster.admin("get b/count"), count.to_string());
+    turn_holds_only_what_its_user_may_write(&cluster, &client).await;
     scan_needs_its_grant_until_it_ends(&cluster, &client, &token).await;
+}
+
+async fn turn_holds_only_what_its_user_may_write(cluster: &SecureCluster, client: &Client) {
+    let take = async |writes: &[&'static str], reads: &[&'static str]| {
+        let claim = Claim {
+            writes: writes.iter().map(|key| (*key).into()).collect(),
+            reads: reads.iter().map(|key| (*key).into()).collect(),
+            ranges: Vec::new(),
+        };
+        let (now, work) = (Instant::now(), Duration::from_secs(2));
+        let mut contender = Contender::new(now);
+        (contender.take_turn(client, &claim, work, now + WAIT_TIMEOUT)).await
+    };
+    assert!(take(&["r/x"], &[]).await.is_none() && take(&["w/x"], &["w/x"]).await.is_none());
+    let waits = || {
+        let of_node = |node| cluster.metric(node, "transaction_lock_waits_total");
+        NODES.into_iter().filter_map(of_node).sum::<i64>()
+    };
+    let turn = take(&["w/x"], &["r/x"]).await.expect("a turn");
+    let before = waits();
+    cluster.admin("put r/x 1");
+    assert_eq!(waits(), before, "a reader has delayed a writer");
+    drop(turn);
 }
 
 async fn scan_needs_its_grant_until_it_ends(cluster: &SecureCluster, client: &Client, token: &str) {

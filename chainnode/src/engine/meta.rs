@@ -383,7 +383,7 @@ pub(super) fn encode_slot(row: &SlotRow) -> Vec<u8> {
             buf.put_u64_le(actual.unwrap_or(Seq::ZERO).get());
         }
         // Outcomes that were added later use the log's encoding.
-        outcome @ Outcome::Otherwise { .. } => {
+        outcome @ (Outcome::Otherwise { .. } | Outcome::Granted(_)) => {
             buf.put_u8(AS_LOGGED);
             let mut logged = BytesMut::new();
             encode_outcome(&outcome, &mut logged);

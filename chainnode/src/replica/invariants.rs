@@ -12,8 +12,7 @@ impl Replica {
     // A function of its own, so that a profile shows its cost.
     #[inline(never)]
     pub fn check_invariants(&self) {
-        #[cfg(feature = "mutants")]
-        if self.mutant.is_some() {
+        if self.is_mutant() {
             // A mutant must be caught by its visible effects, not by a nearby assertion.
             return;
         }
@@ -63,6 +62,7 @@ impl Replica {
                 "C2, L2: a fenced replica is never in sync"
             );
         }
+        (self.transactions).check_invariants(self.is_head(), self.log.last());
         if self.down.has_successor() {
             assert!(
                 self.sync.is_in_sync(),

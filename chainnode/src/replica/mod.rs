@@ -379,6 +379,15 @@ impl Replica {
         }
     }
 
+    /// Returns true if any mutant is active.
+    #[inline]
+    const fn is_mutant(&self) -> bool {
+        #[cfg(feature = "mutants")]
+        return self.mutant.is_some();
+        #[cfg(not(feature = "mutants"))]
+        false
+    }
+
     /// Returns the protocol level that every process of the cluster supports.
     ///
     /// Check it before creating a record or message that a later release introduced:

@@ -161,5 +161,15 @@ catena_proto::named! {
         EngineAwaitedByLastCopy = "engine-awaited-by-last-copy",
         /// CRAQ: a page checks the newest pending write of its range, not the first in scan order.
         PageChecksNewestPending = "page-checks-newest-pending",
+        /// Q2: a write does not wait for a granted turn.
+        WriteIgnoresTurn = "write-ignores-turn",
+        /// Q2: a turn lasts until its batch arrives, however long that takes.
+        TurnNeverEnds = "turn-never-ends",
+        /// Q4: a head trusts the versions that an earlier head has delivered before their commit.
+        TurnTrustsLostRows = "turn-trusts-lost-rows",
+        /// Q6: a request that waits behind a stalled lock blocks its other keys.
+        StallSpreads = "stall-spreads",
+        /// Q7: each transaction finds an unavailable shard by itself, with its other keys locked.
+        ObstaclesForgotten = "obstacles-forgotten",
     }
 }

@@ -11,7 +11,6 @@
 //! - [`watch`]: watch positions and resume tokens.
 
 pub mod budget;
-pub(crate) mod contention;
 mod mutant;
 pub(crate) mod refusals;
 pub mod retry;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::op::Expect;
 
+use crate::turn::Claim;
 use crate::{Batch, Value};
 
 /// The reads and the buffered writes of one run. `None` is a missing or deleted key.
@@ -18,6 +19,12 @@ pub(super) struct Footprint {
     /// Disjoint ranges that had no keys other than those in `reads`.
     ranges: Vec<KeyRange>,
     writes: BTreeMap<Bytes, Option<Value>>,
+    /// The ranges that the scans have asked for, also beyond their limits.
+    requested: Vec<KeyRange>,
+    /// The rows of this run's turn that it has not read yet.
+    delivered: BTreeMap<Bytes, Option<Value>>,
+    /// True once it has read one. Such a row may not be committed.
+    has_unconfirmed_row: bool,
 }
 
 /// The part of a scan that the transaction sees.
@@ -28,6 +35,27 @@ pub(super) struct Scanned {
 }
 
 impl Footprint {
+    /// Returns the footprint of a run that has got these rows with its turn.
+    pub(super) fn with_delivered(delivered: BTreeMap<Bytes, Option<Value>>) -> Self {
+        Self {
+            delivered,
+            ..Self::default()
+        }
+    }
+
+    /// Reads `key` from the rows of the turn if it can. Returns false if it must still be read.
+    pub(super) fn try_read(&mut self, key: &Bytes) -> bool {
+        if self.get(key).is_some() {
+            return true;
+        }
+        let Some(row) = self.delivered.remove(key) else {
+            return false;
+        };
+        self.has_unconfirmed_row = true;
+        self.record_read(key.clone(), row);
+        true
+    }
+
     /// Returns the state of `key` in this transaction, or `None` if it must be read first.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<&Value>> {
         match self.writes.get(key).or_else(|| self.reads.get(key)) {
@@ -86,22 +114,24 @@ impl Footprint {
         for (key, row) in stored.into_iter().filter(|(key, _)| covered.contains(key)) {
             self.record_read(key, Some(row));
         }
-        self.record_range(covered.clone());
+        add_range(&mut self.ranges, covered.clone());
         Scanned { rows, covered }
     }
 
-    /// Adds a range, joined with those that it touches, because a batch has few ranges.
-    fn record_range(&mut self, mut range: KeyRange) {
-        let reaches = |a: &KeyRange, b: &KeyRange| a.end.as_ref().is_none_or(|end| *end >= b.start);
-        self.ranges.retain(|other| {
-            let touches = reaches(&range, other) && reaches(other, &range);
-            if touches {
-                range.start = (&range.start).min(&other.start).clone();
-                range.end = (range.end.take().zip(other.end.clone())).map(|(a, b)| a.max(b));
-            }
-            !touches
-        });
-        self.ranges.push(range);
+    /// Records the range that a scan asks for.
+    pub(super) fn record_request(&mut self, range: KeyRange) {
+        add_range(&mut self.requested, range);
+    }
+
+    /// Returns the keys that another run will probably use. A scan with a limit counts with its whole
+    /// range, because the rows that it finds may be others by then.
+    pub(super) fn claim(&self) -> Claim {
+        let is_outside = |key: &&Bytes| !self.requested.iter().any(|range| range.contains(key));
+        Claim {
+            writes: self.writes.keys().cloned().collect(),
+            reads: self.reads.keys().filter(is_outside).cloned().collect(),
+            ranges: self.requested.clone(),
+        }
     }
 
     /// Forgets the writes, so that the commit only validates the reads.
@@ -110,9 +140,10 @@ impl Footprint {
     }
 
     /// Returns the batch that validates the reads and applies the writes, or `None` if there is no
-    /// write and at most one read, which was atomic by itself.
+    /// write and at most one linearizable read, which was atomic by itself.
     pub(super) fn into_batch(self) -> Option<Batch> {
-        if self.writes.is_empty() && self.ranges.is_empty() && self.reads.len() <= 1 {
+        let is_atomic = self.ranges.is_empty() && self.reads.len() <= 1;
+        if self.writes.is_empty() && is_atomic && !self.has_unconfirmed_row {
             return None;
         }
         let ranges = self.ranges.into_iter();
@@ -130,6 +161,20 @@ impl Footprint {
         }
         Some(batch)
     }
+}
+
+/// Adds a range, joined with those that it touches, because a batch has few ranges.
+fn add_range(ranges: &mut Vec<KeyRange>, mut range: KeyRange) {
+    let reaches = |a: &KeyRange, b: &KeyRange| a.end.as_ref().is_none_or(|end| *end >= b.start);
+    ranges.retain(|other| {
+        let touches = reaches(&range, other) && reaches(other, &range);
+        if touches {
+            range.start = (&range.start).min(&other.start).clone();
+            range.end = (range.end.take().zip(other.end.clone())).map(|(a, b)| a.max(b));
+        }
+        !touches
+    });
+    ranges.push(range);
 }
 
 /// Returns the part of `range` that a scan has passed when it returns `last`.
@@ -226,11 +271,11 @@ mod tests {
 
     #[test]
     fn only_ranges_that_touch_are_joined() {
-        let mut footprint = Footprint::default();
+        let mut ranges = Vec::new();
         for (start, end) in [("a", "c"), ("x", "y"), ("e", "g"), ("c", "e")] {
-            footprint.record_range(range(start, end));
+            add_range(&mut ranges, range(start, end));
         }
-        assert_eq!(footprint.ranges, [range("x", "y"), range("a", "g")]);
+        assert_eq!(ranges, [range("x", "y"), range("a", "g")]);
     }
 
     #[test]
@@ -238,5 +283,29 @@ mod tests {
         let mut footprint = Footprint::default();
         footprint.record_read("a".into(), Some(row(1)));
         assert_eq!(footprint.into_batch(), None);
+    }
+
+    #[test]
+    fn row_of_a_turn_is_validated_even_alone_and_only_if_it_is_read() {
+        let rows = ["a", "b"].map(|key| (Bytes::from(key), Some(row(1))));
+        let mut footprint = Footprint::with_delivered(rows.into());
+        assert!(footprint.try_read(&"a".into()) && !footprint.try_read(&"c".into()));
+        let expected = Batch::new().expect("a", version(1));
+        assert_eq!(footprint.into_batch(), Some(expected));
+    }
+
+    #[test]
+    fn claim_has_the_whole_range_of_a_limited_scan() {
+        let mut footprint = Footprint::default();
+        footprint.record_request(range("a", "z"));
+        scan(&mut footprint, &["b", "d"], 1, false);
+        footprint.write("b".into(), None);
+        footprint.record_read("zz".into(), None);
+        let expected = Claim {
+            writes: ["b".into()].into(),
+            reads: ["zz".into()].into(),
+            ranges: vec![range("a", "z")],
+        };
+        assert_eq!(footprint.claim(), expected);
     }
 }

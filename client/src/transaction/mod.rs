@@ -1,9 +1,9 @@
 //! Interactive transactions: a closure reads and buffers writes, and one batch then validates the
-//! reads and applies the writes. Nodes keep no state for a transaction until that batch.
+//! reads and applies the writes. After a conflict, the next run first takes a turn on the same keys.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: the deadline, and delays after conflicts"
+    reason = "runtime: the deadline, and the duration of a run"
 )]
 
 mod footprint;
@@ -14,10 +14,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use self::footprint::{Footprint, Scanned, up_to};
 use crate::limits::TRANSACTION_SCAN_ROWS_MAX;
+use crate::turn::{Claim, Contender, Turn};
 use crate::{
     BatchOutcome, Cause, Client, Consistency, Error, KeyRange, ScanRange, ScanRow, Seq, ShardId,
     Value,
@@ -39,8 +40,12 @@ impl Client {
     ///
     /// If `body` returns `Ok`, its writes are applied atomically; otherwise none is. If anything
     /// that it has read has changed by then, `body` runs again, so it must have no other effects.
-    /// A run may see rows that never existed together, but the result of such a run is never
-    /// returned, not even an error. All reads and writes must fit in one [`Batch`](crate::Batch).
+    /// A run may see rows that never existed together or are never committed, but the result of
+    /// such a run is never returned, not even an error. All reads and writes must fit in one
+    /// [`Batch`](crate::Batch).
+    ///
+    /// After a conflict, other writes of the same keys wait for the next run, for up to 2.5 s. So do
+    /// those that `body` itself makes outside the transaction.
     ///
     /// ```no_run
     /// # async fn example(client: catena_client::Client) -> Result<(), catena_client::Error> {
@@ -65,35 +70,32 @@ impl Client {
         E: From<Error>,
         F: Future<Output = Result<T, E>>,
     {
-        let (shared, began) = (self.shared(), Instant::now());
-        let env = shared.topology.env();
-        let (timeout, random) = (env.options.timeout, || env.seeds.next() as u16);
-        let mut delay = (shared.contention.lock()).first_delay(shared.uptime(), random());
+        let (began, timeout) = (Instant::now(), self.shared().topology.env().options.timeout);
+        let (mut contender, mut turn) = (Contender::new(began), None::<Turn>);
         let mut conflicts = 0_u64;
         loop {
-            if !delay.is_zero() {
-                sleep(delay).await;
-            }
             let run_began = Instant::now();
+            let delivered = turn.as_ref().map(|turn| turn.rows().clone());
+            let footprint = Footprint::with_delivered(delivered.unwrap_or_default());
             let transaction = Transaction {
                 client: self.clone(),
-                footprint: Arc::default(),
+                footprint: Arc::new(Mutex::new(footprint)),
             };
             let result = body(transaction.clone()).await;
-            if transaction.commit(result.is_ok()).await? {
-                shared.contention.lock().committed(shared.uptime());
+            let work = run_began.elapsed();
+            let Some(claim) = transaction.commit(result.is_ok(), turn.take()).await? else {
                 return result;
-            }
+            };
             conflicts += 1;
-            let (took, age) = (run_began.elapsed(), began.elapsed());
-            delay = (shared.contention.lock()).conflicted(shared.uptime(), took, age, random());
-            if age >= timeout {
+            if began.elapsed() < timeout {
+                turn = Box::pin(contender.take_turn(self, &claim, work, began + timeout)).await;
+            }
+            if turn.is_none() && began.elapsed() >= timeout {
                 let why =
                     format!("other writes changed what the transaction read, {conflicts} times");
                 let (after, last) = (timeout, Some(why));
                 return Err(Error::Failed(Cause::TimedOut { after, last }).into());
             }
-            delay = delay.min(timeout - age);
         }
     }
 }
@@ -121,7 +123,7 @@ impl Transaction {
 
     async fn read(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Value>>, Error> {
         let mut unread = keys.clone();
-        unread.retain(|key| self.footprint.lock().get(key).is_none());
+        unread.retain(|key| !self.footprint.lock().try_read(key));
         let rows = (self.client).get_many(unread.clone(), Consistency::Linearizable);
         let rows = rows.await?;
         let mut footprint = self.footprint.lock();
@@ -143,6 +145,9 @@ impl Transaction {
         let limit = (limit.unwrap_or(usize::MAX)).min(TRANSACTION_SCAN_ROWS_MAX + 1);
         let (start, end) = (range.start, range.end);
         let (mut rest, mut rows) = (KeyRange { start, end }, Vec::new());
+        if limit > 0 && !rest.is_empty() {
+            self.footprint.lock().record_request(rest.clone());
+        }
         while rows.len() < limit && !rest.is_empty() {
             let part = self.scan_part(rest.clone(), limit - rows.len(), range.reverse);
             let part = part.await?;
@@ -231,18 +236,24 @@ impl Transaction {
         self.footprint.lock().write(key, Some(row));
     }
 
-    /// Validates the reads, and applies the writes if `has_succeeded`. Returns false on conflict.
-    async fn commit(self, has_succeeded: bool) -> Result<bool, Error> {
+    /// Validates the reads, and applies the writes if `has_succeeded`. After a conflict, returns the
+    /// keys that the run has used.
+    async fn commit(self, has_succeeded: bool, turn: Option<Turn>) -> Result<Option<Claim>, Error> {
         let mut footprint = std::mem::take(&mut *self.footprint.lock());
+        let claim = footprint.claim();
         if !has_succeeded {
             footprint.discard_writes();
         }
-        let Some(batch) = footprint.into_batch() else {
-            return Ok(true);
+        let Some(mut batch) = footprint.into_batch() else {
+            return Ok(None);
         };
+        if let Some(turn) = turn {
+            batch = turn.end_with(batch);
+        }
         let is_read_only = batch.is_read_only();
         match self.client.batch(batch).await {
-            Ok(response) => Ok(matches!(response.done, BatchOutcome::Written(_))),
+            Ok(response) if matches!(response.done, BatchOutcome::Written(_)) => Ok(None),
+            Ok(_) => Ok(Some(claim)),
             // Like any read, a validation has no effect, whether or not it was executed.
             Err(Error::Unknown(cause)) if is_read_only => Err(Error::Failed(cause)),
             Err(error) => Err(error),

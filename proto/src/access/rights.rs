@@ -142,6 +142,14 @@ impl Rights {
         granted.any(|granted| granted.overlap(range).is_some())
     }
 
+    pub(crate) fn may_write(&self, key: &[u8]) -> bool {
+        self.write.containing(key).is_some()
+    }
+
+    pub(crate) fn may_write_all(&self, range: &KeyRange) -> bool {
+        self.write.check_range(range).is_ok()
+    }
+
     /// Checks that the grants cover every key that `action` may read or write.
     ///
     /// # Errors
@@ -165,6 +173,14 @@ impl Rights {
             Action::Command(Command::Transaction(transaction)) => {
                 self.check_batch(&transaction.batch)?;
                 let mut ranges = transaction.ranges.iter();
+                ranges.try_for_each(|range| self.read.check_range(range))
+            }
+            // The turn is then restricted to the keys that the caller may write.
+            Action::Command(Command::Turn(turn)) => {
+                turn.writes()
+                    .try_for_each(|key| self.write.check_key(key))?;
+                (turn.reads.iter()).try_for_each(|key| self.read.check_key(key))?;
+                let mut ranges = turn.locks.ranges.iter();
                 ranges.try_for_each(|range| self.read.check_range(range))
             }
             Action::Command(Command::RaiseVersions(_) | Command::LoadRows(_)) => match self.admin {

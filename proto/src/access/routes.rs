@@ -139,6 +139,7 @@ routes! {
     "/catena.v1.Shards/SplitShard" Admin;
     "/catena.v1.Shards/ListKeepTogether" Monitor;
     "/catena.v1.Shards/ChangeKeepTogether" Admin;
+    "/catena.v1.Turns/Take" Data;
     "/catena.v1.Restore/RaiseVersions" Admin;
     "/catena.v1.Restore/LoadRows" Admin;
     "/catena.v1.Audit/RecordOperation" Data;

@@ -6,7 +6,8 @@ use super::expect::expect;
 use super::transaction_record::span_in;
 use super::{ParseError, elements, invalid, key, one_of, value};
 use crate::batch::{Batch, Change, ChangeOp, Condition};
-use crate::internal::transaction::{RANGES_MAX, Transaction};
+use crate::internal::transaction::{RANGES_MAX, SHARDS_MAX, Transaction};
+use crate::internal::turn::{Queueing, Turn};
 use crate::op::Command;
 use crate::range::KeyRange;
 use crate::wire::batch_condition::Expect as WireExpect;
@@ -50,6 +51,8 @@ impl From<Batch> for wire::Batch {
             otherwise: batch.otherwise.into_iter().map(Into::into).collect(),
             reads: batch.reads,
             across_shards: false,
+            turns: Vec::new(),
+            no_wait: false,
         }
     }
 }
@@ -86,7 +89,10 @@ impl From<Transaction> for wire::Batch {
         batch
             .conditions
             .extend(transaction.ranges.into_iter().map(condition));
-        batch.across_shards = true;
+        let queueing = transaction.queueing.map(|boxed| *boxed).unwrap_or_default();
+        batch.across_shards = !queueing.within_one_shard;
+        batch.turns = queueing.turns.into_iter().map(Into::into).collect();
+        batch.no_wait = queueing.no_wait;
         batch
     }
 }
@@ -104,8 +110,13 @@ impl TryFrom<wire::Batch> for Transaction {
 /// Parses a transaction without the limits on its total. The bounds of a shard can make one part
 /// slightly larger than the whole.
 pub(super) fn part(mut from: wire::Batch) -> Result<Transaction, ParseError> {
-    let is_range =
-        |last: &mut wire::BatchCondition| matches!(last.expect, Some(WireExpect::NoOtherKeys(_)));
+    let queueing = queueing(&mut from)?;
+    let has_ranges = queueing
+        .as_ref()
+        .is_none_or(|queueing| !queueing.within_one_shard);
+    let is_range = |last: &mut wire::BatchCondition| {
+        has_ranges && matches!(last.expect, Some(WireExpect::NoOtherKeys(_)))
+    };
     let mut ranges = Vec::new();
     while let Some(wire::BatchCondition {
         key: start_key,
@@ -118,12 +129,36 @@ pub(super) fn part(mut from: wire::Batch) -> Result<Transaction, ParseError> {
     Ok(Transaction {
         ranges: elements("no_other_keys", ranges, RANGES_MAX, span_in)?.into(),
         batch: unchecked(from)?,
+        queueing,
     })
 }
 
-/// Parses a batch as the command that its flag selects.
+/// Takes the options for the queues out of a batch, if it has any.
+fn queueing(from: &mut wire::Batch) -> Result<Option<Box<Queueing>>, ParseError> {
+    if from.turns.is_empty() && !from.no_wait {
+        return Ok(None);
+    }
+    // Q4: a condition may fail only because its turn was lost.
+    if !from.turns.is_empty() && !from.otherwise.is_empty() {
+        let why = "a batch with `turns` cannot have `otherwise` changes; remove one";
+        return Err(invalid("turns", why));
+    }
+    let turns = std::mem::take(&mut from.turns);
+    Ok(Some(Box::new(Queueing {
+        turns: elements("turns", turns, SHARDS_MAX, Turn::try_from)?,
+        no_wait: from.no_wait,
+        within_one_shard: !from.across_shards,
+    })))
+}
+
+/// Returns true if a batch has a field that only a [`Transaction`] holds.
+pub(super) const fn is_transaction(batch: &wire::Batch) -> bool {
+    batch.across_shards || batch.no_wait || !batch.turns.is_empty()
+}
+
+/// Parses a batch as the command that its options select.
 pub(super) fn command(from: wire::Batch) -> Result<Command, ParseError> {
-    if from.across_shards {
+    if is_transaction(&from) {
         from.try_into().map(Command::Transaction)
     } else {
         from.try_into().map(Command::Batch)

@@ -11,6 +11,7 @@ use crate::call::{
 };
 use crate::config::KeyRange;
 use crate::ids::{ClusterId, RequestNo, Seq, SessionId, ShardId, SlotNo};
+use crate::internal::SEEN_ALL;
 use crate::op::{RequestId, Row};
 use crate::{limits, wire};
 
@@ -105,6 +106,12 @@ impl From<StaleBound> for wire::Stale {
     }
 }
 
+/// Parses the bound of a read. Only a linearizable read is sure to follow a write without a position.
+pub(super) fn stale_bound(from: Option<wire::Stale>) -> Option<StaleBound> {
+    let bounded = from.filter(|stale| stale.seen_seq != SEEN_ALL);
+    bounded.map(StaleBound::from)
+}
+
 impl From<wire::Stale> for StaleBound {
     fn from(from: wire::Stale) -> Self {
         Self {
@@ -131,7 +138,7 @@ impl TryFrom<wire::GetRequest> for GetCall {
         Ok(Self {
             header: header(from.header)?,
             key: key(from.key)?,
-            stale: from.stale.map(StaleBound::from),
+            stale: stale_bound(from.stale),
         })
     }
 }
@@ -204,7 +211,7 @@ impl TryFrom<wire::ScanRequest> for ScanCall {
             },
             limit: (from.limit > 0).then_some(from.limit),
             reverse: from.reverse,
-            stale: from.stale.map(StaleBound::from),
+            stale: stale_bound(from.stale),
             keys_only: from.keys_only,
             one_moment: from.one_moment,
         })
@@ -238,7 +245,7 @@ impl TryFrom<wire::DeleteRangeRequest> for DeleteRangeCall {
 /// A key or the header is invalid, or there are too many keys.
 pub fn get_calls(from: wire::GetManyRequest) -> Result<Vec<GetCall>, ParseError> {
     let header = header(from.header)?;
-    let stale = from.stale.map(StaleBound::from);
+    let stale = stale_bound(from.stale);
     elements("keys", from.keys, limits::GET_MANY_KEYS_MAX, |name| {
         Ok(GetCall {
             header,

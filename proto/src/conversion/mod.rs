@@ -19,6 +19,7 @@ mod split_policy;
 mod state_page;
 mod transaction_message;
 mod transaction_record;
+mod turn;
 pub mod watch;
 pub mod write;
 

@@ -6,14 +6,15 @@ use bytes::Bytes;
 
 use super::batch::{command, left, left_ms};
 use super::expect::expect;
-use super::kv::{bound, request};
+use super::kv::{bound, request, stale_bound};
 use super::{ParseError, invalid, key, one_of, value};
-use crate::call::{Call, CallBody, CallId, CallResponse, Freshness, StaleBound};
+use crate::call::{Call, CallBody, CallId, CallResponse, Freshness};
 use crate::call::{Header, ScanCall};
 use crate::config::KeyRange;
 use crate::errors::Refusal;
 use crate::ids::{Epoch, Seq, SessionId, ShardId};
 use crate::internal::SHORT_SCAN_ROWS_MAX;
+use crate::internal::turn::TurnRequest;
 use crate::op::{Command, Outcome, Row, WriteOp};
 use crate::wire;
 
@@ -53,6 +54,7 @@ impl From<Call> for wire::Request {
                     Command::Transaction(transaction) => Op::Batch(Box::new(transaction.into())),
                     Command::OpenSession => Op::OpenSession(wire::PipeOpenSession {}),
                     Command::CloseSession(id) => Op::CloseSession(id.get()),
+                    Command::Turn(turn) => Op::Turn(Box::new((*turn).into())),
                     // A pipe has no such operations, and a node refuses a request without one.
                     Command::RaiseVersions(_) | Command::LoadRows(_) => return Self::default(),
                 }
@@ -97,12 +99,12 @@ impl TryFrom<wire::Request> for Call {
     fn try_from(from: wire::Request) -> Result<Self, ParseError> {
         use wire::request::Op;
         let members = "`get`, `put`, `delete`, `cas`, `increment`, `append`, `open_session`, \
-                       `close_session`, `batch` or `scan`";
+                       `close_session`, `batch`, `scan` or `turn`";
         let op = one_of("op", from.op, members)?;
         let body = match op {
             Op::Get(get) => CallBody::Get {
                 key: key(from.key)?,
-                stale: get.stale.map(StaleBound::from),
+                stale: stale_bound(get.stale),
             },
             Op::Scan(scan) => CallBody::Scan(Box::new(parse_scan(from.key, scan)?)),
             Op::OpenSession(_) => CallBody::Command {
@@ -113,6 +115,13 @@ impl TryFrom<wire::Request> for Call {
                 request: None,
                 command: Command::CloseSession(SessionId::new(id)),
             },
+            Op::Turn(turn) => {
+                let (_, turn) = <(Header, TurnRequest)>::try_from(*turn)?;
+                CallBody::Command {
+                    request: None,
+                    command: Command::Turn(Box::new(turn)),
+                }
+            }
             Op::Batch(batch) => CallBody::Command {
                 request: request(from.session)?,
                 command: command(*batch)?,
@@ -149,7 +158,7 @@ fn parse_scan(start: Bytes, scan: wire::PipeScan) -> Result<ScanCall, ParseError
         },
         limit: Some(limit),
         reverse: scan.reverse,
-        stale: scan.stale.map(StaleBound::from),
+        stale: stale_bound(scan.stale),
         keys_only: scan.keys_only,
         one_moment: false,
     })
@@ -170,7 +179,12 @@ fn parse_write_op(op: wire::request::Op) -> Result<WriteOp, ParseError> {
         Op::Append(suffix) => WriteOp::Append {
             suffix: value("append", suffix)?,
         },
-        Op::Get(_) | Op::OpenSession(_) | Op::CloseSession(_) | Op::Batch(_) | Op::Scan(_) => {
+        Op::Get(_)
+        | Op::OpenSession(_)
+        | Op::CloseSession(_)
+        | Op::Batch(_)
+        | Op::Scan(_)
+        | Op::Turn(_) => {
             return Err(ParseError::Missing("op"));
         }
     })
@@ -195,6 +209,7 @@ pub fn response(id: CallId, response: CallResponse) -> wire::Response {
         CallResponse::Outcome(outcome) => Wire::Outcome(outcome.into()),
         CallResponse::Refused(refusal) => Wire::Error(Box::new((&refusal).into())),
         CallResponse::Page(page) => Wire::Page((*page).into()),
+        CallResponse::Turn(granted) => Wire::Turn(Box::new((*granted).into())),
     };
     wire::Response {
         id: id.get(),
@@ -229,5 +244,6 @@ pub fn parse_response(result: Option<wire::response::Result>) -> Result<CallResp
         Wire::Outcome(outcome) => CallResponse::Outcome(Outcome::try_from(outcome)?),
         Wire::Error(error) => CallResponse::Refused(Refusal::from(*error)),
         Wire::Page(page) => CallResponse::Page(Box::new(page.try_into()?)),
+        Wire::Turn(granted) => CallResponse::Turn(Box::new((*granted).try_into()?)),
     })
 }

@@ -127,6 +127,12 @@ fn vote_out(vote: Vote) -> part_vote::Vote {
         Vote::DiskFull(node) => return part_vote::Vote::DiskFull(node.get()),
         Vote::LogFull(node) => return part_vote::Vote::LogFull(node.get()),
         Vote::Conflict(awaited) => return part_vote::Vote::Conflict(awaited.get()),
+        Vote::Stalled { awaited, key } => {
+            return part_vote::Vote::Stalled(wire::PartStalled {
+                awaited_shard_id: awaited.get(),
+                key,
+            });
+        }
         Vote::Unavailable => PartRefusal::Unavailable,
         Vote::Overloaded => PartRefusal::Overloaded,
         Vote::ReadsTooLarge => PartRefusal::ReadsTooLarge,
@@ -153,6 +159,10 @@ fn vote_in(from: part_vote::Vote) -> Result<Vote, ParseError> {
         part_vote::Vote::DiskFull(node) => Vote::DiskFull(NodeId::new(node)),
         part_vote::Vote::LogFull(node) => Vote::LogFull(NodeId::new(node)),
         part_vote::Vote::Conflict(awaited) => Vote::Conflict(ShardId::new(awaited)),
+        part_vote::Vote::Stalled(stalled) => Vote::Stalled {
+            awaited: ShardId::new(stalled.awaited_shard_id),
+            key: bound("key", stalled.key)?,
+        },
         part_vote::Vote::Refused(refusal) => match PartRefusal::try_from(refusal) {
             Ok(PartRefusal::Overloaded) => Vote::Overloaded,
             Ok(PartRefusal::ReadsTooLarge) => Vote::ReadsTooLarge,

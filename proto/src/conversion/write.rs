@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::batch::{bounded_ttl, left, left_ms};
+use super::batch::{bounded_ttl, is_transaction, left, left_ms};
 use super::expect::expect;
 use super::kv::{header, request};
 use super::{ParseError, counted, invalid, key, value};
 use crate::batch::{Batch, Change, ChangeOp, Condition};
 use crate::call::{BatchCall, WriteCall, WriteResponse};
 use crate::ids::{Seq, SessionId, ShardId};
+use crate::internal::SEEN_ALL;
 use crate::internal::transaction::TransactionCall;
 use crate::op::{Expect, Outcome, Row, WriteOp};
 use crate::{limits, wire};
@@ -283,7 +284,7 @@ impl TryFrom<wire::BatchRequest> for WriteOrBatch {
     type Error = ParseError;
 
     fn try_from(mut from: wire::BatchRequest) -> Result<Self, ParseError> {
-        let Some(batch) = from.batch.take_if(|batch| batch.across_shards) else {
+        let Some(batch) = from.batch.take_if(|batch| is_transaction(batch)) else {
             return from.try_into().map(Self::Batch);
         };
         Ok(Self::Transaction(TransactionCall {
@@ -339,12 +340,16 @@ impl From<Outcome> for wire::Outcome {
             Outcome::ValueTooLarge => (Kind::ValueTooLarge, 0, 0),
             Outcome::SessionOpened { session } => (Kind::SessionOpened, session.get(), 0),
             Outcome::SessionClosed => (Kind::SessionClosed, 0, 0),
+            // A turn has its own response.
+            Outcome::Granted(_) => (Kind::Unspecified, 0, 0),
         };
+        let has_no_position = outcome.version() == Some(Seq::ZERO);
         Self {
             kind: kind.into(),
             version,
             number,
             actual_version,
+            seen_seq: if has_no_position { SEEN_ALL } else { 0 },
         }
     }
 }

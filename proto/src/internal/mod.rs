@@ -4,6 +4,7 @@ pub mod audit;
 pub mod keep_together;
 pub mod reachability;
 pub mod transaction;
+pub mod turn;
 
 use crate::access::{Grant, RESP_INTERNAL_PREFIX, Rights};
 use crate::limits::{BATCH_OPS_MAX, LARGE_BATCH_OP_BYTES};
@@ -18,6 +19,9 @@ pub const RESTORE_KEY: &str = "resp/internal/restore";
 /// A distance between positions that a shard covers only by a raise of its versions. It exceeds any
 /// number of writes that were acknowledged and then lost.
 pub const VERSION_MARGIN: u64 = 1_000_000_000_000;
+/// The `seen` bound that stands for a write without a position, and makes a read linearizable. No log
+/// reaches it, and JSON numbers hold it exactly.
+pub const SEEN_ALL: u64 = (1 << 53) - 1;
 /// Maximum limit of a scan on a pipe, in rows. More small rows would not fit into its response, and
 /// make up for the cost of a stream.
 pub const SHORT_SCAN_ROWS_MAX: u64 = 1000;

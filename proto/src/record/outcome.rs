@@ -35,6 +35,8 @@ pub fn encode_outcome(outcome: &Outcome, out: &mut impl BufMut) {
             put_varint(out, session.get());
         }
         Outcome::SessionClosed => out.put_u8(10),
+        // No decoder accepts this kind.
+        Outcome::Granted(_) => out.put_u8(0),
         Outcome::ConditionFailed { condition, actual } => {
             out.put_u8(11);
             put_varint(out, condition.into());

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_proto::call::Header;
 use catena_proto::ids::*;
 use catena_proto::internal::transaction::*;
+use catena_proto::internal::turn::{Queueing, Token, Turn, TurnRequest};
 use catena_proto::message::{Body, Message};
 use catena_proto::range::KeyRange;
 use catena_proto::record::{Effect, Effects, NewValue};
@@ -137,6 +139,48 @@ fn range_conditions_are_bounded_and_not_empty() {
     assert!(parsed(vec![span("b", Some("a"))]).is_err());
 }
 
+#[test]
+fn turns_round_trip_and_bad_ones_name_their_field() {
+    let request = TurnRequest::new(vec!["a".into()], vec!["b".into()], vec![span("x", None)]);
+    let request = request.expect("it names keys");
+    let sent = wire::TurnRequest::from(request.clone());
+    let parse = |sent| <(Header, TurnRequest)>::try_from(round_trip(sent)).map(|(_, turn)| turn);
+    assert_eq!(parse(sent.clone()), Ok(request.clone()));
+    let too_long = wire::TurnRequest {
+        hold_ms: 2501,
+        ..sent
+    };
+    for (bad, field) in [
+        (too_long, "hold_ms"),
+        (wire::TurnRequest::default(), "writes"),
+    ] {
+        let error = parse(bad).expect_err("it is invalid").to_string();
+        assert!(error.contains(field), "{error}");
+    }
+
+    let token = Token {
+        id: 1,
+        term: u64::MAX,
+        committed: Seq::new(3),
+    };
+    let transaction = Transaction {
+        ranges: [span("x", None)].into(),
+        queueing: Some(Box::new(Queueing {
+            turns: vec![Turn {
+                span: request.span,
+                token,
+            }],
+            no_wait: true,
+            ..Queueing::default()
+        })),
+        ..Transaction::default()
+    };
+    let mut batch = round_trip(wire::Batch::from(transaction.clone()));
+    assert_eq!(Transaction::try_from(batch.clone()), Ok(transaction));
+    batch.turns[0].token.truncate(23);
+    assert!(Transaction::try_from(batch).is_err());
+}
+
 proptest! {
     #[test]
     fn messages_round_trip(batch in batch(), row in row(), outcome in outcome()) {
@@ -152,6 +196,7 @@ proptest! {
             Vote::Prepared(prepared),
             Vote::Failed(failed),
             Vote::Conflict(ShardId::new(3)),
+            Vote::Stalled { awaited: ShardId::new(3), key: "k".into() },
             Vote::Unavailable,
             Vote::Overloaded,
             Vote::ReadsTooLarge,
@@ -165,7 +210,7 @@ proptest! {
                 attempt,
                 home: "h".into(),
                 part_no: 2,
-                part: Transaction { batch, ranges: [range.clone(), span("x", None)].into() },
+                part: Transaction { batch, ranges: [range.clone(), span("x", None)].into(), ..Transaction::default() },
                 age: Some(Duration::from_micros(8)),
                 stops_at_failure: true,
             }),

@@ -277,6 +277,19 @@ async fn plain_grpc_retry_runs_once(cluster: &Cluster, client: &Client) {
         let outcome = response.into_inner().outcome.unwrap();
         assert_eq!(outcome.kind(), wire::OutcomeKind::Written);
         assert_eq!(outcome.version, 0);
+        for key in keys {
+            let stale = wire::Stale {
+                lag_ms_max: 0,
+                seen_seq: outcome.seen_seq,
+            };
+            let get = wire::GetRequest {
+                key: key.into(),
+                stale: Some(stale).filter(|stale| stale.seen_seq > 0),
+                ..Default::default()
+            };
+            assert!(get.stale.is_some(), "the outcome has a bound for reads");
+            assert_eq!(kv.get(get).await.unwrap().into_inner().value, "1");
+        }
     }
     assert_eq!(values(client, &keys).await, ["1", "1", "1"]);
 }

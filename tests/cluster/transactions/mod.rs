@@ -6,4 +6,5 @@ mod recovery;
 mod restores;
 mod scans;
 mod transact;
+mod turns;
 mod upgrades;

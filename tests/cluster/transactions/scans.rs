@@ -279,3 +279,19 @@ fn beyond_64_shards_a_scan_is_refused_and_an_export_falls_back() {
     assert_eq!(to_stdout(&[]), (true, 13));
     assert_eq!(to_stdout(&["--snapshot"]), (false, 1));
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_batch_spans_more_than_256_shards() {
+    let keys = Vec::from_iter((1..=300).map(|no| format!("k{no:03}")));
+    let (_cluster, runtime, client) = start("1", "1", &keys.join(","));
+    let increment = |batch: Batch, key: &String| batch.increment(key.clone(), 1);
+    let batch = keys.iter().fold(Batch::new(), increment);
+    runtime.block_on(client.batch(batch)).unwrap();
+    let rows = client.get_many(keys, catena_client::Consistency::Linearizable);
+    let rows = runtime.block_on(rows).unwrap();
+    assert!(
+        rows.into_iter()
+            .all(|row| row.is_some_and(|row| row.value == "1"))
+    );
+}

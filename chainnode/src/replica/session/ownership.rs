@@ -45,7 +45,17 @@ impl Submission {
             }
             Command::Batch(batch) => fixed + batch.count() * size_of::<Change>() + batch.bytes(),
             Command::Transaction(whole) => {
-                fixed + whole.count() * size_of::<Change>() + whole.bytes()
+                fixed + whole.count() * size_of::<Change>() + whole.bytes() + whole.turn_bytes()
+            }
+            Command::Turn(turn) => {
+                let locks = turn.locks.keys.iter().map(|(key, _)| key);
+                let bounds = (turn.locks.ranges.iter())
+                    .flat_map(|range| range.end.iter().chain([&range.start]));
+                let keys = locks.chain(&turn.reads).chain(bounds);
+                fixed
+                    + keys
+                        .map(|key| size_of::<Change>() + key.len())
+                        .sum::<usize>()
             }
             Command::LoadRows(rows) => {
                 fixed + size_of_val(&rows[..]) + rows.iter().map(RestoredRow::bytes).sum::<usize>()

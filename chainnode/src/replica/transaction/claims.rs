@@ -61,28 +61,39 @@ impl<Owner: Copy + Eq> Claims<Owner> {
         self.keys.contains_key(key) || self.ranges.iter().any(|(_, range)| range.contains(key))
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.keys.is_empty() && self.ranges.is_empty()
+    }
+
     /// Returns the owners of the locks that conflict with `locks`, possibly several times.
-    pub(super) fn conflicts(&self, locks: &LockSet) -> impl Iterator<Item = Owner> {
+    pub(super) fn conflicts<'a>(&'a self, locks: &'a LockSet) -> impl Iterator<Item = Owner> {
+        self.conflicts_by_key(locks).map(|(_, owner)| owner)
+    }
+
+    /// Like [`Self::conflicts`], each with a key that both locks cover.
+    pub(super) fn conflicts_by_key<'a>(
+        &'a self,
+        locks: &'a LockSet,
+    ) -> impl Iterator<Item = (&'a Bytes, Owner)> {
         let on_keys = locks.keys.iter().flat_map(|(key, mode)| {
             let owners = self.keys.get(key).into_iter().flatten();
             let conflicting =
                 owners.filter(move |(_, held)| held.min(mode) == &LockMode::Exclusive);
-            conflicting.map(|(owner, _)| *owner)
+            conflicting.map(move |(owner, _)| (key, *owner))
         });
         let in_ranges = locks
             .ranges
             .iter()
             .flat_map(|range| self.exclusive_in(range));
-        let of_ranges = self.ranges.iter().filter(|(_, range)| {
+        let of_ranges = self.ranges.iter().filter_map(|(owner, range)| {
             let from = locks.keys.partition_point(|(key, _)| *key < range.start);
             let mut inside = locks.keys[from..]
                 .iter()
                 .take_while(|(key, _)| range.contains(key));
-            inside.any(|(_, mode)| *mode == LockMode::Exclusive)
+            let (key, _) = inside.find(|(_, mode)| *mode == LockMode::Exclusive)?;
+            Some((key, *owner))
         });
-        on_keys
-            .chain(in_ranges.map(|(_, owner)| owner))
-            .chain(of_ranges.map(|(owner, _)| *owner))
+        on_keys.chain(in_ranges).chain(of_ranges)
     }
 
     /// Returns the owners of exclusive locks on `key`.
@@ -116,27 +127,22 @@ fn exclusive<Owner: Copy>(owners: &[(Owner, LockMode)]) -> impl DoubleEndedItera
 /// T3: returns the locks of a batch: exclusive for the keys that either branch changes.
 pub(super) fn locks_of_batch(batch: &Batch, ranges: &[KeyRange]) -> LockSet {
     let changed = batch.changes.iter().chain(&batch.otherwise);
-    let changed = changed.map(|change| (change.key.clone(), LockMode::Exclusive));
-    let read = batch
-        .conditions
-        .iter()
-        .map(|op| &op.key)
-        .chain(&batch.reads);
-    let read = read.map(|key| (key.clone(), LockMode::Shared));
-    let mut keys: Vec<_> = changed.chain(read).collect();
-    keys.sort_unstable();
-    keys.dedup_by(|weaker, kept| weaker.0 == kept.0);
-    let ranges = ranges.to_vec();
-    LockSet { keys, ranges }
+    let checked = batch.conditions.iter().map(|condition| &condition.key);
+    LockSet::new(
+        changed.map(|change| &change.key),
+        checked.chain(&batch.reads),
+        ranges.to_vec(),
+    )
 }
 
-/// Returns the locks that a write within one shard must not conflict with.
+/// Returns the locks that a request within one shard must not conflict with.
 pub(super) fn locks_of(command: &Command) -> LockSet {
     match command {
         Command::Write { key, .. } => exclusive_locks([key]),
         Command::Batch(batch) => locks_of_batch(batch, &[]),
         Command::Transaction(transaction) => locks_of_batch(&transaction.batch, &[]),
         Command::LoadRows(rows) => exclusive_locks(rows.iter().map(|row| &row.key)),
+        Command::Turn(turn) => turn.locks.clone(),
         Command::OpenSession | Command::CloseSession(_) | Command::RaiseVersions(_) => {
             LockSet::default()
         }

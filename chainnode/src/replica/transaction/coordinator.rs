@@ -1,227 +1,35 @@
-//! The home's attempts to commit a transaction (rules T1, T2, T4 to T6).
-//!
-//! An attempt exists only in this head's memory. Removing it from [`Attempts`] without a decision is
-//! the abort: the messages that follow only spare the participants a query.
+//! The home's attempts to commit a transaction (rules T1, T2, T4 to T6), and its handling of shards
+//! and locks that keep failing them (Q7).
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::ids::{Origin, ShardId};
 use catena_proto::internal::batch_overhead_bytes;
-use catena_proto::internal::transaction::{
-    AttemptId, PreparePart, Transaction, TransactionBody, Verdict, Vote,
-};
+use catena_proto::internal::transaction::{AttemptId, SHARDS_AT_LEVEL_4_MAX, SHARDS_MAX, Vote};
 use catena_proto::level::Level;
 use catena_proto::limits;
-use catena_proto::op::{Command, RequestId};
-use catena_proto::range::printable;
+use catena_proto::op::Command;
 use catena_proto::time::Mono;
 
+use super::attempt::{Attempt, Progress};
 use super::io::TransactionOutput;
-use super::participant::PREPARE_WAIT;
+use super::obstacles::Obstacle;
 use super::parts::{Divide, DivideError, Part};
-use super::{OPERATION_BYTES, give_up_at};
+use super::{give_up_at, memory_of};
 use crate::replica::write::head::Batch;
 use crate::replica::{Mutant, Outputs, Refusal, Replica, Reply, Request, Submission};
 
-/// Maximum transactions that one head coordinates at a time.
+/// Maximum transactions that one head coordinates at a time. Those that wait for an obstacle get half
+/// of each limit.
 const ATTEMPTS_MAX: usize = 8192;
 /// Time for the votes of a first attempt. It doubles with each timeout, for slow disks and networks.
 const VOTE_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 pub(super) const VOTE_TIMEOUT_MAX: Duration = Duration::from_secs(4);
 /// Additional time for the votes, for each byte of a transaction: about 2 s for the largest.
 const VOTE_TIME_PER_BYTE: Duration = Duration::from_nanos(250);
-/// Delay of a vote or a timer, from which a refusal names that as its cause.
-const LATE_AFTER: Duration = Duration::from_millis(200);
-/// The longest part of a key that a refusal shows, in bytes.
-const KEY_SHOWN_BYTES_MAX: usize = 64;
-
-/// The transactions that this head coordinates, each with its current attempt.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Attempts {
-    by_no: BTreeMap<u64, Attempt>,
-    by_request: BTreeMap<RequestId, u64>,
-    bytes: usize,
-}
-
-#[derive(Clone, Debug)]
-pub(super) struct Attempt {
-    pub(super) id: AttemptId,
-    /// The client's request. Its command has moved to `transaction`.
-    pub(super) submission: Submission,
-    pub(super) transaction: Arc<Transaction>,
-    /// The parts in key order; empty until the transaction is divided.
-    pub(super) parts: Vec<(Part, Progress)>,
-    /// The arrival of the request.
-    since: Mono,
-    give_up_at: Mono,
-    /// The time at which the attempt fails without a further vote. It is over once this has passed.
-    timeout_at: Mono,
-    vote_timeout: Duration,
-    /// True after a conflict: the parts then wait for their locks, one after the other.
-    is_ordered: bool,
-    /// The start of the part that the last attempt could not reach; `None` after a conflict. This
-    /// attempt locks nothing else until that part has voted.
-    unreachable: Option<Bytes>,
-    /// The start of the part with the last conflict, and the refusal that describes that.
-    conflict: Option<(Bytes, Refusal)>,
-    /// The time at which the latest prepare was sent.
-    sent_at: Mono,
-    /// The memory of the transaction, and of the rows that its parts have read, in bytes.
-    bytes: usize,
-    found_bytes: usize,
-}
-
-/// The state of one part.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Progress {
-    Unsent,
-    Sent,
-    Voted(Vote),
-}
-
-impl Attempts {
-    #[inline]
-    pub(super) fn is_empty(&self) -> bool {
-        self.by_no.is_empty()
-    }
-
-    pub(super) fn len(&self) -> usize {
-        self.by_no.len()
-    }
-
-    pub(super) fn is_active(&self, id: AttemptId) -> bool {
-        self.by_no
-            .get(&id.no)
-            .is_some_and(|attempt| attempt.id == id)
-    }
-
-    fn insert(&mut self, attempt: Attempt) {
-        if let Some(request) = attempt.submission.request.id {
-            self.by_request.insert(request, attempt.id.no);
-        }
-        self.bytes += attempt.bytes + attempt.found_bytes;
-        self.by_no.insert(attempt.id.no, attempt);
-    }
-
-    fn remove(&mut self, no: u64) -> Option<Attempt> {
-        let attempt = self.by_no.remove(&no)?;
-        if let Some(request) = attempt.submission.request.id {
-            self.by_request.remove(&request);
-        }
-        self.bytes -= attempt.bytes + attempt.found_bytes;
-        Some(attempt)
-    }
-
-    /// Aborts all attempts, and returns their requests.
-    pub(super) fn withdraw(self, out: &mut Outputs) -> Vec<Submission> {
-        let abort = |mut attempt: Attempt| {
-            attempt.release(out);
-            let transaction = Arc::unwrap_or_clone(attempt.transaction);
-            attempt.submission.request.command = Command::Transaction(transaction);
-            attempt.submission
-        };
-        self.by_no.into_values().map(abort).collect()
-    }
-}
-
-impl Attempt {
-    /// Asks the parts that may hold or await locks to release them.
-    pub(super) fn release(&mut self, out: &mut Outputs) {
-        self.found_bytes = 0;
-        for (part, progress) in self.parts.drain(..) {
-            // A head that lost its epoch votes so for a prepare that it has logged.
-            if let Progress::Sent | Progress::Voted(Vote::Prepared(_) | Vote::Unavailable) =
-                progress
-            {
-                let (attempt, verdict) = (self.id, Verdict::Aborted);
-                out.transactions.push(TransactionOutput::Send {
-                    key: part.span.start,
-                    body: TransactionBody::Resolve { attempt, verdict },
-                });
-            }
-        }
-    }
-
-    pub(super) fn refuse(mut self, refusal: Refusal, out: &mut Outputs) {
-        self.release(out);
-        out.replies
-            .push(Reply::refused(self.submission.request.reply_to, refusal));
-    }
-
-    /// T4, T5: sends `count` prepares, from the part `first` on. None is ever sent again.
-    fn send_prepares(&mut self, now: Mono, first: usize, count: usize, out: &mut Outputs) {
-        let whole = &self.transaction.batch;
-        let unsent = (0..)
-            .zip(&mut self.parts)
-            .skip(first)
-            .filter(|(_, (_, progress))| *progress == Progress::Unsent);
-        for (part_no, (part, progress)) in unsent.take(count) {
-            *progress = Progress::Sent;
-            let prepare = PreparePart {
-                attempt: self.id,
-                home: self.transaction.home_key(),
-                part_no,
-                part: std::mem::take(&mut part.transaction),
-                age: self.is_ordered.then(|| now.since(self.since)),
-                stops_at_failure: whole.otherwise.is_empty() && whole.reads.is_empty(),
-            };
-            out.transactions.push(TransactionOutput::Send {
-                key: part.span.start.clone(),
-                body: TransactionBody::Prepare(prepare),
-            });
-        }
-        let wait = if self.is_ordered {
-            PREPARE_WAIT
-        } else {
-            Duration::ZERO
-        };
-        self.timeout_at = now.plus(wait + self.vote_timeout);
-        self.sent_at = now;
-    }
-
-    /// Returns true if a vote is outstanding.
-    fn awaits_vote(&self) -> bool {
-        (self.parts.iter()).any(|(_, progress)| *progress == Progress::Sent)
-    }
-
-    /// Returns the start of a part whose vote is outstanding. The home's own comes first, because
-    /// all parts seem silent to a head that is cut off.
-    fn silent_part(&self) -> Option<&Bytes> {
-        let home = self.transaction.home_key();
-        let silent = (self.parts.iter()).filter(|(_, progress)| *progress == Progress::Sent);
-        let first = silent.min_by_key(|(part, _)| !part.span.contains(&home));
-        first.map(|(part, _)| &part.span.start)
-    }
-
-    /// Returns the reason why the request has not been decided in time.
-    fn failure(&self, now: Mono) -> Refusal {
-        let home = self.transaction.home_key();
-        // This head has missed its timer, and so may have missed the votes.
-        if now.since(self.due_at()) >= LATE_AFTER {
-            return unavailable(&home);
-        }
-        let is_late = now.since(self.sent_at) >= LATE_AFTER;
-        let late = self.silent_part().filter(|_| is_late);
-        match (&self.unreachable, &self.conflict) {
-            (Some(key), _) => unavailable(key),
-            (None, Some((key, locked))) if late.is_none_or(|late| late == key) => locked.clone(),
-            (None, _) => unavailable(late.unwrap_or(&home)),
-        }
-    }
-
-    /// Returns the time at which the attempt or its request ends without a further vote.
-    fn due_at(&self) -> Mono {
-        self.timeout_at.min(self.give_up_at)
-    }
-}
-
-fn unavailable(key: &[u8]) -> Refusal {
-    let key = printable(&key[..key.len().min(KEY_SHOWN_BYTES_MAX)]).into();
-    Refusal::ShardUnavailable { key }
-}
 
 impl Replica {
     /// Returns true if a command needs the two-phase commit.
@@ -250,6 +58,9 @@ impl Replica {
         if !self.accepts_key(&transaction.home_key()) && !self.has_mutant(Mutant::AnyShardIsHome) {
             return Err(Refusal::OutOfRange { shard });
         }
+        if transaction.is_within_one_shard() {
+            return Err(Refusal::CrossShard { shard });
+        }
         if self.level() < Level::RELEASE_0_4 {
             return Err(Refusal::TransactionsNeedLevel);
         }
@@ -261,7 +72,7 @@ impl Replica {
         if attempts.len() >= ATTEMPTS_MAX || attempts.bytes > self.memory.pending {
             return Err(Refusal::Overloaded { shard });
         }
-        let bytes = transaction.bytes() + transaction.count() * OPERATION_BYTES;
+        let bytes = memory_of(&transaction);
         let attempt = Attempt {
             id: self.new_attempt_id(),
             submission,
@@ -274,6 +85,7 @@ impl Replica {
             timeout_at: now,
             vote_timeout: VOTE_TIMEOUT_MIN + VOTE_TIME_PER_BYTE * bytes as u32,
             is_ordered: false,
+            obstacle: None,
             unreachable: None,
             conflict: None,
             sent_at: now,
@@ -316,11 +128,25 @@ impl Replica {
         }
     }
 
+    /// Returns the most shards that a transaction may have at the cluster's level.
+    fn shards_max(&self) -> usize {
+        if self.level() >= Level::RELEASE_0_5 {
+            SHARDS_MAX
+        } else {
+            SHARDS_AT_LEVEL_4_MAX
+        }
+    }
+
     fn begin_attempt(&mut self, now: Mono, mut attempt: Attempt, out: &mut Outputs) {
-        attempt.timeout_at = now.plus(attempt.vote_timeout);
+        self.require(
+            || attempt.parts.is_empty(),
+            "T2: an attempt begins after the one before has released its locks",
+        );
+        (attempt.timeout_at, attempt.obstacle) = (now.plus(attempt.vote_timeout), None);
         out.transactions.push(TransactionOutput::Divide(Divide {
             attempt_no: attempt.id.no,
             transaction: Arc::clone(&attempt.transaction),
+            shards_max: self.shards_max(),
         }));
         self.transactions.head.attempts.insert(attempt);
     }
@@ -330,9 +156,23 @@ impl Replica {
         attempt.release(out);
         let locate = unreachable.clone().map(TransactionOutput::Locate);
         out.transactions.extend(locate);
+        attempt.obstacle = None;
         (attempt.id, attempt.is_ordered) = (self.new_attempt_id(), unreachable.is_none());
         attempt.unreachable = unreachable;
         self.transactions.counts.aborted_attempts += 1;
+    }
+
+    /// Replaces an attempt that has met a lock or an obstacle.
+    fn restart(&mut self, now: Mono, mut attempt: Attempt, out: &mut Outputs) {
+        // A head of release 0.4 may not vote for an aborted attempt.
+        if self.level() >= Level::RELEASE_0_5 {
+            let obstacles = &mut self.transactions.head.obstacles;
+            for part in attempt.parts_in(Progress::Sent) {
+                obstacles.expect_vote(part.shard, attempt.id.no, attempt.timeout_at);
+            }
+        }
+        self.abort(&mut attempt, None, out);
+        self.begin_attempt(now, attempt, out);
     }
 
     /// Aborts an attempt that could not reach the shard of `key`. The next tick starts another.
@@ -357,22 +197,102 @@ impl Replica {
             Err(DivideError::NoRoute(key)) => return self.postpone(now, attempt, key, out),
             Err(DivideError::TooManyShards) => return attempt.refuse(Refusal::TooManyShards, out),
         };
-        attempt.parts = Vec::from_iter(parts.into_iter().map(|part| (part, Progress::Unsent)));
+        let obstructed = self.first_obstructed(&attempt, parts.iter());
         let is_serial = attempt.is_ordered && !self.has_mutant(Mutant::UnorderedWaits);
-        let (first, count) = match &attempt.unreachable {
-            Some(key) => {
-                let up_to_key = (attempt.parts).partition_point(|(part, _)| part.span.start <= key);
-                (up_to_key.saturating_sub(1), 1)
+        let (first, count) = match obstructed {
+            Some((index, obstacle)) => {
+                let obstacles = &mut self.transactions.head.obstacles;
+                if !obstacles.begin_probe(&obstacle, now) {
+                    return self.park(now, attempt, &parts[index], obstacle, out);
+                }
+                if let Obstacle::Shard(_) = obstacle {
+                    let key = parts[index].span.start.clone();
+                    out.transactions.push(TransactionOutput::Locate(key));
+                }
+                attempt.obstacle = Some(obstacle);
+                (index, 1)
             }
             None if is_serial => (0, 1),
             None => (0, usize::MAX),
         };
+        attempt.parts = Vec::from_iter(parts.into_iter().map(|part| (part, Progress::Unsent)));
         let sent = out.transactions.len();
         attempt.send_prepares(now, first, count, out);
         if self.has_mutant(Mutant::PrepareResent) {
             out.transactions.extend_from_within(sent..);
         }
         self.transactions.head.attempts.insert(attempt);
+    }
+
+    /// Returns the first of some unsent parts that has an obstacle: its index, and that obstacle.
+    fn first_obstructed<'a>(
+        &self,
+        attempt: &Attempt,
+        parts: impl Iterator<Item = &'a Part>,
+    ) -> Option<(usize, Obstacle)> {
+        let obstacles = &self.transactions.head.obstacles;
+        if obstacles.is_empty() {
+            return None;
+        }
+        let has_met_lock = attempt.conflict.is_some();
+        let is_remembered = |obstacle: &Obstacle| {
+            matches!(obstacle, Obstacle::Key(_)) || !self.has_mutant(Mutant::ObstaclesForgotten)
+        };
+        let obstacle_of =
+            |(index, part)| Some((index, obstacles.of(part, has_met_lock).find(is_remembered)?));
+        // All shards seem silent to a head that is cut off, so its own comes first.
+        let obstructed = parts.enumerate().filter_map(obstacle_of);
+        obstructed.min_by_key(|(_, obstacle)| *obstacle != Obstacle::Shard(self.id.shard))
+    }
+
+    /// Q7: returns true if an obstacle has shown while an earlier part waited for its locks.
+    fn has_obstacle_ahead(&self, attempt: &Attempt) -> bool {
+        let unsent = attempt.parts_in(Progress::Unsent);
+        self.first_obstructed(attempt, unsent).is_some()
+    }
+
+    /// Q7: takes the attempts with a new obstacle ahead out of the queues in which they wait. Each
+    /// would otherwise lock a healthy key in its turn, for a commit and a round trip.
+    fn recall_obstructed(&mut self, now: Mono, out: &mut Outputs) {
+        if !self.transactions.head.obstacles.take_news() {
+            return;
+        }
+        let attempts = self.transactions.head.attempts.by_no.values();
+        let obstructed = attempts
+            .filter(|attempt| attempt.obstacle.is_none() && self.has_obstacle_ahead(attempt));
+        for no in Vec::from_iter(obstructed.map(|attempt| attempt.id.no)) {
+            if let Some(attempt) = self.transactions.head.attempts.remove(no) {
+                self.restart(now, attempt, out);
+            }
+        }
+    }
+
+    /// Q7: makes an attempt wait, without locks, until it may probe the obstacle of `part`.
+    fn park(
+        &mut self,
+        now: Mono,
+        mut attempt: Attempt,
+        part: &Part,
+        obstacle: Obstacle,
+        out: &mut Outputs,
+    ) {
+        let (head, start) = (&mut self.transactions.head, part.span.start.clone());
+        (attempt.unreachable, attempt.conflict) = match head.obstacles.awaited(&obstacle) {
+            Some(awaited) => {
+                let shard = part.shard;
+                (None, Some((start, Refusal::Locked { shard, awaited })))
+            }
+            None => (Some(start), None),
+        };
+        (attempt.timeout_at, attempt.obstacle) = (attempt.give_up_at, Some(obstacle));
+        if attempt.transaction.is_no_wait()
+            || head.attempts.len() >= ATTEMPTS_MAX / 2
+            || head.attempts.bytes > self.memory.pending / 2
+        {
+            let failure = attempt.failure(now);
+            return attempt.refuse(failure, out);
+        }
+        head.attempts.insert(attempt);
     }
 
     pub(super) fn on_vote(
@@ -383,7 +303,13 @@ impl Replica {
         (shard, vote): (ShardId, Vote),
         out: &mut Outputs,
     ) {
-        let attempts = &mut self.transactions.head.attempts;
+        let head = &mut self.transactions.head;
+        let has_passed = matches!(vote, Vote::Prepared(_) | Vote::Failed(_));
+        head.obstacles.on_vote(shard, id.no);
+        if has_passed {
+            head.obstacles.on_commit(shard, now);
+        }
+        let attempts = &mut head.attempts;
         let active = attempts
             .by_no
             .get(&id.no)
@@ -403,7 +329,7 @@ impl Replica {
                 let is_too_large = attempt.found_bytes + overhead > limits::BATCH_BYTES_MAX;
                 is_too_large.then_some(Refusal::ReadsTooLarge)
             }
-            Vote::Failed(_) | Vote::Conflict(_) | Vote::Unavailable => None,
+            Vote::Failed(_) | Vote::Conflict(_) | Vote::Stalled { .. } | Vote::Unavailable => None,
             Vote::Overloaded => Some(Refusal::Overloaded { shard }),
             Vote::ReadsTooLarge => Some(Refusal::ReadsTooLarge),
             Vote::TooLarge => Some(Refusal::PartTooLarge { shard }),
@@ -416,25 +342,37 @@ impl Replica {
             });
         }
         let (part, progress) = &mut attempt.parts[usize::from(part_no)];
-        let unreachable = (vote == Vote::Unavailable).then(|| part.span.start.clone());
-        let (is_conflict, is_prepared) = (
-            matches!(vote, Vote::Conflict(_)),
-            matches!(vote, Vote::Prepared(_)),
-        );
-        if let Vote::Conflict(awaited) = vote {
-            let locked = Refusal::Locked { shard, awaited };
-            attempt.conflict = Some((part.span.start.clone(), locked));
+        let start = part.span.start.clone();
+        match &vote {
+            Vote::Unavailable | Vote::Overloaded | Vote::LogFull(_) => {
+                head.obstacles.add_shard(part.shard, now);
+            }
+            Vote::Stalled { awaited, key } => head.obstacles.add_key(key, *awaited, now),
+            _ => {}
         }
+        if let Some(probed) = attempt.obstacle.take().filter(|_| has_passed) {
+            head.obstacles.remove(&probed);
+            // T5: its lock is out of key order, so the other parts must not wait.
+            attempt.is_ordered = false;
+        }
+        let (is_unavailable, is_prepared) =
+            (vote == Vote::Unavailable, matches!(vote, Vote::Prepared(_)));
+        let awaited = match vote {
+            Vote::Conflict(awaited) | Vote::Stalled { awaited, .. } => Some(awaited),
+            _ => None,
+        };
         *progress = Progress::Voted(vote);
         if let Some(refusal) = refusal {
             return attempt.refuse(refusal, out);
         }
-        if let Some(key) = unreachable {
-            return self.postpone(now, attempt, key, out);
+        if is_unavailable {
+            return self.postpone(now, attempt, start, out);
         }
-        if is_conflict {
-            self.abort(&mut attempt, None, out);
-            return self.begin_attempt(now, attempt, out);
+        if let Some(awaited) = awaited {
+            attempt.conflict = Some((start, Refusal::Locked { shard, awaited }));
+        }
+        if awaited.is_some() || (is_prepared && self.has_obstacle_ahead(&attempt)) {
+            return self.restart(now, attempt, out);
         }
         if is_prepared {
             let count = if attempt.is_ordered { 1 } else { usize::MAX };
@@ -447,17 +385,48 @@ impl Replica {
         }
     }
 
+    /// Returns the attempts that are over, or that may stop waiting for an obstacle.
+    fn due_attempts(&self, now: Mono) -> Vec<u64> {
+        let head = &self.transactions.head;
+        let mut probed = BTreeSet::new();
+        let is_due = |attempt: &&Attempt| match &attempt.obstacle {
+            _ if attempt.due_at() <= now => true,
+            Some(obstacle) if attempt.parts.is_empty() => {
+                !head.obstacles.contains(obstacle)
+                    || (head.obstacles.is_probe_due(obstacle, now)
+                        && probed.insert(obstacle.clone()))
+            }
+            Some(_) => false,
+            // An attempt that may wait has a long timeout, for which it would keep its locks.
+            None => {
+                let is_obstructed =
+                    |part: &Part| head.obstacles.contains(&Obstacle::Shard(part.shard));
+                !head.obstacles.is_empty()
+                    && now.since(attempt.sent_at) >= attempt.vote_timeout
+                    && attempt.parts_in(Progress::Sent).any(is_obstructed)
+            }
+        };
+        let due = head.attempts.by_no.values().filter(is_due);
+        due.map(|attempt| attempt.id.no).collect()
+    }
+
     /// Refuses the requests whose time is up, and replaces the attempts that are over.
     pub(super) fn poll_attempts(&mut self, now: Mono, out: &mut Outputs) {
-        let attempts = self.transactions.head.attempts.by_no.values();
-        let due = attempts.filter(|attempt| attempt.due_at() <= now);
-        for no in Vec::from_iter(due.map(|attempt| attempt.id.no)) {
-            let Some(mut attempt) = self.transactions.head.attempts.remove(no) else {
+        self.transactions.head.obstacles.add_overdue(now);
+        for no in self.due_attempts(now) {
+            let head = &mut self.transactions.head;
+            let Some(mut attempt) = head.attempts.remove(no) else {
                 continue;
             };
-            if let Some(key) = attempt.silent_part().cloned()
-                && (attempt.timeout_at <= now || !attempt.is_ordered)
-            {
+            if attempt.timeout_at <= now {
+                for part in attempt.parts_in(Progress::Sent) {
+                    head.obstacles.add_silent(part.shard, attempt.sent_at, now);
+                }
+            }
+            // The last wait of a request for a lock does not make that shard unreachable.
+            let is_last_wait =
+                attempt.is_ordered && attempt.give_up_at <= now && now < attempt.timeout_at;
+            if let Some(key) = attempt.silent_part().cloned().filter(|_| !is_last_wait) {
                 attempt.vote_timeout = (attempt.vote_timeout * 2).min(VOTE_TIMEOUT_MAX);
                 self.abort(&mut attempt, Some(key), out);
             }
@@ -470,5 +439,6 @@ impl Replica {
                 self.begin_attempt(now, attempt, out);
             }
         }
+        self.recall_obstructed(now, out);
     }
 }

@@ -7,14 +7,14 @@ use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::Seq;
 use catena_proto::internal::transaction::{
-    AttemptId, Branch, Decision, LogPosition, Prepared, TransactionBody, TransactionRecord,
-    Verdict, Vote,
+    AttemptId, Branch, DECISION_BYTES_MAX, Decision, LogPosition, Prepared, TransactionBody,
+    TransactionRecord, Verdict, Vote,
 };
 use catena_proto::op::{Found, Outcome};
 use catena_proto::record::Record;
 use catena_proto::time::Mono;
 
-use super::coordinator::{Attempt, Progress};
+use super::attempt::{Attempt, Progress};
 use super::empty_record;
 use super::io::{Sender, TransactionOutput};
 use super::participant::REPEAT_EVERY;
@@ -173,7 +173,15 @@ impl Replica {
         mut attempt: Attempt,
         out: &mut Outputs,
     ) {
+        self.require(
+            || attempt.id.origin == self.origin() && !attempt.awaits_vote(),
+            "T6: an attempt is decided in its own term, after its last vote",
+        );
         let (outcome, branch) = tally(&attempt);
+        self.require(
+            || branch.is_none() || prepared(&attempt).count() == attempt.parts.len(),
+            "T6: a decision has the locks of all parts",
+        );
         let (request, to) = (
             attempt.submission.request.id,
             attempt.submission.request.reply_to,
@@ -234,6 +242,9 @@ impl Replica {
             return Ok(false);
         }
         self.write_refusal().map_or(Ok(()), Err)?;
+        if decision.is_some_and(|bytes| bytes.len() > DECISION_BYTES_MAX) {
+            return Err(Refusal::TooManyShards);
+        }
         if decision.is_some_and(|bytes| !self.transactions.table.has_room_for(bytes.len()))
             || (!attempt.transaction.batch.reads.is_empty()
                 && self.waiters.found_bytes() > self.memory.pending)
@@ -342,6 +353,10 @@ impl Replica {
             self.transactions.head.resolutions.complete.pop_first()
         {
             if let Some((opened, _)) = self.transactions.table.decision(attempt) {
+                self.require(
+                    || self.transactions.table.is_open(opened),
+                    "T9: a decision is forgotten once",
+                );
                 let (record, forget) = (
                     empty_record(batch),
                     TransactionRecord::Forget { attempt, resolves },

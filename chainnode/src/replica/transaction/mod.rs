@@ -5,18 +5,22 @@
 //! |---|---|
 //! | `io` | what a replica asks of its node, and the responses |
 //! | `table`, `claims` | the open prepares and decisions of every member, and their locks (T10) |
-//! | `parts`, `coordinator` | the home's division of a transaction, and its attempts (T1, T2, T6) |
+//! | `parts`, `attempt`, `coordinator` | the home's division of a transaction, and its attempts (T1, T2, T6) |
 //! | `decisions` | the home's work after a commit (T8, T9) |
 //! | `participant`, `evaluate` | preparing and resolving one part (T3, T7) |
-//! | `queue`, `waiting` | the requests that wait at the head for locks or rows (T5) |
+//! | `queue`, `waiting` | the requests that wait at the head for locks, turns or rows (Q1, Q6) |
+//! | `turns` | the turns of clients on contended keys (Q2 to Q4) |
+//! | `obstacles` | the home's memory of shards and locks that have failed attempts (Q7) |
 //! | `outbox` | the messages that wait for a commit |
 //! | `status` | the locks as reads and operators see them (T11, T12) |
 
+mod attempt;
 mod claims;
 mod coordinator;
 mod decisions;
 mod evaluate;
 pub(super) mod io;
+mod obstacles;
 mod outbox;
 mod participant;
 pub(super) mod parts;
@@ -25,22 +29,25 @@ pub(super) mod status;
 pub(super) mod table;
 #[cfg(test)]
 mod tests;
+mod turns;
 mod waiting;
 
 use std::time::Duration;
 
 use catena_proto::ids::{Epoch, NodeId, Seq};
 use catena_proto::internal::transaction::{
-    LogPosition, OpenRecord, TransactionBody, TransactionMessage, TransactionPayload,
+    LogPosition, OpenRecord, Transaction, TransactionBody, TransactionMessage, TransactionPayload,
     TransactionRecord, Vote,
 };
+use catena_proto::internal::turn::concerns_turn;
 use catena_proto::op::{Command, Outcome};
 use catena_proto::record::{Record, SessionChange};
 use catena_proto::time::Mono;
 
-use self::coordinator::Attempts;
+use self::attempt::Attempts;
 use self::decisions::Resolutions;
 use self::io::{Sender, TransactionInput};
+use self::obstacles::Obstacles;
 use self::outbox::Outbox;
 use self::participant::LockAges;
 use self::queue::Queue;
@@ -74,6 +81,7 @@ pub(super) struct Transactions {
 #[derive(Clone, Debug, Default)]
 struct Head {
     attempts: Attempts,
+    obstacles: Obstacles,
     resolutions: Resolutions,
     queue: Queue,
     outbox: Outbox,
@@ -103,10 +111,28 @@ impl Transactions {
         self.table.is_empty() && !self.has_requests() && self.head.outbox.is_empty()
     }
 
+    /// Asserts the invariants that hold between steps, in constant time. `last` is the log's end.
+    #[inline]
+    pub(super) fn check_invariants(&self, is_head: bool, last: Seq) {
+        assert!(
+            is_head || (!self.has_requests() && self.head.outbox.is_empty()),
+            "T2: attempts, waiters and their messages end with the head's term"
+        );
+        self.table.check_invariants();
+        self.head.attempts.check_invariants();
+        self.head.queue.check_invariants();
+        self.head.outbox.check_invariants(last);
+    }
+
     const fn next_no(&mut self) -> u64 {
         self.last_no += 1;
         self.last_no
     }
+}
+
+/// Returns the memory that a transaction or a part takes while it waits, in bytes.
+fn memory_of(transaction: &Transaction) -> usize {
+    transaction.bytes() + transaction.turn_bytes() + transaction.count() * OPERATION_BYTES
 }
 
 /// Returns the time at which a request stops waiting. It leaves the client time to receive the
@@ -117,23 +143,36 @@ pub(crate) fn give_up_at(now: Mono, deadline: Mono) -> Mono {
 }
 
 impl Replica {
-    /// Returns true if a write cannot be evaluated at once, and [`Self::divert`] must take it.
-    #[inline]
-    pub(super) fn must_divert(&self, command: &Command) -> bool {
-        self.spans_shards(command) || self.meets_lock(command)
+    /// Asserts a handler's precondition. A mutant must be caught by its visible effects instead.
+    #[track_caller]
+    fn require(&self, holds: impl FnOnce() -> bool, rule: &str) {
+        assert!(self.is_mutant() || holds(), "{rule}");
     }
 
-    /// Starts to coordinate a transaction, or makes a write wait for its locks.
+    /// Returns true if a request cannot be evaluated at once, and [`Self::divert`] must take it.
+    #[inline]
+    pub(super) fn must_divert(&self, command: &Command) -> bool {
+        concerns_turn(command) || self.spans_shards(command) || self.meets_lock(command)
+    }
+
+    /// Starts to coordinate a transaction, or passes a request through the queue.
+    /// [`Self::run_waiters`] must follow.
     pub(super) fn divert(
         &mut self,
         now: Mono,
-        submission: Submission,
+        batch: &mut Batch,
+        mut submission: Submission,
         out: &mut Outputs,
     ) -> Result<(), Refusal> {
         if self.spans_shards(&submission.request.command) {
             return self.coordinate(now, submission, out);
         }
-        self.queue_write(now, submission, out);
+        match &mut submission.request.command {
+            Command::Turn(turn) => self.check_span(turn)?,
+            Command::Transaction(transaction) => self.distrust_lost_rows(transaction),
+            _ => {}
+        }
+        self.admit_request(now, batch, submission, out);
         Ok(())
     }
 
@@ -187,6 +226,10 @@ impl Replica {
         message: TransactionMessage,
         out: &mut Outputs,
     ) {
+        self.require(
+            || self.head_refusal().is_none(),
+            "T1, T3: only a head that can log handles messages",
+        );
         let shard = message.sender;
         let from = Sender { node, shard };
         match message.body {
@@ -197,7 +240,7 @@ impl Replica {
                 vote,
             } => self.on_vote(now, batch, (attempt, part_no), (shard, vote), out),
             TransactionBody::Resolve { attempt, verdict } => {
-                self.on_resolve(batch, from, attempt, verdict);
+                self.on_resolve(batch, from, (attempt, verdict), out);
             }
             TransactionBody::Resolved {
                 attempt,
@@ -219,6 +262,7 @@ impl Replica {
         self.expire_waiters(now, out);
         self.poll_attempts(now, out);
         self.age_locks(now, out);
+        self.age_turns(now);
         if self.head_refusal().is_none() {
             self.resume_resolutions(now, out);
             let mut batch = self.begin_records(now);

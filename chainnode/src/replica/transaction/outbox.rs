@@ -39,6 +39,14 @@ impl Outbox {
         }
     }
 
+    /// Asserts the invariants that hold between steps. `last` is the end of the log.
+    pub(super) fn check_invariants(&self, last: Seq) {
+        assert!(
+            (self.messages.back()).map_or(self.bytes == 0, |(seq, _)| *seq <= last),
+            "T3, T7, T8: a message waits for a record that is in the log"
+        );
+    }
+
     /// Turns the votes into refusals, so that their coordinators need not wait for a timeout. Each
     /// other message is repeated by the next head, or is a response to one that is repeated.
     pub(super) fn withdraw(self, out: &mut Outputs) {

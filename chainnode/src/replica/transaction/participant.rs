@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use catena_proto::config::KeyRange;
 use catena_proto::ids::Seq;
 use catena_proto::internal::transaction::{
     AttemptId, LockMode, LockSet, Prepare, PreparePart, Prepared, RECORD_BYTES_MAX,
@@ -20,7 +19,7 @@ use super::io::{Rows, Sender, TransactionOutput};
 use super::parts::span_of;
 use super::queue::{Blocker, Waiter, Work};
 use super::waiting::RANGE_LOCKS_MAX;
-use super::{OPERATION_BYTES, empty_record};
+use super::{empty_record, memory_of};
 use crate::replica::write::batch::RecordContext;
 use crate::replica::write::head::Batch;
 use crate::replica::write::shortage::batch_adds_data;
@@ -34,8 +33,8 @@ pub(super) const PREPARE_WAIT: Duration = Duration::from_secs(1);
 const QUERY_AFTER: Duration = Duration::from_millis(200);
 /// Interval at which an unanswered query or resolve is repeated.
 pub(super) const REPEAT_EVERY: Duration = Duration::from_millis(400);
-/// Age of a lock at which its home is more likely blocked than busy.
-const STALLED_AFTER: Duration = Duration::from_secs(2);
+/// Age of a lock at which its home is more likely blocked than busy. No prepare waits longer.
+pub(super) const STALLED_AFTER: Duration = PREPARE_WAIT;
 
 /// The open prepares that this head has seen at a tick, by their positions.
 pub(super) type LockAges = BTreeMap<Seq, LockAge>;
@@ -52,9 +51,11 @@ impl Replica {
         now: Mono,
         batch: &mut Batch,
         from: Sender,
-        prepare: PreparePart,
+        mut prepare: PreparePart,
         out: &mut Outputs,
     ) {
+        let has_held = self.end_turns(&prepare.part);
+        self.distrust_lost_rows(&mut prepare.part);
         let span = span_of(&prepare.part);
         let own = self.chain().zip(span.as_ref());
         let is_own =
@@ -73,11 +74,12 @@ impl Replica {
         if self.has_mutant(Mutant::RangeNotLocked) {
             locks.ranges.clear();
         }
-        let age = prepare
-            .age
-            .map_or(0, |age| age.as_nanos().try_into().unwrap_or(u64::MAX));
-        let rank = self.new_rank(Mono::from_nanos(now.as_nanos().saturating_sub(age)));
-        let bytes = prepare.part.bytes() + prepare.part.count() * OPERATION_BYTES;
+        let rank = if has_held {
+            self.holders_rank()
+        } else {
+            self.new_rank(now, prepare.age.unwrap_or_default())
+        };
+        let bytes = memory_of(&prepare.part);
         let waiter = Waiter::new(
             Work::Prepare(from, prepare),
             locks,
@@ -97,6 +99,10 @@ impl Replica {
         rows: Option<&Rows>,
     ) -> Result<(), Refusal> {
         let shard = self.id.shard;
+        self.require(
+            || self.held_lock(locks).is_none(),
+            "T3: a part is prepared only if its locks are free",
+        );
         // An outdated route can send two parts of one attempt here, and both may have waited.
         if self.transactions.table.prepare(prepare.attempt).is_some() {
             return Err(Refusal::OutOfRange { shard });
@@ -180,14 +186,18 @@ impl Replica {
         &mut self,
         batch: &mut Batch,
         from: Sender,
-        attempt: AttemptId,
-        verdict: Verdict,
+        (attempt, verdict): (AttemptId, Verdict),
+        out: &mut Outputs,
     ) {
         let is_aborted = verdict.branch().is_none();
         if is_aborted {
-            self.cancel_waiters(
-                |work| matches!(work, Work::Prepare(_, it) if it.attempt == attempt),
-            );
+            let is_its_own =
+                |work: &Work| matches!(work, Work::Prepare(_, part) if part.attempt == attempt);
+            for work in self.cancel_waiters(is_its_own) {
+                // Q7: without a vote, the home would take this shard for silent.
+                let (shard, awaited) = (self.id.shard, self.id.shard);
+                self.refuse_waiter(work, Refusal::Locked { shard, awaited }, out);
+            }
         }
         let range = self.chain().map(|chain| chain.range.clone());
         let Some(range) = range.filter(|_| !self.has_unlogged_split()) else {
@@ -226,6 +236,10 @@ impl Replica {
         attempt: AttemptId,
         verdict: Verdict,
     ) -> bool {
+        self.require(
+            || !self.has_unlogged_split(),
+            "T10: a resolve follows the record of a split",
+        );
         let table = &self.transactions.table;
         let Some((opened, prepare)) = table
             .prepare(attempt)
@@ -263,20 +277,25 @@ impl Replica {
         true
     }
 
-    /// T8: asks the homes of the locks that have stayed for their verdicts.
+    /// T8: asks the homes of the locks that have stayed for their verdicts. Q6: marks those that
+    /// have stayed for long.
     pub(super) fn age_locks(&mut self, now: Mono, out: &mut Outputs) {
-        let (table, ages) = (
-            &self.transactions.table,
-            &mut self.transactions.head.lock_ages,
-        );
+        let may_stall = !self.has_mutant(Mutant::StallSpreads);
+        let (table, head) = (&self.transactions.table, &mut self.transactions.head);
         for seq in table.prepares().filter(|seq| table.is_open(*seq)) {
-            let age = ages.entry(seq).or_insert(LockAge {
+            let Some(prepare) = table.prepare_at(seq) else {
+                continue;
+            };
+            let age = head.lock_ages.entry(seq).or_insert(LockAge {
                 since: now,
                 query_at: now.plus(QUERY_AFTER),
             });
-            let Some(prepare) = table.prepare_at(seq).filter(|_| now >= age.query_at) else {
+            if now.since(age.since) >= STALLED_AFTER && may_stall {
+                head.queue.stall(Blocker::Prepare(seq), &prepare.locks);
+            }
+            if now < age.query_at {
                 continue;
-            };
+            }
             let (attempt, home) = (prepare.attempt, prepare.home.clone());
             if now.since(age.since) > REPEAT_EVERY {
                 out.transactions
@@ -288,15 +307,5 @@ impl Replica {
                 body: TransactionBody::Query { attempt, home },
             });
         }
-    }
-
-    /// Returns true if an exclusive lock in `range` has outlasted any ordinary transaction.
-    pub(super) fn has_stalled_lock(&self, now: Mono, range: &KeyRange) -> bool {
-        let ages = &self.transactions.head.lock_ages;
-        let mut locks = self.transactions.table.claims.exclusive_in(range);
-        locks.any(|(_, seq)| {
-            ages.get(&seq)
-                .is_some_and(|age| now.since(age.since) > STALLED_AFTER)
-        })
     }
 }

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use catena_proto::config::{KeyRange, key_after};
-use catena_proto::internal::transaction::{SHARDS_MAX, Transaction};
+use catena_proto::config::KeyRange;
+use catena_proto::ids::ShardId;
+use catena_proto::internal::transaction::Transaction;
+use catena_proto::internal::turn::{self, Queueing, Turn};
 
 use super::io::TransactionInput;
 
@@ -14,11 +16,14 @@ use super::io::TransactionInput;
 pub struct Divide {
     pub(super) attempt_no: u64,
     pub(super) transaction: Arc<Transaction>,
+    pub(super) shards_max: usize,
 }
 
 /// The conditions, changes and reads of one shard.
 #[derive(Clone, Debug)]
 pub struct Part {
+    /// The shard that has the part's keys, by the node's routes.
+    pub(super) shard: ShardId,
     /// The smallest range that covers the part's keys and ranges.
     pub(super) span: KeyRange,
     pub(super) transaction: Transaction,
@@ -33,43 +38,47 @@ pub struct Part {
 pub enum DivideError {
     /// The node knows no shard for this key.
     NoRoute(Bytes),
-    /// The keys are in more than [`SHARDS_MAX`] shards.
+    /// The keys are in more shards than the protocol level allows.
     TooManyShards,
 }
 
-/// The shards that a transaction touches: the end of each, by its start.
-type Shards = BTreeMap<Bytes, Option<Bytes>>;
+/// The shards that a transaction touches: the ID and the end of each, by its start.
+type Shards = BTreeMap<Bytes, (ShardId, Option<Bytes>)>;
 
 impl Divide {
-    /// Divides the transaction. `shard_of` returns the range of the shard that holds a key.
-    pub(crate) fn run(&self, shard_of: impl Fn(&[u8]) -> Option<KeyRange>) -> TransactionInput {
-        let shards = find_shards(&self.transaction, shard_of);
-        let starts = shards.map(|shards| Vec::from_iter(shards.into_keys()));
+    /// Divides the transaction. `shard_of` returns the shard that holds a key, with its range.
+    pub(crate) fn run(
+        &self,
+        shard_of: impl Fn(&[u8]) -> Option<(ShardId, KeyRange)>,
+    ) -> TransactionInput {
+        let shards = find_shards(&self.transaction, self.shards_max, shard_of);
         TransactionInput::Divided {
             attempt_no: self.attempt_no,
-            parts: starts.map(|starts| divide(&self.transaction, &starts)),
+            parts: shards.map(|shards| divide(&self.transaction, &shards)),
         }
     }
 }
 
 fn find_shards(
     transaction: &Transaction,
-    shard_of: impl Fn(&[u8]) -> Option<KeyRange>,
+    shards_max: usize,
+    shard_of: impl Fn(&[u8]) -> Option<(ShardId, KeyRange)>,
 ) -> Result<Shards, DivideError> {
     let mut shards = Shards::new();
     let mut end_of_shard = |key: &Bytes| {
         let nearest = shards.range::<Bytes, _>(..=key).next_back();
-        if let Some((_, end)) = nearest.filter(|(_, end)| end.as_ref().is_none_or(|end| key < end))
+        if let Some((_, (_, end))) = nearest
+            && end.as_ref().is_none_or(|end| key < end)
         {
             return Ok(end.clone());
         }
-        let shard = shard_of(key).filter(|range| range.contains(key));
-        let shard = shard.ok_or_else(|| DivideError::NoRoute(key.clone()))?;
-        shards.insert(shard.start, shard.end.clone());
-        if shards.len() > SHARDS_MAX {
+        let found = shard_of(key).filter(|(_, range)| range.contains(key));
+        let (shard, range) = found.ok_or_else(|| DivideError::NoRoute(key.clone()))?;
+        shards.insert(range.start, (shard, range.end.clone()));
+        if shards.len() > shards_max {
             return Err(DivideError::TooManyShards);
         }
-        Ok(shard.end)
+        Ok(range.end)
     };
     for key in transaction.batch.keys() {
         end_of_shard(key)?;
@@ -83,9 +92,10 @@ fn find_shards(
     Ok(shards)
 }
 
-/// Divides a transaction at `starts`, which ascend, and the first of which precedes all its keys.
-fn divide(whole: &Transaction, starts: &[Bytes]) -> Vec<Part> {
-    let mut parts: Vec<Part> = starts.iter().map(|_| Part::empty()).collect();
+/// Divides a transaction among `shards`, which cover all its keys.
+fn divide(whole: &Transaction, shards: &Shards) -> Vec<Part> {
+    let starts = Vec::from_iter(shards.keys().cloned());
+    let mut parts = Vec::from_iter(shards.values().map(|(shard, _)| Part::empty(*shard)));
     let of = |key: &Bytes| starts.partition_point(|start| start <= key) - 1;
     let batch = &whole.batch;
     // A valid transaction has fewer than 2^16 operations.
@@ -121,16 +131,30 @@ fn divide(whole: &Transaction, starts: &[Bytes]) -> Vec<Part> {
         }
         part.transaction.ranges = ranges.into();
     }
-    let with_span = |part: Part| {
+    let with_span = |mut part: Part| {
         let span = span_of(&part.transaction)?;
+        let start = starts[of(&span.start)].clone();
+        let end = shards[&start].1.clone();
+        part.transaction.queueing = turns_within(whole, &KeyRange { start, end });
         Some(Part { span, ..part })
     };
     parts.into_iter().filter_map(with_span).collect()
 }
 
+/// Returns the options of a part: the turns that the whole has in its shard.
+fn turns_within(whole: &Transaction, shard: &KeyRange) -> Option<Box<Queueing>> {
+    let is_within = |turn: &&Turn| turn.span.overlap(shard).is_some();
+    let queueing = Queueing {
+        turns: whole.turns().iter().filter(is_within).cloned().collect(),
+        ..Queueing::default()
+    };
+    (!queueing.turns.is_empty()).then(|| Box::new(queueing))
+}
+
 impl Part {
-    fn empty() -> Self {
+    fn empty(shard: ShardId) -> Self {
         Self {
+            shard,
             span: KeyRange::all(),
             transaction: Transaction::default(),
             conditions: Vec::new(),
@@ -141,27 +165,15 @@ impl Part {
 
 /// Returns the smallest range that covers a transaction; `None` if it is empty.
 pub(super) fn span_of(transaction: &Transaction) -> Option<KeyRange> {
-    let keys = transaction
-        .batch
-        .keys()
-        .min()
-        .zip(transaction.batch.keys().max());
-    let keys = keys.map(|(first, last)| KeyRange {
-        start: first.clone(),
-        end: Some(key_after(last)),
-    });
-    let ranges = transaction.ranges.iter().cloned();
-    keys.into_iter()
-        .chain(ranges)
-        .reduce(|one, other| KeyRange {
-            start: one.start.min(other.start),
-            end: one.end.zip(other.end).map(|(one, other)| one.max(other)),
-        })
+    let keys = || transaction.batch.keys();
+    let ends = keys().min().zip(keys().max()).map(Into::into);
+    turn::span_of(ends, &transaction.ranges)
 }
 
 #[cfg(test)]
 mod tests {
     use catena_proto::batch::{Batch, Condition};
+    use catena_proto::config::key_after;
     use catena_proto::op::Expect;
 
     use super::*;
@@ -180,7 +192,9 @@ mod tests {
         let divide = Divide {
             attempt_no: 1,
             transaction: Arc::new(transaction),
+            shards_max: 256,
         };
+        let shard_of = |key: &[u8]| Some((ShardId::new(1), shard_of(key)?));
         let TransactionInput::Divided { parts, .. } = divide.run(shard_of) else {
             panic!("not a division");
         };
@@ -206,6 +220,7 @@ mod tests {
                 ..Batch::default()
             },
             ranges: [range("e", Some("k"))].into(),
+            queueing: None,
         };
         let shard_of = |key: &[u8]| shards.iter().find(|shard| shard.contains(key)).cloned();
         let parts = parts(transaction, shard_of).expect("parts");
@@ -223,8 +238,8 @@ mod tests {
     #[test]
     fn a_gap_and_too_many_shards_are_errors() {
         let everything = || Transaction {
-            batch: Batch::default(),
             ranges: [KeyRange::all()].into(),
+            ..Transaction::default()
         };
         let first_only = |_: &[u8]| Some(range("", Some("g")));
         let gap = parts(everything(), first_only).err();

@@ -1,12 +1,14 @@
-//! The order of the requests that wait at a head for locks or rows (rule T5).
+//! The one queue of the requests that wait at a head: for locks, for turns or for rows (rule Q1).
 //!
 //! Requests are ordered by their age, not by their arrival here. An attempt that has waited in one
 //! shard therefore does not wait as long again in the next, while it holds the locks of the first.
 //! Each waiter names one blocker, and is looked at again only when that one has gone.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
+use catena_proto::access::SessionOwner;
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::internal::transaction::{LockSet, PreparePart};
 use catena_proto::time::Mono;
@@ -32,6 +34,20 @@ impl Rank {
         since: Mono::from_nanos(u64::MAX),
         no: u64::MAX,
     };
+
+    /// Returns the rank of a request that has had the given age at `now`.
+    pub(super) fn aged(now: Mono, age: Duration, no: u64) -> Self {
+        let age = age.as_nanos().try_into().unwrap_or(u64::MAX);
+        // Zero is for those that go first.
+        let since = Mono::from_nanos(now.as_nanos().saturating_sub(age).max(1));
+        Self { since, no }
+    }
+
+    /// Returns a rank before those of all aged requests.
+    pub(super) const fn first(no: u64) -> Self {
+        let since = Mono::ZERO;
+        Self { since, no }
+    }
 }
 
 /// The reason why a request waits.
@@ -39,7 +55,7 @@ impl Rank {
 pub(super) enum Blocker {
     /// The prepare at this position holds a conflicting lock.
     Prepare(Seq),
-    /// An older request waits for a conflicting lock.
+    /// An older request waits for a conflicting lock, or holds a turn or a pause.
     Waiter(Rank),
 }
 
@@ -57,7 +73,22 @@ pub(super) enum Work {
     },
     /// A reader's pause, which stays in the queue to block others (T12).
     Pause(Sender, u64),
+    /// A request for a turn.
+    Turn(Submission),
+    /// A granted turn, which stays in the queue to block others (Q2).
+    Held(Held),
 }
+
+/// A turn between its grant and the arrival of its batch.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Held {
+    pub(super) id: u64,
+    pub(super) holder: Holder,
+    pub(super) granted_at: Mono,
+}
+
+/// The connection and the user of a request. Unary calls count as one connection.
+pub(super) type Holder = (u64, Option<SessionOwner>);
 
 #[derive(Clone, Debug)]
 pub(super) struct Waiter {
@@ -77,6 +108,8 @@ pub(super) struct Waiter {
     pub(super) has_searched: bool,
     /// `None` while it reads, or is about to run.
     blocker: Option<Blocker>,
+    /// True while its blocker is stalled. It then claims nothing, so that others pass it (Q6).
+    is_parked: bool,
 }
 
 impl Waiter {
@@ -91,6 +124,7 @@ impl Waiter {
             search_from: None,
             has_searched: false,
             blocker: None,
+            is_parked: false,
         }
     }
 }
@@ -103,6 +137,10 @@ pub(super) struct Queue {
     /// The waiters whose blocker has gone, or whose rows have arrived.
     woken: BTreeSet<Rank>,
     searches: BTreeSet<(Seq, Rank)>,
+    /// The granted turns, by their IDs.
+    turns: BTreeMap<u64, Rank>,
+    /// The locks and turns that have outlasted any ordinary transaction.
+    stalled: BTreeSet<Blocker>,
     bytes: usize,
 }
 
@@ -128,6 +166,23 @@ impl Queue {
         self.waiters.get(&rank)
     }
 
+    pub(super) fn turn_count(&self) -> usize {
+        self.turns.len()
+    }
+
+    /// Returns the rank of a granted turn.
+    pub(super) fn turn(&self, id: u64) -> Option<Rank> {
+        self.turns.get(&id).copied()
+    }
+
+    pub(super) fn has_stalled(&self) -> bool {
+        !self.stalled.is_empty()
+    }
+
+    pub(super) fn is_stalled(&self, blocker: Blocker) -> bool {
+        self.stalled.contains(&blocker)
+    }
+
     /// Returns the waiters for which `is_wanted` holds.
     pub(super) fn find(&self, is_wanted: impl Fn(&Waiter) -> bool) -> Vec<Rank> {
         let found = self.waiters.iter().filter(|(_, waiter)| is_wanted(waiter));
@@ -139,13 +194,22 @@ impl Queue {
         self.bytes += waiter.bytes;
         self.searches
             .extend(waiter.search_from.map(|from| (from, rank)));
-        self.waiters.insert(rank, waiter);
+        if let Work::Held(held) = &waiter.work {
+            self.turns.insert(held.id, rank);
+        }
+        let replaced = self.waiters.insert(rank, waiter);
+        assert!(replaced.is_none(), "Q1: no two waiters have one rank");
     }
 
     /// Removes a waiter. [`Self::wake`] must follow, unless it is inserted again.
     pub(super) fn remove(&mut self, rank: Rank) -> Option<Waiter> {
         let mut waiter = self.waiters.remove(&rank)?;
-        self.claims.remove(rank, &waiter.locks);
+        if !std::mem::take(&mut waiter.is_parked) {
+            self.claims.remove(rank, &waiter.locks);
+        }
+        if let Work::Held(held) = &waiter.work {
+            self.turns.remove(&held.id);
+        }
         self.bytes -= waiter.bytes;
         self.woken.remove(&rank);
         if let Some(from) = waiter.search_from.take() {
@@ -163,19 +227,45 @@ impl Queue {
         self.remove(rank)
     }
 
+    /// Makes a waiter wait for `blocker`, and parks it if that is stalled.
     pub(super) fn block(&mut self, rank: Rank, blocker: Blocker) {
-        if let Some(waiter) = self.waiters.get_mut(&rank) {
-            // The rows count toward no limit, and the wait may outdate them.
-            (waiter.blocker, waiter.rows, waiter.reads) = (Some(blocker), None, 0);
-            self.blocked.insert((blocker, rank));
-            if let Some(from) = waiter.search_from.take() {
-                self.searches.remove(&(from, rank));
+        let Some(waiter) = self.waiters.get_mut(&rank) else {
+            return;
+        };
+        // The rows count toward no limit, and the wait may outdate them.
+        (waiter.rows, waiter.reads) = (None, 0);
+        if let Some(earlier) = waiter.blocker.replace(blocker) {
+            self.blocked.remove(&(earlier, rank));
+        }
+        self.blocked.insert((blocker, rank));
+        if let Some(from) = waiter.search_from.take() {
+            self.searches.remove(&(from, rank));
+        }
+        let is_parked = self.stalled.contains(&blocker);
+        match (
+            std::mem::replace(&mut waiter.is_parked, is_parked),
+            is_parked,
+        ) {
+            (false, true) => {
+                self.claims.remove(rank, &waiter.locks);
+                self.wake(Blocker::Waiter(rank));
             }
+            (true, false) => self.claims.insert(rank, &waiter.locks),
+            (false, false) | (true, true) => {}
+        }
+    }
+
+    /// Marks the holder of `locks` as stalled until it has gone, and wakes all who wait for those.
+    pub(super) fn stall(&mut self, holder: Blocker, locks: &LockSet) {
+        if self.stalled.insert(holder) {
+            let waiting = self.claims.conflicts(locks);
+            (self.woken).extend(waiting.filter(|rank| Blocker::Waiter(*rank) != holder));
         }
     }
 
     /// Wakes the waiters of a blocker that has gone.
     pub(super) fn wake(&mut self, gone: Blocker) {
+        self.stalled.remove(&gone);
         let its_own = (gone, Rank::FIRST)..=(gone, Rank::LAST);
         for (_, rank) in self.blocked.extract_if(its_own, |_| true) {
             self.woken.insert(rank);
@@ -191,6 +281,24 @@ impl Queue {
 
     pub(super) fn next_woken(&mut self) -> Option<Rank> {
         self.woken.pop_first()
+    }
+
+    /// Asserts that the indexes fit the waiters, in constant time.
+    pub(super) fn check_invariants(&self) {
+        let indexes = [
+            self.blocked.len(),
+            self.woken.len(),
+            self.searches.len(),
+            self.turns.len(),
+        ];
+        assert!(
+            indexes.iter().all(|len| *len <= self.len()),
+            "Q1: each waiter is in each index at most once"
+        );
+        assert!(
+            !self.is_empty() || (self.claims.is_empty() && self.bytes == 0),
+            "Q1: a waiter that has left claims nothing"
+        );
     }
 
     /// Returns all waiters in order.

@@ -19,6 +19,10 @@ pub(crate) struct TransactionCounts {
     pub(crate) aborted_attempts: u64,
     /// Requests that have waited for a lock.
     pub(crate) lock_waits: u64,
+    /// Turns that it has granted.
+    pub(crate) turns: u64,
+    /// Those of them that have run out without a batch.
+    pub(crate) expired_turns: u64,
 }
 
 /// The transactions of a replica.

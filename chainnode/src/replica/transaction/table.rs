@@ -142,6 +142,18 @@ impl Table {
         self.bytes
     }
 
+    /// Asserts that the indexes fit the records, in constant time.
+    pub(super) fn check_invariants(&self) {
+        assert!(
+            self.prepares.len() + self.decisions.len() <= self.entries.len(),
+            "T10: each indexed prepare or decision is an open record"
+        );
+        assert!(
+            !self.is_empty() || (self.claims.is_empty() && self.bytes == 0),
+            "T7: no lock outlasts its prepare"
+        );
+    }
+
     /// Returns true if a record of this many bytes may be opened.
     pub(super) fn has_room_for(&self, bytes: usize) -> bool {
         self.entries.len() < OPEN_RECORDS_MAX && self.bytes + bytes <= OPEN_BYTES_MAX

@@ -5,6 +5,7 @@ use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::internal::transaction::{
     AttemptId, PreparePart, TransactionBody, TransactionMessage,
 };
+use catena_proto::internal::turn::Turn;
 use catena_proto::op::{Command, Outcome};
 
 use super::io::TransactionInput;
@@ -169,4 +170,123 @@ fn each_response_that_names_a_position_adds_its_own_record() {
     };
     world.step(1, Input::Transactions(vec![query(1), query(2)]));
     assert_eq!(head(&mut world).last(), before.next().next());
+}
+
+#[test]
+fn a_holder_goes_before_another_holder_that_has_waited_for_its_turn() {
+    let mut world = two_shards();
+    play(
+        &mut world,
+        "at 1 turn write a + read a; at 1 turn write b + read b; stabilize",
+    );
+    let Some(&(_, Ok(Outcome::Granted(token)))) = world.replies.last() else {
+        panic!("no turn: {:?}", world.replies);
+    };
+    let words = ["transaction", "put", "b", "2", "+", "put", "a", "2"];
+    let Some((_, Command::Transaction(mut wider))) = parse_request(&words) else {
+        panic!("not a transaction");
+    };
+    let span = KeyRange::all();
+    (wider.queueing.get_or_insert_default().turns).push(Turn { span, token });
+    world.submit(1, None, Command::Transaction(wider));
+    play(&mut world, "at 1 use 1; stabilize; written 4; written 3");
+}
+
+#[test]
+fn a_slow_holder_passes_the_obstacles_that_its_own_turns_have_caused() {
+    let mut world = two_shards();
+    play(&mut world, "at 1 turn write a + read a + hold 2500");
+    play(
+        &mut world,
+        "at 2 turn write x + read x + hold 2500; run 1200",
+    );
+    play(
+        &mut world,
+        "at 1 transaction put b 1 + put x 1; at 1 transaction put a 1 + put y 1",
+    );
+    play(
+        &mut world,
+        "at 1 put a 2; run 300; at 1 use 1,2; run 300; written 6",
+    );
+    play(&mut world, "run 1000; completed 3; completed 4; settled");
+}
+
+#[test]
+fn granted_turns_are_bounded_and_one_without_locks_takes_no_room() {
+    let mut world = two_shards();
+    let Some((_, Command::Turn(mut of_reader))) = parse_request(&["turn", "read", "a"]) else {
+        panic!("not a turn");
+    };
+    of_reader.locks.keys.clear();
+    world.submit(1, None, Command::Turn(of_reader));
+    play(&mut world, "stabilize");
+    assert!(matches!(last_reply(&world), Some(Ok(Outcome::Granted(_)))));
+    assert_eq!(waiters(&mut world), 0);
+    (0..=4096).for_each(|no| play(&mut world, &format!("at 1 turn write a{no}")));
+    assert_eq!(waiters(&mut world), 4096);
+}
+
+#[test]
+fn all_homes_find_a_silent_shard_at_once_although_only_one_has_the_contended_key() {
+    let mut world = World::default();
+    play(&mut world, "shards d,h,p,w; nodes 1,2,3,4,5; chain 1");
+    (2..=5).for_each(|no| play(&mut world, &format!("s{no} chain {no}")));
+    play(&mut world, "pause 5");
+    for (home, key) in [(2, "e"), (3, "i"), (4, "q")] {
+        play(
+            &mut world,
+            &format!("at {home} transaction del {key} + del a + del z"),
+        );
+    }
+    play(
+        &mut world,
+        "stabilize; at 1 transaction del a; run 1200; completed 4",
+    );
+}
+
+#[test]
+fn conflicts_that_a_blocked_chain_reports_do_not_hide_its_silence() {
+    let mut world = World::default();
+    play(
+        &mut world,
+        "shards h,p; nodes 1,2,3,4; chain 1; s2 chain 2; s3 chain 3,4",
+    );
+    play(
+        &mut world,
+        "pause 4; at 1 transaction del a + del x; stabilize",
+    );
+    // Both meet the lock on `a`. The second also meets that on `x`, and gets a vote.
+    play(
+        &mut world,
+        "at 2 transaction del i + del a + del y; stabilize",
+    );
+    play(
+        &mut world,
+        "at 2 transaction del j + del a + del x; stabilize",
+    );
+    play(&mut world, "at 1 transaction del a; run 1200; completed 4");
+}
+
+#[test]
+fn attempts_leave_the_queue_of_a_healthy_key_once_their_obstacle_is_known() {
+    let mut world = World::default();
+    play(
+        &mut world,
+        "shards h,p; nodes 1,2,3; chain 1; s2 chain 2; s3 chain 3",
+    );
+    // The lock on `a` stays, because its home stops.
+    play(
+        &mut world,
+        "pause 1; at 3 transaction del x + del a; stabilize; pause 3; resume 1",
+    );
+    for key in ["i", "j", "k"] {
+        play(
+            &mut world,
+            &format!("stabilize; at 2 transaction del {key} + del a + del y"),
+        );
+    }
+    play(&mut world, "run 300");
+    assert_eq!(waiters(&mut world), 3);
+    play(&mut world, "run 400");
+    assert_eq!(waiters(&mut world), 0);
 }

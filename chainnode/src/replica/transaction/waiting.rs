@@ -1,25 +1,27 @@
-//! The head's handling of requests that meet a lock or need rows: writes, prepares, expirations and
-//! pauses (rules T5, T12). None overtakes an older one that it conflicts with.
+//! The head's handling of requests that meet a lock or need rows: writes, prepares, expirations,
+//! pauses and turns. None overtakes an older one that it conflicts with (rule Q1), unless that one
+//! waits behind a stalled lock (Q6). See `docs/internals/contention.md`.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq};
-use catena_proto::internal::transaction::{LockSet, TransactionBody, Vote, batch_of};
+use catena_proto::internal::transaction::{LockMode, LockSet, TransactionBody, Vote, batch_of};
+use catena_proto::level::Level;
 use catena_proto::op::Command;
 use catena_proto::time::Mono;
 
 use super::claims::{exclusive_locks, locks_of};
 use super::coordinator::VOTE_TIMEOUT_MAX;
-use super::give_up_at;
 use super::io::{RowRead, Rows, Sender, TransactionOutput};
 use super::queue::{Blocker, Queue, Rank, Waiter, Work};
-use crate::replica::write::head::{Batch, Turn};
+use super::{REQUEST_WAIT_MAX, give_up_at};
+use crate::replica::write::head::{Arrival, Batch};
 use crate::replica::{Mutant, Outputs, Refusal, Replica, Reply, Submission};
 
-/// Maximum waiters of a shard. Those that wait for a lock get half of each limit, so that a blocked
-/// key does not stop the transactions of others.
+/// Maximum waiters of a shard. Those that wait for a lock get half of each limit, and those behind a
+/// stalled one a quarter, so that a blocked key leaves room for the requests of others.
 const WAITERS_MAX: usize = 16_384;
 /// Maximum range locks that a shard holds, and that its waiters ask for.
 pub(super) const RANGE_LOCKS_MAX: usize = 1024;
@@ -44,7 +46,10 @@ impl Replica {
             Command::Write { key, .. } => self.is_claimed(key),
             _ => batch_of(command).is_none_or(|batch| batch.keys().any(|key| self.is_claimed(key))),
         };
-        may_conflict && self.blocker(Rank::LAST, &locks_of(command)).is_some()
+        may_conflict
+            && self
+                .nearest_blocker(Rank::LAST, &locks_of(command))
+                .is_some()
     }
 
     /// Returns true if a prepare holds a lock on `key`, or a waiter asks for one.
@@ -53,38 +58,107 @@ impl Replica {
         table.claims.covers(key) || queue.claims.covers(key)
     }
 
-    /// Returns what a request of this rank must wait for. The nearest older waiter comes first, so
-    /// that a release wakes one request, not all.
-    ///
-    /// A prepare stops blocking once its resolve is in the log, since later records follow it.
-    fn blocker(&self, rank: Rank, locks: &LockSet) -> Option<Blocker> {
-        let (table, queue) = (&self.transactions.table, &self.transactions.head.queue);
-        let older = queue.claims.conflicts(locks).filter(|other| *other < rank);
-        let held = || {
-            table
-                .claims
-                .conflicts(locks)
-                .find(|seq| table.is_open(*seq))
+    /// Returns what a waiter of this rank must wait for.
+    fn blocker(&self, rank: Rank, waiter: &Waiter) -> Option<Blocker> {
+        let stalled = self.stalled_blocker(&waiter.locks);
+        let mut modes = waiter.locks.keys.iter().map(|(_, mode)| *mode);
+        // A batch that only reads takes no lock, so it delays nobody whom it passes. The holder of
+        // a turn can thus read, although writes wait for it.
+        if matches!(waiter.work, Work::Write(_)) && modes.all(|mode| mode == LockMode::Shared) {
+            let stalled = stalled.filter(|(_, blocker)| matches!(blocker, Blocker::Prepare(_)));
+            return (stalled.map(|(_, blocker)| blocker)).or_else(|| self.held_lock(&waiter.locks));
+        }
+        (stalled.map(|(_, blocker)| blocker)).or_else(|| self.nearest_blocker(rank, &waiter.locks))
+    }
+
+    /// Returns the nearest older waiter before any lock, so that a release wakes one request, not all.
+    fn nearest_blocker(&self, rank: Rank, locks: &LockSet) -> Option<Blocker> {
+        let queue = &self.transactions.head.queue;
+        let is_ignored = |other: Rank| {
+            self.has_mutant(Mutant::WriteIgnoresTurn)
+                && (queue.get(other)).is_some_and(|waiter| matches!(waiter.work, Work::Held(_)))
         };
-        (older.max().map(Blocker::Waiter)).or_else(|| held().map(Blocker::Prepare))
+        let older = queue.claims.conflicts(locks);
+        let older = older.filter(|other| *other < rank && !is_ignored(*other));
+        (older.max().map(Blocker::Waiter)).or_else(|| self.held_lock(locks))
     }
 
-    pub(super) const fn new_rank(&mut self, since: Mono) -> Rank {
-        let no = self.transactions.next_no();
-        Rank { since, no }
+    /// Returns a prepare that conflicts with `locks`. It stops blocking once its resolve is in the
+    /// log, since later records follow that.
+    pub(super) fn held_lock(&self, locks: &LockSet) -> Option<Blocker> {
+        let table = &self.transactions.table;
+        let open = table
+            .claims
+            .conflicts(locks)
+            .find(|seq| table.is_open(*seq));
+        open.map(Blocker::Prepare)
     }
 
-    /// Queues a write for which [`Self::meets_lock`] holds.
-    pub(super) fn queue_write(&mut self, now: Mono, submission: Submission, out: &mut Outputs) {
-        let locks = locks_of(&submission.request.command);
-        let (until, bytes) = (
-            give_up_at(now, submission.request.deadline),
-            submission.bytes(),
+    /// Q6: returns a stalled lock or turn that conflicts with `locks`, and a key of that conflict.
+    fn stalled_blocker<'a>(&'a self, locks: &'a LockSet) -> Option<(&'a Bytes, Blocker)> {
+        let (table, queue) = (&self.transactions.table, &self.transactions.head.queue);
+        if !queue.has_stalled() {
+            return None;
+        }
+        let prepares = table.claims.conflicts_by_key(locks);
+        let turns = queue.claims.conflicts_by_key(locks);
+        (prepares.map(|(key, seq)| (key, Blocker::Prepare(seq))))
+            .chain(turns.map(|(key, rank)| (key, Blocker::Waiter(rank))))
+            .find(|(_, blocker)| queue.is_stalled(*blocker))
+    }
+
+    /// Returns true if `work` waits for `blocker`, instead of being refused.
+    fn may_wait(&self, work: &Work, blocker: Blocker) -> bool {
+        let is_stalled = self.transactions.head.queue.is_stalled(blocker);
+        match work {
+            // T5: an attempt that is not in key order could deadlock.
+            Work::Prepare(_, prepare) if prepare.age.is_none() => false,
+            // Q6: these may hold keys in other shards. A home of release 0.4 would ask again at once.
+            Work::Prepare(..) => !is_stalled || self.level() < Level::RELEASE_0_5,
+            Work::Turn(_) | Work::Pause(..) => !is_stalled,
+            Work::Write(write) => {
+                let command = &write.request.command;
+                !is_stalled
+                    || !matches!(command, Command::Transaction(transaction) if transaction.is_no_wait())
+            }
+            Work::Expiry { .. } | Work::Held(_) => true,
+        }
+    }
+
+    /// Returns the rank of a request that has had the given age at `now`.
+    pub(super) fn new_rank(&mut self, now: Mono, age: Duration) -> Rank {
+        Rank::aged(now, age, self.transactions.next_no())
+    }
+
+    /// Runs a write within this shard or a request for a turn once nothing blocks it.
+    pub(super) fn admit_request(
+        &mut self,
+        now: Mono,
+        batch: &mut Batch,
+        submission: Submission,
+        out: &mut Outputs,
+    ) {
+        let (request, bytes) = (&submission.request, submission.bytes());
+        let (locks, until) = (
+            locks_of(&request.command),
+            give_up_at(now, request.deadline),
         );
-        let waiter = Waiter::new(Work::Write(submission), locks, until, bytes);
-        let rank = self.new_rank(now);
-        let blocker = self.blocker(Rank::LAST, &waiter.locks);
-        self.enqueue(rank, waiter, blocker, out);
+        let rank = match &request.command {
+            Command::Turn(turn) => self.new_rank(now, turn.age.min(REQUEST_WAIT_MAX)),
+            Command::Transaction(transaction) if self.end_turns(transaction) => self.holders_rank(),
+            _ => self.new_rank(now, Duration::ZERO),
+        };
+        let work = match request.command {
+            Command::Turn(_) => Work::Turn(submission),
+            _ => Work::Write(submission),
+        };
+        self.admit(
+            now,
+            batch,
+            rank,
+            Waiter::new(work, locks, until, bytes),
+            out,
+        );
     }
 
     /// Queues the expiration of a key if that is locked. Returns false if it is not.
@@ -98,17 +172,17 @@ impl Replica {
         if !self.is_claimed(key) || self.has_mutant(Mutant::ExpiryIgnoresLock) {
             return false;
         }
-        let locks = exclusive_locks([key]);
-        let Some(blocker) = self.blocker(Rank::LAST, &locks) else {
-            return false;
-        };
         let work = Work::Expiry {
             key: key.clone(),
             expires,
             as_of,
         };
-        let (rank, until) = (self.new_rank(now), now.plus(EXPIRY_WAIT));
+        let (locks, until) = (exclusive_locks([key]), now.plus(EXPIRY_WAIT));
         let waiter = Waiter::new(work, locks, until, key.len());
+        let Some(blocker) = self.blocker(Rank::LAST, &waiter) else {
+            return false;
+        };
+        let rank = self.new_rank(now, Duration::ZERO);
         self.enqueue(rank, waiter, Some(blocker), out);
         true
     }
@@ -123,15 +197,12 @@ impl Replica {
         range: KeyRange,
         out: &mut Outputs,
     ) {
-        if self.has_stalled_lock(now, &range) {
-            return;
-        }
         let locks = LockSet {
             keys: Vec::new(),
             ranges: vec![range],
         };
         let waiter = Waiter::new(Work::Pause(from, id), locks, now.plus(PAUSE_WAIT), 0);
-        let rank = self.new_rank(now);
+        let rank = self.new_rank(now, Duration::ZERO);
         self.admit(now, batch, rank, waiter, out);
     }
 
@@ -141,11 +212,13 @@ impl Replica {
         self.cancel_waiters(is_pause);
     }
 
-    pub(super) fn cancel_waiters(&mut self, is_wanted: impl Fn(&Work) -> bool) {
+    /// Removes some waiters, and returns their work.
+    pub(super) fn cancel_waiters(&mut self, is_wanted: impl Fn(&Work) -> bool) -> Vec<Work> {
         let queue = &mut self.transactions.head.queue;
-        for rank in queue.find(|waiter| is_wanted(&waiter.work)) {
-            queue.cancel(rank);
-        }
+        let ranks = queue.find(|waiter| is_wanted(&waiter.work)).into_iter();
+        ranks
+            .filter_map(|rank| Some(queue.cancel(rank)?.work))
+            .collect()
     }
 
     /// Runs a new request, or queues it.
@@ -157,7 +230,7 @@ impl Replica {
         waiter: Waiter,
         out: &mut Outputs,
     ) {
-        match self.blocker(rank, &waiter.locks) {
+        match self.blocker(rank, &waiter) {
             None => self.run(now, batch, rank, waiter, out),
             blocker => self.enqueue(rank, waiter, blocker, out),
         }
@@ -166,18 +239,18 @@ impl Replica {
     /// Queues a request behind `blocker`, or until its rows arrive. Refuses it if it must not wait.
     fn enqueue(&mut self, rank: Rank, waiter: Waiter, blocker: Option<Blocker>, out: &mut Outputs) {
         let shard = self.id.shard;
-        if blocker.is_some() && !may_wait(&waiter.work) {
+        if blocker.is_some_and(|blocker| !self.may_wait(&waiter.work, blocker)) {
             return self.refuse_locked(waiter, out);
         }
-        let queue = &mut self.transactions.head.queue;
-        let share = if blocker.is_some() { 2 } else { 1 };
-        let ranges = waiter.locks.ranges.len();
-        if queue.len() >= WAITERS_MAX / share
-            || queue.bytes() > self.memory.pending / share
-            || (ranges > 0 && queue.claims.range_count() + ranges > RANGE_LOCKS_MAX / share)
-        {
+        let share = match blocker {
+            Some(blocker) if self.transactions.head.queue.is_stalled(blocker) => 4,
+            Some(_) => 2,
+            None => 1,
+        };
+        if !self.has_room_for(&waiter.locks, share) {
             return self.refuse_waiter(waiter.work, Refusal::Overloaded { shard }, out);
         }
+        let queue = &mut self.transactions.head.queue;
         queue.insert(rank, waiter);
         if let Some(blocker) = blocker {
             queue.block(rank, blocker);
@@ -185,15 +258,33 @@ impl Replica {
         }
     }
 
+    /// Returns true if the queue has room for `locks` within one `share`th of each limit.
+    pub(super) fn has_room_for(&self, locks: &LockSet, share: usize) -> bool {
+        let (queue, ranges) = (&self.transactions.head.queue, locks.ranges.len());
+        queue.len() < WAITERS_MAX / share
+            && queue.bytes() <= self.memory.pending / share
+            && (ranges == 0 || queue.claims.range_count() + ranges <= RANGE_LOCKS_MAX / share)
+    }
+
     /// Runs the waiters that nothing blocks any more, the oldest first.
-    pub(super) fn run_waiters(&mut self, now: Mono, batch: &mut Batch, out: &mut Outputs) {
+    pub(in crate::replica) fn run_waiters(
+        &mut self,
+        now: Mono,
+        batch: &mut Batch,
+        out: &mut Outputs,
+    ) {
         while let Some(rank) = self.transactions.head.queue.next_woken() {
             let Some(waiter) = self.transactions.head.queue.get(rank) else {
                 continue;
             };
-            let (blocker, may_wait) = (self.blocker(rank, &waiter.locks), may_wait(&waiter.work));
+            // These have begun, and only wait for their end.
+            if rank.since == Mono::ZERO && matches!(waiter.work, Work::Held(_) | Work::Pause(..)) {
+                continue;
+            }
+            let blocker = self.blocker(rank, waiter);
+            let awaited = blocker.filter(|blocker| self.may_wait(&waiter.work, *blocker));
             let queue = &mut self.transactions.head.queue;
-            if let Some(blocker) = blocker.filter(|_| may_wait) {
+            if let Some(blocker) = awaited {
                 queue.block(rank, blocker);
                 continue;
             }
@@ -220,6 +311,7 @@ impl Replica {
         mut waiter: Waiter,
         out: &mut Outputs,
     ) {
+        assert!(self.is_head(), "Q1: only a head runs requests");
         let rows = waiter.rows.take().transpose();
         let done = match self.write_refusal() {
             Some(refusal) => Err(refusal),
@@ -234,9 +326,8 @@ impl Replica {
                     .outbox
                     .push(batch.next.prev(), paused);
                 // From now on it blocks older requests too.
-                let since = Mono::ZERO;
                 waiter.until = now.plus(PAUSE_MAX);
-                self.enqueue(Rank { since, ..rank }, waiter, None, out);
+                self.enqueue(Rank::first(rank.no), waiter, None, out);
             }
             Ok(()) => {}
             Err(Refusal::ReadAgain) => match self.row_read(rank, &waiter) {
@@ -275,7 +366,9 @@ impl Replica {
                     submission.request.prior = rows.preread;
                 }
                 let to = submission.request.reply_to;
-                if let Some(decision) = self.execute(now, batch, submission, Turn::Granted, out)? {
+                if let Some(decision) =
+                    self.execute(now, batch, submission, Arrival::FromQueue, out)?
+                {
                     self.waiters.push(to, decision);
                 }
                 Ok(())
@@ -288,18 +381,26 @@ impl Replica {
                 expires,
                 as_of,
             } => self.expire_unlocked(batch, key, *expires, *as_of),
-            Work::Pause(..) => Ok(()),
+            Work::Turn(request) => {
+                let rows = rows
+                    .as_ref()
+                    .map_or(&request.request.prior, |rows| &rows.preread);
+                self.grant_turn(now, batch, request, rows.as_ref(), out)
+            }
+            Work::Pause(..) | Work::Held(_) => Ok(()),
         }
     }
 
     fn row_read(&self, rank: Rank, waiter: &Waiter) -> Option<RowRead> {
         let (command, ranges) = match &waiter.work {
-            Work::Write(submission) => (submission.request.command.clone(), Vec::new()),
+            Work::Write(submission) | Work::Turn(submission) => {
+                (submission.request.command.clone(), Vec::new())
+            }
             Work::Prepare(_, prepare) => {
                 let command = Command::Batch(prepare.part.batch.clone());
                 (command, self.ranges_to_read(&prepare.part))
             }
-            Work::Expiry { .. } | Work::Pause(..) => return None,
+            Work::Expiry { .. } | Work::Pause(..) | Work::Held(_) => return None,
         };
         Some(RowRead {
             waiter: rank,
@@ -311,16 +412,16 @@ impl Replica {
         })
     }
 
-    /// Refuses the waiters whose time is up.
+    /// Refuses the waiters whose time is up, and ends such pauses and turns.
     pub(super) fn expire_waiters(&mut self, now: Mono, out: &mut Outputs) {
-        for rank in self
-            .transactions
-            .head
-            .queue
-            .find(|waiter| waiter.until <= now)
-        {
-            if let Some(waiter) = self.transactions.head.queue.cancel(rank) {
-                self.refuse_locked(waiter, out);
+        let queue = &self.transactions.head.queue;
+        for rank in queue.find(|waiter| waiter.until <= now) {
+            let Some(waiter) = self.transactions.head.queue.cancel(rank) else {
+                continue;
+            };
+            match waiter.work {
+                Work::Held(held) => self.on_turn_expired(held.holder, &waiter.locks, out),
+                _ => self.refuse_locked(waiter, out),
             }
         }
     }
@@ -330,13 +431,27 @@ impl Replica {
         let table = &self.transactions.table;
         let holders = table.claims.conflicts(&waiter.locks);
         let awaited = self.awaited_shard(holders.filter(|seq| table.is_open(*seq)).min());
+        if let Work::Prepare(from, prepare) = &waiter.work
+            && self.level() >= Level::RELEASE_0_5
+            && let Some((key, _)) = self.stalled_blocker(&waiter.locks)
+        {
+            let key = key.clone();
+            let vote = from.vote(prepare, Vote::Stalled { awaited, key });
+            return out.transactions.push(vote);
+        }
         let shard = self.id.shard;
-        self.refuse_waiter(waiter.work, Refusal::Locked { shard, awaited }, out);
+        let refusal = match (&waiter.work, self.stalled_blocker(&waiter.locks)) {
+            (Work::Write(_) | Work::Turn(_), Some((_, Blocker::Waiter(_)))) => {
+                Refusal::TurnIsTaken { shard }
+            }
+            _ => Refusal::Locked { shard, awaited },
+        };
+        self.refuse_waiter(waiter.work, refusal, out);
     }
 
-    fn refuse_waiter(&mut self, work: Work, refusal: Refusal, out: &mut Outputs) {
+    pub(super) fn refuse_waiter(&mut self, work: Work, refusal: Refusal, out: &mut Outputs) {
         match work {
-            Work::Write(Submission { request, .. }) => {
+            Work::Write(Submission { request, .. }) | Work::Turn(Submission { request, .. }) => {
                 out.replies.push(Reply::refused(request.reply_to, refusal));
             }
             Work::Prepare(from, prepare) => {
@@ -344,28 +459,23 @@ impl Replica {
                     .push(from.vote(&prepare, Vote::from(&refusal)));
             }
             Work::Expiry { expires, .. } => self.search_expiry_again(expires),
-            Work::Pause(..) => {}
+            Work::Pause(..) | Work::Held(_) => {}
         }
     }
 }
 
-/// T5: returns false for a prepare whose attempt is not in key order.
-const fn may_wait(work: &Work) -> bool {
-    !matches!(work, Work::Prepare(_, prepare) if prepare.age.is_none())
-}
-
-/// Refuses the prepares of a queue whose epoch has ended, and returns its writes. The next epoch
-/// searches for all expired keys again.
+/// Refuses the prepares of a queue whose epoch has ended, and returns its clients' requests. The
+/// next epoch searches for all expired keys again.
 pub(super) fn withdraw(queue: Queue, out: &mut Outputs) -> Vec<Submission> {
     let mut writes = Vec::new();
     for waiter in queue.into_waiters() {
         match waiter.work {
-            Work::Write(submission) => writes.push(submission),
+            Work::Write(submission) | Work::Turn(submission) => writes.push(submission),
             Work::Prepare(from, prepare) => {
                 out.transactions
                     .push(from.vote(&prepare, Vote::Unavailable));
             }
-            Work::Expiry { .. } | Work::Pause(..) => {}
+            Work::Expiry { .. } | Work::Pause(..) | Work::Held(_) => {}
         }
     }
     writes

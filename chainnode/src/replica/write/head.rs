@@ -20,13 +20,13 @@ use crate::replica::{
     Mutant, Outputs, Persist, PrereadRows, Refusal, Replica, Reply, ReplyTo, Submission,
 };
 
-/// A request's standing with the locks of transactions (T5).
+/// The way by which a request comes to be evaluated (Q1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::replica) enum Turn {
+pub(in crate::replica) enum Arrival {
     /// The request has just arrived, and may have to wait.
     New,
-    /// The request has waited, and nothing blocks it now.
-    Granted,
+    /// The request has passed the queue, and nothing blocks it now.
+    FromQueue,
 }
 
 impl Replica {
@@ -52,12 +52,13 @@ impl Replica {
         self.overlay.reserve(requests.len());
         for submission in requests {
             let to = submission.request.reply_to;
-            match self.execute(now, &mut batch, submission, Turn::New, out) {
+            match self.execute(now, &mut batch, submission, Arrival::New, out) {
                 Ok(Some(decision)) => self.waiters.push(to, decision),
                 Ok(None) => {}
                 Err(refusal) => out.replies.push(Reply::refused(to, refusal)),
             }
         }
+        self.run_waiters(now, &mut batch, out);
         self.finish(batch, out);
     }
 
@@ -111,13 +112,13 @@ impl Replica {
     }
 
     /// Evaluates one request. Returns `None` for a retry, which gets the earlier attempt's outcome,
-    /// and for a request that waits for a lock or for other shards.
+    /// and for a request that the queue or the coordinator has taken.
     pub(in crate::replica) fn execute(
         &mut self,
         now: Mono,
         batch: &mut Batch,
         Submission { request, caller }: Submission,
-        turn: Turn,
+        arrival: Arrival,
         out: &mut Outputs,
     ) -> Result<Option<Decision>, Refusal> {
         if now >= request.deadline {
@@ -135,8 +136,8 @@ impl Replica {
         {
             return Ok(None);
         }
-        if turn == Turn::New && self.must_divert(&request.command) {
-            self.divert(now, Submission { request, caller }, out)?;
+        if arrival == Arrival::New && self.must_divert(&request.command) {
+            self.divert(now, batch, Submission { request, caller }, out)?;
             return Ok(None);
         }
         self.check_space(&request.command)?;
@@ -218,6 +219,7 @@ impl Replica {
             Command::LoadRows(rows) => {
                 self.load_record(batch, request.id, rows, request.prior.as_ref())?
             }
+            Command::Turn(_) => unreachable!("Q2: the queue grants a turn, and logs nothing"),
         };
         let outcome = record.outcome;
         self.add(batch, record);

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use catena_proto::batch::{Change, ChangeOp};
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::internal::transaction::Transaction;
+use catena_proto::internal::turn::ROW_BYTES_MAX;
 use catena_proto::limits;
 use catena_proto::message::StateRow;
 use catena_proto::op::{Command, Expect, WriteOp};
@@ -146,6 +147,7 @@ fn required_keys(command: &Command, full_value_max: usize) -> BTreeMap<&Bytes, u
             }
         }
         Command::LoadRows(rows) => rows.iter().for_each(|row| need(&row.key, 0)),
+        Command::Turn(turn) => (turn.delivered().iter()).for_each(|key| need(key, ROW_BYTES_MAX)),
         Command::OpenSession | Command::CloseSession(_) | Command::RaiseVersions(_) => {}
     }
     keys

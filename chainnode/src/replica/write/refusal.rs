@@ -31,6 +31,26 @@ pub enum Refusal {
         /// The shard that refused the request.
         shard: ShardId,
     },
+    /// The keys of a turn are in several shards. No turn was granted.
+    #[error(
+        "the turn has keys in shard {shard} and keys outside: take one in each shard, in key order"
+    )]
+    TurnSpansShards {
+        /// The shard that refused the request.
+        shard: ShardId,
+    },
+    /// A turn of the same connection has run out, and this one might too. It was not granted.
+    #[error("an earlier turn of this client in shard {shard} has run out: ask again")]
+    TurnRanOut {
+        /// The shard that refused the request.
+        shard: ShardId,
+    },
+    /// The request has waited for another client's turn. It was not executed.
+    #[error("another client has a long turn on a key in shard {shard}: retry")]
+    TurnIsTaken {
+        /// The shard that refused the request.
+        shard: ShardId,
+    },
     /// The rows that a batch reads exceed the response limit. The request was not executed.
     #[error(
         "the batch reads more than {} bytes: read fewer keys with it",
@@ -149,8 +169,9 @@ pub enum Refusal {
     TransactionsNeedLevel,
     /// The keys of a transaction are in too many shards. The request was not executed.
     #[error(
-        "the batch has keys in more than {} shards: divide it into several",
-        catena_proto::internal::transaction::SHARDS_MAX
+        "the batch has keys in too many shards: divide it into several, or finish the upgrade if \
+         the protocol level is below 5, which allows only {}",
+        catena_proto::internal::transaction::SHARDS_AT_LEVEL_4_MAX
     )]
     TooManyShards,
     /// The locks and effects of a transaction in one shard exceed a record. The request was not
@@ -198,7 +219,7 @@ impl Refusal {
     pub fn to_client_error(&self) -> errors::Refusal {
         let reason = match self {
             Self::NotInCharge { .. } | Self::OutOfRange { .. } => Reason::WrongChain,
-            Self::NotReady { .. } | Self::ReadAgain => Reason::NotReady,
+            Self::NotReady { .. } | Self::TurnRanOut { .. } | Self::ReadAgain => Reason::NotReady,
             Self::Overloaded { .. } | Self::LogFull { .. } => Reason::Overloaded,
             Self::UnknownSession => Reason::UnknownSession,
             Self::ForeignSession => Reason::PermissionDenied,
@@ -207,10 +228,13 @@ impl Refusal {
                 Reason::SessionsExhausted
             }
             // Clients do not repeat these just before their timeout, which would hide the outcome.
-            Self::DeadlinePassed | Self::Locked { .. } | Self::ShardUnavailable { .. } => {
-                Reason::Deadline
-            }
-            Self::CrossShard { .. } | Self::TransactionsNeedLevel => Reason::CrossShard,
+            Self::DeadlinePassed
+            | Self::Locked { .. }
+            | Self::TurnIsTaken { .. }
+            | Self::ShardUnavailable { .. } => Reason::Deadline,
+            Self::CrossShard { .. }
+            | Self::TurnSpansShards { .. }
+            | Self::TransactionsNeedLevel => Reason::CrossShard,
             Self::ReadsTooLarge
             | Self::TooManyForLevel
             | Self::TooManyShards

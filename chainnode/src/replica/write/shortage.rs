@@ -92,7 +92,10 @@ fn adds_data(command: &Command) -> bool {
         Command::Batch(batch) => batch_adds_data(batch),
         Command::Transaction(transaction) => batch_adds_data(&transaction.batch),
         Command::LoadRows(_) => true,
-        Command::OpenSession | Command::CloseSession(_) | Command::RaiseVersions(_) => false,
+        Command::OpenSession
+        | Command::CloseSession(_)
+        | Command::RaiseVersions(_)
+        | Command::Turn(_) => false,
     }
 }
 

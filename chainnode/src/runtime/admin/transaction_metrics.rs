@@ -13,7 +13,7 @@ use prometheus_client::registry::Registry;
 use crate::replica::Replica;
 
 /// The name and help of each counter, in the order of [`Counts`].
-const COUNTERS: [(&str, &str); 3] = [
+const COUNTERS: [(&str, &str); 5] = [
     (
         "transactions_decided",
         "Transactions across shards whose outcome the node has logged as the head of their home",
@@ -24,7 +24,15 @@ const COUNTERS: [(&str, &str); 3] = [
     ),
     (
         "transaction_lock_waits",
-        "Writes and prepares that have waited for a lock",
+        "Writes, prepares and requests for turns that have waited for a lock or a turn",
+    ),
+    (
+        "turns_granted",
+        "Turns on contended keys that the node has granted",
+    ),
+    (
+        "turns_expired",
+        "Turns that have run out because their holder has sent no batch in time",
     ),
 ];
 
@@ -65,7 +73,13 @@ impl TransactionTotals {
     pub(super) fn add(&mut self, shard: ShardId, replica: &Replica, now: Mono) {
         let status = replica.transaction_status(now);
         let counts = status.counts;
-        let counts = [counts.decided, counts.aborted_attempts, counts.lock_waits];
+        let counts = [
+            counts.decided,
+            counts.aborted_attempts,
+            counts.lock_waits,
+            counts.turns,
+            counts.expired_turns,
+        ];
         self.counts.insert(shard, counts);
         // Every member has the open records. Only the head counts them, so that nodes can be summed.
         if replica.is_head() {
@@ -102,7 +116,7 @@ impl TransactionTotals {
             ),
             (
                 "transaction_waiters",
-                "Writes and prepares that wait for a lock or for their rows",
+                "Requests that wait for a lock, a turn or their rows, and the turns that are held",
                 self.waiters,
             ),
         ] {
@@ -124,7 +138,8 @@ mod tests {
     fn counters_keep_the_counts_of_deleted_and_replaced_replicas() {
         let mut counters = TransactionCounters::default();
         let mut scrape = |replicas: &[(u64, u64)]| {
-            let counts = |&(shard, count): &(u64, u64)| (ShardId::new(shard), [count; 3]);
+            let counts =
+                |&(shard, count): &(u64, u64)| (ShardId::new(shard), [count; COUNTERS.len()]);
             counters.advance(replicas.iter().map(counts).collect());
             counters.totals[0]
         };

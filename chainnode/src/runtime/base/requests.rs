@@ -49,6 +49,8 @@ catena_proto::named! {
         Routes = "routes",
         /// A call of the service `Restore`.
         Restore = "restore",
+        /// A request for a turn, until its grant.
+        Turn = "turn",
         /// A pipe as a whole, or a request on it that cannot be parsed. It has only errors.
         Pipe = "pipe",
     }
@@ -76,6 +78,7 @@ impl Op {
             Command::OpenSession => Self::OpenSession,
             Command::CloseSession(_) => Self::CloseSession,
             Command::RaiseVersions(_) | Command::LoadRows(_) => Self::Restore,
+            Command::Turn(_) => Self::Turn,
         }
     }
 }

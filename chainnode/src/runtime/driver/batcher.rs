@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use catena_proto::ids::ShardId;
+use catena_proto::internal::turn::concerns_turn;
 use catena_proto::time::Mono;
 use foldhash::fast::RandomState;
 
@@ -39,6 +40,8 @@ pub(crate) struct WriteBatcher {
     queued: Vec<Vec<(ShardId, Submission)>>,
     count: usize,
     bytes: usize,
+    /// True if a queued request asks for a turn or ends one. Its keys stand still until it has run.
+    has_turn: bool,
     /// The arrival time of the oldest queued request.
     since: Mono,
     in_flight: BTreeMap<ShardId, InFlight>,
@@ -66,6 +69,9 @@ impl WriteBatcher {
         self.count += requests.len();
         self.returning = self.returning.saturating_sub(requests.len() as u64);
         self.bytes += requests.iter().map(|(_, r)| r.bytes()).sum::<usize>();
+        self.has_turn |= requests
+            .iter()
+            .any(|(_, r)| concerns_turn(&r.request.command));
         self.queued.push(requests);
     }
 
@@ -81,8 +87,10 @@ impl WriteBatcher {
         if self.queued.is_empty() {
             return BTreeMap::new();
         }
-        let is_due =
-            self.count >= COUNT_MAX || self.bytes >= BYTES_MAX || now >= self.since.plus(WAIT_MAX);
+        let is_due = self.has_turn
+            || self.count >= COUNT_MAX
+            || self.bytes >= BYTES_MAX
+            || now >= self.since.plus(WAIT_MAX);
         if !is_due && (self.count as u64) < expected + expected / LEAD_DIVISOR {
             return BTreeMap::new();
         }
@@ -92,7 +100,7 @@ impl WriteBatcher {
             let in_flight = in_flight.or_insert(InFlight { count: 0, at: now });
             in_flight.count += requests.len() as u64;
         }
-        (self.count, self.bytes) = (0, 0);
+        (self.count, self.bytes, self.has_turn) = (0, 0, false);
         ready
     }
 

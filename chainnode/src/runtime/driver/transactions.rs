@@ -88,7 +88,11 @@ impl Driver {
             }
             TransactionOutput::Locate(key) => self.locate(&key),
             TransactionOutput::Divide(divide) => {
-                let parts = divide.run(|key| Some(topology.chain_of(key)?.range));
+                let parts = divide.run(|key| {
+                    topology
+                        .chain_of(key)
+                        .map(|chain| (chain.shard, chain.range))
+                });
                 self.exchange.push_input(shard, parts);
             }
             TransactionOutput::Read(read) => self.read_rows(shard, read, budget),

@@ -110,6 +110,8 @@ pub(super) fn serve_grpc(
     let kv = KvService { ctx, forwarder };
     let restore = wire::restore_server::RestoreServer::new(kv.clone())
         .max_decoding_message_size(limits::UNARY_BYTES_MAX);
+    let turns = wire::turns_server::TurnsServer::new(kv.clone())
+        .max_decoding_message_size(limits::UNARY_BYTES_MAX);
     let audit = wire::audit_server::AuditServer::new(kv.clone());
     let snapshots = wire::snapshots_server::SnapshotsServer::new(kv.clone());
     let kv = SmallCalls(Arc::new(kv));
@@ -158,6 +160,10 @@ pub(super) fn serve_grpc(
         ))
         .add_service(Measured(
             admission.guard(pipe.clone(), Callers::Pipes),
+            requests(),
+        ))
+        .add_service(Measured(
+            admission.guard(turns, Callers::Clients),
             requests(),
         ))
         .add_service(admission.guard(audit, Callers::Clients))

@@ -39,6 +39,7 @@ fn op_of(path: &str) -> Option<Op> {
         "CloseSession" => Op::CloseSession,
         "Routes" => Op::Routes,
         "RaiseVersions" | "LoadRows" => Op::Restore,
+        "Take" => Op::Turn,
         "Pipe" => Op::Pipe,
         _ => return None,
     })

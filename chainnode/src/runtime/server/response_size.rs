@@ -272,6 +272,7 @@ mod tests {
                 version: max,
                 number: i64::MIN,
                 actual_version: max,
+                seen_seq: max,
             }),
             found: vec![wire::FoundRow {
                 found: true,

@@ -258,6 +258,7 @@ impl Meter {
 fn sampled_key(command: &Command) -> &[u8] {
     match command {
         Command::Write { key, .. } => key,
+        Command::Turn(turn) => &turn.span.start,
         _ => batch_of(command).map_or(&[], first_key),
     }
 }

@@ -1,10 +1,10 @@
 //! The oracle's checks of atomic batches and TTLs, and the model of the expiry index.
 
 use bytes::Bytes;
-use catena_proto::batch::{Batch, ChangeOp};
+use catena_proto::batch::{Batch, ChangeOp, Condition};
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq};
-use catena_proto::op::{Found, Outcome};
+use catena_proto::op::{Expect, Found, Outcome};
 use catena_proto::record::{Effect, NewValue, Record};
 
 use super::oracle::Oracle;
@@ -67,6 +67,16 @@ impl Oracle {
         let Some(record) = self.committed.get(&version).map(|c| c.record.clone()) else {
             return;
         };
+        for Condition { key, expect } in &batch.conditions {
+            let was = self.value(key, version.prev()).map(|(value, _)| value);
+            if let (Expect::Value(expected), Outcome::Written { .. }) = (expect, outcome)
+                && was.as_ref() != Some(expected)
+                && self.has_history_of(key, version)
+            {
+                let what = format!("at seq {version} {key:?} was {was:?}, not {expected:?}");
+                self.report_violation("Q4: a batch commits only on the rows that it saw", what);
+            }
+        }
         for (key, row) in batch.reads.iter().zip(found.iter().flatten()) {
             let returned = row.clone().map(|row| (row.value, row.version));
             let was = self.value(key, version.prev());

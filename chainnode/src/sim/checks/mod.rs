@@ -1,6 +1,8 @@
 //! The oracle, and its checks of each feature.
 
 pub(super) mod batch_ttl;
+#[cfg(test)]
+mod containment;
 pub(super) mod full_disks;
 pub(super) mod learners;
 pub(super) mod log_time;

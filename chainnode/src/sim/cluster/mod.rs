@@ -11,5 +11,6 @@ pub(super) mod requests;
 pub(super) mod shards;
 pub(super) mod splits;
 pub(super) mod transactions;
+mod turns;
 pub(super) mod watches;
 pub(super) mod world;

@@ -9,7 +9,9 @@ use bytes::Bytes;
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, NodeId, ShardId};
 use catena_proto::internal::transaction::{TransactionBody, TransactionMessage};
+use catena_proto::internal::turn::Token;
 use catena_proto::message::{Body, Message};
+use catena_proto::op::Found;
 
 use super::world::World;
 use crate::replica::{Input, Refusal, RowRead, TransactionInput, TransactionOutput};
@@ -24,6 +26,8 @@ pub(in crate::sim) struct Exchange {
     /// Those of them that read only on command.
     held_readers: BTreeSet<u64>,
     late_reads: BTreeMap<u64, Vec<(ShardId, Box<RowRead>)>>,
+    /// The turns that clients have received, by the numbers of their requests.
+    pub(super) granted: BTreeMap<u64, (Token, Found)>,
 }
 
 #[derive(Debug)]
@@ -41,7 +45,7 @@ impl Exchange {
 }
 
 impl World {
-    /// Plays `routes`, `rows`, `completed` and `settled`.
+    /// Plays `routes`, `rows`, `completed`, `written` and `settled`.
     pub(in crate::sim) fn play_transactions(&mut self, words: &[&str]) -> Option<()> {
         match *words {
             ["routes", n, "follow"] => drop(self.exchange.routes.remove(&n.parse().ok()?)),
@@ -59,6 +63,7 @@ impl World {
                 self.exchange.held_readers.remove(&n.parse().ok()?);
             }
             ["completed", request] => self.check_completed(request.parse().ok()?),
+            ["written", request] => self.check_written(request.parse().ok()?),
             ["settled"] => self.check_settled(),
             _ => return None,
         }
@@ -109,7 +114,11 @@ impl World {
                     }
                 }
                 TransactionOutput::Divide(divide) => {
-                    responses.push(divide.run(|key| Some(self.route(n, key)?.range.clone())));
+                    let shard_of = |key: &[u8]| {
+                        self.route(n, key)
+                            .map(|chain| (chain.shard, chain.range.clone()))
+                    };
+                    responses.push(divide.run(shard_of));
                 }
                 TransactionOutput::Read(read) if self.exchange.late_readers.contains(&n) => {
                     let late = (self.shard(), read);

@@ -279,10 +279,7 @@ impl World {
             }
         }
         for reply in out.replies {
-            let result = match &reply.result {
-                Ok(outcome) => format!("{outcome:?}"),
-                Err(refusal) => format!("refused: {refusal}"),
-            };
+            let result = self.receive_reply(&reply);
             self.log(&format!("  reply to #{}: {result}", reply.to.request));
             self.replies.push((reply.to.request, reply.result));
         }

@@ -20,6 +20,9 @@
 //! | `at 1 open by=alice` | submits any request as a user instead of anonymously (E2) |
 //! | `at 1 batch put a v + incr n 1 + …` | submits an atomic batch (see below) |
 //! | `at 1 transaction put a v + range c..f + …` | submits a batch that may span shards |
+//! | `at 1 turn write a + read a + range c..f + age MS + hold MS` | asks for a turn |
+//! | `at 1 use 3,4` | sends the batch of these turns, if granted: it adds `+` to each written key |
+//! | `written 5` | requires that the changes of transaction #5 were applied |
 //! | `routes 1 keep\|pin\|follow` | keeps a node's routes until it asks for one; for good; not at all |
 //! | `rows 1 late\|prompt` | reads the rows of transactions at the next `apply`; at once |
 //! | `rows 1 held`, `rows 1 now` | reads them only on command; gives that command |
@@ -60,7 +63,8 @@
 //!
 //! A batch also takes `if a VERSION|absent|present`, `live a v MS` (a put with a TTL), `ttl a MS`,
 //! `append a v` and `read a`. Changes after `else` are applied if a condition fails. In a
-//! transaction, `range c..f` requires that the range has only keys that an `if` names.
+//! transaction, `range c..f` requires that the range has only keys that an `if` names, and `no-wait`
+//! fails it at a stalled lock.
 
 pub(super) mod request_syntax;
 pub(super) mod transcript;
@@ -162,6 +166,7 @@ pub fn execute(world: &mut World, command: &str) -> Result<(), ScriptError> {
                 .or_else(|| world.play_session_limits(&words))
                 .or_else(|| world.play_level(&words))
                 .or_else(|| world.play_transactions(&words))
+                .or_else(|| world.play_turns(&words))
         })
     });
     world.collect_violations();
@@ -192,7 +197,7 @@ pub fn address<'a>(world: &World, command: &'a str) -> Option<(ShardId, Vec<&'a 
             key,
             ..,
         ]
-        | ["at", n, "batch", _, key, ..]
+        | ["at", n, "batch" | "turn", _, key, ..]
         | ["admit" | "read" | "stale" | "await", n, key, ..] => {
             world.shard_at(number(n).unwrap_or(0), key.as_bytes())
         }

@@ -7,6 +7,7 @@ use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{RequestNo, Seq, SessionId, SlotNo};
 use catena_proto::internal::transaction::Transaction;
+use catena_proto::internal::turn::{HOLD_MIN, Queueing, TurnRequest};
 use catena_proto::op::{Command, Expect, RequestId, WriteOp};
 use catena_proto::restore::RestoredRow;
 
@@ -34,12 +35,13 @@ pub fn parse_request(words: &[&str]) -> Option<(Option<RequestId>, Command)> {
     let bytes = |word: &str| Bytes::copy_from_slice(word.as_bytes());
     let (key, op) = match words {
         ["batch", ops @ ..] => {
-            let Transaction { batch, ranges } = parse_transaction(ops)?;
+            let Transaction { batch, ranges, .. } = parse_transaction(ops)?;
             return ranges.is_empty().then_some((id, Command::Batch(batch)));
         }
         ["transaction", ops @ ..] => {
             return Some((id, Command::Transaction(parse_transaction(ops)?)));
         }
+        ["turn", parts @ ..] => return Some((None, Command::Turn(Box::new(parse_turn(parts)?)))),
         ["raise", floor] => return Some((id, Command::RaiseVersions(Seq::new(number(floor)?)))),
         ["load", rows @ ..] => return Some((id, Command::LoadRows(parse_rows(rows)?))),
         ["open"] => return Some((id, Command::OpenSession)),
@@ -122,12 +124,33 @@ pub(super) fn parse_range(word: &str) -> Option<KeyRange> {
     })
 }
 
+/// Parses `write KEY + read KEY + range a..f + age MS + hold MS`, in any order and number.
+fn parse_turn(words: &[&str]) -> Option<TurnRequest> {
+    let (mut writes, mut reads, mut ranges) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut age, mut hold) = (Duration::ZERO, HOLD_MIN);
+    for words in words.split(|word| *word == "+") {
+        match *words {
+            ["write", key] => writes.push(key.to_owned().into()),
+            ["read", key] => reads.push(key.to_owned().into()),
+            ["range", range] => ranges.push(parse_range(range).filter(|range| !range.is_empty())?),
+            ["age", ms] => age = Duration::from_millis(number(ms)?),
+            ["hold", ms] => hold = Duration::from_millis(number(ms)?),
+            _ => return None,
+        }
+    }
+    Some(TurnRequest {
+        age,
+        hold,
+        ..TurnRequest::new(writes, reads, ranges)?
+    })
+}
+
 fn parse_transaction(words: &[&str]) -> Option<Transaction> {
     let bytes = |word: &str| Bytes::copy_from_slice(word.as_bytes());
     let ttl = |ms: &str| Some(Some(Duration::from_millis(number(ms)?)));
     let mut batch = Batch::default();
     let mut ranges = Vec::new();
-    let mut otherwise = false;
+    let (mut otherwise, mut queueing) = (false, None);
     for words in words.split(|word| *word == "+") {
         let (key, op) = match words {
             ["if", key, expect] => {
@@ -142,6 +165,13 @@ fn parse_transaction(words: &[&str]) -> Option<Transaction> {
             }
             ["range", range] => {
                 ranges.push(parse_range(range).filter(|range| !range.is_empty())?);
+                continue;
+            }
+            ["no-wait"] => {
+                queueing = Some(Box::new(Queueing {
+                    no_wait: true,
+                    ..Queueing::default()
+                }));
                 continue;
             }
             ["else"] => {
@@ -180,5 +210,9 @@ fn parse_transaction(words: &[&str]) -> Option<Transaction> {
         changes.push(Change { key, op });
     }
     let ranges = ranges.into();
-    Some(Transaction { batch, ranges })
+    Some(Transaction {
+        batch,
+        ranges,
+        queueing,
+    })
 }

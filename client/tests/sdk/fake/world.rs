@@ -340,6 +340,10 @@ impl World {
                     outcome => outcome,
                 }
             }
+            Command::Turn(_) => {
+                let refusal = Refusal::new(Reason::Invalid, "`op` is not set");
+                return CallResponse::Refused(refusal);
+            }
             Command::RaiseVersions(_) | Command::LoadRows(_) => {
                 unreachable!("the fake has no `Restore` service")
             }

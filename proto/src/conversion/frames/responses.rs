@@ -52,7 +52,7 @@ pub fn put_response(frame: &mut Frame, id: CallId, response: &CallResponse) {
             frame.put_value(&row.value);
             put_number(frame.plain(), VERSION, version);
         }
-        CallResponse::Outcome(Outcome::Written { version }) => {
+        CallResponse::Outcome(Outcome::Written { version }) if *version != Seq::ZERO => {
             open(
                 out,
                 OUTCOME,

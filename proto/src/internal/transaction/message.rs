@@ -101,6 +101,13 @@ pub enum Vote {
     Failed(FailedCondition),
     /// Another request holds or awaits a lock that the part needs, until this shard finishes it.
     Conflict(ShardId),
+    /// Like a conflict, with a lock that shows no sign of ending. It needs level 5.
+    Stalled {
+        /// The shard that must act to release the lock.
+        awaited: ShardId,
+        /// A key that both the lock and the part cover.
+        key: Bytes,
+    },
     /// The replica is not a serving head of all the part's keys.
     Unavailable,
     /// The shard has too much work in flight.
@@ -148,7 +155,7 @@ impl TransactionBody {
         ITEM_BYTES
             + match self {
                 Self::Prepare(PreparePart { home, part, .. }) => {
-                    home.len() + part.bytes() + ITEM_BYTES * part.count()
+                    home.len() + part.bytes() + part.turn_bytes() + ITEM_BYTES * part.count()
                 }
                 Self::Vote {
                     vote: Vote::Prepared(Prepared { found, .. }),
@@ -159,7 +166,12 @@ impl TransactionBody {
                 }
                 Self::Resolved { range, .. } | Self::Pause { range, .. } => bounds(range),
                 Self::Route(chain) => bounds(&chain.range) + ITEM_BYTES * chain.members.len(),
-                Self::Query { home: key, .. } | Self::Locate(key) => key.len(),
+                Self::Query { home: key, .. }
+                | Self::Locate(key)
+                | Self::Vote {
+                    vote: Vote::Stalled { key, .. },
+                    ..
+                } => key.len(),
                 Self::Vote { .. } | Self::Resolve { .. } | Self::Paused(_) | Self::Resume(_) => 0,
             }
     }

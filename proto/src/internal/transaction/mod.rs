@@ -13,6 +13,7 @@ use crate::batch::{Batch, BatchError};
 use crate::call::Header;
 use crate::ids::{Epoch, Origin, Seq, ShardId};
 use crate::internal::batch_overhead_bytes;
+use crate::internal::turn::{Queueing, Turn};
 use crate::limits;
 use crate::op::{Command, RequestId};
 use crate::range::KeyRange;
@@ -24,8 +25,11 @@ pub use self::record::{
     Decision, LockMode, LockSet, OpenRecord, Prepare, TransactionPayload, TransactionRecord,
 };
 
-/// Maximum number of shards in one transaction. Its decision names each of them.
-pub const SHARDS_MAX: usize = 256;
+/// Maximum number of shards in one transaction: one for each operation, so that no split makes a batch
+/// without ranges exceed it.
+pub const SHARDS_MAX: usize = limits::LARGE_BATCH_OPS_MAX;
+/// The same limit before protocol level 5. Release 0.4 cannot read a larger decision.
+pub const SHARDS_AT_LEVEL_4_MAX: usize = 256;
 /// Maximum number of range conditions in one transaction. Each costs a scan.
 pub const RANGES_MAX: usize = 64;
 /// Maximum size of an encoded [`TransactionRecord`] in bytes. It leaves room for the record's header.
@@ -35,10 +39,11 @@ pub const OPEN_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of a shard's open records.
 pub const OPEN_RECORDS_MAX: usize = 16_384;
 
-const _: () = assert!(
-    RECORD_BYTES_MAX + SHARDS_MAX * (2 * limits::KEY_BYTES_MAX + 64) < OPEN_BYTES_MAX,
-    "the largest prepare and the largest decision fit in one shard"
-);
+/// Maximum size of a decision in bytes, so that it fits in one shard beside the largest prepare.
+pub const DECISION_BYTES_MAX: usize = OPEN_BYTES_MAX - RECORD_BYTES_MAX;
+
+const _: () = assert!(DECISION_BYTES_MAX <= RECORD_BYTES_MAX);
+const _: () = assert!(SHARDS_MAX <= u16::MAX as usize);
 
 /// A batch whose keys may be in any shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -48,12 +53,16 @@ pub struct Transaction {
     /// Further conditions, numbered after the batch's: each range has no key other than those that
     /// the batch's conditions name. No range is empty.
     pub ranges: Box<[KeyRange]>,
+    /// The options for the queues at the heads, which most batches lack.
+    pub queueing: Option<Box<Queueing>>,
 }
 
 impl From<Batch> for Transaction {
     fn from(batch: Batch) -> Self {
-        let ranges = Box::default();
-        Self { batch, ranges }
+        Self {
+            batch,
+            ..Self::default()
+        }
     }
 }
 
@@ -64,6 +73,37 @@ impl Transaction {
         let start = self.ranges.first().map(|range| &range.start);
         let home = self.batch.first_key().or(start);
         home.cloned().unwrap_or_default()
+    }
+
+    /// Returns the turns that the batch ends.
+    #[must_use]
+    pub fn turns(&self) -> &[Turn] {
+        self.queueing
+            .as_ref()
+            .map_or(&[], |queueing| &queueing.turns)
+    }
+
+    /// Returns true if the batch fails instead of waiting for a stalled lock or an unavailable shard.
+    #[must_use]
+    pub fn is_no_wait(&self) -> bool {
+        self.queueing
+            .as_ref()
+            .is_some_and(|queueing| queueing.no_wait)
+    }
+
+    /// Returns true if keys of several shards are an error.
+    #[must_use]
+    pub fn is_within_one_shard(&self) -> bool {
+        (self.queueing.as_ref()).is_some_and(|queueing| queueing.within_one_shard)
+    }
+
+    /// Returns the size of the turns, in bytes. They do not count toward the limits of a batch.
+    #[must_use]
+    pub fn turn_bytes(&self) -> usize {
+        let bytes = |Turn { span, .. }: &Turn| {
+            size_of::<Turn>() + span.start.len() + span.end.as_ref().map_or(0, Bytes::len)
+        };
+        self.turns().iter().map(bytes).sum()
     }
 
     /// Returns the number of conditions, changes and reads.

@@ -66,7 +66,7 @@ pub struct Decision {
 }
 
 /// The locks that one request needs in one shard.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LockSet {
     /// The keys, in strictly ascending order.
     pub keys: Vec<(Bytes, LockMode)>,
@@ -74,8 +74,24 @@ pub struct LockSet {
     pub ranges: Vec<KeyRange>,
 }
 
+impl LockSet {
+    /// Returns exclusive locks on the `changed` keys, and shared ones on the others.
+    pub fn new<'a>(
+        changed: impl IntoIterator<Item = &'a Bytes>,
+        read: impl IntoIterator<Item = &'a Bytes>,
+        ranges: Vec<KeyRange>,
+    ) -> Self {
+        let changed = (changed.into_iter()).map(|key| (key.clone(), LockMode::Exclusive));
+        let read = read.into_iter().map(|key| (key.clone(), LockMode::Shared));
+        let mut keys: Vec<_> = changed.chain(read).collect();
+        keys.sort_unstable();
+        keys.dedup_by(|weaker, kept| weaker.0 == kept.0);
+        Self { keys, ranges }
+    }
+}
+
 /// The kind of a lock. Two locks conflict unless both are shared.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LockMode {
     /// A branch changes the key.
     Exclusive,

@@ -171,9 +171,10 @@ impl Forwarder {
                 return Some(Ok(response.into()));
             }
             CallResponse::Refused(refusal) => refusal,
-            CallResponse::Row { .. } | CallResponse::Absent { .. } | CallResponse::Page(_) => {
-                Refusal::interrupted("it returned a row for a write")
-            }
+            CallResponse::Row { .. }
+            | CallResponse::Absent { .. }
+            | CallResponse::Page(_)
+            | CallResponse::Turn(_) => Refusal::interrupted("it returned a row for a write"),
         };
         Some(Err(self.relay_refusal(to, refusal)))
     }
@@ -191,7 +192,9 @@ impl Forwarder {
             CallResponse::Row { row, freshness } => (Some(row), freshness),
             CallResponse::Absent { freshness } => (None, freshness),
             CallResponse::Refused(refusal) => return Some(Err(self.relay_refusal(to, refusal))),
-            CallResponse::Outcome(_) | CallResponse::Page(_) => return None,
+            CallResponse::Outcome(_) | CallResponse::Page(_) | CallResponse::Turn(_) => {
+                return None;
+            }
         };
         Some(Ok(GetResponse {
             shard: chain.shard,
@@ -232,6 +235,21 @@ impl Forwarder {
         let mut client = self.client(to)?;
         request.header.get_or_insert_default().hops = 1;
         let response = client.batch(by.forwarded(request)).await;
+        response
+            .map(tonic::Response::into_inner)
+            .map_err(|status| self.relay_error(to, status))
+    }
+
+    /// Forwards a request for a turn to the head.
+    pub(crate) async fn take_turn(
+        &self,
+        to: NodeId,
+        mut request: wire::TurnRequest,
+        by: &Requester,
+    ) -> Result<wire::TurnResponse, Status> {
+        let mut client = wire::turns_client::TurnsClient::new(self.channel(to, Purpose::Calls)?);
+        request.header.get_or_insert_default().hops = 1;
+        let response = client.take(by.forwarded(request)).await;
         response
             .map(tonic::Response::into_inner)
             .map_err(|status| self.relay_error(to, status))
@@ -411,7 +429,7 @@ fn fits_pipe(command: &Command) -> bool {
             batch.bytes() + batch.count() * PART_BYTES_MAX
         }
         Command::Transaction(whole) if whole.batch.reads.is_empty() => {
-            whole.bytes() + whole.count() * PART_BYTES_MAX
+            whole.bytes() + whole.turn_bytes() + whole.count() * PART_BYTES_MAX
         }
         _ => return false,
     };

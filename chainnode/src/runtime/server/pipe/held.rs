@@ -70,7 +70,8 @@ fn keys_of(command: &Command) -> impl Iterator<Item = &Bytes> {
         Command::Write { key, .. } => (Some(key), None),
         Command::Batch(batch) => (None, Some(batch)),
         Command::Transaction(transaction) => (None, Some(&transaction.batch)),
-        Command::OpenSession | Command::CloseSession(_) => (None, None),
+        // No order holds between a turn and a write.
+        Command::OpenSession | Command::CloseSession(_) | Command::Turn(_) => (None, None),
         // These never arrive on a pipe.
         Command::RaiseVersions(_) | Command::LoadRows(_) => (None, None),
     };

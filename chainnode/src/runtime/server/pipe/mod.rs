@@ -15,6 +15,7 @@ mod queue_delay;
 mod reads;
 mod scans;
 mod service;
+mod sizes;
 mod tally;
 mod value_arena;
 
@@ -32,8 +33,9 @@ use catena_proto::conversion::frames::{Calls, Route, put_response};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{Seq, ShardId};
 use catena_proto::internal::transaction::batch_of;
+use catena_proto::internal::turn::{Granted, Turn};
 use catena_proto::limits;
-use catena_proto::op::{Command, RequestId};
+use catena_proto::op::{Command, Outcome, RequestId};
 use catena_proto::time::Mono;
 use catena_security::Caller;
 use catena_transport::{PipeHandler, PipeRequests};
@@ -47,6 +49,7 @@ use self::misses::Misses;
 use self::pending::{PendingWrite, PendingWrites};
 use self::queue_delay::QueueDelay;
 use self::scans::Scans;
+use self::sizes::{refuse_oversized, response_bytes, value_bytes};
 use self::tally::{Tally, Ticket};
 use super::ServerContext;
 use super::budget::Charge;
@@ -337,7 +340,13 @@ impl Connection {
                     let why = "a batch that reads rows must use the unary call";
                     self.refuse(ticket, Refusal::new(Reason::UseUnary, why));
                 }
-                CallBody::Command { request, command } => {
+                CallBody::Command {
+                    request,
+                    mut command,
+                } => {
+                    if let Command::Turn(turn) = &mut command {
+                        permissions.restrict(turn);
+                    }
                     if self.pending.len() >= PIPE_IN_FLIGHT_MAX {
                         self.refuse(ticket, self.overloaded("writes are in flight"));
                         continue;
@@ -416,9 +425,9 @@ impl Connection {
                 return None;
             }
         };
-        // A write that depends on the current row may have to be submitted again.
-        let retry = command
-            .needs_prior()
+        // A write that depends on the current row may have to be submitted again, and the response
+        // to a turn repeats its keys.
+        let retry = (command.needs_prior() || matches!(command, Command::Turn(_)))
             .then(|| Box::new((id, command.clone(), deadline)));
         let request = self.pending.add(PendingWrite { call, shard, retry });
         let request = Request {
@@ -492,6 +501,16 @@ impl Connection {
     fn on_reply(&mut self, reply: Reply) -> Option<Mono> {
         let waiting = self.pending.remove(reply.to.request)?;
         let done = reply.result.is_ok().then_some(waiting.call.since);
+        if let Ok(Outcome::Granted(token)) = reply.result
+            && let Some((_, Command::Turn(request), _)) = waiting.retry.as_deref()
+        {
+            let (span, rows) = (request.span.clone(), reply.found);
+            let turn = Turn { span, token };
+            let granted = CallResponse::Turn(Box::new(Granted { turn, rows }));
+            self.responses.push(waiting.call, granted);
+            // The wait for a turn is not the latency of a write.
+            return None;
+        }
         let response = match (reply.result, waiting.retry) {
             (Ok(outcome), _) => CallResponse::Outcome(outcome),
             (Err(ReplicaRefusal::ReadAgain), Some(retry)) => {
@@ -544,43 +563,5 @@ impl Connection {
         self.tally.record(now);
         self.charge = self.ctx.responses.charge(self.responses.bytes);
         frame
-    }
-}
-
-/// Replaces a response that is too large for a frame with a `UseUnary` refusal.
-fn refuse_oversized(response: CallResponse) -> CallResponse {
-    if response_bytes(&response) <= limits::PIPE_FRAME_BYTES_MAX / 2 {
-        return response;
-    }
-    let why = "the value is too large for a pipe frame: use the unary call";
-    CallResponse::Refused(Refusal::new(Reason::UseUnary, why))
-}
-
-/// Returns the size of the value in a response.
-fn value_bytes(response: &CallResponse) -> usize {
-    match response {
-        CallResponse::Row { row, .. } => row.value.len(),
-        CallResponse::Page(page) => scans::page_bytes(page),
-        CallResponse::Refused(_) | CallResponse::Absent { .. } | CallResponse::Outcome(_) => 0,
-    }
-}
-
-/// Returns an upper bound on the bytes that a response takes in a frame.
-fn response_bytes(response: &CallResponse) -> usize {
-    match response {
-        CallResponse::Row { row, .. } => row.value.len() + RESPONSE_OVERHEAD_BYTES,
-        CallResponse::Page(page) => scans::page_bytes(page) + RESPONSE_OVERHEAD_BYTES,
-        CallResponse::Refused(refusal) => {
-            let nodes = refusal
-                .nodes
-                .iter()
-                .map(|n| 128 + n.addr.len() + n.http.len());
-            let chain = refusal.chain.as_ref().map_or(0, |chain| {
-                let end = chain.range.end.as_ref().map_or(0, Bytes::len);
-                256 + 64 * chain.members.len() + chain.range.start.len() + end
-            });
-            128 + refusal.message.len() + chain + nodes.sum::<usize>()
-        }
-        CallResponse::Absent { .. } | CallResponse::Outcome(_) => RESPONSE_OVERHEAD_BYTES,
     }
 }

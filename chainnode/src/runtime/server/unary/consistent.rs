@@ -15,6 +15,7 @@ use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::level::Level;
 use catena_proto::time::Mono;
 use catena_proto::wire;
+use futures::FutureExt;
 use futures::future::try_join_all;
 use prost::Message;
 use tonic::Status;
@@ -25,6 +26,7 @@ use super::scans::{PageSender, Pages, send_page};
 use super::snapshots::LocalPart;
 use crate::replica;
 use crate::runtime::base::clock;
+use crate::runtime::read::locks::Pause;
 use crate::runtime::server::forward::snapshots::RemotePart;
 use crate::runtime::state::routes::Subrange;
 
@@ -205,10 +207,11 @@ impl KvService {
         pauses: bool,
         deadline: Mono,
     ) -> Result<BTreeMap<NodeId, Part>, Setback> {
-        let mut paused = Vec::new();
-        for subrange in subranges.iter().filter(|_| pauses) {
-            paused.push(self.ctx.reads.pause(subrange.range.clone(), deadline).await);
-        }
+        let paused = if pauses {
+            self.pause_all(subranges, deadline).await
+        } else {
+            None
+        };
         let mut ranges = BTreeMap::<NodeId, Vec<(ShardId, KeyRange)>>::new();
         for (Subrange { chain, range }, node) in subranges.iter().zip(nodes) {
             (ranges.entry(*node).or_default()).push((chain.shard, range.clone()));
@@ -223,9 +226,11 @@ impl KvService {
                 part.map(|part| part.map(Box::new).map(Part::Remote))
             };
             let part = part.map_err(|status| Setback::Node(node, status))?;
-            part.map(|part| (node, part)).ok_or(Setback::Busy)
+            Ok(part.map(|part| (node, part)))
         });
-        let mut parts = try_join_all(takes.collect::<Vec<_>>()).await?;
+        // A busy shard must not hide one that has failed, or the next attempt would pause in vain.
+        let parts = try_join_all(takes.collect::<Vec<_>>()).await?.into_iter();
+        let mut parts = parts.collect::<Option<Vec<_>>>().ok_or(Setback::Busy)?;
         // The snapshot of one shard is linearizable by itself.
         if subranges.len() > 1 {
             let mut checks = Vec::new();
@@ -236,6 +241,20 @@ impl KvService {
         }
         drop(paused);
         Ok(parts.into_iter().collect())
+    }
+
+    /// Pauses all of `subranges` in key order, or none.
+    async fn pause_all(&self, subranges: &[Subrange], deadline: Mono) -> Option<Vec<Pause>> {
+        let pause = |subrange: &Subrange| self.ctx.reads.pause(subrange.range.clone(), deadline);
+        // A blocked shard would keep those before it paused, so each is first tried by itself.
+        let probe = |subrange| pause(subrange).map(|pause| pause.map(drop).ok_or(()));
+        let probes = Vec::from_iter(subranges.iter().skip(1).map(probe));
+        try_join_all(probes).await.ok()?;
+        let mut paused = Vec::with_capacity(subranges.len());
+        for subrange in subranges {
+            paused.push(pause(subrange).await?);
+        }
+        Some(paused)
     }
 
     async fn validate(&self, node: NodeId, part: &mut Part) -> Result<(), Setback> {

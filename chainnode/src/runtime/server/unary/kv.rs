@@ -93,12 +93,13 @@ impl KvService {
         &self,
         shard: ShardId,
         id: Option<RequestId>,
-        command: Command,
+        mut command: Command,
         by: &Requester,
     ) -> Result<(Outcome, Found), Refusal> {
         let (began, deadline) = (clock::now(), by.deadline);
         self.ctx.slowdown.apply().await;
-        for attempt in 0..READ_AGAIN_MAX {
+        let (mut attempt, mut aged_at) = (0, began);
+        while attempt < READ_AGAIN_MAX {
             if self.ctx.lifecycle.is_stopping() {
                 let why = "the node is stopping";
                 return Err(self
@@ -130,6 +131,8 @@ impl KvService {
             let left = clock::until(deadline);
             let reply = tokio::time::timeout(left, &mut pending.reply).await;
             match reply.map(|reply| reply.map(|reply| (reply.result, reply.found))) {
+                // The wait for a turn is not the latency of a write.
+                Ok(Ok((Ok(granted @ Outcome::Granted(_)), rows))) => return Ok((granted, rows)),
                 Ok(Ok((Ok(outcome), found))) => {
                     self.ctx.metrics.writes.inc();
                     self.ctx
@@ -138,7 +141,16 @@ impl KvService {
                         .record_writes(1, clock::now().since(began));
                     return Ok((outcome, found));
                 }
-                Ok(Ok((Err(ReplicaRefusal::ReadAgain), _))) => {}
+                Ok(Ok((Err(ReplicaRefusal::ReadAgain), _))) => attempt += 1,
+                // All unary calls are one connection to the head, so that turn may have been another
+                // client's. This call still waits, and asks again until its deadline.
+                Ok(Ok((Err(ReplicaRefusal::TurnRanOut { .. }), _))) => {
+                    let now = clock::now();
+                    if let Command::Turn(turn) = &mut command {
+                        turn.age = turn.age.saturating_add(now.since(aged_at));
+                    }
+                    aged_at = now;
+                }
                 Ok(Ok((Err(refusal), _))) => {
                     return Err(self.ctx.refusals.for_client(shard, &refusal));
                 }

@@ -9,3 +9,4 @@ pub(crate) mod scans;
 pub(super) mod sessions;
 pub(crate) mod small_calls;
 mod snapshots;
+mod turns;

@@ -7,13 +7,13 @@
 mod locks;
 mod timeline;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::ids::Seq;
 use catena_proto::internal::transaction::{Transaction, TransactionRecord};
-use catena_proto::op::{Command, RequestId};
+use catena_proto::op::{Command, Outcome, RequestId};
 
 use self::locks::Locks;
 use self::timeline::Timeline;
@@ -25,6 +25,7 @@ use crate::sim::cluster::world::World;
 const ONE_STATE: &str = "a transaction sees and changes one state";
 const SHOWS_DECISION: &str = "T11, T12: a read shows every earlier decision";
 const COMPLETES: &str = "liveness: a transaction completes";
+const WRITES: &str = "Q2: a holder that is in time does not conflict";
 const SETTLES: &str = "liveness: no lock or decision remains";
 
 /// The committed transactions and rows of all shards.
@@ -36,8 +37,8 @@ pub(in crate::sim) struct Ledger {
     began: BTreeMap<u64, usize>,
     /// The same for the first request with each ID and home key. Its retries share that moment.
     first_began: BTreeMap<(RequestId, Bytes), usize>,
-    /// The requests that have got an outcome.
-    completed: BTreeSet<u64>,
+    /// The outcomes of the requests that have got one.
+    completed: BTreeMap<u64, Outcome>,
     /// True once an operator has accepted the loss of committed records.
     pub(in crate::sim) is_void: bool,
 }
@@ -131,7 +132,12 @@ impl World {
             ) else {
                 continue;
             };
-            self.ledger.completed.insert(number);
+            self.ledger.completed.insert(number, *outcome);
+            // Q4: such a condition may fail although it holds.
+            if !transaction.turns().is_empty() && matches!(outcome, Outcome::ConditionFailed { .. })
+            {
+                continue;
+            }
             let timeline = &self.ledger.timeline;
             if outcome.version().is_none_or(|version| version == Seq::ZERO)
                 && !timeline.explains(*began, transaction, *outcome, found)
@@ -166,8 +172,16 @@ impl World {
 
     /// Checks that the transaction with this request number has got an outcome.
     pub(in crate::sim) fn check_completed(&mut self, request: u64) {
-        if !self.ledger.completed.contains(&request) {
+        if !self.ledger.completed.contains_key(&request) {
             self.report_across_shards(COMPLETES, format!("request #{request} has no outcome"));
+        }
+    }
+
+    /// Checks that the conditions of the transaction with this request number have held.
+    pub(in crate::sim) fn check_written(&mut self, request: u64) {
+        let outcome = self.ledger.completed.get(&request);
+        if !matches!(outcome, Some(Outcome::Written { .. })) {
+            self.report_across_shards(WRITES, format!("request #{request} has got {outcome:?}"));
         }
     }
 

@@ -1,0 +1,167 @@
+//! The shards and the stalled locks at which this home's attempts have failed (rule Q7).
+//!
+//! An attempt that finds such an obstacle by itself has locked its other keys meanwhile, and a few of
+//! them a second keep a healthy key locked all the time. So the home remembers the obstacle. One
+//! attempt at a time probes it, without locking anything else, and the others wait here.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use bytes::Bytes;
+use catena_proto::ids::ShardId;
+use catena_proto::time::Mono;
+
+use super::TICK;
+use super::parts::Part;
+
+/// Maximum number of stalled keys that are remembered. Forgetting one costs one attempt.
+const KEYS_MAX: usize = 1024;
+/// Maximum number of votes for aborted attempts that are awaited. One of them finds a silent shard.
+const OWED_VOTES_MAX: usize = 4096;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Obstacle {
+    /// A shard that does not vote, or has no room.
+    Shard(ShardId),
+    /// A key with a stalled lock.
+    Key(Bytes),
+}
+
+/// The obstacles of one home. Each stays until a part has passed it.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Obstacles {
+    /// The time of each obstacle's last probe or discovery.
+    probed_at: BTreeMap<Obstacle, Mono>,
+    /// For each stalled key, the shard that must act to release its lock.
+    awaited: BTreeMap<Bytes, ShardId>,
+    /// The time of each shard's last vote that has followed a commit.
+    voted_at: BTreeMap<ShardId, Mono>,
+    /// The votes that shards owe to aborted attempts, with the time at which each is overdue.
+    owed_votes: BTreeMap<(ShardId, u64), Mono>,
+    /// True if an obstacle has been found since the last call of [`Self::take_news`].
+    has_news: bool,
+}
+
+impl Obstacles {
+    pub(super) fn is_empty(&self) -> bool {
+        self.probed_at.is_empty()
+    }
+
+    pub(super) fn contains(&self, obstacle: &Obstacle) -> bool {
+        self.probed_at.contains_key(obstacle)
+    }
+
+    /// Returns the shard that must act to remove an obstacle, if that is a lock.
+    pub(super) fn awaited(&self, obstacle: &Obstacle) -> Option<ShardId> {
+        match obstacle {
+            Obstacle::Key(key) => self.awaited.get(key).copied(),
+            Obstacle::Shard(_) => None,
+        }
+    }
+
+    /// Returns the obstacles of a part that has not been sent: its shard, and then one of its keys.
+    pub(super) fn of(&self, part: &Part, has_met_lock: bool) -> impl Iterator<Item = Obstacle> {
+        let shard = Some(Obstacle::Shard(part.shard)).filter(|shard| self.contains(shard));
+        let key = self.stalled_key(part, has_met_lock).cloned();
+        shard.into_iter().chain(key.map(Obstacle::Key))
+    }
+
+    /// Returns a stalled key of a part. Until its request `has_met_lock`, a part with a turn passes
+    /// those, because that turn may be what has stalled.
+    fn stalled_key<'a>(&'a self, part: &'a Part, has_met_lock: bool) -> Option<&'a Bytes> {
+        if self.awaited.is_empty() || !(has_met_lock || part.transaction.turns().is_empty()) {
+            return None;
+        }
+        let in_ranges = part.transaction.ranges.iter().filter_map(|range| {
+            let from = (Bound::Included(&range.start), Bound::Unbounded);
+            let (key, _) = self.awaited.range::<Bytes, _>(from).next()?;
+            range.contains(key).then_some(key)
+        });
+        let named = (part.transaction.batch.keys()).filter(|key| self.awaited.contains_key(*key));
+        named.chain(in_ranges).next()
+    }
+
+    fn add(&mut self, obstacle: Obstacle, now: Mono) {
+        self.has_news |= !self.contains(&obstacle);
+        self.probed_at.entry(obstacle).or_insert(now);
+    }
+
+    /// Returns true if an obstacle has been found since the last call.
+    pub(super) fn take_news(&mut self) -> bool {
+        std::mem::take(&mut self.has_news)
+    }
+
+    pub(super) fn add_shard(&mut self, shard: ShardId, now: Mono) {
+        self.add(Obstacle::Shard(shard), now);
+    }
+
+    /// Adds a shard that has not voted on a prepare from `sent_at`, unless it has voted on others
+    /// since: it is then only slow.
+    pub(super) fn add_silent(&mut self, shard: ShardId, sent_at: Mono, now: Mono) {
+        if self.voted_at.get(&shard).is_none_or(|at| *at <= sent_at) {
+            self.add_shard(shard, now);
+        }
+    }
+
+    /// Keeps waiting for a shard's vote although its attempt has met a conflict elsewhere. Otherwise
+    /// each home would find a silent shard only once it has the contended key, one after the other.
+    pub(super) fn expect_vote(&mut self, shard: ShardId, attempt_no: u64, due_at: Mono) {
+        if self.owed_votes.len() < OWED_VOTES_MAX {
+            self.owed_votes.insert((shard, attempt_no), due_at);
+        }
+    }
+
+    /// Records a vote that may have needed no commit. The head of a blocked chain still reports
+    /// conflicts, so this says nothing about the votes that it owes to other attempts.
+    pub(super) fn on_vote(&mut self, shard: ShardId, attempt_no: u64) {
+        self.owed_votes.remove(&(shard, attempt_no));
+    }
+
+    pub(super) fn add_overdue(&mut self, now: Mono) {
+        let overdue = self.owed_votes.extract_if(.., |_, due_at| *due_at <= now);
+        for ((shard, _), _) in Vec::from_iter(overdue) {
+            self.add_shard(shard, now);
+        }
+    }
+
+    pub(super) fn add_key(&mut self, key: &[u8], awaited: ShardId, now: Mono) {
+        if self.awaited.len() >= KEYS_MAX
+            && !self.awaited.contains_key(key)
+            && let Some((first, _)) = self.awaited.pop_first()
+        {
+            self.probed_at.remove(&Obstacle::Key(first));
+        }
+        // A slice would keep the vote's whole frame in memory.
+        let key = Bytes::copy_from_slice(key);
+        self.awaited.insert(key.clone(), awaited);
+        self.add(Obstacle::Key(key), now);
+    }
+
+    /// Records that a shard has committed a record for a prepare, even for an aborted one.
+    pub(super) fn on_commit(&mut self, shard: ShardId, now: Mono) {
+        self.voted_at.insert(shard, now);
+        let owed = (shard, 0)..=(shard, u64::MAX);
+        self.owed_votes.extract_if(owed, |_, _| true).for_each(drop);
+        self.remove(&Obstacle::Shard(shard));
+    }
+
+    pub(super) fn remove(&mut self, obstacle: &Obstacle) {
+        self.probed_at.remove(obstacle);
+        if let Obstacle::Key(key) = obstacle {
+            self.awaited.remove(key);
+        }
+    }
+
+    pub(super) fn is_probe_due(&self, obstacle: &Obstacle, now: Mono) -> bool {
+        (self.probed_at.get(obstacle)).is_none_or(|at| now.since(*at) >= TICK)
+    }
+
+    /// Returns true if the caller may probe the obstacle now. One may in each tick.
+    pub(super) fn begin_probe(&mut self, obstacle: &Obstacle, now: Mono) -> bool {
+        let is_due = self.is_probe_due(obstacle, now);
+        if let Some(at) = self.probed_at.get_mut(obstacle).filter(|_| is_due) {
+            *at = now;
+        }
+        is_due
+    }
+}

@@ -1,0 +1,293 @@
+//! Turns on contended keys, for `transact` and the listeners. See `docs/internals/contention.md`.
+//!
+//! A turn only makes a conflict unlikely. No failure here is an error: the caller then runs without
+//! a turn, after a random pause.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: ages, pauses, and the task that ends an unused turn"
+)]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::call::CallResponse;
+use catena_proto::conversion::frames::CallBodyRef;
+use catena_proto::errors::Reason;
+use catena_proto::internal::turn::{self, Granted, HOLD_MAX, HOLD_MIN, TurnRequest};
+use catena_proto::op::{Command, Expect, Row};
+use catena_proto::wire;
+use tokio::time::{Instant, sleep_until};
+
+use crate::context::ClientContext;
+use crate::limits::{
+    PAUSE_MAX, PIPE_REQUEST_BYTES_MAX, REQUEST_OVERHEAD_BYTES_MAX, TURN_ATTEMPTS_MAX,
+    TURN_NEXT_SHARD_WAIT, TURNLESS_PAUSE_MIN,
+};
+use crate::node::Node;
+use crate::plan::retry::AttemptError;
+use crate::routing::topology::ChainHandle;
+use crate::unary::{invalid_response, routed, timed, unary_call};
+use crate::{Batch, Client, KeyRange, Value};
+
+/// The keys that a batch is expected to name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Claim {
+    /// The keys that it may change.
+    pub writes: BTreeSet<Bytes>,
+    /// The keys that it depends on, whose rows a turn delivers.
+    pub reads: BTreeSet<Bytes>,
+    /// The ranges that it depends on.
+    pub ranges: Vec<KeyRange>,
+}
+
+/// One request's standing in the queues of the heads, over all its tries.
+#[derive(Debug)]
+pub struct Contender {
+    /// The time from which its age counts.
+    since: Instant,
+    /// The time for which its last turn was granted.
+    hold: Option<Duration>,
+    /// The longest pause after its next request that fails.
+    pause_max: Duration,
+}
+
+/// The turns of one try, in all its shards. Dropping it ends them.
+#[derive(Debug)]
+pub struct Turn {
+    client: Client,
+    held: Vec<turn::Turn>,
+    rows: BTreeMap<Bytes, Option<Value>>,
+}
+
+/// Makes a batch fail with [`Cause::TimedOut`](crate::Cause::TimedOut) as soon as it meets a stalled
+/// lock, or a shard that is known to be unavailable.
+#[must_use]
+pub fn no_wait(mut batch: Batch) -> Batch {
+    batch.queueing.no_wait = true;
+    batch
+}
+
+impl Contender {
+    /// Creates the standing of a request whose first try began at `since`.
+    #[must_use]
+    pub const fn new(since: Instant) -> Self {
+        Self {
+            since,
+            hold: None,
+            pause_max: TURNLESS_PAUSE_MIN,
+        }
+    }
+
+    /// Waits for a turn on `claim`, at most until `deadline`. `work` is the time that the last try
+    /// took before it sent its batch.
+    pub async fn take_turn(
+        &mut self,
+        client: &Client,
+        claim: &Claim,
+        work: Duration,
+        deadline: Instant,
+    ) -> Option<Turn> {
+        // Q2: a holder that has let its turn run out goes to the back.
+        let last_hold = self.hold.take();
+        if last_hold.is_some_and(|hold| work > hold) {
+            self.since = Instant::now();
+        }
+        // A turn that is sure to run out would only delay the other writers.
+        if work < HOLD_MAX {
+            // The last turn may have run out while its grant waited for a slow commit.
+            let doubled = 2 * last_hold.unwrap_or_default();
+            let hold = (HOLD_MIN + 2 * work).max(doubled).min(HOLD_MAX);
+            if let Some(turn) = self.take_all(client, claim, hold, deadline).await {
+                self.hold = Some(hold);
+                return Some(turn);
+            }
+        }
+        let random = client.shared().topology.env().seeds.next() as u16;
+        let pause = self.pause_max * u32::from(random) / u32::from(u16::MAX);
+        self.pause_max = (2 * self.pause_max).min(PAUSE_MAX);
+        sleep_until(deadline.min(Instant::now() + pause)).await;
+        None
+    }
+
+    /// Takes a turn in each shard. They follow in key order, like the locks of a transaction, so
+    /// that no two holders wait for each other.
+    async fn take_all(
+        &self,
+        client: &Client,
+        claim: &Claim,
+        hold: Duration,
+        deadline: Instant,
+    ) -> Option<Turn> {
+        let shared = client.shared();
+        let mut turn = Turn {
+            client: client.clone(),
+            held: Vec::new(),
+            rows: BTreeMap::new(),
+        };
+        let mut requests = divide(shared, claim).into_iter().peekable();
+        while let Some((chain, mut request)) = requests.next() {
+            let waits_next = requests.peek().map(|_| TURN_NEXT_SHARD_WAIT);
+            request.hold = (hold + waits_next.unwrap_or_default()).min(HOLD_MAX);
+            let Granted { turn: held, rows } =
+                self.take(shared, &chain, &request, deadline).await?;
+            turn.held.push(held);
+            let value = |row: Row| Value {
+                value: row.value,
+                version: row.version,
+                shard: chain.shard,
+                ttl: row.ttl,
+                freshness: None,
+            };
+            let rows = rows.into_iter().flatten().map(|row| row.map(value));
+            turn.rows.extend(request.reads.into_iter().zip(rows));
+        }
+        (!turn.held.is_empty()).then_some(turn)
+    }
+
+    async fn take(
+        &self,
+        shared: &ClientContext,
+        chain: &ChainHandle,
+        request: &TurnRequest,
+        deadline: Instant,
+    ) -> Option<Granted> {
+        let head = chain.head()?;
+        for _ in 0..TURN_ATTEMPTS_MAX {
+            let request = TurnRequest {
+                age: self.since.elapsed(),
+                ..request.clone()
+            };
+            let span = request.span.clone();
+            let refusal = match send(shared, chain, head, request, deadline).await {
+                Ok(granted) => return Some(granted),
+                Err(AttemptError::Refused(refusal)) => refusal,
+                Err(_) => return None,
+            };
+            if let Some(route) = refusal.chain.as_deref() {
+                (shared.topology).learn(std::slice::from_ref(route), &refusal.nodes);
+            }
+            match refusal.reason {
+                Reason::NotReady => {}
+                // The shard has been split, and the route of its upper half is not known yet.
+                Reason::CrossShard => {
+                    shared.refresher.want(&span.start);
+                    return None;
+                }
+                _ => return None,
+            }
+        }
+        None
+    }
+}
+
+/// Returns the request for each shard of `claim`, in key order. Keys without a route are left out.
+fn divide(shared: &ClientContext, claim: &Claim) -> Vec<(Arc<ChainHandle>, TurnRequest)> {
+    let topology = &shared.topology;
+    let keys = claim.writes.iter().chain(&claim.reads);
+    let mut chains = BTreeMap::<Bytes, Arc<ChainHandle>>::new();
+    let mut add = |key: &Bytes| {
+        let chain = topology.chain_for(key)?;
+        let end = chain.range.end.clone();
+        chains.entry(chain.range.start.clone()).or_insert(chain);
+        end
+    };
+    keys.for_each(|key| drop(add(key)));
+    for range in &claim.ranges {
+        let mut next = Some(range.start.clone());
+        while let Some(key) = next.filter(|key| range.contains(key)) {
+            next = add(&key).filter(|end| *end > key);
+        }
+    }
+    let request = |chain: Arc<ChainHandle>| {
+        let within = |keys: &BTreeSet<Bytes>| {
+            let from = keys.range::<Bytes, _>(&chain.range.start..);
+            Vec::from_iter(from.take_while(|key| chain.range.contains(key)).cloned())
+        };
+        let ranges = (claim.ranges.iter()).filter_map(|range| range.overlap(&chain.range));
+        let request = TurnRequest::new(
+            within(&claim.writes),
+            within(&claim.reads),
+            ranges.collect(),
+        );
+        Some((chain, request?))
+    };
+    chains.into_values().filter_map(request).collect()
+}
+
+/// Sends one request to the head: on its pipe, unless it is too large for that.
+async fn send(
+    shared: &ClientContext,
+    chain: &ChainHandle,
+    head: &Node,
+    request: TurnRequest,
+    deadline: Instant,
+) -> Result<Granted, AttemptError> {
+    let bounds =
+        (request.locks.ranges.iter()).flat_map(|range| range.end.iter().chain([&range.start]));
+    let keys = request.writes().chain(&request.reads).chain(bounds);
+    let weight: usize = keys.map(|key| key.len() + REQUEST_OVERHEAD_BYTES_MAX).sum();
+    if weight > PIPE_REQUEST_BYTES_MAX {
+        let message = wire::TurnRequest {
+            header: Some(shared.header().into()),
+            ..request.into()
+        };
+        let mut turns = wire::turns_client::TurnsClient::new(head.channel());
+        let call = unary_call(
+            head,
+            deadline,
+            turns.take(routed(timed(message, deadline), chain)),
+        );
+        let response = Box::pin(shared.unless_removed(chain, head, call)).await?;
+        return Granted::try_from(response).map_err(|why| invalid_response(&why.to_string()));
+    }
+    let command = Command::Turn(Box::new(request));
+    let (body, span) = (
+        CallBodyRef::Command(&command, None),
+        Instant::now()..deadline,
+    );
+    match shared.pipe_call(chain, head, body, weight, span).await? {
+        CallResponse::Turn(granted) => Ok(*granted),
+        CallResponse::Refused(refusal) => Err(AttemptError::Refused(Box::new(refusal))),
+        _ => Err(invalid_response("the node returned no turn")),
+    }
+}
+
+impl Turn {
+    /// Returns the rows that the heads have delivered. They may never be committed, so nothing may
+    /// depend on them before a batch from [`Self::end_with`] has confirmed them.
+    #[must_use]
+    pub const fn rows(&self) -> &BTreeMap<Bytes, Option<Value>> {
+        &self.rows
+    }
+
+    /// Makes `batch` the one that ends the turn.
+    #[must_use]
+    pub fn end_with(mut self, mut batch: Batch) -> Batch {
+        // The batch does not reach the heads of the other turns.
+        let is_reached = |held: &mut turn::Turn| {
+            batch.inner.keys().any(|key| held.span.contains(key))
+                || (batch.ranges.iter()).any(|range| range.overlap(&held.span).is_some())
+        };
+        let reached = self.held.extract_if(.., is_reached).collect();
+        batch.queueing.turns = reached;
+        batch
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        for held in self.held.drain(..) {
+            // Any batch ends a turn. This one changes nothing, and names a key that its user may read.
+            let key = held.span.start.clone().max(Bytes::from_static(b"\0"));
+            let mut batch = Batch::new().expect(key, Expect::Present);
+            batch.queueing.turns.push(held);
+            let client = self.client.clone();
+            let runtime = &self.client.shared().topology.env().runtime;
+            // After a failure, the turn runs out.
+            runtime.spawn(async move { drop(client.batch(batch).await) });
+        }
+    }
+}

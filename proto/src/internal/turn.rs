@@ -1,0 +1,144 @@
+//! Turns on contended keys: the request, and the token that its holder's batch carries. The rules
+//! Q1 to Q5 are in `docs/internals/contention.md`.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::transaction::{LockMode, LockSet};
+use crate::access::Rights;
+use crate::config::key_after;
+use crate::ids::Seq;
+use crate::op::{Command, Found};
+use crate::range::KeyRange;
+
+/// The shortest time for which a turn is held. It covers a round trip on a busy machine.
+pub const HOLD_MIN: Duration = Duration::from_millis(100);
+/// The longest time for which a turn is held. The writes that wait must not time out, and those of
+/// Redis clients have three seconds.
+pub const HOLD_MAX: Duration = Duration::from_millis(2500);
+/// Maximum number of rows that a turn delivers.
+pub const ROWS_MAX: usize = 256;
+/// Maximum size of the values that a turn delivers, in bytes. They fit in a frame of a pipe.
+pub const ROW_BYTES_MAX: usize = 64 << 10;
+
+/// A request for a turn on keys of one shard.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct TurnRequest {
+    /// The keys and ranges that the turn holds, as its batch would lock them.
+    pub locks: LockSet,
+    /// The keys whose rows the turn delivers.
+    pub reads: Vec<Bytes>,
+    /// True if the request has named a range, even one that it does not hold.
+    pub has_ranges: bool,
+    /// The smallest range that covers all keys and ranges of the request.
+    pub span: KeyRange,
+    /// The time since the client's first try.
+    pub age: Duration,
+    /// The time after which the turn ends without a batch.
+    pub hold: Duration,
+}
+
+impl TurnRequest {
+    /// Returns a request with age zero and the shortest hold, or `None` if it names nothing.
+    #[must_use]
+    pub fn new(writes: Vec<Bytes>, reads: Vec<Bytes>, ranges: Vec<KeyRange>) -> Option<Self> {
+        let locks = LockSet::new(&writes, &reads, ranges);
+        let keys = locks.keys.first().zip(locks.keys.last());
+        let span = span_of(keys.map(|(first, last)| [&first.0, &last.0]), &locks.ranges)?;
+        Some(Self {
+            has_ranges: !locks.ranges.is_empty(),
+            locks,
+            reads,
+            span,
+            age: Duration::ZERO,
+            hold: HOLD_MIN,
+        })
+    }
+
+    /// Returns the keys that the holder's batch may change.
+    pub fn writes(&self) -> impl Iterator<Item = &Bytes> {
+        let keys = self.locks.keys.iter();
+        keys.filter_map(|(key, mode)| (*mode == LockMode::Exclusive).then_some(key))
+    }
+
+    /// Returns the keys whose rows are read: none if there are too many to deliver.
+    #[must_use]
+    pub fn delivered(&self) -> &[Bytes] {
+        if self.reads.len() <= ROWS_MAX {
+            &self.reads
+        } else {
+            &[]
+        }
+    }
+
+    /// Q5: holds only what `rights` allow writing, so that a reader cannot delay the writers.
+    pub fn restrict(&mut self, rights: &Rights) {
+        self.locks.keys.retain(|(key, _)| rights.may_write(key));
+        (self.locks.ranges).retain(|range| rights.may_write_all(range));
+    }
+}
+
+/// Returns the smallest range that covers the first and the last of some keys, and `ranges`.
+#[must_use]
+pub fn span_of(keys: Option<[&Bytes; 2]>, ranges: &[KeyRange]) -> Option<KeyRange> {
+    let keys = keys.map(|[first, last]| KeyRange {
+        start: first.clone(),
+        end: Some(key_after(last)),
+    });
+    let cover = |one: KeyRange, other: KeyRange| KeyRange {
+        start: one.start.min(other.start),
+        end: one.end.zip(other.end).map(|(one, other)| one.max(other)),
+    };
+    keys.into_iter().chain(ranges.iter().cloned()).reduce(cover)
+}
+
+/// Returns true if a command asks for a turn, or ends one.
+#[inline]
+#[must_use]
+pub fn concerns_turn(command: &Command) -> bool {
+    match command {
+        Command::Transaction(transaction) => !transaction.turns().is_empty(),
+        command => matches!(command, Command::Turn(_)),
+    }
+}
+
+/// The head's record of a granted turn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Token {
+    /// The turn's ID at its head.
+    pub id: u64,
+    /// A hash of the head's shard, epoch and incarnation. Within one term, its log only grows.
+    pub term: u64,
+    /// The commit point at the grant. The rows up to it can never be lost.
+    pub committed: Seq,
+}
+
+/// A granted turn.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Turn {
+    /// The [span](TurnRequest::span) of its request. It finds the turn's keys after a split.
+    pub span: KeyRange,
+    /// The head's record of it.
+    pub token: Token,
+}
+
+/// The response to a [`TurnRequest`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Granted {
+    /// The turn.
+    pub turn: Turn,
+    /// The rows of the request's reads at the end of the log, unless they exceed the limits.
+    pub rows: Found,
+}
+
+/// The options of a batch for the queues at its heads.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Queueing {
+    /// The turns that the batch ends.
+    pub turns: Vec<Turn>,
+    /// True if the batch fails instead of waiting for a stalled lock or an unavailable shard.
+    pub no_wait: bool,
+    /// True if keys of several shards are an error, as in a batch without these options.
+    pub within_one_shard: bool,
+}
