@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use catena_chainnode::sim;
-use catena_jepsen::internal::{recovery, transaction};
+use catena_jepsen::internal::{recovery, transaction, turn};
 use catena_jepsen::model::{
     Bounds, Limits, Mutation, Rules, Scenario, check, format_steps, scenario, script, split,
 };
@@ -208,6 +208,32 @@ fn every_mutation_of_a_transaction_is_caught_and_every_property_catches_one() {
     }
     let rules = transaction::Rules {
         bounds: transaction::Scenario::ALL[0].bounds,
+        mutation: None,
+    };
+    let properties = rules.properties();
+    assert_eq!(violated, properties.iter().map(|p| p.name).collect());
+}
+
+#[test]
+fn the_rules_of_turns_hold_in_every_scenario() {
+    for scenario in turn::Scenario::ALL {
+        let report = turn::check(scenario.bounds, None, Limits::default());
+        assert!(report.complete, "{}: {report}", scenario.name);
+    }
+}
+
+#[test]
+fn every_mutation_of_a_turn_is_caught_and_every_property_catches_one() {
+    let mut violated = BTreeSet::new();
+    for &mutation in turn::Mutation::ALL {
+        let name = mutation.name();
+        let scenario = turn::Scenario::named(mutation.scenario()).expect("a scenario");
+        let report = turn::check(scenario.bounds, Some(mutation), Limits::default());
+        assert!(report.broken.is_some(), "{name} was not caught: {report}");
+        violated.extend(report.broken.map(|(property, _)| property));
+    }
+    let rules = turn::Rules {
+        bounds: turn::Scenario::ALL[0].bounds,
         mutation: None,
     };
     let properties = rules.properties();

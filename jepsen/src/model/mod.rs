@@ -6,8 +6,8 @@
 //! protocol rule to show that the search detects it, and [`script`] converts a trace for the
 //! production replicas.
 //!
-//! [`split`] is a separate model of a shard split, `recovery` of the recoveries after one, and
-//! `transaction` of transactions across shards.
+//! [`split`] is a separate model of a shard split, `recovery` of the recoveries after one,
+//! `transaction` of transactions across shards, and `turn` of turns on a contended key.
 //!
 //! Rule numbers such as C3 and R2 refer to `docs/internals/protocol.md`.
 //!
@@ -58,6 +58,7 @@ pub mod split;
 mod state;
 mod step;
 pub(crate) mod transaction;
+pub(crate) mod turn;
 
 pub use self::bounds::{Bounds, Scenario};
 pub use self::check::{Limits, Report, check, scenario};

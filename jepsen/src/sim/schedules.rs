@@ -213,6 +213,11 @@ pub const SCHEDULES: &[Schedule] = &[
         "page-checks-newest-pending",
         "a scan page is a snapshot"
     ),
+    schedule!(WriteIgnoresTurn, "write-ignores-turn", "Q2"),
+    schedule!(TurnNeverEnds, "turn-never-ends", "liveness"),
+    schedule!(TurnTrustsLostRows, "turn-trusts-lost-rows", "Q4"),
+    schedule!(StallSpreads, "stall-spreads", "liveness"),
+    schedule!(ObstaclesForgotten, "obstacles-forgotten", "liveness"),
     schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",

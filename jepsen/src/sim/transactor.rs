@@ -1,5 +1,5 @@
 //! The fault `transactions`: clients send transactions across shards, repeat them in their sessions,
-//! and read their keys, while nodes use outdated routes.
+//! take turns, and read their keys, while nodes use outdated routes.
 //!
 //! The oracle across shards checks the changed keys. They are not in the history.
 
@@ -29,6 +29,8 @@ pub(super) struct Transactor {
     last_no: u64,
     /// The last request with an ID, and its home key.
     repeatable: Option<(&'static str, String)>,
+    /// The last unused request for a turn on each key, with its number.
+    turns: Vec<(u64, &'static str)>,
 }
 
 impl Transactor {
@@ -41,6 +43,7 @@ impl Transactor {
             steps_one_in,
             last_no: 0,
             repeatable: None,
+            turns: Vec::new(),
         })
     }
 
@@ -52,7 +55,7 @@ impl Transactor {
         let n = self
             .rng
             .pick(&Vec::from_iter(world.nodes.keys().copied()))?;
-        match self.rng.below(16) {
+        match self.rng.below(21) {
             0..=4 => self.transaction(world),
             5 | 6 => {
                 let (home, request) = self.repeatable.clone()?;
@@ -73,6 +76,8 @@ impl Transactor {
             )),
             // A transaction needs more deliveries and syncs than many runs have between timeouts.
             10 => Some("stabilize".to_owned()),
+            11..=13 => self.take_turn(world),
+            14 | 15 => self.use_turns(world),
             _ if !world.shards_with_pending_read(n).is_empty() => None,
             _ if world.has_waiting_read(n) => Some(format!("continue {n}")),
             _ => Some(format!("await {n} {}", self.key())),
@@ -89,6 +94,28 @@ impl Transactor {
         } else {
             self.key()
         }
+    }
+
+    /// Asks for a turn on one key, with an age and a hold of any length.
+    fn take_turn(&mut self, world: &mut Cluster) -> Option<String> {
+        let key = self.key();
+        let [age, hold] = [[0, 30, 5000], [100, 400, 2500]].map(|ms| ms[self.rng.index(3)]);
+        self.turns.retain(|(_, other)| *other != key);
+        self.turns.push((world.next_request(), key));
+        let request = format!("turn write {key} + read {key} + age {age} + hold {hold}");
+        self.at_head(world, key, &request)
+    }
+
+    /// Sends the batch of one or two turns, which may have ended or never begun.
+    fn use_turns(&mut self, world: &mut Cluster) -> Option<String> {
+        let count = self.turns.len().min(1 + self.rng.index(2));
+        let used = self.turns.split_off(self.turns.len() - count);
+        let numbers = Vec::from_iter(used.iter().map(|(number, _)| number.to_string()));
+        self.at_head(
+            world,
+            used.first()?.1,
+            &format!("use {}", numbers.join(",")),
+        )
     }
 
     /// Addresses a request to a node that considers itself the head of the shard of `key`.
