@@ -74,7 +74,5 @@ pub(crate) const STALL_MAX: Duration = Duration::from_secs(2);
 pub(crate) const FEED_SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Interval of `progress_notify`, which is what kubeadm configures for etcd.
 pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// TTL of the gate (K7). A listener that dies with it blocks all writes for this long.
-pub(crate) const GATE_TTL: Duration = Duration::from_secs(2);
 /// Time for which compacted rows stay, so that the reads and watches in flight can finish.
 pub(crate) const PURGE_DELAY: Duration = Duration::from_secs(10);

@@ -40,7 +40,6 @@ pub(crate) async fn run(store: &Store) {
         Box::pin(compact(store)),
         Box::pin(anchor(store)),
         Box::pin(cluster::announce(store)),
-        Box::pin(store.remove_abandoned_gates()),
     );
 }
 

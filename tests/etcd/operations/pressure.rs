@@ -1,11 +1,11 @@
 //! Calls that are cancelled, a listener that cannot load, and an index without room.
 
+use std::cell::Cell;
 use std::time::Duration;
 
-use catena_client::{Client, KeyChange, Options, WatchRange};
 use catena_etcd::internal::wire::AlarmRequest;
 use catena_etcd::internal::wire::request_op::Request;
-use catena_testkit::{http, require, soon, wait_until};
+use catena_testkit::{eventually, http, require, wait_until};
 use futures::future::join_all;
 use tonic::Code;
 
@@ -15,23 +15,16 @@ use crate::requests::{compact, delete, put, txn};
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_cancelled_deletion_removes_its_gate() {
-    const GATES: usize = 40;
+async fn range_deletions_complete_beside_a_hot_key_and_cancelled_ones_block_no_writer() {
     let cluster = Cluster::start(&["--nodes", "1"]);
     let port = Port::of(&cluster, 1).await;
-    let client = Client::connect(cluster.ready().endpoints.clone(), Options::default()).await;
-    let gate = WatchRange::key("etcd/default/gate");
-    let mut gates = client
-        .expect("a client")
-        .watch(gate)
-        .await
-        .expect("a watch");
     let write = async |key| {
         loop {
             port.put(key, "1").await;
         }
     };
-    // The deadlines grow until a call is complete, so some end while the gate is being put.
+    // The deadlines grow until a call is complete, so some end while they wait for a turn.
+    let completed = Cell::new(0);
     let cancel = async {
         let mut timeout = Duration::ZERO;
         loop {
@@ -42,22 +35,16 @@ async fn a_cancelled_deletion_removes_its_gate() {
                 .is_ok_and(|done| done.is_ok_and(|done| done.deleted > 0))
             {
                 timeout /= 2;
+                completed.set(completed.get() + 1);
             }
         }
     };
-    let count = async {
-        let mut removed = 0;
-        while removed < GATES {
-            for event in gates.next().await.expect("events") {
-                assert_ne!(event.now, KeyChange::Expired);
-                removed += usize::from(event.now == KeyChange::Deleted);
-            }
-        }
-    };
+    let has_taken_turns =
+        async || completed.get() >= 20 && cluster.gauge(1, "catena_etcd_gates_total") >= 20.0;
     tokio::select! {
-        _ = join_all(["a1", "a2", "b1", "b2"].map(write)) => {}
+        _ = join_all(["a1", "a2", "b", "b", "b"].map(write)) => {}
         () = cancel => {}
-        () = soon("gates come and go", count) => {}
+        () = eventually("turns come and go", has_taken_turns) => {}
     }
 }
 

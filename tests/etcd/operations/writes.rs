@@ -113,7 +113,7 @@ async fn contended_writes_all_take_effect_exactly_once() {
             if round >= 10 && cluster.gauge(node, "catena_etcd_gates_total") > 0.0 {
                 break;
             }
-            assert!(round < 1000, "no deletion has needed the gate");
+            assert!(round < 1000, "no deletion has needed a turn");
         }
         deleted
     };
@@ -131,7 +131,7 @@ async fn a_lease_that_cannot_be_deleted_yet_delays_no_other_renewal() {
         port.ok(grant(id, 3600)).await;
     }
     port.ok(put_leased("held", 1)).await;
-    // The first lease has ended, and a gate keeps its key from being deleted.
+    // The first lease has ended, and the gate of a listener of release 0.4 keeps its key from being deleted.
     cluster.json(&["put", "etcd/default/gate", "closed"]);
     cluster.json(&["del", "etcd/default/l/0000000000000001/timer"]);
     let requests = futures::stream::iter([1, 2].map(|id| LeaseKeepAliveRequest { id }));

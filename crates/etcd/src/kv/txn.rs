@@ -3,13 +3,17 @@
 //!
 //! The first attempt reads each key's row by itself, since the conditions check them together. A
 //! result without a commit has no such check, so it counts only if it was read at one revision.
+//! After a conflict, the next attempt has a turn at the head, which delivers the rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use bytes::Bytes;
+use catena_client::Value;
+use catena_client::internal::{Claim, Contender, Turn};
 use futures::future::{BoxFuture, try_join_all};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::check::{Reach, authorize, check_txn};
 use super::compare::{holds, holds_without_keys, needs_value};
@@ -19,7 +23,7 @@ use crate::call::Call;
 use crate::error::{Error, Result};
 use crate::index::{Key, Moment, Record};
 use crate::lease;
-use crate::limits::WRITE_TIMEOUT;
+use crate::limits::{KEY_BYTES_MAX, WRITE_TIMEOUT};
 use crate::store::{Changes, Commit, Entry, Store};
 use crate::wire::request_op::Request;
 use crate::wire::response_op::Response;
@@ -27,9 +31,6 @@ use crate::wire::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest, PutResponse,
     RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnRequest, TxnResponse, span,
 };
-
-/// Conflicts of a transaction that depends on a range before it closes the gate (K7).
-const CONFLICTS_BEFORE_GATE: usize = 2;
 
 /// The path that a transaction takes, with all results but those of its reads.
 struct Path<'r> {
@@ -46,15 +47,17 @@ enum Step<'r> {
 }
 
 /// One decision on a transaction.
-struct Attempt<'a> {
-    store: &'a Store,
+struct Attempt<'s, 'a> {
+    store: &'s Store,
     charge: &'a mut Charge,
     /// The revision that is read, or `None` to read each key's latest row.
     revision: Option<i64>,
+    /// The turn whose rows stand for the latest ones.
+    turn: Option<&'a Turn>,
     /// The single keys that were read.
     keys: BTreeMap<Bytes, Option<Entry>>,
     deleted: BTreeSet<Bytes>,
-    changes: Changes<'a>,
+    changes: Changes<'s>,
     /// The revisions that the reads on the path name.
     named_revisions: Vec<i64>,
 }
@@ -97,28 +100,40 @@ async fn decide<'r>(
     let store = &*call.store;
     let may_write = reach.deletes_ranges || !reach.keys.is_empty();
     let is_ranged = may_write && (reach.deletes_ranges || reach.compares_ranges);
-    let _keys = store.lock_keys(&reach.keys).await;
-    let _ranges = if is_ranged {
-        Some(store.range_lock.lock().await)
-    } else {
-        None
-    };
+    let writing = store.writers.begin(&reach.keys);
+    let since = Instant::now();
+    let (mut contender, deadline) = (Contender::new(since), since + WRITE_TIMEOUT);
+    // The rows for the next attempt's turn, and the time that it will need.
+    let mut wanted = (writing.has_rival && !is_ranged).then(|| {
+        let keys = || reach.keys.iter().copied();
+        (claim_of_keys(store, keys(), keys()), Duration::ZERO)
+    });
     let mut is_at_revision = is_ranged || !may_write;
-    let mut conflicts = 0;
     let mut ended_leases = BTreeSet::new();
     loop {
         *charge = call.charge();
-        let mut gate = None;
-        if is_ranged && conflicts >= CONFLICTS_BEFORE_GATE {
-            gate = Some(Box::pin(store.close_gate()).await?);
+        let mut turn = None;
+        if let Some((claim, work)) = wanted.take() {
+            turn = Box::pin(contender.take_turn(&store.client, &claim, work, deadline)).await;
+            if is_ranged && turn.is_some() {
+                store.namespace.counters.gates.inc();
+            }
         }
+        let began = Instant::now();
         let revision = if is_at_revision {
             Some(store.current_revision().await?)
         } else {
             None
         };
-        let mut attempt = Attempt::new(store, charge, revision);
-        let path = match (attempt.run(request).await, revision) {
+        let mut attempt = Attempt::new(store, charge, revision, turn.as_ref());
+        let decided = attempt.run(request).await;
+        let is_full = decided.is_ok() && attempt.changes.has_puts() && store.is_full()?;
+        let path = match (decided, revision) {
+            // The rows of a turn may never be committed, so no error may rest on them.
+            (decided, None) if turn.is_some() && (is_full || decided.is_err()) => {
+                is_at_revision = true;
+                continue;
+            }
             (Ok(path), _) if attempt.changes.count() > 0 => path,
             (Ok(path), Some(revision)) => return Ok((path, revision, false)),
             (Err(Error::Purged), _)
@@ -128,24 +143,30 @@ async fn decide<'r>(
             }
             (Err(error), _) => return Err(error),
         };
-        if attempt.changes.has_puts() && store.is_full()? {
+        if is_full {
             return Err(Error::NoSpace);
         }
         store.create().await?;
-        let mut changes = attempt.changes;
+        let Attempt {
+            mut changes, keys, ..
+        } = attempt;
         match revision.filter(|_| is_ranged) {
             Some(revision) => changes.require_revision(revision),
             None => {
-                for (key, entry) in &attempt.keys {
+                for (key, entry) in &keys {
                     changes.require_key(key, entry.as_ref().map(|entry| entry.record.modified));
                 }
             }
         }
-        match changes.commit(gate.as_mut()).await? {
+        let work = began.elapsed();
+        match changes.commit(turn).await? {
             Commit::Done(revision) => return Ok((path, revision, true)),
-            Commit::Conflict => conflicts += 1,
+            Commit::Conflict if is_ranged => wanted = Some((claim_of_namespace(store), work)),
+            Commit::Conflict => {
+                let (written, read) = (reach.keys.iter().copied(), keys.keys().map(|key| &key[..]));
+                wanted = Some((claim_of_keys(store, written, read), work));
+            }
             Commit::LeaseEnded(id) => {
-                drop(gate);
                 Box::pin(lease::finish(store, id)).await?;
                 // The decision may have rested on a key of that lease, which is gone now.
                 if !ended_leases.insert(id) {
@@ -157,12 +178,41 @@ async fn decide<'r>(
     }
 }
 
-impl<'a> Attempt<'a> {
-    fn new(store: &'a Store, charge: &'a mut Charge, revision: Option<i64>) -> Self {
+/// Returns the claim for a transaction of single keys.
+fn claim_of_keys<'k>(
+    store: &Store,
+    written: impl Iterator<Item = &'k [u8]>,
+    read: impl Iterator<Item = &'k [u8]>,
+) -> Claim {
+    // No row can have a longer name.
+    let row = |key: &[u8]| (key.len() <= KEY_BYTES_MAX).then(|| store.rows().key(key));
+    Claim {
+        writes: written.filter_map(row).collect(),
+        reads: read.filter_map(row).collect(),
+        ranges: Vec::new(),
+    }
+}
+
+/// K7: returns the claim for a transaction that depends on a range. Every write puts this row.
+fn claim_of_namespace(store: &Store) -> Claim {
+    Claim {
+        writes: [store.rows().revision.clone()].into(),
+        ..Claim::default()
+    }
+}
+
+impl<'s, 'a> Attempt<'s, 'a> {
+    fn new(
+        store: &'s Store,
+        charge: &'a mut Charge,
+        revision: Option<i64>,
+        turn: Option<&'a Turn>,
+    ) -> Self {
         Self {
             store,
             charge,
             revision,
+            turn,
             keys: BTreeMap::new(),
             deleted: BTreeSet::new(),
             changes: Changes::new(store),
@@ -240,7 +290,7 @@ impl<'a> Attempt<'a> {
 
     /// Reads the keys that have not been read yet.
     async fn load(&mut self, mut keys: Vec<&Bytes>) -> Result<()> {
-        let (store, revision) = (self.store, self.revision);
+        let (store, revision, turn) = (self.store, self.revision, self.turn);
         keys.retain(|key| !self.keys.contains_key(*key));
         keys.sort_unstable();
         keys.dedup();
@@ -250,9 +300,11 @@ impl<'a> Attempt<'a> {
         let expected = bytes.sum::<Result<usize>>()?;
         self.charge.add(expected).await?;
         let read = |key| async move {
-            match revision {
-                Some(revision) => Box::pin(store.entry_at(key, revision)).await,
-                None => store.latest(key).await,
+            let delivered = turn.and_then(|turn| delivered_row(store, turn, key));
+            match (revision, delivered) {
+                (Some(revision), _) => Box::pin(store.entry_at(key, revision)).await,
+                (None, Some(row)) => store.entry_of(key, row.clone()),
+                (None, None) => store.latest(key).await,
             }
         };
         let entries = try_join_all(Vec::from_iter(keys.iter().copied().map(read))).await?;
@@ -378,6 +430,10 @@ impl<'a> Attempt<'a> {
         self.charge.add(footprint.bytes - before.bytes).await?;
         self.store.entries(records).await
     }
+}
+
+fn delivered_row<'t>(store: &Store, turn: &'t Turn, key: &Bytes) -> Option<&'t Option<Value>> {
+    turn.rows().get(&store.rows().key(key))
 }
 
 fn written_key(op: &Request) -> Option<&Bytes> {

@@ -1,11 +1,13 @@
 //! The batch of one revision: the new rows, the replaced values and the row `revision` (K5).
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
+use catena_client::internal::Turn;
 use catena_client::{Batch, Expect};
 
-use super::{Entry, Gate, Outcome, Store, version_of};
+use super::{Entry, Outcome, Store, version_of};
 use crate::config::Mutant;
 use crate::error::{Error, Result};
 use crate::index::{FIRST_REVISION, Record};
@@ -15,6 +17,9 @@ use crate::rows::encode_value;
 /// The bytes that a change takes beside its key and values: three operations with the longest
 /// prefix, and two headers.
 const CHANGE_OVERHEAD_BYTES: usize = 3 * (96 + 96) + 2 * 48;
+
+/// The pause of a write that has met the gate of a listener of release 0.4. Most last as long.
+const GATE_PAUSE: Duration = Duration::from_millis(10);
 
 /// The share of a batch that some changes take.
 #[derive(Clone, Copy, Debug, Default)]
@@ -148,9 +153,8 @@ impl<'a> Changes<'a> {
         Ok(())
     }
 
-    /// Commits the changes, and removes `gate` with them. Returns a conflict with another gate only
-    /// after that has ended.
-    pub(crate) async fn commit(self, gate: Option<&mut Gate<'_>>) -> Result<Commit> {
+    /// Commits the changes, and ends `turn` with them.
+    pub(crate) async fn commit(self, turn: Option<Turn>) -> Result<Commit> {
         let (store, rows) = (self.store, self.store.rows());
         let required = store.lead.lock().required_revision();
         store.wait_for(required).await?;
@@ -158,10 +162,9 @@ impl<'a> Changes<'a> {
         let gate_condition = batch.conditions().count();
         let has_changes = self.footprint.keys > 0;
         if has_changes {
-            batch = match &gate {
-                Some(gate) => gate.release_with(batch),
-                None => batch.expect(rows.gate.clone(), Expect::Absent),
-            };
+            // A listener of release 0.4 takes no turns. It puts this row for a write of a range,
+            // which would starve if the others did not wait.
+            batch = batch.expect(rows.gate.clone(), Expect::Absent);
             batch = batch.put(rows.revision.clone(), Bytes::new());
         }
         // Last, so that the failure of one shows that all other conditions held (K12).
@@ -170,12 +173,14 @@ impl<'a> Changes<'a> {
                 batch = batch.expect(rows.timer(*lease), Expect::Present);
             }
         }
+        if let Some(turn) = turn {
+            batch = turn.end_with(batch);
+        }
         match store.execute(batch).await? {
             Outcome::Written(position) => {
                 if has_changes {
                     store.newest.fetch_max(position, Ordering::Relaxed);
                     store.lead.lock().record(position, self.footprint.bytes);
-                    gate.into_iter().for_each(Gate::mark_released);
                 }
                 Ok(Commit::Done(position))
             }
@@ -183,8 +188,8 @@ impl<'a> Changes<'a> {
                 self.leases[condition - gate_condition - 1],
             )),
             Outcome::Conflict(condition) => {
-                if condition == gate_condition && gate.is_none() {
-                    Box::pin(store.wait_for_gate()).await?;
+                if condition == gate_condition {
+                    Box::pin(tokio::time::sleep(GATE_PAUSE)).await;
                 }
                 Ok(Commit::Conflict)
             }

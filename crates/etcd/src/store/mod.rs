@@ -3,18 +3,17 @@
 //! A store closes when its feed ends, and its calls then fail. The listener loads another.
 
 mod changes;
-mod gate;
 mod lead;
 mod read;
 mod recent;
 mod state;
+mod writers;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use catena_client::{Batch, BatchOutcome, Client, Seq};
 use catena_proto::ids::Epoch;
 use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
@@ -22,12 +21,12 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::changes::{Changes, Commit, Footprint};
-pub(crate) use self::gate::Gate;
 use self::lead::Lead;
 pub(crate) use self::read::{Entry, foreign_row};
 use self::recent::Recent;
 pub use self::state::mark_raised;
 pub(crate) use self::state::{StateRow, reset};
+use self::writers::Writers;
 use crate::config::Mutant;
 use crate::error::{Error, Result};
 use crate::index::{FIRST_REVISION, Index};
@@ -36,8 +35,6 @@ use crate::namespace::Namespace;
 use crate::rows::Rows;
 use crate::wire::ResponseHeader;
 
-/// The number of locks over which the keys are spread.
-const KEY_LOCKS: usize = 8192;
 /// Maximum reads of values in flight, which leaves room in the SDK's queues for other requests.
 const VALUE_READS_MAX: usize = 2048;
 /// Maximum ranges whose first page is selected and not charged yet.
@@ -63,13 +60,7 @@ pub(crate) struct Store {
     pub(crate) recent: Mutex<Recent>,
     value_reads: Semaphore,
     pub(crate) selections: Semaphore,
-    /// Writes of one key take turns here, because all but one would conflict.
-    key_locks: Box<[tokio::sync::Mutex<()>]>,
-    /// The same for writes that depend on a range.
-    pub(crate) range_lock: tokio::sync::Mutex<()>,
-    /// The tokens of gates whose calls have ended without removing them, newest first.
-    abandoned_gates: Mutex<Vec<Bytes>>,
-    gate_abandoned: Notify,
+    pub(crate) writers: Writers,
     /// True once the row `state` exists. Nothing is written before a client needs it.
     pub(crate) exists: watch::Sender<bool>,
     /// True if this listener has seen the namespace being deleted.
@@ -119,10 +110,7 @@ impl Store {
             recent: Mutex::default(),
             value_reads: Semaphore::new(VALUE_READS_MAX),
             selections: Semaphore::new(SELECTIONS_MAX),
-            key_locks: (0..KEY_LOCKS).map(|_| Default::default()).collect(),
-            range_lock: Default::default(),
-            abandoned_gates: Mutex::default(),
-            gate_abandoned: Notify::new(),
+            writers: Writers::default(),
             exists: watch::Sender::new(false),
             was_deleted: false,
             is_unanchored: AtomicBool::new(false),
@@ -261,19 +249,6 @@ impl Store {
                 Outcome::Conflict(condition)
             }
         })
-    }
-
-    /// Waits for this listener's other writes of these keys, and holds back later ones.
-    pub(crate) async fn lock_keys(&self, keys: &[&[u8]]) -> Vec<tokio::sync::MutexGuard<'_, ()>> {
-        let lock_of = |key: &&[u8]| xxhash_rust::xxh3::xxh3_64(key) as usize % KEY_LOCKS;
-        let mut locks: Vec<usize> = keys.iter().map(lock_of).collect();
-        locks.sort_unstable();
-        locks.dedup();
-        let mut guards = Vec::with_capacity(locks.len());
-        for lock in locks {
-            guards.push(self.key_locks[lock].lock().await);
-        }
-        guards
     }
 
     /// Returns false once the SDK knows of a later recovery. It learns of one before any request

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use catena_client::Consistency;
+use catena_client::{Consistency, Value};
 use catena_proto::range::{KeyRange, printable};
 use futures::{StreamExt, TryStreamExt};
 
@@ -47,7 +47,13 @@ impl Store {
         if key.len() > KEY_BYTES_MAX {
             return Ok(None);
         }
-        let Some(row) = self.client.get(self.rows().key(key)).await? else {
+        let row = self.client.get(self.rows().key(key)).await?;
+        self.entry_of(key, row)
+    }
+
+    /// Decodes the row of a key.
+    pub(crate) fn entry_of(&self, key: &Bytes, row: Option<Value>) -> Result<Option<Entry>> {
+        let Some(row) = row else {
             return Ok(None);
         };
         let decoded = decode_value(row.value, revision_of(row.version), LIVE);
