@@ -19,15 +19,6 @@ pub(super) fn address(
     (host, local.port())
 }
 
-/// Returns the address, as `host:port`, at which other nodes reach the listener. A configured one
-/// is for clients, and may be a load balancer.
-pub(super) fn peer_address(local: SocketAddr, grpc: (SocketAddr, &str)) -> String {
-    match address(None, local, grpc) {
-        (host, port) if host.contains(':') => format!("[{host}]:{port}"),
-        (host, port) => format!("{host}:{port}"),
-    }
-}
-
 fn split(address: &str) -> Option<(String, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
@@ -51,7 +42,5 @@ mod tests {
             let address = address(configured, parse(local), grpc);
             assert_eq!(address, (host.to_owned(), port), "{local}");
         }
-        assert_eq!(peer_address(parse("0.0.0.0:6379"), grpc), "n1:6379");
-        assert_eq!(peer_address(parse("[::1]:6379"), grpc), "[::1]:6379");
     }
 }

@@ -116,7 +116,7 @@ fn a_node_that_never_rests_does_not_starve_a_bulk_write() {
         count.fetch_add(1, Ordering::Relaxed);
         assert_eq!(connection.run("SET k2 0"), Value::ok());
     };
-    // A busy machine may take longer for one attempt than a reservation lasts.
+    // A busy machine may take longer for one attempt than a turn lasts.
     let mut failures = 0;
     let mut has_committed = |reply: Value| {
         failures += u32::from(reply.is_error(""));

@@ -272,21 +272,23 @@ fn every_command_has_the_rights_of_its_own_user() {
 
 #[test]
 #[ignore = "slow"]
-fn only_nodes_reach_the_sequencer_of_a_contended_key() {
+fn a_user_takes_turns_on_a_contended_key_through_every_node() {
     let cluster = SecureCluster::start();
     let token = cluster.add_user("alice", "--read-write resp/0/");
     let mut clients = NODES.map(|node| cluster.logged_in(node, &token));
     let script = "return redis.call('set', KEYS[1], (redis.call('get', KEYS[1]) or 0) + 1)";
-    let conflicts = || -> i64 {
-        let of = |node| cluster.metric(node, "resp_conflicts_total");
+    let total = |metric| -> i64 {
+        let of = |node| cluster.metric(node, metric);
         NODES
             .into_iter()
             .map(|node| of(node).expect("a metric"))
             .sum()
     };
     let mut count = 0;
-    wait_until("conflicts have become rare", || {
-        let before = conflicts();
+    let counts = || ["turns_granted_total", "resp_conflicts_total"].map(total);
+    // A lone client's command tries without a turn first, and may meet one conflict.
+    wait_until("each conflict is followed by a turn that succeeds", || {
+        let before = counts();
         thread::scope(|scope| {
             for client in &mut clients {
                 count += 40;
@@ -294,13 +296,11 @@ fn only_nodes_reach_the_sequencer_of_a_contended_key() {
                 scope.spawn(move || (0..40).for_each(|_| assert_eq!(call(), Value::ok())));
             }
         });
-        before > 0 && conflicts() - before < 20
+        let after = counts();
+        let (turns, conflicts) = (after[0] - before[0], after[1] - before[1]);
+        (1..=turns).contains(&conflicts) && conflicts <= 120
     });
-    let record = cluster.as_admin(&["get", "resp/internal/sequencer"]);
-    let record = record.ended(0).text();
     for client in &mut clients {
-        let greeting = client.call(&["catena.sequence.1", record.trim()]);
-        greeting.expect_error("ERR unknown command");
         assert_eq!(client.run("GET hot"), Value::bulk(count.to_string()));
     }
 }

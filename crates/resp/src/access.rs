@@ -53,7 +53,9 @@ pub trait Access: Debug + Send {
         false
     }
 
-    /// Returns true if the client may be trusted as another node, which sees all users' values.
+    /// Returns true if the client is another node. The listener does not ask, since nodes do not
+    /// connect to it.
+    #[doc(hidden)]
     fn is_node(&self) -> bool {
         false
     }

@@ -41,6 +41,6 @@ pub use self::store::Store;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::keyspace::database_prefix;
-    pub use crate::node::{Dialer, Node};
+    pub use crate::node::Node;
     pub use crate::server::server_of;
 }

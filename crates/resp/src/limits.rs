@@ -9,6 +9,9 @@ pub(crate) const DATABASES: u8 = 16;
 /// Time for which a command is retried before it gets `UNAVAILABLE` or `UNKNOWN`. It outlasts a
 /// failover, and is shorter than the 5 s after which common clients give up and resend.
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for which commands that run together wait for their rows. One of those may be locked, so
+/// each command then continues alone.
+pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
 
 /// Maximum size of one command, or of the commands of one `MULTI` block. It leaves room for the
 /// largest batch.

@@ -1,22 +1,10 @@
 //! The facts that only the process around a listener knows.
 
-use std::fmt::Debug;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use futures::future::BoxFuture;
-
-use crate::Socket;
-
-/// The way to the listeners of other nodes.
-pub trait Dialer: Debug + Send + Sync {
-    /// Connects to `addr` (`host:port`) within a time limit, with this node's credentials.
-    fn dial(&self, addr: &str) -> BoxFuture<'static, io::Result<Box<dyn Socket>>>;
-}
-
-/// The node that runs a listener, as `SENTINEL`, `INFO` and other listeners see it.
+/// The node that runs a listener, as `SENTINEL` and `INFO` show it.
 #[derive(Clone, Debug)]
 pub struct Node {
     /// The address of the listening socket.
@@ -25,10 +13,6 @@ pub struct Node {
     pub host: String,
     /// The port that clients dial.
     pub port: u16,
-    /// The address that other nodes dial, as `host:port`.
-    pub peer_addr: String,
-    /// `None` if this listener cannot connect to others.
-    pub dialer: Option<Arc<dyn Dialer>>,
     /// The limit on connections, if there is one.
     pub clients_max: Option<usize>,
     /// The number of connections that exceeded that limit.
@@ -44,8 +28,6 @@ impl Node {
             local,
             host: local.ip().to_string(),
             port: local.port(),
-            peer_addr: local.to_string(),
-            dialer: None,
             clients_max: None,
             rejected: Arc::default(),
             resident_bytes: || None,

@@ -26,7 +26,7 @@ pub struct Server {
 #[must_use]
 pub fn server_of(internal: Store, node: Node) -> Server {
     Server {
-        resources: Arc::new(Resources::new(internal.clone(), &node)),
+        resources: Arc::new(Resources::new(internal.clone())),
         listener: Arc::new(Listener::new(internal, node)),
         is_draining: watch::Sender::new(false),
     }

@@ -99,12 +99,6 @@ impl Access for UserAccess {
             _ => false,
         }
     }
-
-    fn is_node(&self) -> bool {
-        // As on the routes between nodes: the port admits plaintext only while nodes may use it.
-        let caller = self.login.caller();
-        !caller.is_tls() || matches!(caller.identity(), Some(Identity::Node(_)))
-    }
 }
 
 /// Returns the reply for a refusal. `code` is the one for missing or invalid credentials.

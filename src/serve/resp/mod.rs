@@ -2,7 +2,6 @@
 //! credentials, to `catena-resp`, which runs commands through the SDK.
 
 mod access;
-mod dialer;
 mod metrics;
 mod stores;
 
@@ -25,7 +24,6 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use self::access::UserAccess;
-use self::dialer::NodeDialer;
 use self::stores::Stores;
 use super::advertise;
 use super::client_port::REDIS;
@@ -93,8 +91,6 @@ impl BoundListener {
             local: addr,
             host,
             port,
-            peer_addr: advertise::peer_address(addr, grpc),
-            dialer: Some(Arc::new(NodeDialer::new(security))),
             clients_max: Some(clients),
             rejected: Arc::clone(&rejected),
             resident_bytes: || Process::current().resident_memory_bytes(),

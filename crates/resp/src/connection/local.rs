@@ -72,9 +72,7 @@ impl Connection {
         let (executor, database) = (self.executor()?.clone(), self.session.database);
         let readable = self.access.readable(&database.range(b""));
         let flushed: Vec<_> = match range {
-            Range::Scan => return executor.scan(args, database, &readable).await,
-            Range::Keys => return executor.keys(&args[1], database, &readable).await,
-            Range::DbSize => return executor.count(&readable).await,
+            Range::Scan | Range::Keys | Range::DbSize => Vec::new(),
             _ if !is_flush_mode(&args[1..]) => return Err(syntax_error()),
             Range::FlushDb => vec![database.range(b"")],
             Range::FlushAll => Database::all()
@@ -84,7 +82,15 @@ impl Connection {
         flushed
             .iter()
             .try_for_each(|range| self.access.check_delete(range))?;
-        executor.flush(flushed).await
+        let scan = async {
+            match range {
+                Range::Scan => executor.scan(args, database, &readable).await,
+                Range::Keys => executor.keys(&args[1], database, &readable).await,
+                Range::DbSize => executor.count(&readable).await,
+                Range::FlushDb | Range::FlushAll => executor.flush(flushed).await,
+            }
+        };
+        self.pipeline.scan(&executor, (database, args), scan).await
     }
 
     fn authenticate(&mut self, user: Option<&[u8]>, password: &[u8]) -> Outcome {

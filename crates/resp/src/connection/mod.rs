@@ -3,7 +3,6 @@
 //! Commands that have arrived together are collected and executed together. A command that changes
 //! or shows the connection's state first waits for those before it.
 
-mod follower;
 mod local;
 mod multi;
 mod scripts;
@@ -33,7 +32,7 @@ use crate::limits::{
 };
 use crate::reply::Reply;
 use crate::request::{Limits, Parser, ProtocolError};
-use crate::store::{Executor, Resources, Window};
+use crate::store::{Executor, Pipeline, Resources};
 use crate::transaction::Unit;
 use crate::{Access, Denied};
 
@@ -51,7 +50,7 @@ struct Connection {
     /// Units that wait to be executed, in order, and their size.
     pending: VecDeque<Unit>,
     pending_bytes: usize,
-    window: Window,
+    pipeline: Pipeline,
     recent_script: RecentScript,
     is_closing: bool,
 }
@@ -77,7 +76,7 @@ pub(crate) async fn serve(
         multi: Multi::default(),
         pending: VecDeque::new(),
         pending_bytes: 0,
-        window: Window::default(),
+        pipeline: Pipeline::default(),
         recent_script: None,
         is_closing: false,
     };
@@ -122,7 +121,10 @@ impl Connection {
                 };
                 match self.parser.next(&mut self.wire.input, limits) {
                     Ok(None) => break,
-                    Ok(Some(args)) => self.accept(args, arrived).await?,
+                    Ok(Some(args)) => {
+                        self.pipeline.has_more = !self.wire.input.is_empty();
+                        self.accept(args, arrived).await?;
+                    }
                     Err(why) => {
                         self.is_closing = why.is_fatal();
                         if self.parser.skipped_name().eq_ignore_ascii_case(b"watch") {
@@ -195,9 +197,6 @@ impl Connection {
         let spec = match self.admit(&args) {
             Ok(spec) => spec,
             Err(error) => {
-                if let Some(follower) = self.follower(&args) {
-                    return Box::pin(self.serve_follower(follower)).await;
-                }
                 commands::find(&args[0]).inspect(|spec| self.tally.on_rejected(spec));
                 self.refuse(&args[0], error);
                 return Ok(());
@@ -319,7 +318,7 @@ impl Connection {
             };
             match &self.executor {
                 Ok(executor) => {
-                    let replies = executor.run(&mut self.pending, &mut self.window).await;
+                    let replies = executor.run(&mut self.pending, &mut self.pipeline).await;
                     let now = Instant::now();
                     for reply in replies {
                         self.tally.on_reply(&reply, now);

@@ -257,7 +257,7 @@ impl Connection {
     async fn exec_with_locals(&mut self, unit: Unit, locals: Vec<(usize, Command)>) -> Outcome {
         let executor = self.executor()?.clone();
         let mut reply = executor
-            .run(&mut VecDeque::from([unit]), &mut self.window)
+            .run(&mut VecDeque::from([unit]), &mut self.pipeline)
             .await
             .swap_remove(0);
         if let Reply::Array(replies) = &mut reply {

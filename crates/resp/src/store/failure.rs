@@ -9,6 +9,21 @@ use crate::lua::Aborted;
 use crate::reply::Reply;
 use crate::stats::Counters;
 
+const NO_MEMORY: &str = "this node has no memory for more large values";
+const SCRIPTS_BUSY: &str = "scripts keep this node busy";
+const SLOW_READS: &str = "reading the script's keys one by one";
+
+/// Returns true if the cause of an `UNAVAILABLE` reply is in this node, and not in a shard or a key.
+pub(super) fn is_local(reply: &Reply) -> bool {
+    let Reply::Error(text) = reply else {
+        return false;
+    };
+    let text = String::from_utf8_lossy(text);
+    [NO_MEMORY, SCRIPTS_BUSY, SLOW_READS]
+        .iter()
+        .any(|cause| text.contains(cause))
+}
+
 #[derive(Clone, Debug)]
 pub(super) enum Failure {
     Sdk(Error),
@@ -19,6 +34,10 @@ pub(super) enum Failure {
     NoMemory(usize),
     /// The unit lost every race for its keys, or waited too long behind others.
     Contended,
+    /// A row is locked, or its shard is down, and other units must not wait with this one.
+    Blocked,
+    /// An earlier unit of the pipeline has timed out on the same rows or shard.
+    EarlierTimeout,
     /// A script did not get all the rows that it discovers in time.
     SlowReads,
     /// No thread was free for a script.
@@ -49,6 +68,8 @@ impl Failure {
             Self::Listing(error) => !error.has_code("UNAVAILABLE"),
             Self::NoMemory(_)
             | Self::Contended
+            | Self::Blocked
+            | Self::EarlierTimeout
             | Self::SlowReads
             | Self::ScriptsBusy
             | Self::ScriptStuck
@@ -115,15 +136,18 @@ impl Failure {
                 nothing was changed: finish the cluster's upgrade, which enables transactions \
                 across shards"
                 .into(),
-            Self::NoMemory(_) => unavailable("this node has no memory for more large values"),
-            Self::Contended => unavailable(&format!(
-                "other commands kept its keys busy for {RETRY_TIMEOUT:?}"
+            Self::NoMemory(_) => unavailable(NO_MEMORY),
+            Self::EarlierTimeout => unavailable(
+                "an earlier command of this pipeline has timed out on the same shard or keys",
+            ),
+            Self::Contended | Self::Blocked => unavailable(&format!(
+                "other commands, or their wait for a shard, kept its keys busy for {RETRY_TIMEOUT:?}"
             )),
             Self::Listing(error) => return error.clone(),
             Self::SlowReads => unavailable(&format!(
-                "reading the script's keys one by one took over {RETRY_TIMEOUT:?}; pass them in KEYS"
+                "{SLOW_READS} took over {RETRY_TIMEOUT:?}; pass them in KEYS"
             )),
-            Self::ScriptsBusy | Self::ScriptStuck => unavailable("scripts keep this node busy"),
+            Self::ScriptsBusy | Self::ScriptStuck => unavailable(SCRIPTS_BUSY),
             Self::ScriptQuota => format!(
                 "ERR this user's stored scripts would exceed {} MiB: delete them with SCRIPT FLUSH, \
                  and pass what varies in ARGV",

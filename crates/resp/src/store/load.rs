@@ -1,8 +1,11 @@
 //! Reading the rows of a transaction, within the memory budget.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::Duration;
 
 use bytes::Bytes;
+use catena_client::internal::Turn;
 use catena_client::{Batch, Client, Seq, ShardId, Value};
 use catena_proto::internal::batch_overhead_bytes;
 use catena_proto::limits::VALUE_BYTES_MAX;
@@ -10,7 +13,9 @@ use futures::StreamExt;
 
 use super::failure::Failure;
 use super::{Executor, Store, now_us};
-use crate::limits::{CONCURRENT_READS_MAX, GROUP_BYTES_MAX, REPLY_BYTES_MAX, UNIT_OPS_MAX};
+use crate::limits::{
+    CONCURRENT_READS_MAX, GROUP_BYTES_MAX, PATIENCE, REPLY_BYTES_MAX, UNIT_OPS_MAX,
+};
 use crate::memory::Charge;
 use crate::transaction::{Expiry, Moment, Row, Rows};
 
@@ -144,8 +149,32 @@ impl<'a> Loader<'a> {
         Ok(())
     }
 
+    /// Replaces all rows by those of a turn. Returns true if another writer has changed one that was
+    /// known.
+    pub(super) fn replace_by(&mut self, turn: &Turn) -> Result<bool, Failure> {
+        let mut has_rival = false;
+        let known = std::mem::take(&mut self.rows);
+        self.clear();
+        for (key, value) in turn.rows() {
+            let version = value.as_ref().map(|value| value.version);
+            has_rival |= (known.get(key)).is_some_and(|row| row.map(|row| row.version) != version);
+            let row = value.as_ref().map(|value| Row {
+                // The TTL is exact, but of an unknown time. It enters no cache, as it may be lost.
+                expiry: match value.ttl {
+                    None => Expiry::Never,
+                    Some(Duration::ZERO) => Expiry::Passed,
+                    Some(_) => Expiry::Later,
+                },
+                value: value.value.clone(),
+                version: value.version,
+            });
+            self.rows.insert(key.clone(), row, Moment::Logged);
+        }
+        self.charge(0).map(|()| has_rival)
+    }
+
     /// Adds the rows that a batch has read.
-    pub(super) fn insert_from_head(
+    fn insert_from_head(
         &mut self,
         keys: &[Bytes],
         values: Vec<Option<Value>>,
@@ -167,6 +196,20 @@ impl<'a> Loader<'a> {
         self.rows.insert(key, row, moment);
         self.charge(0)
     }
+}
+
+/// Waits for reads. If `is_impatient`, it does so only briefly, and then fails with
+/// [`Failure::Blocked`].
+pub(super) async fn patiently<T>(
+    is_impatient: bool,
+    reads: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let reads = pin!(reads);
+    if !is_impatient {
+        return reads.await;
+    }
+    let waited = tokio::time::timeout(PATIENCE, reads).await;
+    waited.unwrap_or(Err(Failure::Blocked))
 }
 
 /// Charges rows of `row_bytes` and `extra_bytes` to the budget.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! Executor::run ─▶ ordered (reads) ──────────▶ load ─▶ SDK
-//!               └▶ lanes ─▶ attempt (writes) ─▶ sequencer, reservation, load, workers, commit
+//!               └▶ lanes ─▶ attempt (writes) ─▶ turn, load, workers, commit
 //! ```
 
 mod attempt;
@@ -12,11 +12,9 @@ mod failure;
 mod lanes;
 mod load;
 mod ordered;
-mod pace;
+mod outage;
 mod ranges;
-mod reservation;
 mod scripts;
-mod sequencer;
 mod shards;
 mod split;
 mod workers;
@@ -38,20 +36,19 @@ use tokio::time::Instant;
 use self::attempt::Start;
 use self::cursors::LocalCursors;
 use self::deadlines::Deadlines;
+use self::failure::Failure;
 use self::lanes::Lanes;
-pub(crate) use self::ordered::Window;
-use self::reservation::Reservations;
+use self::ordered::Window;
+use self::outage::Outage;
 use self::scripts::Scripts;
-use self::sequencer::Sequencer;
-pub(crate) use self::sequencer::{Follower, GREETING};
 use self::workers::{Allowance, Workers};
-use crate::commands::{Call, VERSION};
+use crate::commands::{Call, Outcome, VERSION};
+use crate::keyspace::Database;
 use crate::limits::{
     CONCURRENT_READS_MAX, GROUP_BYTES_MAX, GROUP_OPS_MAX, LARGE_TRANSACTION_WAIT,
     LARGE_TRANSACTIONS_MAX, RETRY_TIMEOUT,
 };
 use crate::memory::Budget;
-use crate::node::Node;
 use crate::reply::Reply;
 use crate::stats::Counters;
 use crate::transaction::Unit;
@@ -163,20 +160,16 @@ impl Store {
 pub(crate) struct Resources {
     pub(crate) budget: Arc<Budget>,
     pub(crate) counters: Counters,
-    pub(crate) sequencer: Arc<Sequencer>,
-    reservations: Arc<Reservations>,
     /// The store for scripts and cursors.
     internal: Store,
     workers: Workers,
 }
 
 impl Resources {
-    pub(crate) fn new(internal: Store, node: &Node) -> Self {
+    pub(crate) fn new(internal: Store) -> Self {
         Self {
             budget: Arc::default(),
             counters: Counters::default(),
-            sequencer: Arc::new(Sequencer::new(internal.clone(), node)),
-            reservations: Arc::new(Reservations::new(internal.clone())),
             internal,
             workers: Workers::default(),
         }
@@ -190,22 +183,82 @@ pub(crate) struct Executor {
     pub(crate) resources: Arc<Resources>,
 }
 
+/// What a connection has learned from its earlier commands.
+#[derive(Debug, Default)]
+pub(crate) struct Pipeline {
+    window: Window,
+    outage: Option<Box<Outage>>,
+    /// True if more input has arrived after the last parsed command.
+    pub(crate) has_more: bool,
+}
+
+impl Pipeline {
+    fn current_outage(&mut self) -> Option<&Outage> {
+        self.outage.take_if(|outage| outage.is_over());
+        self.outage.as_deref()
+    }
+
+    fn begin_outage(&mut self) -> &mut Outage {
+        self.outage.get_or_insert_with(|| Box::new(Outage::new()))
+    }
+
+    /// Runs `scan`, which executes `command`, unless the same command has just timed out.
+    pub(crate) async fn scan(
+        &mut self,
+        executor: &Executor,
+        command: (Database, &[Bytes]),
+        scan: impl Future<Output = Outcome>,
+    ) -> Outcome {
+        if (self.current_outage()).is_some_and(|outage| outage.has_scan(command)) {
+            return Err(Failure::EarlierTimeout.reply(&executor.resources.counters));
+        }
+        let began = Instant::now();
+        let outcome = scan.await;
+        if self.has_more && matches!(&outcome, Err(reply) if outage::has_timed_out(reply, began)) {
+            self.begin_outage().add_scan(command);
+        }
+        outcome
+    }
+}
+
 impl Executor {
     /// Removes and executes the first units of a pipeline, at least one. Returns their replies.
-    pub(crate) async fn run(&self, units: &mut VecDeque<Unit>, window: &mut Window) -> Vec<Reply> {
+    pub(crate) async fn run(
+        &self,
+        units: &mut VecDeque<Unit>,
+        pipeline: &mut Pipeline,
+    ) -> Vec<Reply> {
         let mut count = self.count_together(units);
+        if let Some(outage) = pipeline.current_outage() {
+            let is_spared = |unit: &&Unit| !outage.affects(&self.store, unit);
+            count = units.iter().take(count).take_while(is_spared).count();
+            if count == 0 {
+                units.pop_front();
+                return vec![Failure::EarlierTimeout.reply(&self.resources.counters)];
+            }
+        }
+        // The units that fail together name the same shards, or the same rows, as the first.
+        let first =
+            (units.len() > 1 || pipeline.has_more).then(|| (Instant::now(), units[0].rows()));
+        let replies = self.run_together(units, count, &mut pipeline.window).await;
+        if let Some((began, rows)) = first.filter(|_| !units.is_empty() || pipeline.has_more)
+            && outage::has_timed_out(&replies[0], began)
+        {
+            Box::pin(pipeline.begin_outage().add(&self.store, rows)).await;
+        }
+        replies
+    }
+
+    /// Removes and executes the first of the first `count` units.
+    async fn run_together(
+        &self,
+        units: &mut VecDeque<Unit>,
+        count: usize,
+        window: &mut Window,
+    ) -> Vec<Reply> {
         let run = &mut units.make_contiguous()[..count];
         if run.iter().all(Unit::is_read) {
-            let mut replies = Vec::new();
-            if run.iter().all(Unit::is_point_read) {
-                replies = self.read_in_order(run, window).await;
-                count = count.min(window.len());
-            }
-            // Reads cause no conflicts, so they need not wait in a lane.
-            if replies.is_empty() {
-                let transacted = self.transact(&mut run[..count], Instant::now(), Start::default());
-                replies = Box::pin(transacted).await.replies;
-            }
+            let replies = self.read(run, window).await;
             units.drain(..replies.len());
             return replies;
         }
@@ -215,6 +268,30 @@ impl Executor {
             .rev()
             .for_each(|unit| units.push_front(unit));
         done.replies
+    }
+
+    /// Executes the first of some units that only read. They cause no conflicts, and need no lane.
+    async fn read(&self, mut units: &mut [Unit], window: &mut Window) -> Vec<Reply> {
+        if units.iter().all(Unit::is_point_read) {
+            let replies = self.read_in_order(units, window).await;
+            if !replies.is_empty() {
+                return replies;
+            }
+            let count = units.len().min(window.len());
+            units = &mut units[..count];
+        }
+        let since = Instant::now();
+        loop {
+            let start = Start {
+                is_impatient: units.len() > 1,
+                ..Start::default()
+            };
+            let replies = Box::pin(self.transact(units, since, start)).await.replies;
+            if !replies.is_empty() {
+                return replies;
+            }
+            units = &mut units[..1];
+        }
     }
 
     /// Returns the number of leading units that fit one commit, and start in one shard.

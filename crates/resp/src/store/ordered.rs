@@ -10,7 +10,7 @@ use catena_client::{Client, Seq};
 use catena_proto::internal::batch_overhead_bytes;
 
 use super::failure::Failure;
-use super::load::charge_rows;
+use super::load::{charge_rows, patiently};
 use super::{Executor, now_us};
 use crate::limits::{CONCURRENT_READS_MAX, GROUP_BYTES_MAX};
 use crate::memory::Charge;
@@ -20,7 +20,7 @@ use crate::transaction::{self, Row, Unit};
 /// The number of reads that a connection starts together. It grows while they all take effect and
 /// their values are small, so that little is read in vain or held in memory.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Window(usize);
+pub(super) struct Window(usize);
 
 impl Default for Window {
     fn default() -> Self {
@@ -50,10 +50,12 @@ impl Executor {
     pub(super) async fn read_in_order(&self, units: &[Unit], window: &mut Window) -> Vec<Reply> {
         let started = &units[..units.len().min(window.len())];
         let (mut replies, mut bytes) = (Vec::with_capacity(started.len()), 0);
-        match self.read_twice(started, &mut replies, &mut bytes).await {
+        let is_shared = keys_of(started).nth(1).is_some();
+        let reading = self.read_twice(started, &mut replies, &mut bytes);
+        // One locked row must not fail the reads of the others.
+        match patiently(is_shared, reading).await {
             Err(failure @ Failure::Sdk(_)) if !failure.is_specific() => {
-                // The reads beyond the window fail too, or each window would wait as long.
-                let failed = &units[replies.len()..];
+                let failed = &started[replies.len()..];
                 replies.extend(failed.iter().map(|unit| self.fail(unit, &failure)));
             }
             Err(_) => *window = Window(1),

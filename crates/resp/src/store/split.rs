@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use catena_client::{Cause, Error};
-use catena_proto::internal::transaction::SHARDS_MAX;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
@@ -25,9 +24,7 @@ fn keys_max(call: &Call) -> usize {
 impl Executor {
     /// Returns true if the command may be split, and is known not to fit one transaction.
     pub(super) fn must_split(&self, call: &Call) -> bool {
-        let keys = call.args().len() - 1;
-        let has_too_many_shards = || self.store.shards_of(call.rows()).len() > SHARDS_MAX;
-        call.can_be_split() && (keys > keys_max(call) || keys > SHARDS_MAX && has_too_many_shards())
+        call.can_be_split() && call.args().len() - 1 > keys_max(call)
     }
 
     /// Runs a command in parts. A part that is still too large is split again.

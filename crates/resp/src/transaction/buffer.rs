@@ -147,21 +147,6 @@ impl<'a> Buffer<'a> {
 
     /// Returns true if the key exists and has a TTL.
     pub(crate) fn has_ttl(&mut self, key: &Bytes) -> bool {
-        if self.written_ttl(key) == Ttl::Kept {
-            self.need_more_than_value(key);
-        }
-        self.may_have_ttl(key)
-    }
-
-    /// Records that a predicted row must be read at the head, for its version or its TTL.
-    fn need_more_than_value(&mut self, key: &Bytes) {
-        if self.rows.is_predicted(key) && self.rows.get(key).flatten().is_some() {
-            self.needs.ttls.insert(key.clone());
-        }
-    }
-
-    /// Like [`Buffer::has_ttl`], but also true for a predicted row.
-    fn may_have_ttl(&mut self, key: &Bytes) -> bool {
         match self.written_ttl(key) {
             Ttl::Kept => {
                 let row = self.stored(key, Observed::Version);
@@ -189,7 +174,6 @@ impl<'a> Buffer<'a> {
 
     /// Returns the version of a key that exists and that this transaction has not written.
     pub(crate) fn version(&mut self, key: &Bytes) -> Option<Seq> {
-        self.need_more_than_value(key);
         Some(self.stored(key, Observed::Version)?.version)
     }
 
@@ -268,7 +252,7 @@ impl<'a> Buffer<'a> {
         let ttl = match ttl {
             Ttl::At(deadline) if deadline <= self.now_ms() => return self.delete(key),
             Ttl::At(deadline) => Ttl::At(deadline.min(latest)),
-            Ttl::Kept if self.may_have_ttl(key) => self.written_ttl(key),
+            Ttl::Kept if self.has_ttl(key) => self.written_ttl(key),
             Ttl::Kept | Ttl::Never => Ttl::Never,
         };
         self.sets += 1;

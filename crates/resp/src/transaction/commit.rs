@@ -94,9 +94,6 @@ impl Buffer<'_> {
             (Observed::Nothing, _) => None,
             (_, None) => Some(Expect::Absent),
             (Observed::Existence, Some(_)) => Some(Expect::Present),
-            (Observed::Version, Some(row)) if self.rows.is_predicted(&key) => {
-                Some(Expect::Value(row.value.clone()))
-            }
             (Observed::Version, Some(row)) => Some(Expect::Version(row.version)),
         };
         let op = match write {

@@ -5,7 +5,6 @@
 
 mod buffer;
 mod commit;
-mod forecast;
 mod rows;
 mod script;
 #[cfg(test)]
@@ -17,7 +16,6 @@ use catena_proto::ids::Seq;
 
 pub(crate) use self::buffer::{Buffer, Needs, Ttl};
 pub(crate) use self::commit::Commit;
-pub(crate) use self::forecast::{Forecast, Predicted};
 pub(crate) use self::rows::{Expiry, Moment, Pattern, Row, Rows};
 pub(crate) use self::script::{RowSource, ScriptClock, Scripting};
 pub(crate) use self::unit::{Eval, Exec, Unit};

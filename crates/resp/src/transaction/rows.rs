@@ -40,8 +40,8 @@ pub(crate) enum Moment {
     Read(u32),
     /// None: the row is the result of an earlier commit, and only a condition can confirm it.
     Assumed,
-    /// None: the row is from a [`Forecast`](super::Forecast). Its version and its TTL are unknown.
-    Predicted,
+    /// None: a turn has delivered the row, which may never be committed.
+    Logged,
 }
 
 /// A glob pattern for the keys of a database.
@@ -72,19 +72,15 @@ impl Rows {
     }
 
     pub(crate) fn has_assumed(&self) -> bool {
-        self.read.values().any(|(_, it)| *it == Moment::Assumed)
+        self.read
+            .values()
+            .any(|(_, moment)| *moment == Moment::Assumed)
     }
 
-    pub(crate) fn has_predicted(&self) -> bool {
-        (self.read.values()).any(|(_, moment)| *moment == Moment::Predicted)
-    }
-
-    pub(super) fn is_predicted(&self, key: &[u8]) -> bool {
-        self.moment(key) == Some(Moment::Predicted)
-    }
-
-    pub(crate) fn keys(&self) -> impl Iterator<Item = &Bytes> {
-        self.read.keys()
+    pub(crate) fn has_logged(&self) -> bool {
+        self.read
+            .values()
+            .any(|(_, moment)| *moment == Moment::Logged)
     }
 
     pub(crate) fn has_expired(&self, key: &[u8]) -> bool {
@@ -101,7 +97,7 @@ impl Rows {
     pub(crate) fn is_snapshot<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> bool {
         let mut moments = keys.into_iter().map(|key| self.moment(key));
         moments.next().is_none_or(|first| {
-            !matches!(first, Some(Moment::Assumed | Moment::Predicted))
+            !matches!(first, Some(Moment::Assumed | Moment::Logged))
                 && moments.all(|moment| moment == first)
         })
     }

@@ -53,17 +53,6 @@ impl Shard {
         }
     }
 
-    /// Returns the commit of `units`, and the rows that the next group has after its forecast.
-    fn forecast(&self, units: &[Unit]) -> (Commit, Rows) {
-        let (mut rows, mut next) = (Rows::default(), Rows::default());
-        let commit = self.plan_from(&mut rows, units).commit;
-        let mut needs = Needs::default();
-        needs.rows.extend(["a", "b", "c", "d"].map(row));
-        self.read(&mut next, &needs);
-        Forecast::of(&commit, &rows, &row("a")).replace(&mut next);
-        (commit, next)
-    }
-
     fn read(&self, rows: &mut Rows, needs: &Needs) {
         for key in needs.rows.union(&needs.ttls) {
             let read = self.rows.get(key).map(|(value, version, deadline)| Row {
@@ -178,57 +167,24 @@ proptest! {
             prop_assert_eq!(shard.live(), expected.live());
         }
     }
-
-    /// The same holds for a run on a forecast, whether the predicted batch commits or not.
-    #[test]
-    fn a_commit_on_a_forecast_fails_or_is_as_if_it_ran_late(
-        (earlier, own, others) in (lines(), lines(), lines()),
-        is_committed: bool,
-    ) {
-        let mut shard = start();
-        let (predicted, mut rows) = shard.forecast(&units(&earlier));
-        let early = shard.plan_from(&mut rows, &units(&own));
-        prop_assert!(!is_committed || shard.commit(&predicted));
-        shard.execute(&units(&others));
-        let mut expected = shard.clone();
-        if shard.commit(&early.commit) {
-            prop_assert_eq!(early.replies, expected.execute(&units(&own)));
-            prop_assert_eq!(shard.live(), expected.live());
-        }
-    }
 }
 
 #[test]
-fn a_run_on_a_forecast_commits_after_the_predicted_batch_and_keeps_a_ttl() {
-    let mut shard = start();
-    let (earlier, mut rows) = shard.forecast(&["INCR a", "DEL b", "SET d 1"].map(unit));
-    let own = shard.plan_from(&mut rows, &["INCR a", "EXISTS b", "GET d"].map(unit));
-    assert!(!shard.clone().commit(&own.commit) && !own.commit.is_snapshot);
-    assert!(shard.commit(&earlier));
-    shard.execute(&[unit("PEXPIRE a 900")]);
-    assert!(shard.commit(&own.commit));
-    let replies = [
-        Reply::Integer(7),
-        Reply::Integer(0),
-        Reply::Bulk("1".into()),
-    ];
-    assert_eq!(own.replies, replies);
-    assert_eq!(shard.execute(&[unit("PTTL a")]), [Reply::Integer(900)]);
-}
-
-#[test]
-fn a_forecast_gives_no_ttl_no_version_and_no_key_that_may_have_expired() {
-    let (_, rows) = start().forecast(&["INCR a", "SET c 1"].map(unit));
-    let watching = Unit::Exec(Box::new(Exec {
-        units: Vec::new(),
-        watched: vec![(row("a"), Some(Seq::ZERO))],
-    }));
-    let lines = ["PTTL a", "PERSIST a", "SET a x KEEPTTL", "GET c"];
-    for unit in lines.map(unit).into_iter().chain([watching]) {
-        let result = run(std::slice::from_ref(&unit), &rows, NOW_MS * 1000, None);
-        let needs_head = matches!(result, Err(Void::Needs(needs)) if !needs.ttls.is_empty());
-        assert!(needs_head, "{unit:?}");
-    }
+fn a_read_of_one_row_from_a_turn_needs_a_commit() {
+    let (mut rows, value, expiry) = (Rows::default(), "1".into(), Expiry::Never);
+    let version = Seq::new(7);
+    rows.insert(
+        row("a"),
+        Some(Row {
+            value,
+            version,
+            expiry,
+        }),
+        Moment::Logged,
+    );
+    let commit = start().plan_from(&mut rows, &[unit("GET a")]).commit;
+    assert!(!commit.is_snapshot);
+    assert_eq!(commit.conditions[0].expect, Expect::Version(version));
 }
 
 #[test]

@@ -57,6 +57,13 @@ impl Unit {
         }
     }
 
+    /// Returns the rows that the unit names.
+    pub(crate) fn rows(&self) -> Vec<Bytes> {
+        let mut rows = Vec::new();
+        self.visit_rows(&mut |row, _| rows.push(row.clone()));
+        rows
+    }
+
     pub(crate) fn first_row(&self) -> Option<&Bytes> {
         if let Self::Call(call) = self {
             return call.rows().next();

@@ -3,20 +3,15 @@
 use std::mem::take;
 
 use bytes::Bytes;
+use catena_client::internal::{Claim, no_wait};
 use catena_client::{Batch, BatchOutcome, Cause, Error, Seq};
 use catena_proto::batch::{Change, ChangeOp, Condition};
-use futures::future::join;
 
 use super::Transaction;
-use crate::limits::{GROUP_BYTES_MAX, GROUP_OPS_MAX};
 use crate::reply::Reply;
 use crate::store::failure::Failure;
-use crate::store::now_us;
 use crate::store::shards::Shards;
-use crate::transaction::{Forecast, Run, Unit};
-
-/// Conflicts after which a group keeps its ticket until its batch has committed.
-const CONFLICTS_BEFORE_HOLDING: u32 = 2;
+use crate::transaction::{Run, Unit};
 
 impl Transaction<'_> {
     /// Commits a run whose rows are in `shards`. Returns `None` after a conflict.
@@ -41,59 +36,32 @@ impl Transaction<'_> {
             mut commit,
             ..
         } = run;
-        // A batch that fails returns the current rows. Its retry thus has a head start on the
-        // writer that won, which must read them.
-        let mut reads: Vec<Bytes> = Vec::new();
-        if self.is_contended
-            && commit.ops() + commit.conditions.len() <= GROUP_OPS_MAX
-            && commit.bytes() + self.loader.rows.bytes() <= GROUP_BYTES_MAX
-        {
-            reads.extend(
-                commit
-                    .conditions
-                    .iter()
-                    .map(|condition| condition.key.clone()),
-            );
-        }
-        let batch = reads.iter().cloned().fold(Batch::new(), Batch::read);
-        let sent_ms = now_us() / 1000;
-        if let Some(ticket) = &mut self.ticket
-            && !commit.changes.is_empty()
-        {
-            ticket.forecast = Forecast::of(&commit, &self.loader.rows, &ticket.row);
-        }
-        // A group that keeps losing keeps its ticket, so that its retries need no separate read.
-        // So does one that spans shards, because the next batch would overtake its prepares.
-        let ticket = self
-            .ticket
-            .take_if(|_| self.conflicts < CONFLICTS_BEFORE_HOLDING && shards.len() <= 1);
-        let conditioned = Vec::from_iter(commit.conditions.iter().map(|it| it.key.clone()));
-        let ends = [commit.keys().min().cloned(), commit.keys().max().cloned()];
-        let batch = fill(
-            batch,
-            take(&mut commit.conditions),
-            take(&mut commit.changes),
+        let read = Vec::from_iter(
+            commit
+                .conditions
+                .iter()
+                .map(|condition| condition.key.clone()),
         );
-        // The SDK's task writes the batch first, so that it reaches the head before the next one.
-        let returned = async {
-            if let Some(ticket) = ticket {
-                tokio::task::yield_now().await;
-                drop(ticket);
-            }
-        };
-        let (response, ()) = join(self.client.batch(batch), returned).await;
-        let response = response?;
-        let BatchOutcome::Written(written) = response.done else {
-            if let BatchOutcome::Mismatch { condition, .. } = response.done {
-                self.conflicting_row = conditioned.get(condition).cloned();
-                self.lost_rows = conditioned;
-            }
-            if let Some(ticket) = &mut self.ticket {
-                ticket.forecast = Forecast::default();
-            }
+        // A batch without conditions cannot fail.
+        let changes = commit.changes.iter().filter(|_| !read.is_empty());
+        let changed = Vec::from_iter(changes.map(|change| change.key.clone()));
+        let ends = [commit.keys().min().cloned(), commit.keys().max().cloned()];
+        let mut batch = fill(take(&mut commit.conditions), take(&mut commit.changes));
+        if let Some(turn) = self.turn.take() {
+            batch = turn.end_with(batch);
+        }
+        if self.read_limits().1 {
+            batch = no_wait(batch);
+        }
+        let work = self.work_began.elapsed();
+        let BatchOutcome::Written(written) = self.client.batch(batch).await?.done else {
+            let claim = Claim {
+                writes: changed.into_iter().collect(),
+                reads: read.into_iter().collect(),
+                ranges: Vec::new(),
+            };
+            self.lost = (claim, work);
             self.loader.clear();
-            self.loader
-                .insert_from_head(&reads, response.rows.unwrap_or_default(), sent_ms)?;
             return Ok(None);
         };
         if written.version == Seq::ZERO {
@@ -124,7 +92,8 @@ impl Transaction<'_> {
 
     /// Returns the row and the amounts if a contended group only counts one live key up, or down.
     fn counter(&self, run: &Run) -> Option<(Bytes, Vec<i64>)> {
-        let is_contended = (self.is_contended || self.is_counting) && self.ticket.is_none();
+        let is_contended = self.expects_rivals || self.has_met_rival || self.is_counting;
+        let is_contended = is_contended && self.turn.is_none() && !self.loader.rows.has_logged();
         let ([condition], true) = (&run.commit.conditions[..], is_contended) else {
             return None;
         };
@@ -171,7 +140,8 @@ impl Transaction<'_> {
     }
 }
 
-fn fill(mut batch: Batch, conditions: Vec<Condition>, changes: Vec<Change>) -> Batch {
+fn fill(conditions: Vec<Condition>, changes: Vec<Change>) -> Batch {
+    let mut batch = Batch::new();
     for Condition { key, expect } in conditions {
         batch = batch.expect(key, expect);
     }

@@ -1,33 +1,31 @@
 //! The loop of an optimistic transaction: read, run, commit, and start again after a conflict.
 
 mod commit;
-mod reserve;
 mod suspend;
-mod ticket;
+mod turn;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_client::internal::{Claim, Contender, Turn};
 use catena_client::{Cause, Client, Error};
+use catena_proto::internal::transaction::SHARDS_AT_LEVEL_4_MAX;
 use tokio::time::Instant;
 
 use self::suspend::SUSPENSIONS_BEFORE_GUESSING;
 use super::failure::Failure;
-use super::load::Loader;
-use super::reservation::Reservation;
-use super::sequencer::Ticket;
+use super::load::{Loader, patiently};
 use super::{Executor, now_us};
 use crate::commands::Effect;
-use crate::limits::{GROUP_OPS_MAX, RETRY_TIMEOUT, UNIT_OPS_MAX};
+use crate::limits::{RETRY_TIMEOUT, UNIT_OPS_MAX};
 use crate::lua::Aborted;
 use crate::memory::Charge;
 use crate::reply::Reply;
 use crate::transaction::{self, Needs, Rows, Run, Unit, Void, Wrote};
 
-/// Conflicts after which a group with several keys is halved, so that a busy key stops holding up
-/// the commands of other keys.
-const CONFLICTS_BEFORE_HALVING: u32 = 8;
+/// Groups of a lane that take a turn at once, after one has met another writer.
+const CONTENDED_GROUPS: u32 = 16;
 /// Runs that are allowed even after the deadline, for a script whose every run is slow.
 const RUNS_MIN: u32 = 4;
 /// Time by which a request may outlast the deadline, and the least time that any request gets.
@@ -38,8 +36,11 @@ const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// What a transaction learns from the one before it in its lane.
 #[derive(Debug, Default)]
 pub(super) struct Start {
-    /// True if other nodes are known to write the same keys.
-    pub(super) is_contended: bool,
+    /// The number of further groups that expect other writers of the same keys.
+    pub(super) contended_groups: u32,
+    /// True if other commands wait for this transaction. It then returns without a reply if it meets
+    /// a stalled lock, or a shard that is down.
+    pub(super) is_impatient: bool,
     /// True if the last commit was a native increment, so the next needs no conflict to be one.
     pub(super) is_counting: bool,
     /// Rows that need no read.
@@ -47,14 +48,12 @@ pub(super) struct Start {
 }
 
 /// The result of a transaction.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Transacted {
-    /// The replies of the first units, at least one.
+    /// The replies of the first units: at least one, unless an impatient transaction was blocked.
     pub(super) replies: Vec<Reply>,
-    /// True if another writer got in the way, and the sequencer did not settle that at once.
-    pub(super) has_conflicted: bool,
-    /// The duration of the commit, if it wrote anything.
-    pub(super) commit_time: Option<Duration>,
+    /// True if the units have not run, or their outcome is unknown.
+    pub(super) has_failed: bool,
     /// The start of the next transaction on these keys, if it begins at once.
     pub(super) next: Start,
 }
@@ -66,28 +65,31 @@ struct Transaction<'a> {
     /// The number of leading units that are attempted.
     count: usize,
     loader: Loader<'a>,
-    /// The time at which the oldest unit began to wait.
-    since: Instant,
     deadline: Instant,
     runs: u32,
     conflicts: u32,
-    is_contended: bool,
+    /// True if the lane expects other writers of the same keys.
+    expects_rivals: bool,
+    /// True once this transaction has met one.
+    has_met_rival: bool,
     is_counting: bool,
-    /// The row on which the last batch failed.
-    conflicting_row: Option<Bytes>,
-    /// The rows on which that batch had conditions.
-    lost_rows: Vec<Bytes>,
-    reservation: Option<Reservation>,
-    /// The ticket for a contended row, from its grant until the batch is sent.
-    ticket: Option<Ticket<'a>>,
-    may_queue: bool,
-    has_queued: bool,
+    is_impatient: bool,
+    contender: Contender,
+    /// The turn at the head, from its grant until the batch is sent.
+    turn: Option<Turn>,
+    may_take_turn: bool,
+    /// The number of conflicts at the last request for a turn. Each try asks once.
+    asked_after: Option<u32>,
+    /// The rows of the last batch that failed, and the time that its attempt took before it.
+    lost: (Claim, Duration),
+    /// The time at which the work for the next batch began.
+    work_began: Instant,
     suspensions_max: usize,
     /// True once a stopped script has been given a snapshot.
     has_retried_script: bool,
     /// The result of the last run: what each unit wrote.
     wrote: Vec<Wrote>,
-    commit_time: Option<Duration>,
+    has_failed: bool,
     next: Start,
 }
 
@@ -106,7 +108,8 @@ impl Executor {
                 let failure = Failure::from(error);
                 return Transacted {
                     replies: units.iter().map(|unit| self.fail(unit, &failure)).collect(),
-                    ..Transacted::default()
+                    has_failed: true,
+                    next: Start::default(),
                 };
             }
         };
@@ -116,30 +119,40 @@ impl Executor {
             count: self.store.count_in_same_shards(units),
             units,
             loader: Loader::new(self, client),
-            since,
             deadline,
             runs: 0,
             conflicts: 0,
-            is_contended: start.is_contended,
+            expects_rivals: start.contended_groups > 0,
+            has_met_rival: false,
             is_counting: start.is_counting,
-            conflicting_row: None,
-            lost_rows: Vec::new(),
-            reservation: None,
-            ticket: None,
-            may_queue: true,
-            has_queued: false,
+            is_impatient: start.is_impatient,
+            contender: Contender::new(since),
+            turn: None,
+            may_take_turn: true,
+            asked_after: None,
+            lost: Default::default(),
+            work_began: Instant::now(),
             suspensions_max: SUSPENSIONS_BEFORE_GUESSING,
             has_retried_script: false,
             wrote: Vec::new(),
-            commit_time: None,
+            has_failed: false,
             next: Start::default(),
         };
         transaction.loader.rows = start.assumed;
+        let replies = transaction.finish().await;
+        let has_failed = transaction.has_failed || replies.is_empty();
+        let contended_groups = match (has_failed, transaction.has_met_rival) {
+            (true, _) => 0,
+            (false, true) => CONTENDED_GROUPS,
+            (false, false) => start.contended_groups.saturating_sub(1),
+        };
         Transacted {
-            replies: transaction.finish().await,
-            has_conflicted: transaction.conflicts > u32::from(transaction.has_queued),
-            commit_time: transaction.commit_time,
-            next: transaction.next,
+            replies,
+            has_failed,
+            next: Start {
+                contended_groups,
+                ..transaction.next
+            },
         }
     }
 
@@ -170,8 +183,9 @@ impl Transaction<'_> {
             }
             self.wrote.clear();
             let result = self.attempt().await;
+            // The handling of an error may take long, or end with other units.
             if result.is_err() {
-                self.stop_queuing();
+                self.turn = None;
             }
             match result {
                 Ok(Some(replies)) => return replies,
@@ -180,12 +194,12 @@ impl Transaction<'_> {
                     break Failure::SlowReads;
                 }
                 Ok(None) => break Failure::Contended,
-                // A forecast may show a state that never existed, which must cause no error.
+                Err(Failure::Blocked) => return Vec::new(),
                 Err(failure)
                     if (failure.is_specific() || failure.is_disk_full())
-                        && self.loader.rows.has_predicted() =>
+                        && self.loader.rows.has_logged() =>
                 {
-                    self.loader.clear();
+                    self.forget_logged_rows();
                 }
                 // Halving would run the script again, and get another thread stuck.
                 Err(Failure::ScriptStuck) if self.count == 1 => {
@@ -216,11 +230,12 @@ impl Transaction<'_> {
         };
         if let Unit::Call(call) = &self.units[0]
             && call.can_be_split()
-            && failure.asks_for_parts(self.units[0].ops() > GROUP_OPS_MAX)
+            && failure.asks_for_parts(self.units[0].ops() > SHARDS_AT_LEVEL_4_MAX)
         {
             self.loader.clear();
             return vec![self.executor.run_split(call).await];
         }
+        self.has_failed = true;
         let fail = |(index, unit)| match self.wrote.get(index) {
             Some(Wrote::Deletes | Wrote::Data) => self.executor.fail(unit, &failure),
             _ => self.executor.fail(unit, &failure.of_read()),
@@ -234,10 +249,10 @@ impl Transaction<'_> {
 
     /// Runs the units once. Returns `None` if they must run again.
     async fn attempt(&mut self) -> Result<Option<Vec<Reply>>, Failure> {
-        if self.should_reserve() {
-            Box::pin(limited(self.deadline, Error::Failed, self.reserve())).await?;
+        if self.should_take_turn() {
+            Box::pin(self.take_turn()).await?;
         }
-        limited(self.deadline, Error::Failed, self.load_rows()).await?;
+        reading(self.read_limits(), self.load_named_rows()).await?;
         self.runs += 1;
         let mut run = match self.run().await? {
             Ok(run) => run,
@@ -246,16 +261,16 @@ impl Transaction<'_> {
                 if (1..SUSPENSIONS_BEFORE_GUESSING).contains(&needs.rows.len()) {
                     self.suspensions_max = usize::MAX;
                 }
-                let loaded = limited(self.deadline, Error::Failed, self.load_needs(&needs));
+                let loaded = reading(self.read_limits(), self.load_needs(&needs));
                 return loaded.await.map(|()| None);
             }
             Err(Void::Aborted { index, why, torn }) => {
                 // The time that the script took does not count against the others.
                 self.deadline = Instant::now() + RETRY_TIMEOUT;
                 self.count = index + 1;
-                self.stop_queuing();
-                if self.loader.rows.has_predicted() {
-                    self.loader.clear();
+                self.turn = None;
+                if self.loader.rows.has_logged() {
+                    self.forget_logged_rows();
                     return Ok(None);
                 }
                 if !torn.is_empty() && !std::mem::replace(&mut self.has_retried_script, true) {
@@ -279,45 +294,55 @@ impl Transaction<'_> {
         if !store.may_share_commit(&self.units[..self.count], &shards) {
             return Err(Failure::CrossShard);
         }
-        // A batch of conditions confirms a forecast without keeping the ticket for a commit.
-        if run.commit.changes.is_empty() && !self.loader.rows.has_predicted() {
+        // With a turn, a batch of conditions both confirms its rows and ends it.
+        if run.commit.changes.is_empty() && self.turn.is_none() {
             if self.loader.rows.has_assumed() {
                 self.loader.clear();
                 return Ok(None);
             }
             let keys: Vec<Bytes> = run.commit.keys().cloned().collect();
             if self.loader.count_for_head(&keys) == keys.len() {
-                let loaded = limited(
-                    self.deadline,
-                    Error::Failed,
-                    self.loader.load_from_head(&keys),
-                );
+                let loaded = reading(self.read_limits(), self.loader.load_from_head(&keys));
                 return loaded.await.map(|()| None);
             }
         }
-        if let Some(seen) = self.reservation_against(&run.commit) {
-            drop(run);
-            Box::pin(self.give_way(seen)).await;
-            return Ok(None);
-        }
         let _permit = store.admit(run.commit.ops()).await?;
         self.wrote = std::mem::take(&mut run.wrote);
-        let (deletes_expired, began) = (run.commit.expired > 0, Instant::now());
+        let deletes_expired = run.commit.expired > 0;
+        let (_, is_impatient) = self.read_limits();
         let result = limited(self.deadline, Error::Unknown, self.commit(run, &shards)).await;
         match result {
-            Ok(Some(_)) => {
-                self.executor.resources.counters.commits.increment();
-                self.commit_time = Some(began.elapsed());
+            Ok(Some(_)) => self.executor.resources.counters.commits.increment(),
+            Ok(None) => {
+                self.executor.resources.counters.conflicts.increment();
+                (self.conflicts, self.has_met_rival) = (self.conflicts + 1, true);
+                self.work_began = Instant::now();
             }
-            Ok(None) => self.note_conflict(),
             Err(failure) if failure.is_denied() && deletes_expired => {
                 self.loader.clear();
                 tokio::time::sleep(EXPIRY_POLL_INTERVAL).await;
                 return Ok(None);
             }
+            Err(Failure::Sdk(Error::Failed(Cause::TimedOut { .. }))) if is_impatient => {
+                return Err(Failure::Blocked);
+            }
             Err(_) => {}
         }
         result
+    }
+
+    /// Returns the deadline, and whether a blocked request gives way to other commands. Shortly before
+    /// the deadline it does not, as it would have no time to continue alone.
+    fn read_limits(&self) -> (Instant, bool) {
+        let has_time = || Instant::now() + GRACE < self.deadline;
+        (self.deadline, self.is_impatient && has_time())
+    }
+
+    /// Continues on committed rows. Those of a turn may show a state that never existed, which must
+    /// cause no error.
+    fn forget_logged_rows(&mut self) {
+        self.may_take_turn = false;
+        self.loader.clear();
     }
 
     /// Reads the rows that the units name, so that most transactions need only one run.
@@ -355,7 +380,7 @@ impl Transaction<'_> {
         }
         if needs.rows.is_empty() {
             let rows = Vec::from_iter(needs.ttls.iter().cloned());
-            return self.loader.load_from_head(&rows).await;
+            return self.load_ttls(&rows).await;
         }
         let rows = Vec::from_iter(needs.rows.iter().cloned());
         self.loader.load(rows).await?;
@@ -377,25 +402,14 @@ impl Transaction<'_> {
         let lost = |_| Error::Failed(Cause::Internal("the command's task ended".into()));
         Ok(tokio::task::spawn_blocking(run).await.map_err(lost)?)
     }
+}
 
-    fn note_conflict(&mut self) {
-        self.executor.resources.counters.conflicts.increment();
-        self.conflicts += 1;
-        self.is_contended = true;
-        // Increments have their own way out of a conflict.
-        let is_increment =
-            |unit: &Unit| matches!(unit, Unit::Call(call) if call.increment().is_some());
-        if let Some(row) = &self.conflicting_row
-            && !self.units[..self.count].iter().all(is_increment)
-        {
-            self.executor.resources.sequencer.note_conflict(row);
-        }
-        let mut rows = self.units[..self.count].iter().filter_map(Unit::first_row);
-        let first = rows.next();
-        if self.conflicts >= CONFLICTS_BEFORE_HALVING && rows.any(|row| Some(row) != first) {
-            self.count /= 2;
-        }
-    }
+/// Waits for reads within the [limits](Transaction::read_limits) of a transaction.
+fn reading<T>(
+    (deadline, is_impatient): (Instant, bool),
+    reads: impl Future<Output = Result<T, Failure>>,
+) -> impl Future<Output = Result<T, Failure>> {
+    patiently(is_impatient, limited(deadline, Error::Failed, reads))
 }
 
 /// Ends a request soon after the deadline, because a client that gets no reply sends its command

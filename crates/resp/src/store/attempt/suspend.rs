@@ -8,11 +8,10 @@ use std::pin::pin;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-use catena_client::Error;
 use futures::future::{Either, select};
 use tokio::sync::mpsc;
 
-use super::{Transaction, limited};
+use super::{Transaction, reading};
 use crate::store::failure::Failure;
 use crate::store::now_us;
 use crate::transaction::{self, Needs, RowSource, Rows, Run, Scripting, Void};
@@ -73,7 +72,7 @@ impl Transaction<'_> {
                 Either::Right((None, _)) => return run.await,
                 Either::Right((Some(request), _)) => request,
             };
-            let read = limited(self.deadline, Error::Failed, self.load_needs(&needs));
+            let read = reading(self.read_limits(), self.load_needs(&needs));
             if let Err(failure) = Box::pin(read).await {
                 drop(sender);
                 return run.await.and(Err(failure));

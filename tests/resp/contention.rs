@@ -1,4 +1,4 @@
-//! The sequencer of contended keys, and what its failure means to clients.
+//! Contended keys, and keys that are blocked: what they mean to other clients.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -11,7 +11,7 @@ use catena_testkit::{WAIT_TIMEOUT, wait_until};
 use rustix::process::Signal;
 
 use crate::harness::{Cluster, signal};
-use crate::wire::{Connection, encode};
+use crate::wire::{Connection, Value, encode};
 
 const SCRIPT: &str = "local n = (redis.call('get', KEYS[1]) or 0) + 1 \
     redis.call('set', KEYS[1], n) return n";
@@ -55,19 +55,11 @@ impl Client {
     }
 }
 
-/// Waits until one of `nodes` is the sequencer, and each of their clients gets many replies with
-/// few conflicts. Returns that node.
-fn wait_sequenced(cluster: &Cluster, nodes: &[u64], clients: &[Client]) -> u64 {
-    let mut elected = None;
-    wait_until("a sequencer is elected", || {
-        let row = cluster.run(&["get", "resp/internal/sequencer"]).text();
-        let is_named = |node: &u64| row.starts_with(&format!("{} ", cluster.resp_addr(*node)));
-        elected = nodes.iter().copied().find(is_named);
-        elected.is_some()
-    });
+/// Waits until each client of `nodes` gets many replies, with few conflicts.
+fn wait_in_turns(cluster: &Cluster, nodes: &[u64], clients: &[Client]) {
     let total = |name| -> f64 { nodes.iter().map(|node| cluster.gauge(*node, name)).sum() };
     let batches = || ["catena_resp_commits_total", "catena_resp_conflicts_total"].map(total);
-    // Some remain, because a busy head may receive two batches out of order.
+    // Some remain, because a lane tries without a turn from time to time.
     wait_until("conflicts are rare", || {
         let [commits, conflicts] = batches();
         let live = clients.iter().filter(|client| nodes.contains(&client.node));
@@ -77,18 +69,17 @@ fn wait_sequenced(cluster: &Cluster, nodes: &[u64], clients: &[Client]) -> u64 {
             counts.all(|(client, count)| client.replies.load(Ordering::Relaxed) > count + 20)
         });
         let after = batches();
-        6.0 * (after[1] - conflicts) < after[0] - commits
+        4.0 * (after[1] - conflicts) < after[0] - commits
     });
-    elected.expect("a node")
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_silent_or_dead_sequencer_is_replaced_and_other_nodes_count_exactly_without_errors() {
-    // The listeners are in no chain, so that nothing but the sequencer fails.
-    let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "5", "--replicas", "1"]);
+fn beside_a_silent_or_dead_holder_other_nodes_count_exactly_without_errors() {
+    // The listeners are in no chain, so that nothing but a holder of turns fails.
+    let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "4", "--replicas", "1"]);
     let member = cluster.with_role(1, "solo");
-    let mut nodes = Vec::from_iter((1..=5).filter(|node| *node != member));
+    let mut nodes = Vec::from_iter((1..=4).filter(|node| *node != member));
     let (is_done, mut clients) = (Arc::new(AtomicBool::new(false)), Vec::new());
     let script = &["EVAL", SCRIPT, "1", "hot"][..];
     for &node in &nodes {
@@ -99,15 +90,14 @@ fn a_silent_or_dead_sequencer_is_replaced_and_other_nodes_count_exactly_without_
     }
     cluster.kill_master(1);
 
-    let silent = wait_sequenced(&cluster, &nodes, &clients);
+    wait_in_turns(&cluster, &nodes, &clients);
+    let silent = nodes.remove(0);
     signal(cluster.pid(silent), Signal::STOP);
-    nodes.retain(|node| *node != silent);
-    let killed = wait_sequenced(&cluster, &nodes, &clients);
-    cluster.kill(killed);
-    nodes.retain(|node| *node != killed);
-    wait_sequenced(&cluster, &nodes, &clients);
+    wait_in_turns(&cluster, &nodes, &clients);
+    cluster.kill(nodes.remove(0));
+    wait_in_turns(&cluster, &nodes, &clients);
     signal(cluster.pid(silent), Signal::CONT);
-    // A node that only increments takes no tickets, so its writes make forecasts wrong.
+    // A node that only increments takes no turns, and waits in the same queue.
     let addr = cluster.resp_addr(member);
     let outsider = Client::start(member, addr, &["INCR", "hot"], &is_done);
     wait_until("the outsider counts too", || {
@@ -131,4 +121,41 @@ fn a_silent_or_dead_sequencer_is_replaced_and_other_nodes_count_exactly_without_
         (replied..=replied + unknown).contains(&total) && counts.last() <= Some(&(total as u64)),
         "{total} after {replied} replies and {unknown} errors"
     );
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_pipeline_waits_only_once_for_a_shard_that_is_down() {
+    let flags = [
+        "--nodes",
+        "2",
+        "--replicas",
+        "1",
+        "--split-keys",
+        "resp/0/m",
+    ];
+    let mut cluster = Cluster::start(&flags);
+    let [up, down] = [1, 2].map(|shard| cluster.with_role(shard, "solo"));
+    let mut connection = Connection::open_when_serving(cluster.resp_addr(up));
+    assert_eq!(connection.run("MSET a 0 z 0"), Value::ok());
+    cluster.kill(down);
+    // With a timeout for each, these would take ten minutes.
+    let lines = (1..=200).map(|no| format!("INCR z{no}\nINCR a\n"));
+    connection.send_raw(String::from_iter(lines).as_bytes());
+    for no in 1..=200 {
+        connection.read().expect_error("UN");
+        assert_eq!(connection.read(), Value::Integer(no));
+    }
+    // The listener runs these apart from the commands around them.
+    connection.send_raw("DBSIZE\nMULTI\nINCR z\nEXEC\n".repeat(200).as_bytes());
+    for _ in 0..200 {
+        connection.read().expect_error("UN");
+        assert_eq!(connection.read(), Value::ok());
+        connection.read();
+        connection.read().expect_error("UN");
+    }
+    cluster.restart(down);
+    wait_until("the shard is back", || {
+        connection.run("GET z") == Value::bulk("0")
+    });
 }

@@ -1,0 +1,278 @@
+//! Lanes: the commands of one listener on the same keys share a commit, instead of racing each other.
+//!
+//! A lane runs one group at a time, and lives while it has work. It only saves commits: correctness
+//! rests on the conditions of each, and the head orders the groups of different lanes and nodes. So a
+//! job that has keys in two lanes simply joins the first.
+
+mod gather;
+mod table;
+
+use std::collections::VecDeque;
+use std::collections::hash_map::Entry;
+use std::time::Duration;
+
+use catena_client::{Cause, Error};
+use tokio::sync::oneshot;
+use tokio::task;
+use tokio::time::Instant;
+
+use self::gather::Gathering;
+pub(super) use self::table::Lanes;
+use self::table::{Admission, Awaited, Company};
+use super::Executor;
+use super::attempt::Start;
+use super::failure::Failure;
+use crate::limits::{GROUP_BYTES_MAX, GROUP_OPS_MAX, RETRY_TIMEOUT};
+use crate::reply::Reply;
+use crate::transaction::Unit;
+
+/// The replies to the first units of a job, and the units that were not executed. A job whose group
+/// was blocked has no replies.
+#[derive(Debug)]
+pub(super) struct Done {
+    pub(super) replies: Vec<Reply>,
+    pub(super) rest: Vec<Unit>,
+}
+
+/// Consecutive units of one connection. Each connection has at most one job.
+#[derive(Debug)]
+struct Job {
+    /// The task of the connection.
+    client: Option<task::Id>,
+    units: Vec<Unit>,
+    ops: usize,
+    bytes: usize,
+    /// The time at which the first unit began to wait.
+    since: Instant,
+    /// The hashes of the rows that the job has claimed for its lane.
+    claims: Vec<u64>,
+    done: oneshot::Sender<Done>,
+}
+
+impl Job {
+    fn complete(self, replies: Vec<Reply>, rest: Vec<Unit>) {
+        // The connection may have closed.
+        let _ = self.done.send(Done { replies, rest });
+    }
+}
+
+/// The state of a lane, which passes from one group to the next.
+#[derive(Debug, Default)]
+struct Lane {
+    id: u64,
+    /// True if all its jobs name the same rows, so that none is held up by another's.
+    is_isolated: bool,
+    /// The rows that it keeps while its group runs, or while it waits for that group's clients.
+    claims: Vec<u64>,
+    gathering: Gathering,
+    next: Start,
+    /// If the next group waits for the clients of the last: its timeout, and the signal.
+    gathered: Option<(Duration, oneshot::Receiver<()>)>,
+}
+
+/// The right to run a lane. Dropping it passes the lane to a task if jobs are waiting, so a closed
+/// connection cannot strand them.
+struct Runner<'a> {
+    executor: &'a Executor,
+    lane: Lane,
+}
+
+impl Drop for Runner<'_> {
+    fn drop(&mut self) {
+        let mut lane = std::mem::take(&mut self.lane);
+        if lane.gathered.is_none() {
+            let mut state = self.lanes().lock();
+            state.release(&std::mem::take(&mut lane.claims));
+            if !state.waiting.contains_key(&lane.id) {
+                return;
+            }
+        }
+        // There is no runtime while the process exits.
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(drive(self.executor.clone(), lane));
+        }
+    }
+}
+
+impl Executor {
+    /// Executes the first of `units`, together with the waiting commands for the same rows.
+    pub(super) async fn run_in_lane(&self, mut units: Vec<Unit>) -> Done {
+        let (since, mut was_blocked) = (Instant::now(), false);
+        loop {
+            let (count, is_isolated) = self.store.0.lanes.first_job(&units, was_blocked);
+            let later = units.split_off(count);
+            let mut done = self.run_job(units, is_isolated, since).await;
+            done.rest.extend(later);
+            if !done.replies.is_empty() {
+                return done;
+            }
+            (units, was_blocked) = (done.rest, true);
+        }
+    }
+
+    async fn run_job(&self, mut units: Vec<Unit>, is_isolated: bool, since: Instant) -> Done {
+        let (count, store) = (units.len(), &self.store);
+        let company = match store.only_shard(&units) {
+            _ if is_isolated => Company::Isolated,
+            Some(shard) => Company::Shard(shard),
+            None => Company::Shards(store.shards_named_by(&units).into_keys().collect()),
+        };
+        let (id, claims) = match store.0.lanes.admit(&mut units, &company, since) {
+            Admission::First(id, claims) => (id, claims),
+            Admission::Queued(done) => {
+                return done.await.unwrap_or_else(|_| {
+                    let lost = Error::Unknown(Cause::Internal("the command's task ended".into()));
+                    Done {
+                        replies: vec![Failure::Sdk(lost).reply(&self.resources.counters); count],
+                        rest: Vec::new(),
+                    }
+                });
+            }
+        };
+        // Most commands of a busy node only wait, and need no room for a transaction.
+        Box::pin(self.run_first((id, claims), is_isolated, units, since)).await
+    }
+
+    /// Executes the first of `units` in a new lane.
+    async fn run_first(
+        &self,
+        (id, claims): (u64, Vec<u64>),
+        is_isolated: bool,
+        mut units: Vec<Unit>,
+        since: Instant,
+    ) -> Done {
+        let mut runner = Runner {
+            executor: self,
+            lane: Lane {
+                id,
+                is_isolated,
+                claims,
+                ..Lane::default()
+            },
+        };
+        let replies = runner.transact(&mut units, since).await;
+        units.drain(..replies.len());
+        Done {
+            replies,
+            rest: units,
+        }
+    }
+}
+
+impl<'a> Runner<'a> {
+    fn lanes(&self) -> &'a Lanes {
+        &self.executor.store.0.lanes
+    }
+
+    /// Runs a group. Returns no replies if it was blocked.
+    async fn transact(&mut self, units: &mut [Unit], since: Instant) -> Vec<Reply> {
+        let start = Start {
+            is_impatient: !self.lane.is_isolated,
+            ..std::mem::take(&mut self.lane.next)
+        };
+        let group = self.executor.transact(units, since, start).await;
+        self.lane.gathering.note_group();
+        self.lane.next = group.next;
+        if group.replies.is_empty() {
+            self.lanes().set_suspect(units, true);
+        } else if self.lane.is_isolated && !group.has_failed {
+            self.lanes().set_suspect(&units[..1], false);
+        }
+        group.replies
+    }
+
+    /// Removes the waiting jobs that fit one commit.
+    fn take_group(&mut self) -> VecDeque<Job> {
+        let mut state = self.lanes().lock();
+        let Entry::Occupied(mut waiting) = state.waiting.entry(self.lane.id) else {
+            return VecDeque::new();
+        };
+        let (mut ops, mut bytes) = (0, 0);
+        let fits = |job: &&Job| {
+            (ops, bytes) = (ops + job.ops, bytes + job.bytes);
+            ops <= GROUP_OPS_MAX && bytes <= GROUP_BYTES_MAX
+        };
+        let count = waiting.get().iter().take_while(fits).count().max(1);
+        if count == waiting.get().len() {
+            waiting.remove()
+        } else {
+            waiting.get_mut().drain(..count).collect()
+        }
+    }
+
+    /// Makes the next group wait for the clients of `jobs`, unless a lone client uses the lane.
+    fn expect_back(&mut self, jobs: &VecDeque<Job>) {
+        let mut state = self.lanes().lock();
+        if self.lane.gathering.is_worthwhile()
+            && (jobs.len() > 1 || state.waiting.contains_key(&self.lane.id))
+        {
+            let (wake, gathered) = oneshot::channel();
+            let awaited = Awaited {
+                missing: jobs.iter().map(|job| job.client).collect(),
+                _wake: wake,
+            };
+            state.awaited.insert(self.lane.id, awaited);
+            self.lane.gathered = Some((gather::timeout(jobs.len()), gathered));
+        }
+    }
+
+    /// Puts jobs that were not begun back at the front of the queue.
+    fn put_back(&self, jobs: VecDeque<Job>) {
+        let mut state = self.lanes().lock();
+        for mut job in jobs.into_iter().rev() {
+            state.claim(self.lane.id, &mut job.claims);
+            state
+                .waiting
+                .entry(self.lane.id)
+                .or_default()
+                .push_front(job);
+        }
+    }
+}
+
+/// Runs the next group of a lane. Dropping the runner starts the one after it.
+async fn drive(executor: Executor, lane: Lane) {
+    let mut runner = Runner {
+        executor: &executor,
+        lane,
+    };
+    if let Some((timeout, gathered)) = runner.lane.gathered.take() {
+        let is_complete = tokio::time::timeout(timeout, gathered).await.is_ok();
+        runner.lanes().lock().awaited.remove(&runner.lane.id);
+        runner.lane.gathering.note_wait(is_complete);
+    }
+    let (mut jobs, now) = (runner.take_group(), Instant::now());
+    // The runner releases the claims, even after a panic.
+    (runner.lane.claims).extend(jobs.iter().flat_map(|job| &job.claims));
+    while let Some(job) = jobs.pop_front_if(|job| now - job.since > RETRY_TIMEOUT) {
+        let fail = |unit| executor.fail(unit, &Failure::Contended);
+        let replies = job.units.iter().map(fail).collect();
+        job.complete(replies, Vec::new());
+    }
+    let lengths: Vec<usize> = jobs.iter().map(|job| job.units.len()).collect();
+    let mut units: Vec<Unit> = jobs
+        .iter_mut()
+        .flat_map(|job| job.units.drain(..))
+        .collect();
+    let Some(since) = jobs.front().map(|job| job.since) else {
+        return;
+    };
+    let mut replies = runner.transact(&mut units, since).await.into_iter();
+    let was_blocked = replies.len() == 0;
+    // Overwrites of many rows share lanes, whose next commands go to any of them.
+    if replies.len() == units.len() && !units.iter().all(Unit::is_overwrite) {
+        runner.expect_back(&jobs);
+    }
+    let (mut units, mut unstarted) = (units.into_iter(), VecDeque::new());
+    for (mut job, length) in jobs.into_iter().zip(lengths) {
+        let own: Vec<Reply> = replies.by_ref().take(length).collect();
+        let rest = units.by_ref().take(length).skip(own.len()).collect();
+        if own.is_empty() && !was_blocked {
+            job.units = rest;
+            unstarted.push_back(job);
+        } else {
+            job.complete(own, rest);
+        }
+    }
+    runner.put_back(unstarted);
+}
