@@ -407,6 +407,20 @@ fn ageing_keeps_the_contents_right_and_resources_bounded() {
     assert_eq!(summary["checks"].as_array().map(Vec::len), Some(13));
 }
 
+/// The harness also judges the throughput. That is a timing, so only the errors count here.
+#[test]
+#[ignore = "slow"]
+fn a_blocked_chain_causes_no_error_in_another() {
+    let line = "jepsen live --workload containment --seconds 1 --masters 1 --output json";
+    let (_, stdout, stderr) = catena(&line.split(' ').collect::<Vec<_>>());
+    assert!(!stdout.is_empty(), "{stderr}");
+    for line in stdout.lines() {
+        let measurement: Value = serde_json::from_str(line).expect("an object");
+        assert_eq!(measurement["errors"], serde_json::json!({}), "{line}");
+        assert!(measurement["kept"].as_f64() > Some(0.0), "{line}");
+    }
+}
+
 #[test]
 fn flags_that_do_not_fit_the_kind_of_run_are_refused_by_name() {
     for (flags, named) in [
@@ -416,6 +430,7 @@ fn flags_that_do_not_fit_the_kind_of_run_are_refused_by_name() {
         ("--workload ageing --disk-size 1MiB", "320.0 MiB"),
         ("--workload ageing --phases dance", "fill-delete"),
         ("--workload ageing --secure", "--secure"),
+        ("--workload containment --faults kill", "containment"),
         ("--secure=migrate --faults kill", "--faults"),
         ("--secure=migrate --without masters", "--without"),
         ("--secure=migrate --workload etcd", "--workload etcd"),

@@ -16,3 +16,13 @@ pub mod recovery {
 pub mod transaction {
     pub use crate::model::transaction::*;
 }
+
+/// The model of turns on a contended key.
+pub mod turn {
+    pub use crate::model::turn::*;
+}
+
+/// The workload that blocks one chain, and measures another.
+pub mod containment {
+    pub use crate::live::containment::*;
+}

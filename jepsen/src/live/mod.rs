@@ -11,6 +11,7 @@
 //! | `load` | client workloads and their histories |
 //! | `copies` | exports, snapshot scans and restores beside a run, checked against recorded writes |
 //! | `ageing` | a separate kind of run: deletes, expiry and full disks, with bounds on resources |
+//! | `containment` | a separate kind of run: the throughput of one chain while another is blocked |
 //! | `run` | drives a run, and checks the cluster after all faults are healed |
 //! | `penalties` | undrains the nodes that the masters have penalized for repeated faults |
 //! | `probe`, `timeline`, `latencies` | availability, throughput and latency over time, in bounded memory |
@@ -18,6 +19,7 @@
 //! | `summary`, `report` | the result as text, JSON and an HTML page with charts |
 
 pub mod ageing;
+pub(crate) mod containment;
 pub(crate) mod copies;
 pub mod disks;
 pub mod latencies;

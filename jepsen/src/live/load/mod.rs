@@ -26,7 +26,7 @@ pub mod ledger;
 mod lock;
 mod recorder;
 mod register;
-mod resp;
+pub(super) mod resp;
 mod scan;
 pub mod segment;
 mod ttl;

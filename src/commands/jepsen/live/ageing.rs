@@ -9,7 +9,7 @@ use catena_jepsen::live::disks::SmallDisk;
 use catena_jepsen::live::testbed::{Member, Sandbox, Testbed};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 
-use super::LiveArgs;
+use super::{LiveArgs, WorkloadArg};
 use crate::cli::exit::Failure;
 use crate::cli::output::format_bytes;
 use crate::cli::output::{Output, note};
@@ -60,28 +60,29 @@ fn disk_size(text: &str) -> Result<u64, String> {
 
 /// Refuses flags that do not apply to the chosen workload.
 pub(super) fn check_flags(args: &LiveArgs) -> Result<(), Failure> {
+    let has_others = args.workload.as_ref().is_some_and(|list| list.len() > 1);
+    let has_faults = (args.faults.as_ref()).is_some_and(|kinds| !kinds.0.is_empty());
+    let of_recorded = [
+        ("another workload", has_others),
+        ("--faults", has_faults),
+        ("--secure", args.secure.is_some()),
+        ("--history", args.history.is_some()),
+        ("--report", args.report.is_some()),
+    ];
+    let of_ageing = [
+        ("--phases", args.ageing.phases.is_some()),
+        ("--disk-size", args.ageing.disk_size.is_some()),
+        ("--memory-budget", args.ageing.memory_budget.is_some()),
+    ];
     let (flags, why) = if args.is_ageing() {
-        let has_others = args.workload.as_ref().is_some_and(|list| list.len() > 1);
-        let has_faults = args
-            .faults
-            .as_ref()
-            .is_some_and(|kinds| !kinds.0.is_empty());
-        let flags = vec![
-            ("another workload", has_others),
-            ("--faults", has_faults),
-            ("--secure", args.secure.is_some()),
-            ("--history", args.history.is_some()),
-            ("--report", args.report.is_some()),
-            ("--engine memory", args.engine == EngineKind::Memory),
-        ];
+        let engine = ("--engine memory", args.engine == EngineKind::Memory);
+        let flags = [&of_recorded[..], &[engine]].concat();
         (flags, "cannot be combined with --workload ageing")
+    } else if args.has(WorkloadArg::Containment) {
+        let flags = [&of_recorded[..], &of_ageing].concat();
+        (flags, "cannot be combined with --workload containment")
     } else {
-        let flags = vec![
-            ("--phases", args.ageing.phases.is_some()),
-            ("--disk-size", args.ageing.disk_size.is_some()),
-            ("--memory-budget", args.ageing.memory_budget.is_some()),
-        ];
-        (flags, "applies only to --workload ageing")
+        (of_ageing.to_vec(), "applies only to --workload ageing")
     };
     match flags.into_iter().find(|(_, given)| *given) {
         Some((flag, _)) => Err(Failure::usage(

@@ -3,6 +3,7 @@
 
 mod ageing;
 mod cluster;
+mod containment;
 mod copies;
 mod secure;
 
@@ -61,6 +62,7 @@ Examples:
   catena jepsen live --workload etcd                     # etcd's transactions, watches and leases
   catena jepsen live --workload list-append,cross-shard-bank,phantoms   # transactions
   catena jepsen live --workload copies --seconds 1200    # exports, snapshot scans and restores
+  catena jepsen live --workload containment --nodes 6    # one chain is blocked, the other serves
   catena jepsen live --secure                            # with TLS, users and CA rotations
   catena jepsen live --secure=migrate --seconds 1        # from plaintext, with no failed write
   catena jepsen live --workload ageing --seconds 1200    # deletes, expiry and full disks")]
@@ -88,8 +90,8 @@ pub(crate) struct LiveArgs {
     list_faults: bool,
     /// Comma-separated client workloads: the default ones; `lock`; `etcd`; `list-append`,
     /// `cross-shard-bank` and `phantoms`; `resp-register`, `resp-counter`, `resp-bank` and
-    /// `resp-pipeline`, or `resp` for these four; `copies`; or `ageing`, which runs alone [default:
-    /// register, counter, append, scan, bank, ttl, watch]
+    /// `resp-pipeline`, or `resp` for these four; `copies`; or `ageing` or `containment`, which run
+    /// alone [default: register, counter, append, scan, bank, ttl, watch]
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = workload)]
     workload: Option<Vec<WorkloadArg>>,
     /// Clients per workload, each with one operation in flight
@@ -131,9 +133,13 @@ pub(crate) struct LiveArgs {
 }
 
 impl LiveArgs {
-    fn is_ageing(&self) -> bool {
+    fn has(&self, wanted: WorkloadArg) -> bool {
         let mut workloads = self.workload.iter().flatten();
-        workloads.any(|workload| *workload == WorkloadArg::Ageing)
+        workloads.any(|workload| *workload == wanted)
+    }
+
+    fn is_ageing(&self) -> bool {
+        self.has(WorkloadArg::Ageing)
     }
 
     /// Returns the selected workloads that record a history.
@@ -148,7 +154,7 @@ impl LiveArgs {
             WorkloadArg::Copies if chosen.iter().all(|other| other == workload) => {
                 &[Workload::Register]
             }
-            WorkloadArg::Copies | WorkloadArg::Ageing => &[],
+            WorkloadArg::Copies | WorkloadArg::Ageing | WorkloadArg::Containment => &[],
         });
         // Two groups of clients of one workload would share keys, and both count as its only
         // writer.
@@ -157,7 +163,8 @@ impl LiveArgs {
     }
 
     fn has_resp(&self) -> bool {
-        self.recorded_workloads().into_iter().any(Workload::is_resp)
+        self.has(WorkloadArg::Containment)
+            || self.recorded_workloads().into_iter().any(Workload::is_resp)
     }
 
     fn has_etcd(&self) -> bool {
@@ -170,13 +177,14 @@ impl LiveArgs {
 }
 
 /// One entry of the `--workload` list: a workload that records a history, all those of Redis
-/// clients, `copies` or `ageing`.
+/// clients, `copies`, `ageing` or `containment`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WorkloadArg {
     Recorded(Workload),
     Resp,
     Copies,
     Ageing,
+    Containment,
 }
 
 fn workload(name: &str) -> Result<WorkloadArg, String> {
@@ -184,9 +192,10 @@ fn workload(name: &str) -> Result<WorkloadArg, String> {
         "resp" => Ok(WorkloadArg::Resp),
         "copies" => Ok(WorkloadArg::Copies),
         "ageing" => Ok(WorkloadArg::Ageing),
+        "containment" => Ok(WorkloadArg::Containment),
         name => name.parse().map(WorkloadArg::Recorded),
     };
-    parsed.map_err(|why| format!("{why}; or resp, copies or ageing"))
+    parsed.map_err(|why| format!("{why}; or resp, copies, ageing or containment"))
 }
 
 pub(super) fn executable(path: &str) -> Result<String, String> {
@@ -267,6 +276,9 @@ async fn live(args: LiveArgs, sandbox: Sandbox, output: &mut Output) -> Result<E
     };
     if args.is_ageing() {
         return ageing::run(&args, &sandbox, seed, output).await;
+    }
+    if args.has(WorkloadArg::Containment) {
+        return containment::run(&args, &sandbox, seed, output).await;
     }
     let layout = Layout::open(args.dir.as_deref())?;
     let members = members(&args);

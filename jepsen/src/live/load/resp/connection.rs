@@ -26,11 +26,11 @@ const LENGTH_MAX: u16 = 4_096;
 const DEPTH_MAX: usize = 2;
 
 /// A command's name and arguments.
-pub(super) type Command = Vec<Bytes>;
+pub(in crate::live) type Command = Vec<Bytes>;
 
 /// A reply of RESP2.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Reply {
+pub(in crate::live) enum Reply {
     Status(String),
     Error(String),
     Integer(i64),
@@ -42,17 +42,17 @@ pub(super) enum Reply {
 
 /// A connection to one listener. It must be dropped after any error.
 #[derive(Debug)]
-pub(super) struct Connection(BufReader<TcpStream>);
+pub(in crate::live) struct Connection(BufReader<TcpStream>);
 
 impl Connection {
-    pub(super) async fn open(addr: SocketAddr) -> io::Result<Self> {
+    pub(in crate::live) async fn open(addr: SocketAddr) -> io::Result<Self> {
         let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(addr)).await??;
         stream.set_nodelay(true)?;
         Ok(Self(BufReader::new(stream)))
     }
 
     /// Sends commands in one write, without waiting for replies.
-    pub(super) async fn send(&mut self, commands: &[&Command]) -> io::Result<()> {
+    pub(in crate::live) async fn send(&mut self, commands: &[&Command]) -> io::Result<()> {
         let mut bytes = Vec::new();
         for command in commands {
             bytes.extend(format!("*{}\r\n", command.len()).bytes());
@@ -65,7 +65,7 @@ impl Connection {
     }
 
     /// Receives the next reply. The error kind is `InvalidData` if the reply is malformed.
-    pub(super) async fn receive(&mut self) -> io::Result<Reply> {
+    pub(in crate::live) async fn receive(&mut self) -> io::Result<Reply> {
         timeout(REPLY_TIMEOUT, read(&mut self.0, 0)).await?
     }
 }

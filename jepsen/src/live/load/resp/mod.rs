@@ -13,7 +13,7 @@
 
 pub(super) mod bank;
 mod client;
-mod connection;
+pub(in crate::live) mod connection;
 pub(super) mod counter;
 pub(super) mod pipeline;
 pub(super) mod register;
