@@ -11,6 +11,7 @@ use catena_etcd::internal::wire::{
     TxnResponse,
 };
 use futures::future::try_join_all;
+use serde_json::Value;
 
 use crate::grpc::Connection;
 use crate::meter::Meter;
@@ -43,7 +44,7 @@ struct Client {
     random: Random,
 }
 
-pub(crate) async fn run(args: &Args, connections: Vec<Connection>) -> Result<Meter> {
+pub(crate) async fn run(args: &Args, connections: Vec<Connection>) -> Result<Value> {
     let (load, keys, count) = (args.load, args.keys.get(), connections.len());
     if keys < count {
         return Err("each client needs a key: raise --keys or lower --clients".into());
@@ -67,8 +68,18 @@ pub(crate) async fn run(args: &Args, connections: Vec<Connection>) -> Result<Met
         let task = tokio::spawn(client.run(load, meter.clone()));
         async { task.await? }
     });
-    try_join_all(tasks).await?;
-    Ok(meter)
+    // The clients use the endpoints in turn.
+    let mut served = vec![0; args.endpoints.len().min(count)];
+    for (calls, endpoint) in (try_join_all(tasks).await?.iter()).zip((0..served.len()).cycle()) {
+        served[endpoint] += calls;
+    }
+    let (least, all) = (
+        served.iter().min().unwrap_or(&0),
+        served.iter().sum::<u64>(),
+    );
+    let mut report = meter.report()?;
+    report["least_endpoint_percent"] = (100.0 * *least as f64 / all as f64).into();
+    Ok(report)
 }
 
 impl Client {
@@ -86,7 +97,9 @@ impl Client {
         Ok(())
     }
 
-    async fn run(mut self, load: Load, meter: Meter) -> Result<()> {
+    /// Returns the number of its calls.
+    async fn run(mut self, load: Load, meter: Meter) -> Result<u64> {
+        let mut calls = 0;
         while !self.keys.is_empty()
             && let Some(began) = meter.begin()
         {
@@ -95,14 +108,16 @@ impl Client {
                 Load::Fill => self.fill().await?,
                 Load::Update => self.update(index).await?,
                 Load::Range => self.range(index).await?,
-                Load::Put | Load::Watch => {
+                Load::Put | Load::HotPut | Load::Watch => {
+                    let index = if load == Load::HotPut { 0 } else { index };
                     let put = self.random.put(key(index), self.value_bytes);
                     self.connection.call::<PutResponse>(PUT, &put).await?;
                 }
             }
             meter.record(began, Instant::now())?;
+            calls += 1;
         }
-        Ok(())
+        Ok(calls)
     }
 
     /// Writes the next keys, and removes them from the client's range.

@@ -56,6 +56,8 @@ enum Load {
     Update,
     /// A put
     Put,
+    /// A put of the same key by all clients
+    HotPut,
     /// A linearizable read of one key
     Range,
     /// One put at a time, timed until each watcher has it
@@ -66,11 +68,10 @@ async fn run(args: &Args) -> Result<()> {
     let connections = Connection::open_shared(&args.endpoints, args.clients.get());
     let connections = connections.await?.into_iter().cycle();
     let clients = Vec::from_iter(connections.take(args.clients.get()));
-    let meter = match args.load {
-        Load::Watch => watch::run(args, clients).await?,
+    program::report(&match args.load {
+        Load::Watch => watch::run(args, clients).await?.report()?,
         _ => kv::run(args, clients).await?,
-    };
-    program::report(&meter)
+    })
 }
 
 fn main() -> ExitCode {

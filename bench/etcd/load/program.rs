@@ -3,12 +3,13 @@
 use std::io::Write;
 use std::process::ExitCode;
 
+use serde_json::Value;
+
 use crate::Result;
-use crate::meter::Meter;
 
 /// Prints the result of a load as JSON.
-pub(crate) fn report(meter: &Meter) -> Result<()> {
-    Ok(writeln!(std::io::stdout(), "{}", meter.report()?)?)
+pub(crate) fn report(result: &Value) -> Result<()> {
+    Ok(writeln!(std::io::stdout(), "{result}")?)
 }
 
 /// Runs a load on one thread, and prints its error.

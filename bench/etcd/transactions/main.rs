@@ -117,14 +117,14 @@ async fn run(args: &Args) -> Result<()> {
     args.accounts.check()?;
     if args.etcd {
         let connections = Connection::open_shared(&args.endpoints, args.clients.get()).await?;
-        return report(&measure(args, connections).await?);
+        return report(&measure(args, connections).await?.report()?);
     }
     if args.load == Load::Check {
         return catena::check(&catena::connect(&args.endpoints).await?, &args.accounts).await;
     }
     let shared = 0..CONNECTIONS_PER_ENDPOINT.min(args.clients.get());
     let clients = try_join_all(shared.map(|_| catena::connect(&args.endpoints))).await?;
-    report(&measure(args, clients.clone()).await?)?;
+    report(&measure(args, clients.clone()).await?.report()?)?;
     join_all(clients.into_iter().map(catena_client::Client::close)).await;
     Ok(())
 }

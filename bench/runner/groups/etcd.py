@@ -33,6 +33,7 @@ from runner.stores import Etcd, Host
 LOADS = {
     "update": ("update", 256, "ops_per_s"),
     "range": ("range", 256, "ops_per_s"),
+    "hot-put": ("hot-put", 48, "ops_per_s"),
     "put": ("put", 1, "p50_us"),
     "get": ("range", 1, "p50_us"),
     "watch": ("watch", 1000, "p99_us"),
@@ -103,7 +104,8 @@ def measure(args: Namespace, scope: Scope, systems: dict[str, System], name: str
             result | {"cpu_us": (system.cpu_s() - before_s) * 1e6 / result["operations"]}
         )
         note(f"{name}, {side}: {result[compared]:,.0f} {compared}")
-    columns = ("ops_per_s", "p50_us", "p99_us", "cpu_us")
+    columns: tuple[str, ...] = ("ops_per_s", "p50_us", "p99_us", "cpu_us")
+    columns += ("least_endpoint_percent",) if load == "hot-put" else ()
     row = {f"{s}_{key}": median(run[key] for run in runs[s]) for key in columns for s in systems}
     catena, etcd = ([run[compared] for run in runs[side]] for side in systems)
     ratio = ratios(catena, etcd) if compared == "ops_per_s" else ratios(etcd, catena)
