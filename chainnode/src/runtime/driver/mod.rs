@@ -10,6 +10,7 @@ mod drain;
 mod events;
 pub(crate) mod expiry;
 mod splits;
+mod succession;
 mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -22,6 +23,7 @@ use catena_daemon::essential;
 use catena_proto::config::{ChainConfig, ClusterConfig};
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::message::{Body, Message};
+use catena_proto::op::Outcome;
 use catena_proto::time::Mono;
 use foldhash::fast::FixedState;
 use parking_lot::Mutex;
@@ -30,6 +32,7 @@ use self::batcher::{WriteBatcher, by_shard};
 use self::drain::WriteDrain;
 use self::events::log_event;
 use self::expiry::ExpiryContext;
+use self::succession::Succession;
 use self::transactions::Exchange;
 use crate::control::restore_fence::RestoreFence;
 use crate::repair::TransferSlots;
@@ -84,6 +87,7 @@ pub(crate) struct Driver {
     armed: BTreeMap<(ShardId, Timer), Mono>,
     shards: HashMap<ShardId, Arc<Shard>, FixedState>,
     batcher: WriteBatcher,
+    succession: Succession,
     /// Limits how many replicas receive a state transfer at once.
     transfer_slots: TransferSlots,
     /// Holds writes back during a graceful shutdown.
@@ -128,6 +132,7 @@ impl Driver {
             armed: BTreeMap::new(),
             shards: HashMap::default(),
             batcher: WriteBatcher::default(),
+            succession: Succession::default(),
             transfer_slots: TransferSlots::default(),
             drain: WriteDrain::default(),
             round: Round::default(),
@@ -213,7 +218,8 @@ impl Driver {
     /// Waits for work or a timer.
     async fn wait(&self, wakeup: &mut ReusableTimer) {
         let timer = self.timers.first().map(|(at, ..)| *at);
-        let next = timer.into_iter().chain(self.batcher.next_at()).min();
+        let next = [timer, self.batcher.next_at(), self.succession.next_at()];
+        let next = next.into_iter().flatten().min();
         tokio::select! {
             biased;
             () = self.ctx.inbox.wait_non_empty() => {}
@@ -233,7 +239,13 @@ impl Driver {
             })
         };
         for (shard, requests) in self.batcher.take_ready(now, uncommitted) {
+            let (entries, replies) = (self.round.log.len(), self.round.replies.len());
             self.step(shard, Input::Submissions(requests));
+            let added = self.round.log.len() - entries;
+            let is_grant = |reply: &Reply| matches!(reply.result, Ok(Outcome::Granted(_)));
+            if added > 0 && self.round.replies[replies..].iter().any(is_grant) {
+                self.succession.on_handover(now, added);
+            }
         }
     }
 
@@ -515,12 +527,18 @@ impl Driver {
             self.update_peers();
         }
         let round = &mut self.round;
+        let is_kept = self.succession.next_at().is_some() && {
+            // A transaction has locks meanwhile.
+            let mut messages = round.messages.values().flatten();
+            let is_urgent = messages.any(|message| matches!(message.body, Body::Transaction(_)));
+            (self.succession).keeps(clock::now(), round.log.len(), is_urgent)
+        };
         for (to, messages) in &mut round.messages {
-            if !messages.is_empty() {
+            if !messages.is_empty() && !is_kept {
                 self.links.send(*to, take_all(messages));
             }
         }
-        if !round.log.is_empty() {
+        if !round.log.is_empty() && !is_kept {
             self.log.push(take_all(&mut round.log));
         }
         self.ctx.replies.deliver(&mut round.replies);
