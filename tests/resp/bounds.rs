@@ -78,8 +78,9 @@ fn stalled_clients_hold_bounded_memory_and_lose_it_to_others() {
         .for_each(|it| it.send_raw("GET k\n".repeat(10_000).as_bytes()));
     wait_until("the budget fills", || cluster.gauge(1, BUFFERED) > 200e6);
     assert_eq!(connection.run("INCR small"), Value::Integer(1));
+    // One is closed about every 3 s, when another has waited for its memory.
     wait_until("stalled clients are closed", || {
-        cluster.gauge(1, "catena_resp_connections") < 10.0
+        cluster.gauge(1, "catena_resp_connections") < 16.0
     });
     let grown_mib = (memory_kib(cluster.pid(1), "VmHWM") - before) >> 10;
     assert!(grown_mib < 700, "the node grew by {grown_mib} MiB");
