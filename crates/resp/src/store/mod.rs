@@ -183,7 +183,7 @@ pub(crate) struct Executor {
     pub(crate) resources: Arc<Resources>,
 }
 
-/// What a connection has learned from its earlier commands.
+/// The state that a connection keeps from its earlier commands.
 #[derive(Debug, Default)]
 pub(crate) struct Pipeline {
     window: Window,
