@@ -81,6 +81,7 @@ fn batches_are_atomic_across_shards() {
         keys_expire(&client).await;
         large_values_commit_together(&client).await;
         the_largest_batch_fits_into_a_prepare(&client).await;
+        branches_that_each_rewrite_most_of_a_record_fit_into_a_prepare(&client).await;
         version_0_as_a_bound_reads_the_batch(&cluster, &client).await;
         watches_see_each_part(&client).await;
         plain_grpc_retry_runs_once(&cluster, &client).await;
@@ -203,6 +204,26 @@ async fn the_largest_batch_fits_into_a_prepare(client: &Client) {
     });
     assert_eq!(failed_condition(client, batch).await, None);
     assert!(client.get(key(19_999)).await.unwrap().is_some());
+}
+
+async fn branches_that_each_rewrite_most_of_a_record_fit_into_a_prepare(client: &Client) {
+    let keys = Vec::from_iter((0..2000).map(|no| format!("z/rewritten/{no}")));
+    let value = "v".repeat(4000);
+    let put = |batch: Batch, key: &String| batch.put(key.clone(), value.clone());
+    let all = keys.iter().fold(Batch::new(), put);
+    client.batch(all).await.unwrap();
+    let append = |batch: Batch, suffix: &'static str| {
+        (keys.iter()).fold(batch, |batch, key| batch.append(key.clone(), suffix))
+    };
+    // The first batch creates the key, so the second takes the other branch.
+    for _ in 0..2 {
+        let batch = Batch::new().expect("a/rewritten", Expect::Absent);
+        let batch = append(batch.put("a/rewritten", ""), "1");
+        let batch = append(batch.otherwise(), "2");
+        client.batch(batch).await.unwrap();
+    }
+    let last = client.get(keys[1999].clone()).await.unwrap().unwrap();
+    assert_eq!(last.value, value + "12");
 }
 
 async fn version_0_as_a_bound_reads_the_batch(cluster: &Cluster, client: &Client) {

@@ -131,8 +131,23 @@ pub(super) fn locks_of_batch(batch: &Batch, ranges: &[KeyRange]) -> LockSet {
     LockSet::new(
         changed.map(|change| &change.key),
         checked.chain(&batch.reads),
-        ranges.to_vec(),
+        disjoint(ranges),
     )
+}
+
+/// Joins the ranges that overlap. Each range that crosses a shard's bound has a copy of that key, and
+/// many copies could make a prepare larger than its request.
+fn disjoint(ranges: &[KeyRange]) -> Vec<KeyRange> {
+    let mut ranges = ranges.to_vec();
+    ranges.sort_by(|a, b| a.start.cmp(&b.start));
+    ranges.dedup_by(|next, kept| {
+        let overlaps = kept.contains(&next.start);
+        if overlaps {
+            kept.end = kept.end.take().zip(next.end.take()).map(|(a, b)| a.max(b));
+        }
+        overlaps
+    });
+    ranges
 }
 
 /// Returns the locks that a request within one shard must not conflict with.
@@ -206,5 +221,22 @@ mod tests {
             });
             prop_assert_eq!(claims.conflicts(&wanted).max(), conflicts.then_some(1));
         }
+    }
+
+    #[test]
+    fn overlapping_ranges_share_one_lock() {
+        let range = |(start, end): (&'static str, Option<&'static str>)| KeyRange {
+            start: start.into(),
+            end: end.map(Bytes::from),
+        };
+        let named = [
+            ("x", None),
+            ("b", Some("c")),
+            ("a", Some("d")),
+            ("y", Some("z")),
+            ("c", Some("e")),
+        ];
+        let locks = locks_of_batch(&Batch::default(), &named.map(range));
+        assert_eq!(locks.ranges, [("a", Some("e")), ("x", None)].map(range));
     }
 }

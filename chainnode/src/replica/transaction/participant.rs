@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use catena_proto::ids::Seq;
 use catena_proto::internal::transaction::{
     AttemptId, LockMode, LockSet, Prepare, PreparePart, Prepared, RECORD_BYTES_MAX,
@@ -124,7 +125,14 @@ impl Replica {
                 (self.proof_of_term(batch), Vote::Failed(failed))
             }
             _ => {
-                let prepared = self.log_prepare(batch, prepare, locks, evaluation)?;
+                let as_suffixes = RecordContext {
+                    full_value_max: 0,
+                    ..context
+                };
+                let record = self.encode_prepare(prepare, locks, &evaluation, || {
+                    self.evaluate(&prepare.part, as_suffixes, rows)
+                })?;
+                let prepared = self.log_prepare(batch, &record, evaluation)?;
                 (prepared.position.seq, Vote::Prepared(prepared))
             }
         };
@@ -135,11 +143,50 @@ impl Replica {
         Ok(())
     }
 
+    /// Encodes a prepare, in a shorter form if it would exceed a record.
+    ///
+    /// A batch in one shard logs the effects of one branch. A prepare has those of both and the locks,
+    /// so it can be several times as large. Its shortest form is no larger than the request: it names
+    /// no changed key twice, and has only the suffix of an append or of a new TTL.
+    fn encode_prepare(
+        &self,
+        prepare: &PreparePart,
+        locks: &LockSet,
+        evaluation: &Evaluation,
+        evaluate_as_suffixes: impl FnOnce() -> Result<Evaluation, Refusal>,
+    ) -> Result<Bytes, Refusal> {
+        let encode = |evaluated: &Evaluation| {
+            // A branch that is too large for one shard has no effects in any form.
+            let effects = |no: usize| match (&evaluation.branches[no], &evaluated.branches[no]) {
+                (Ok(_), Ok(effects)) => effects.clone(),
+                _ => Effects::new(),
+            };
+            let record = TransactionRecord::Prepare(Prepare {
+                attempt: prepare.attempt,
+                home: prepare.home.clone(),
+                locks: locks.clone(),
+                effects: std::array::from_fn(effects),
+            });
+            let mut bytes = record.encode();
+            if let TransactionRecord::Prepare(prepare) = &record
+                && bytes.len() > RECORD_BYTES_MAX
+                && self.level() >= Level::RELEASE_0_5
+            {
+                bytes = prepare.encode_compactly();
+            }
+            (bytes.len() <= RECORD_BYTES_MAX).then_some(bytes)
+        };
+        if let Some(bytes) = encode(evaluation) {
+            return Ok(bytes);
+        }
+        let shard = self.id.shard;
+        encode(&evaluate_as_suffixes()?).ok_or(Refusal::PartTooLarge { shard })
+    }
+
     fn log_prepare(
         &mut self,
         batch: &mut Batch,
-        prepare: &PreparePart,
-        locks: &LockSet,
+        bytes: &Bytes,
         evaluation: Evaluation,
     ) -> Result<Prepared, Refusal> {
         let shard = self.id.shard;
@@ -147,27 +194,11 @@ impl Replica {
             Ok(effects) => Ok(!effects.is_empty()),
             Err(outcome) => Err(*outcome),
         });
-        let record = TransactionRecord::Prepare(Prepare {
-            attempt: prepare.attempt,
-            home: prepare.home.clone(),
-            locks: locks.clone(),
-            effects: evaluation.branches.map(Result::unwrap_or_default),
-        });
-        let mut bytes = record.encode();
-        if let TransactionRecord::Prepare(prepare) = &record
-            && bytes.len() > RECORD_BYTES_MAX
-            && self.level() >= Level::RELEASE_0_5
-        {
-            bytes = prepare.encode_compactly();
-        }
-        if bytes.len() > RECORD_BYTES_MAX {
-            return Err(Refusal::PartTooLarge { shard });
-        }
         if !self.transactions.table.has_room_for(bytes.len()) {
             return Err(Refusal::Overloaded { shard });
         }
         let record = empty_record(batch);
-        let seq = self.add_opening(batch, record, &bytes);
+        let seq = self.add_opening(batch, record, bytes);
         Ok(Prepared {
             position: self.position_at(seq),
             found: evaluation.found,

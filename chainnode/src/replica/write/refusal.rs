@@ -177,8 +177,8 @@ pub enum Refusal {
     /// The locks and effects of a transaction in one shard exceed a record. The request was not
     /// executed.
     #[error(
-        "the batch needs more than {} bytes in shard {shard}, where its keys and the new values \
-         of both branches count together: divide it into several",
+        "the batch needs more than {} bytes in shard {shard}, where each changed key counts twice \
+         until the protocol level is 5: divide it into several, or finish the upgrade",
         catena_proto::limits::BATCH_BYTES_MAX
     )]
     PartTooLarge {
