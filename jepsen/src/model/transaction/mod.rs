@@ -1,5 +1,5 @@
 //! An abstract model of transactions across shards: two-phase commit with presumed abort, whose
-//! coordinator is the head of one of the shards. It checks the rules T1 to T12 of
+//! coordinator is the head of one of the shards. It checks the rules T1 to T12 and T14 of
 //! `docs/internals/transactions.md`.
 //!
 //! The model relies on those of [a chain](super) and of [a split](super::split), and takes
@@ -13,6 +13,7 @@
 //! It has no conditions, TTLs, range locks, queues of waiters, state transfers or restores.
 
 mod properties;
+mod recovery;
 mod rules;
 mod state;
 
@@ -63,6 +64,12 @@ mutations! {
     PrepareDuringOldLease = "prepare-during-old-lease" in "txn-get";
     /// T12: a page waits only for the locks that it found on arrival.
     PageWaitsLikeGet = "page-waits-like-get" in "txn-page";
+    /// T14: a resolve that another shard has logged counts only once it is committed.
+    SearchSkipsUncommitted = "search-skips-uncommitted" in "txn-recovery";
+    /// T14: the home's own resolve counts before it is committed.
+    HomeResolveIsProof = "home-resolve-is-proof" in "txn-recovery";
+    /// T14: the recovery begins before the other shards have applied the commits.
+    RecoveryDoesNotWait = "recovery-does-not-wait" in "txn-recovery";
 }
 
 /// The bounds of a search.
@@ -73,6 +80,7 @@ pub struct Bounds {
     attempts: u8,
     has_failover: bool,
     has_split: bool,
+    has_recovery: bool,
 }
 
 /// A named set of bounds.
@@ -115,6 +123,10 @@ impl Scenario {
         Self::new("txn-home-splits", &[txn(C, A, C)], 2, SPLIT),
         Self::new("txn-home-fails", &[txn(C, A, C)], 2, BOTH).slow(),
         Self::new("txn-retry", &[txn(A, B, A)], 2, FAILOVER),
+        Self::new("txn-recovery", &[txn(A, 0, A | B | C)], 1, SPLIT).recovering(),
+        Self::new("txn-recovery-fails", &[txn(A, 0, A | B | C)], 1, BOTH)
+            .recovering()
+            .slow(),
         Self::new("txn-skew", &[txn(A, B, A), txn(B, A, B)], 1, NEITHER),
         Self::new(
             "txn-read-only",
@@ -149,12 +161,18 @@ impl Scenario {
             attempts,
             has_failover,
             has_split,
+            has_recovery: false,
         };
         Self {
             name,
             bounds,
             is_slow: false,
         }
+    }
+
+    const fn recovering(mut self) -> Self {
+        self.bounds.has_recovery = true;
+        self
     }
 
     const fn slow(mut self) -> Self {

@@ -38,11 +38,13 @@ fn shards(state: &State) -> &[Head] {
     &state.heads[..DEPOSED.into()]
 }
 
-/// Returns true if every key without an exclusive lock has its value in the serial store.
+/// Returns true if every key without an exclusive lock has its value in the serial store, unless
+/// a recovery may lose it.
 fn is_atomic(state: &State) -> bool {
     shards(state).iter().all(|head| {
         let locks = head.committed.locks.iter();
-        let free = locks.fold(head.committed.keys, |free, lock| free & !lock.exclusive);
+        let kept = head.committed.keys & !state.lost;
+        let free = locks.fold(kept, |free, lock| free & !lock.exclusive);
         only(head.committed.rows, free) == only(state.serial(), free)
     })
 }

@@ -1,8 +1,9 @@
 //! The transition relation of the transaction model. A step that is not enabled returns `None`.
 
+use super::recovery::HOME;
 use super::state::{
     A, Attempt, B, C, CHILD, DEPOSED, Head, Id, Keys, Lock, Message, PARENT, Reader, Record,
-    Request, State, Step, insert, merged, only,
+    Recovery, Request, State, Step, insert, merged, only,
 };
 use super::{Bounds, Mutation};
 
@@ -16,12 +17,12 @@ pub struct Rules {
 }
 
 /// Turns a guard into an early return.
-fn require(holds: bool) -> Option<()> {
+pub(super) fn require(holds: bool) -> Option<()> {
     holds.then_some(())
 }
 
 impl Rules {
-    fn is(self, mutation: Mutation) -> bool {
+    pub(super) fn is(self, mutation: Mutation) -> bool {
         self.mutation == Some(mutation)
     }
 
@@ -51,6 +52,10 @@ impl Rules {
     /// Lists steps that may be enabled.
     pub(super) fn candidates(self, state: &State, steps: &mut Vec<Step>) {
         steps.extend([Step::FinishRead, Step::EndLease, Step::Split]);
+        if self.bounds.has_recovery {
+            steps.extend([true, false].map(|reads_home| Step::Search { reads_home }));
+            steps.extend([true, false].map(|keeps_log| Step::Recover { keeps_log }));
+        }
         for (head, held) in (0..)
             .zip(&state.heads)
             .filter(|(_, held)| **held != Head::default())
@@ -117,7 +122,11 @@ impl Rules {
             Step::FailOver { shard, kept } => self.fail_over(state, shard, kept),
             Step::EndLease => state.old_lease.take().map(drop),
             Step::Split => self.split(state),
+            Step::Search { reads_home } => self.search(state, reads_home),
+            Step::Recover { keeps_log } => self.recover(state, keeps_log),
         }?;
+        let is_blocked = matches!(state.recovery, Recovery::Completing(_));
+        require(!is_blocked || state.head(HOME) == before.head(HOME))?;
         self.drop_irrelevant(state);
         (after != *before).then_some(after)
     }

@@ -134,6 +134,15 @@ pub(super) struct Reader {
     pub(super) since: u8,
 }
 
+/// The progress of the recovery of shard 0 (T14).
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Recovery {
+    NotBegun,
+    /// The shard is blocked, and the search has found that these attempts have committed.
+    Completing(Vec<Id>),
+    Done,
+}
+
 /// A state of the model.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct State {
@@ -143,6 +152,9 @@ pub struct State {
     pub(super) old_lease: Option<u8>,
     pub(super) has_failed_over: bool,
     pub(super) has_split: bool,
+    pub(super) recovery: Recovery,
+    /// The keys whose writes the recovery may lose. Only the properties read it.
+    pub(super) lost: Keys,
     pub(super) network: Vec<Message>,
     /// The number of times that each request has been started.
     pub(super) starts: [u8; 3],
@@ -211,6 +223,12 @@ pub enum Step {
     },
     EndLease,
     Split,
+    Search {
+        reads_home: bool,
+    },
+    Recover {
+        keeps_log: bool,
+    },
 }
 
 impl Step {
@@ -218,7 +236,7 @@ impl Step {
     pub(super) const fn is_fair(self) -> bool {
         !matches!(
             self,
-            Self::Start { .. } | Self::FailOver { .. } | Self::Split
+            Self::Start { .. } | Self::FailOver { .. } | Self::Split | Self::Search { .. }
         )
     }
 }
@@ -318,6 +336,8 @@ impl State {
             old_lease: None,
             has_failed_over: false,
             has_split: false,
+            recovery: Recovery::NotBegun,
+            lost: 0,
             network: Vec::new(),
             starts: [0; 3],
             reader: None,
@@ -420,6 +440,14 @@ impl fmt::Display for Step {
             }
             Self::EndLease => f.write_str("the lease of the deposed head ends"),
             Self::Split => f.write_str("shard 1 logs its split"),
+            Self::Search { reads_home } => {
+                let logs = if reads_home { "all" } else { "the other" };
+                write!(f, "shard 0 is blocked, and the CLI searches {logs} logs")
+            }
+            Self::Recover { keeps_log } => {
+                let log = if keeps_log { "with" } else { "without" };
+                write!(f, "shard 0 is recovered {log} its log")
+            }
         }
     }
 }

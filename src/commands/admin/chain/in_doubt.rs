@@ -36,12 +36,13 @@ pub(super) struct InDoubt {
     timeout: Duration,
     cluster_id: Bytes,
     home: wire::KeySpan,
+    home_shard: u64,
     /// The IDs and addresses of the nodes that respond.
     nodes: Vec<(u64, String)>,
     /// The other shards, each with its head. A deposed head may list its shard too.
     heads: BTreeMap<u64, u64>,
-    /// Those of them that can commit.
-    serving: BTreeSet<u64>,
+    /// Those of them that cannot commit.
+    blocked: BTreeSet<u64>,
     prepares: Vec<wire::OpenPrepare>,
     commits: HashMap<wire::AttemptId, wire::AttemptVerdict>,
     /// The other shards whose heads have not listed their prepares.
@@ -77,9 +78,9 @@ impl InDoubt {
             .iter()
             .filter(|chain| chain.shard != home.shard);
         let head = |chain: &ChainSummary| Some((chain.shard, chain.members.first()?.node));
-        let serving = others
+        let blocked = others
             .clone()
-            .filter(|chain| chain.state != ChainState::Blocked);
+            .filter(|chain| chain.state == ChainState::Blocked);
         let mut found = Self {
             connector: global.connector()?,
             timeout: global.timeout,
@@ -88,17 +89,21 @@ impl InDoubt {
                 start_key: home.start.clone(),
                 end_key: home.end.clone(),
             },
+            home_shard: home.shard,
             nodes: responding
                 .map(|node| (node.id, node.addr.clone()))
                 .collect(),
             heads: others.filter_map(head).collect(),
-            serving: serving.map(|chain| chain.shard).collect(),
+            blocked: blocked.map(|chain| chain.shard).collect(),
             prepares: Vec::new(),
             commits: HashMap::new(),
             unlisted_shards: BTreeSet::new(),
             unsearched_nodes: BTreeSet::new(),
         };
-        (found.prepares, found.unlisted_shards) = found.list().await;
+        let (prepares, listed) = found.list().await;
+        found.prepares = prepares;
+        let unlisted = found.heads.keys().filter(|shard| !listed.contains(shard));
+        found.unlisted_shards = unlisted.copied().collect();
         found.search().await;
         Ok(found)
     }
@@ -123,7 +128,7 @@ impl InDoubt {
             .await
     }
 
-    /// Returns the open prepares, and the shards that have not listed theirs.
+    /// Returns the open prepares, and the shards that have listed theirs.
     async fn list(&self) -> (Vec<wire::OpenPrepare>, BTreeSet<u64>) {
         let request = &wire::ListPreparesRequest {
             cluster_id: self.cluster_id.clone(),
@@ -131,22 +136,22 @@ impl InDoubt {
         };
         let call =
             |mut node: RecoveryClient<_>| async move { node.list_prepares(request.clone()).await };
-        let (mut prepares, mut unlisted) =
-            (Vec::new(), BTreeSet::from_iter(self.heads.keys().copied()));
+        let (mut prepares, mut shards) = (Vec::new(), BTreeSet::new());
         for (node, listed) in self.ask(self.timeout, call).await {
             let listed = listed.unwrap_or_default();
-            let is_head = |shard: &u64| self.heads.get(shard) == Some(&node);
+            // A shard that a split has created since then has inherited its parent's prepares.
+            let is_head = |shard: &u64| {
+                *shard != self.home_shard && self.heads.get(shard).is_none_or(|head| *head == node)
+            };
             prepares.extend(
                 listed
                     .prepares
                     .into_iter()
                     .filter(|part| is_head(&part.shard_id)),
             );
-            for shard in listed.shard_ids.into_iter().filter(is_head) {
-                unlisted.remove(&shard);
-            }
+            shards.extend(listed.shard_ids.into_iter().filter(is_head));
         }
-        (prepares, unlisted)
+        (prepares, shards)
     }
 
     async fn search(&mut self) {
@@ -196,14 +201,14 @@ impl InDoubt {
                 self.ask(self.timeout, call).await;
             }
             sleep(POLL_INTERVAL).await;
-            let (open, unlisted) = self.list().await;
+            let (open, listed) = self.list().await;
             // A blocked chain commits the resolve that its head has logged once it serves again.
             let is_done = |part: &wire::OpenPrepare| {
-                part.is_resolved && !self.serving.contains(&part.shard_id)
+                part.is_resolved && self.blocked.contains(&part.shard_id)
             };
             let open = (open.iter()).filter(|part| self.is_committed(part) && !is_done(part));
-            let open: BTreeSet<u64> = open.map(|part| part.shard_id).collect();
-            waiting.retain(|shard| open.contains(shard) || unlisted.contains(shard));
+            waiting.retain(|shard| !listed.contains(shard));
+            waiting.extend(open.map(|part| part.shard_id));
             if let Some(shard) = waiting.first().filter(|_| Instant::now() > deadline) {
                 return Err(Failure::new(
                     Exit::Unavailable,
