@@ -42,8 +42,10 @@ pub(crate) const LATE_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// have removed a faulty one. Each further request for routes then waits for the pause first.
 pub(crate) const LATE_REFRESH_FAST_FOR: Duration = Duration::from_secs(4);
 pub(crate) const LATE_REFRESH_PAUSE: Duration = Duration::from_secs(1);
-/// Maximum concurrent unary calls per node, because each may hold a few MiB. Further calls wait.
-pub(crate) const UNARY_IN_FLIGHT_MAX: usize = 64;
+/// Maximum concurrent unary calls per chain, because each may hold a few MiB. Further calls wait.
+pub(crate) const UNARY_PER_CHAIN_MAX: usize = 64;
+/// The same per node. Calls to a blocked chain must leave room for the node's other chains.
+pub(crate) const UNARY_IN_FLIGHT_MAX: usize = 4 * UNARY_PER_CHAIN_MAX;
 /// Time that `Client::close` waits for sessions to close. They also expire when idle.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Initial retry backoff. A chain that loses a member recovers within a few retries.

@@ -29,7 +29,7 @@ use crate::limits::{
 use crate::node::Node;
 use crate::plan::retry::AttemptError;
 use crate::routing::topology::ChainHandle;
-use crate::unary::{invalid_response, routed, timed, unary_call};
+use crate::unary::{chain_call, invalid_response, routed, timed};
 use crate::{Batch, Client, KeyRange, Value};
 
 /// The keys that a batch is expected to name.
@@ -235,7 +235,8 @@ async fn send(
             ..request.into()
         };
         let mut turns = wire::turns_client::TurnsClient::new(head.channel());
-        let call = unary_call(
+        let call = chain_call(
+            chain,
             head,
             deadline,
             turns.take(routed(timed(message, deadline), chain)),

@@ -13,6 +13,7 @@ use catena_proto::ids::{SessionId, ShardId};
 use catena_proto::internal::transaction::TransactionCall;
 use catena_proto::op::{Command, Outcome, RequestId};
 use catena_proto::wire;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use crate::connector::Progress;
@@ -41,7 +42,7 @@ impl ClientContext {
         });
         let (mut kv, progress) = (node.kv(), Progress::default());
         let call = kv.get(progress.track(routed(timed(request, until), chain)));
-        let mut call = Box::pin(unary_call(node, limit, call));
+        let mut call = Box::pin(chain_call(chain, node, limit, call));
         let response = progress.wait(until, limit, call.as_mut()).await;
         let response = response.ok_or(AttemptError::Silent)??;
         let response = GetResponse::try_from(response).map_err(parse_failure)?;
@@ -66,7 +67,8 @@ impl ClientContext {
             key: Bytes::new(),
         };
         let mut kv = node.kv();
-        let response = unary_call(node, until, kv.open_session(timed(request, until))).await?;
+        let response =
+            chain_call(chain, node, until, kv.open_session(timed(request, until))).await?;
         let session = SessionId::new(response.session_id);
         Ok(CallResponse::Outcome(Outcome::SessionOpened { session }))
     }
@@ -96,8 +98,13 @@ impl ClientContext {
                     request,
                     batch,
                 });
-                let response =
-                    unary_call(node, until, kv.batch(routed(timed(call, until), chain))).await?;
+                let response = chain_call(
+                    chain,
+                    node,
+                    until,
+                    kv.batch(routed(timed(call, until), chain)),
+                )
+                .await?;
                 return outcome(response);
             }
             Command::Transaction(transaction) => {
@@ -106,8 +113,13 @@ impl ClientContext {
                     request,
                     transaction,
                 });
-                let response =
-                    unary_call(node, until, kv.batch(routed(timed(call, until), chain))).await?;
+                let response = chain_call(
+                    chain,
+                    node,
+                    until,
+                    kv.batch(routed(timed(call, until), chain)),
+                )
+                .await?;
                 return outcome(response);
             }
             Command::OpenSession | Command::CloseSession(_) => {
@@ -123,13 +135,20 @@ impl ClientContext {
         };
         let response = match UnaryWrite::from(call) {
             UnaryWrite::Put(w) => {
-                unary_call(node, until, kv.put(routed(timed(w, until), chain))).await
+                chain_call(chain, node, until, kv.put(routed(timed(w, until), chain))).await
             }
             UnaryWrite::Delete(w) => {
-                unary_call(node, until, kv.delete(routed(timed(w, until), chain))).await
+                chain_call(
+                    chain,
+                    node,
+                    until,
+                    kv.delete(routed(timed(w, until), chain)),
+                )
+                .await
             }
             UnaryWrite::CompareAndSwap(w) => {
-                unary_call(
+                chain_call(
+                    chain,
                     node,
                     until,
                     kv.compare_and_swap(routed(timed(w, until), chain)),
@@ -137,10 +156,22 @@ impl ClientContext {
                 .await
             }
             UnaryWrite::Increment(w) => {
-                unary_call(node, until, kv.increment(routed(timed(w, until), chain))).await
+                chain_call(
+                    chain,
+                    node,
+                    until,
+                    kv.increment(routed(timed(w, until), chain)),
+                )
+                .await
             }
             UnaryWrite::Append(w) => {
-                unary_call(node, until, kv.append(routed(timed(w, until), chain))).await
+                chain_call(
+                    chain,
+                    node,
+                    until,
+                    kv.append(routed(timed(w, until), chain)),
+                )
+                .await
             }
         };
         outcome(response?)
@@ -151,18 +182,33 @@ fn outcome(response: wire::WriteResponse) -> Result<WriteResponse, AttemptError>
     WriteResponse::try_from(response).map_err(parse_failure)
 }
 
+/// Like [`unary_call`], for a call that a blocked `chain` would leave waiting.
+pub(crate) async fn chain_call<T>(
+    chain: &ChainHandle,
+    node: &Node,
+    until: Instant,
+    call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+) -> Result<T, AttemptError> {
+    let _permit = permit(&chain.unary_permits, until).await?;
+    Box::pin(unary_call(node, until, call)).await
+}
+
+async fn permit(permits: &Semaphore, until: Instant) -> Result<SemaphorePermit<'_>, AttemptError> {
+    match tokio::time::timeout_at(until, permits.acquire()).await {
+        Ok(Ok(permit)) => Ok(permit),
+        _ => Err(AttemptError::NotSent(
+            "too many large requests are in flight".into(),
+        )),
+    }
+}
+
 /// Waits for a permit for a unary call, and then for its response.
 pub(crate) async fn unary_call<T>(
     node: &Node,
     until: Instant,
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> Result<T, AttemptError> {
-    let waited = tokio::time::timeout_at(until, node.unary_permits.acquire()).await;
-    let Ok(Ok(_permit)) = waited else {
-        return Err(AttemptError::NotSent(
-            "too many large requests are in flight".into(),
-        ));
-    };
+    let _permit = permit(&node.unary_permits, until).await?;
     match tokio::time::timeout_at(until, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(from_status(node, &status)),

@@ -29,7 +29,7 @@ use crate::node::Node;
 use crate::plan::retry::{AttemptError, Kind};
 use crate::routing::topology::ChainHandle;
 use crate::session::RequestIdGuard;
-use crate::unary::{timed, unary_call};
+use crate::unary::{chain_call, timed};
 use crate::{Cause, Client, Error, KeyRange};
 
 /// Raises the log of every shard to at least `floor`, so that each later write gets a higher
@@ -169,7 +169,7 @@ async fn attempt(
         }
     };
     let call = call.map_err(|status| explain_unimplemented(head, status));
-    unary_call(head, until, call).await.map(drop)
+    chain_call(chain, head, until, call).await.map(drop)
 }
 
 fn explain_unimplemented(node: &Node, status: Status) -> Status {

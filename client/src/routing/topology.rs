@@ -14,8 +14,10 @@ use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
 use catena_proto::internal::transaction::Transaction;
 use catena_proto::limits::SHARDS_MAX;
 use parking_lot::RwLock;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use crate::limits::UNARY_PER_CHAIN_MAX;
 use crate::limits::{AVOID_DURATION, BACKLOG_STEP, MEMBER_FRAME_REQUESTS};
 use crate::node::{Environment, Node};
 use crate::pipe::Pipe;
@@ -37,6 +39,8 @@ pub(crate) struct ChainHandle {
     /// The index of the member in whose process the client runs.
     local: Option<usize>,
     pub(crate) sessions: Arc<Sessions>,
+    /// Limits concurrent unary calls, over all epochs.
+    pub(crate) unary_permits: Arc<Semaphore>,
     rotation: Rotation,
     least_backlog: LeastBacklog,
 }
@@ -447,6 +451,10 @@ impl State {
                 local: members.iter().position(|member| member.node.is_local()),
                 members,
                 sessions: held.map_or_else(Arc::default, |chain| Arc::clone(&chain.sessions)),
+                unary_permits: held.map_or_else(
+                    || Arc::new(Semaphore::new(UNARY_PER_CHAIN_MAX)),
+                    |chain| Arc::clone(&chain.unary_permits),
+                ),
                 rotation: Rotation::default(),
                 least_backlog: LeastBacklog::default(),
             });
