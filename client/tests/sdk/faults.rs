@@ -489,3 +489,35 @@ async fn a_controller_switch_waits_for_a_slow_leader() {
     let switched = masters.switch_controller("placement", true, long_timeout().timeout);
     assert_eq!(switched.await, Ok(()));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_writes_to_a_blocked_chain_leave_room_for_another_with_the_same_head() {
+    let cluster = Cluster::start(3, &["m"]);
+    cluster.world().blocked_key = Some(("z".into(), 0));
+    let options = Options {
+        timeout: Duration::from_secs(60),
+        ..without_sessions()
+    };
+    let client = cluster.client(options).await;
+    let value = bytes::Bytes::from(vec![7; 300 << 10]);
+    let mut blocked = tokio::task::JoinSet::new();
+    for _ in 0..300 {
+        let (client, value) = (client.clone(), value.clone());
+        blocked.spawn(async move { client.put("z", value).await });
+    }
+    let arrived = || {
+        cluster
+            .world()
+            .blocked_key
+            .as_ref()
+            .map(|(_, count)| *count)
+    };
+    catena_testkit::wait_until("the chain has all the calls that it may get", || {
+        arrived() >= Some(64)
+    });
+    client
+        .put("a", value)
+        .await
+        .expect("the healthy chain serves");
+    assert_eq!(arrived(), Some(64));
+}

@@ -183,3 +183,25 @@ async fn watch_reports_unavailability_and_then_resumes() {
     };
     assert_eq!(values(&seen), ["2"]);
 }
+
+/// `h2` closes a connection that has too many small frames unread.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn stalled_watches_do_not_close_their_connection() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
+    let cluster = Cluster::start(1, &[]);
+    cluster.world().log = Some(Vec::new());
+    let client = client(&cluster).await;
+    cluster.world().notifications_per_watch = 6500;
+    let mut stalled = Vec::new();
+    for _ in 0..100 {
+        stalled.push(client.watch(WatchRange::key("k")).await.expect("a watch"));
+    }
+    let notified = || cluster.world().notified.clone();
+    catena_testkit::wait_until("all streams have ended or sent everything", || {
+        notified().len() >= stalled.len()
+    });
+    assert_eq!(notified(), [true; 100]);
+}

@@ -193,6 +193,13 @@ impl Kv for Node {
         request: Request<wire::PutRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
         let message = request.into_inner();
+        let is_blocked = (self.world().blocked_key.as_mut())
+            .filter(|(key, _)| *key == message.key)
+            .map(|(_, count)| *count += 1)
+            .is_some();
+        if is_blocked {
+            return std::future::pending().await;
+        }
         self.unary_write(message.header.clone().as_ref(), message.try_into())
     }
 
@@ -351,10 +358,21 @@ impl Kv for Node {
             let refusal = Refusal::new(Reason::Compacted, "not retained").position(oldest);
             return Err(refusal.to_status());
         }
+        let notifications = world.notifications_per_watch;
         drop(world);
         let (send, receive) = mpsc::channel(1);
         let node = self.clone();
         tokio::spawn(async move {
+            let progress = WatchBatch {
+                position: at,
+                changes: Vec::new(),
+            };
+            let mut sent = 0;
+            // The stream finds only one message at a time, so each gets its own frame.
+            while sent < notifications && send.send(Ok(progress.clone().into())).await.is_ok() {
+                sent += 1;
+            }
+            node.world().notified.push(sent == notifications);
             let mut first = true;
             loop {
                 let changes: Vec<WatchChange> = {

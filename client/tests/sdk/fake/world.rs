@@ -78,6 +78,12 @@ pub struct World {
     pub is_old: bool,
     /// The change log for watches. It is recorded only if a test sets it to `Some`.
     pub log: Option<Vec<WatchChange>>,
+    /// The number of progress notifications with which each new watch begins.
+    pub notifications_per_watch: usize,
+    /// For each watch that has stopped sending those, true if it has sent them all.
+    pub notified: Vec<bool>,
+    /// The key whose unary puts never get a response, and their number.
+    pub blocked_key: Option<(Bytes, usize)>,
     /// For each of the next batches, true if it is executed and reported as interrupted.
     pub lose_batch_responses: VecDeque<bool>,
 }
@@ -108,6 +114,9 @@ impl World {
             scan_pause: Duration::ZERO,
             is_old: false,
             log: None,
+            notifications_per_watch: 0,
+            notified: Vec::new(),
+            blocked_key: None,
             lose_batch_responses: VecDeque::new(),
         }
     }
