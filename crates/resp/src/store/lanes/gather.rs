@@ -21,6 +21,12 @@ pub(super) fn timeout(jobs: usize) -> Duration {
     (TIMEOUT_MIN + TIMEOUT_PER_CLIENT * jobs as u32).min(TIMEOUT_MAX)
 }
 
+/// Returns the number of those clients that the lane does not wait for. They arrive while the next
+/// group commits, when the listener would otherwise be idle, and one slow client delays no other.
+pub(super) const fn dispensable(jobs: usize) -> usize {
+    jobs / 4
+}
+
 /// A lane's experience with those waits.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Gathering {
@@ -42,7 +48,7 @@ impl Gathering {
         self.groups >= GROUPS_BEFORE_GATHERING && self.backoff_left == 0
     }
 
-    /// Records whether all those clients sent their next command in time.
+    /// Records whether enough of those clients sent their next command in time.
     pub(super) fn note_wait(&mut self, is_complete: bool) {
         if is_complete {
             self.backoff /= 2;

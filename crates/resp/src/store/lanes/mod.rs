@@ -209,6 +209,7 @@ impl<'a> Runner<'a> {
             let (wake, gathered) = oneshot::channel();
             let awaited = Awaited {
                 missing: jobs.iter().map(|job| job.client).collect(),
+                dispensable: gather::dispensable(jobs.len()),
                 _wake: wake,
             };
             state.awaited.insert(self.lane.id, awaited);

@@ -70,6 +70,8 @@ pub(super) struct State {
 #[derive(Debug)]
 pub(super) struct Awaited {
     pub(super) missing: HashSet<Option<task::Id>>,
+    /// The number of them without which the next group starts.
+    pub(super) dispensable: usize,
     /// Dropped to wake the lane.
     pub(super) _wake: oneshot::Sender<()>,
 }
@@ -220,7 +222,7 @@ impl Lanes {
         });
         if let Entry::Occupied(mut awaited) = state.awaited.entry(lane) {
             awaited.get_mut().missing.remove(&client);
-            if awaited.get().missing.is_empty() {
+            if awaited.get().missing.len() <= awaited.get().dispensable {
                 awaited.remove();
             }
         }
