@@ -12,6 +12,11 @@ pub mod recovery {
     pub use crate::model::recovery::*;
 }
 
+/// The model of a merge of two shards.
+pub mod merge {
+    pub use crate::model::merge::*;
+}
+
 /// The model of transactions across shards.
 pub mod transaction {
     pub use crate::model::transaction::*;

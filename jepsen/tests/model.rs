@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use catena_chainnode::sim;
-use catena_jepsen::internal::{recovery, transaction, turn};
+use catena_jepsen::internal::{merge, recovery, transaction, turn};
 use catena_jepsen::model::{
     Bounds, Limits, Mutation, Rules, Scenario, check, format_steps, scenario, script, split,
 };
@@ -208,6 +208,36 @@ fn every_mutation_of_a_transaction_is_caught_and_every_property_catches_one() {
     }
     let rules = transaction::Rules {
         bounds: transaction::Scenario::ALL[0].bounds,
+        mutation: None,
+    };
+    let properties = rules.properties();
+    assert_eq!(violated, properties.iter().map(|p| p.name).collect());
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_rules_of_merges_hold_in_every_scenario() {
+    let runs_all = catena_testkit::require::is_long_run();
+    let scenarios = merge::Scenario::ALL.iter();
+    for scenario in scenarios.filter(|scenario| runs_all || !scenario.is_slow) {
+        let report = merge::check(scenario.bounds, None, Limits::default());
+        assert!(report.complete, "{}: {report}", scenario.name);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn every_mutation_of_a_merge_is_caught_and_every_property_catches_one() {
+    let mut violated = BTreeSet::new();
+    for &mutation in merge::Mutation::ALL {
+        let name = mutation.name();
+        let scenario = merge::Scenario::named(mutation.scenario()).expect("a scenario");
+        let report = merge::check(scenario.bounds, Some(mutation), Limits::default());
+        assert!(report.broken.is_some(), "{name} was not caught: {report}");
+        violated.extend(report.broken.map(|(property, _)| property));
+    }
+    let rules = merge::Rules {
+        bounds: merge::Scenario::ALL[0].bounds,
         mutation: None,
     };
     let properties = rules.properties();

@@ -6,8 +6,8 @@
 //! protocol rule to show that the search detects it, and [`script`] converts a trace for the
 //! production replicas.
 //!
-//! [`split`] is a separate model of a shard split, `recovery` of the recoveries after one,
-//! `transaction` of transactions across shards, and `turn` of turns on a contended key.
+//! [`split`] is a separate model of a shard split, `recovery` of the recoveries after one, `merge` of
+//! a merge, `transaction` of transactions across shards, and `turn` of turns on a contended key.
 //!
 //! Rule numbers such as C3 and R2 refer to `docs/internals/protocol.md`.
 //!
@@ -48,6 +48,7 @@ mod check;
 mod deletion;
 mod lease;
 mod master;
+pub(crate) mod merge;
 mod mutation;
 mod properties;
 pub(crate) mod recovery;

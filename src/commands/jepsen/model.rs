@@ -9,7 +9,7 @@ use std::fmt::Display;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use catena_jepsen::internal::{recovery, transaction, turn};
+use catena_jepsen::internal::{merge, recovery, transaction, turn};
 use catena_jepsen::model::{self, Limits, Report, split};
 
 use crate::cli::exit::Failure;
@@ -33,10 +33,12 @@ fn scenario_names() -> Vec<&'static str> {
     let of_split = split::Scenario::ALL.iter().map(|s| s.name);
     let of_recovery = recovery::Scenario::ALL.iter().map(|s| s.name);
     let of_transaction = transaction::Scenario::ALL.iter().map(|s| s.name);
+    let of_merge = merge::Scenario::ALL.iter().map(|s| s.name);
     let of_turn = turn::Scenario::ALL.iter().map(|s| s.name);
     of_chain
         .chain(of_split)
         .chain(of_recovery)
+        .chain(of_merge)
         .chain(of_transaction)
         .chain(of_turn)
         .collect()
@@ -56,10 +58,14 @@ fn mutation_names() -> Vec<(&'static str, &'static str)> {
     let of_transaction = transaction::Mutation::ALL
         .iter()
         .map(|m| (m.name(), m.scenario()));
+    let of_merge = merge::Mutation::ALL
+        .iter()
+        .map(|m| (m.name(), m.scenario()));
     let of_turn = turn::Mutation::ALL.iter().map(|m| (m.name(), m.scenario()));
     of_chain
         .chain(of_split)
         .chain(of_recovery)
+        .chain(of_merge)
         .chain(of_transaction)
         .chain(of_turn)
         .collect()
@@ -126,6 +132,11 @@ fn search(scenario: &str, mutation: Option<&str>, output: &mut Output) -> Result
     if let Some(found) = transaction::Scenario::named(scenario) {
         let weakened = mutation.and_then(transaction::Mutation::named);
         let report = transaction::check(found.bounds, weakened, limits);
+        return print(scenario, mutation, &report, started, output);
+    }
+    if let Some(found) = merge::Scenario::named(scenario) {
+        let weakened = mutation.and_then(merge::Mutation::named);
+        let report = merge::check(found.bounds, weakened, limits);
         return print(scenario, mutation, &report, started, output);
     }
     if let Some(found) = turn::Scenario::named(scenario) {
