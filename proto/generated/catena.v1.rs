@@ -330,6 +330,9 @@ pub struct SplitPolicy {
     pub hot_requests_per_s: u64,
     #[prost(uint64, tag = "6")]
     pub hot_excess_percent: u64,
+    /// True if an operator has set `hot_requests_per_s` to the value that is also its default.
+    #[prost(bool, tag = "7")]
+    pub is_default_rate_chosen: bool,
 }
 impl ::prost::Name for SplitPolicy {
     const NAME: &'static str = "SplitPolicy";
@@ -2055,7 +2058,8 @@ pub enum WatchChangeKind {
     /// The key's TTL expired.
     Expire = 3,
     /// Bytes were appended to a large value or, if `value` is empty, only its TTL changed. Values up
-    /// to the setting `append_whole_bytes` are reported in full as PUT instead.
+    /// to the setting `append_whole_bytes` are reported in full as PUT instead, unless a batch across
+    /// shards would then log more than 8 MiB in one of them.
     Append = 4,
 }
 impl WatchChangeKind {
@@ -7115,6 +7119,10 @@ pub struct ScalingPolicy {
     /// The amount by which the load of a hot shard's busiest member exceeds that of the average node.
     #[prost(uint64, tag = "4")]
     pub hot_excess_percent: u64,
+    /// True if a shard is hot only while a member is near its capacity, which is the case until an
+    /// operator sets `hot_requests_per_s`.
+    #[prost(bool, tag = "5")]
+    pub hot_by_capacity: bool,
 }
 impl ::prost::Name for ScalingPolicy {
     const NAME: &'static str = "ScalingPolicy";
@@ -7160,11 +7168,12 @@ pub struct ScalingFinding {
     #[prost(string, tag = "2")]
     pub kind: ::prost::alloc::string::String,
     /// The reason why the shard cannot be split: "single-key", "keep-together", "sequential-keys",
-    /// "no-samples" or "single-shard-batches". Empty if it can.
+    /// "no-samples", "single-shard-batches" or "spanning-batches". Empty if it can.
     #[prost(string, tag = "3")]
     pub obstacle: ::prost::alloc::string::String,
     /// The key to split at. With "single-key" the first 256 bytes of that key, and with
-    /// "keep-together" the prefix of the group. Otherwise empty.
+    /// "keep-together" the prefix of the group. With "spanning-batches" the best key that was found.
+    /// Otherwise empty.
     #[prost(bytes = "bytes", tag = "4")]
     pub key: ::prost::bytes::Bytes,
     /// A description of the finding.
@@ -7173,6 +7182,9 @@ pub struct ScalingFinding {
     /// The recommended action; empty if the controller will act.
     #[prost(string, tag = "6")]
     pub to_do: ::prost::alloc::string::String,
+    /// The estimated share of the shard's requests that would span shards after a split at `key`.
+    #[prost(uint32, optional, tag = "7")]
+    pub spanning_percent: ::core::option::Option<u32>,
 }
 impl ::prost::Name for ScalingFinding {
     const NAME: &'static str = "ScalingFinding";
@@ -7204,6 +7216,10 @@ pub struct ChangeScalingRequest {
     /// Validates the change and returns its effects without applying it.
     #[prost(bool, tag = "7")]
     pub dry_run: bool,
+    /// Restores the default of `hot_requests_per_s`, whatever that field says: a shard is hot only while
+    /// a member is near its capacity.
+    #[prost(bool, tag = "8")]
+    pub hot_by_capacity: bool,
 }
 impl ::prost::Name for ChangeScalingRequest {
     const NAME: &'static str = "ChangeScalingRequest";
@@ -9044,6 +9060,7 @@ pub struct SplitShardRequest {
     pub key: ::prost::bytes::Bytes,
     /// Up to 256 ascending keys that divide the shard's data evenly. Optional. If they are given and
     /// `key` divides a keep-together group, the masters choose the most even cut that divides none.
+    /// They also prefer a less even cut that separates the keys of fewer batches.
     #[prost(bytes = "bytes", repeated, tag = "5")]
     pub size_samples: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// Validates the split and returns its effects without applying it.
@@ -9076,6 +9093,10 @@ pub struct SplitShardResponse {
     /// The version of the cluster configuration.
     #[prost(message, optional, tag = "5")]
     pub position: ::core::option::Option<ConfigPosition>,
+    /// The estimated share of the shard's requests that span both halves. Absent if the shard has had too
+    /// few requests.
+    #[prost(uint32, optional, tag = "6")]
+    pub spanning_percent: ::core::option::Option<u32>,
 }
 impl ::prost::Name for SplitShardResponse {
     const NAME: &'static str = "SplitShardResponse";
@@ -11905,6 +11926,9 @@ pub struct NodeLoad {
     /// The replicas that have been measured in their current key range.
     #[prost(message, repeated, tag = "3")]
     pub shards: ::prost::alloc::vec::Vec<ShardLoad>,
+    /// The share of its capacity that the node uses. Absent before catena 0.5.
+    #[prost(uint32, optional, tag = "4")]
+    pub utilization_percent: ::core::option::Option<u32>,
 }
 impl ::prost::Name for NodeLoad {
     const NAME: &'static str = "NodeLoad";
@@ -11918,7 +11942,7 @@ impl ::prost::Name for NodeLoad {
 }
 /// The size and request rates of one replica. Only a head sends samples, for at most 16 shards per
 /// report, with keys truncated to 256 bytes.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ShardLoad {
     #[prost(uint64, tag = "1")]
     pub shard_id: u64,
@@ -11942,6 +11966,9 @@ pub struct ShardLoad {
     /// On a head with a lock older than 10 s, the home shard of that transaction.
     #[prost(uint64, optional, tag = "8")]
     pub blocking_shard_id: ::core::option::Option<u64>,
+    /// The spans of the first of `request_samples`, which are the batches with several keys.
+    #[prost(message, repeated, tag = "9")]
+    pub request_spans: ::prost::alloc::vec::Vec<RequestSpan>,
 }
 impl ::prost::Name for ShardLoad {
     const NAME: &'static str = "ShardLoad";
@@ -11951,6 +11978,24 @@ impl ::prost::Name for ShardLoad {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.ShardLoad".into()
+    }
+}
+/// The smallest and the largest key that a batch has in one shard.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RequestSpan {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub first: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub last: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for RequestSpan {
+    const NAME: &'static str = "RequestSpan";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.RequestSpan".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.RequestSpan".into()
     }
 }
 /// The settings that a node uses.

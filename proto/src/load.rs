@@ -16,7 +16,7 @@ pub const SIZE_SAMPLES_MAX: usize = 15;
 pub const REQUEST_SAMPLES_MAX: usize = 32;
 /// Length to which the keys in a report are truncated.
 pub const SAMPLE_KEY_BYTES_MAX: usize = 256;
-/// Maximum number of shards with samples in one report, which bounds its samples to 188 KiB.
+/// Maximum number of shards with samples in one report, which bounds its samples to 444 KiB.
 pub const SAMPLED_SHARDS_MAX: usize = 16;
 /// Maximum number of [`SizeProfile::samples`], which divide a shard into 64 parts.
 pub const PROFILE_SAMPLES_MAX: usize = 63;
@@ -38,11 +38,23 @@ pub struct ShardLoad {
     /// Keys of the head's recent requests, with repeats. Empty unless the head chose the shard for
     /// this report.
     pub request_samples: Vec<Bytes>,
+    /// The spans of the first of `request_samples`, which are the batches with several keys.
+    pub request_spans: Vec<RequestSpan>,
     /// The time since the replica last received a batch that a split could make fail: one that may
     /// not span shards, and whose keys are not in one keep-together group.
     pub single_shard_batch_age: Option<Duration>,
     /// On a head with an overdue lock, the home shard of that transaction.
     pub blocking_shard: Option<ShardId>,
+}
+
+/// The smallest and the largest key that a batch has in one shard. A split key that is above the one
+/// and not above the other makes the batch span shards.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RequestSpan {
+    /// The smallest key.
+    pub first: Bytes,
+    /// The largest key, or the end of a range.
+    pub last: Bytes,
 }
 
 impl ShardLoad {
@@ -62,6 +74,8 @@ pub struct NodeLoad {
     pub disk_total_bytes: u64,
     /// The synced members that have been measured in their current key range, sorted by shard.
     pub shards: Vec<ShardLoad>,
+    /// The share of its capacity that the node uses; `None` for a node before catena 0.5.
+    pub utilization_percent: Option<u32>,
 }
 
 impl NodeLoad {

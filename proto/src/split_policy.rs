@@ -22,4 +22,18 @@ pub struct SplitPolicy {
     /// The amount by which the load of a hot shard's busiest member exceeds that of the average
     /// node.
     pub hot_excess_percent: u64,
+    /// True if an operator has set `hot_requests_per_s` to [`HOT_REQUESTS_PER_S_DEFAULT`]. Needs
+    /// level 5.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_default_rate_chosen: bool,
+}
+
+/// The request rate below which a shard is never hot, unless an operator has set another.
+pub const HOT_REQUESTS_PER_S_DEFAULT: u64 = 300;
+
+/// Returns true if a shard is hot only while a member is near its capacity. A rate that an operator
+/// has set decides instead of that.
+#[must_use]
+pub const fn is_hot_by_capacity(hot_requests_per_s: u64, is_default_rate_chosen: bool) -> bool {
+    hot_requests_per_s == HOT_REQUESTS_PER_S_DEFAULT && !is_default_rate_chosen
 }

@@ -1,7 +1,8 @@
 //! The CPU quotas of this process's control groups.
 
 use std::fs::read_to_string;
-use std::path::Path;
+use std::num::NonZero;
+use std::path::{Path, PathBuf};
 
 /// Returns the number of periods in which a quota below one core has stopped this process's control
 /// group. It reads only the kernel's memory.
@@ -10,8 +11,27 @@ pub fn throttled_periods() -> u64 {
     count(|path| read_to_string(path).ok())
 }
 
+/// Returns the number of cores that this process may use, which a quota can make a fraction.
+#[must_use]
+pub fn available_cores() -> f64 {
+    // This has regard to the quotas of one core or more.
+    let whole = std::thread::available_parallelism().map_or(1, NonZero::get);
+    let quotas = small_quotas(&|path| read_to_string(path).ok());
+    (quotas.iter().map(|(cores, _)| *cores)).fold(whole as f64, f64::min)
+}
+
 fn count(read: impl Fn(&Path) -> Option<String>) -> u64 {
-    let mut periods = 0;
+    let periods = |(_, directory): (f64, PathBuf)| {
+        let stat = read(&directory.join("cpu.stat"))?;
+        let count = |line: &str| line.strip_prefix("nr_throttled ")?.parse::<u64>().ok();
+        stat.lines().find_map(count)
+    };
+    small_quotas(&read).into_iter().filter_map(periods).sum()
+}
+
+/// Returns the quotas below one core, each with the directory of its control group.
+fn small_quotas(read: &impl Fn(&Path) -> Option<String>) -> Vec<(f64, PathBuf)> {
+    let mut quotas = Vec::new();
     let cgroups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
     for line in cgroups.lines() {
         let (root, files, group): (_, &[_], _) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
@@ -24,24 +44,20 @@ fn count(read: impl Fn(&Path) -> Option<String>) -> u64 {
         };
         // Every ancestor's quota applies. In a container only the root of the path may exist.
         for group in Path::new(group.trim_start_matches('/')).ancestors() {
-            let read = |file| read(&Path::new(root).join(group).join(file)).unwrap_or_default();
+            let directory = Path::new(root).join(group);
+            let read = |file| read(&directory.join(file)).unwrap_or_default();
             let limit: Vec<String> = files.iter().copied().map(read).collect();
-            if is_below_one_core(&limit.join(" ")) {
-                let stat = read("cpu.stat");
-                let mut counts = stat
-                    .lines()
-                    .filter_map(|it| it.strip_prefix("nr_throttled "));
-                periods += counts.find_map(|it| it.parse::<u64>().ok()).unwrap_or(0);
-            }
+            let cores = parse_cores(&limit.join(" ")).filter(|cores| *cores < 1.0);
+            quotas.extend(cores.map(|cores| (cores, directory)));
         }
     }
-    periods
+    quotas
 }
 
 /// Parses a quota and its period. Without a limit, the quota is `max` or -1.
-fn is_below_one_core(limit: &str) -> bool {
+fn parse_cores(limit: &str) -> Option<f64> {
     let mut micros = limit.split_whitespace().map(str::parse::<u64>);
-    matches!((micros.next(), micros.next()), (Some(Ok(quota)), Some(Ok(period))) if quota < period)
+    Some(micros.next()?.ok()? as f64 / micros.next()?.ok()? as f64)
 }
 
 #[cfg(test)]

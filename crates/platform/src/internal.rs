@@ -4,7 +4,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-pub use crate::cpu_quota::throttled_periods;
+pub use crate::cpu_quota::{available_cores, throttled_periods};
 
 /// The scheduler's statistics of one thread, which any thread can read.
 #[derive(Debug)]

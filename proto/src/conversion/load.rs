@@ -8,13 +8,14 @@ use super::{ParseError, bounded, counted, each, elements, invalid, key};
 use crate::ids::ShardId;
 use crate::limits::SHARDS_MAX;
 use crate::load::{
-    NodeLoad, PROFILE_SAMPLES_MAX, REQUEST_SAMPLES_MAX, SAMPLE_KEY_BYTES_MAX, SAMPLED_SHARDS_MAX,
-    SIZE_SAMPLES_MAX, ShardLoad, SizeProfile, SizeSample,
+    NodeLoad, PROFILE_SAMPLES_MAX, REQUEST_SAMPLES_MAX, RequestSpan, SAMPLE_KEY_BYTES_MAX,
+    SAMPLED_SHARDS_MAX, SIZE_SAMPLES_MAX, ShardLoad, SizeProfile, SizeSample,
 };
 use crate::wire;
 
 impl From<ShardLoad> for wire::ShardLoad {
     fn from(load: ShardLoad) -> Self {
+        let span = |RequestSpan { first, last }| wire::RequestSpan { first, last };
         Self {
             shard_id: load.shard.get(),
             bytes: load.bytes,
@@ -22,6 +23,7 @@ impl From<ShardLoad> for wire::ShardLoad {
             reads_per_s: load.reads_per_s,
             size_samples: load.size_samples,
             request_samples: load.request_samples,
+            request_spans: load.request_spans.into_iter().map(span).collect(),
             single_shard_batch_age_ms: (load.single_shard_batch_age)
                 .map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
             blocking_shard_id: load.blocking_shard.map(ShardId::get),
@@ -37,6 +39,7 @@ impl TryFrom<wire::ShardLoad> for ShardLoad {
             return Err(invalid("size_samples", "the keys are not sorted"));
         }
         let requests = from.request_samples;
+        let spans = elements("request_spans", from.request_spans, requests.len(), span)?;
         Ok(Self {
             shard: ShardId::new(from.shard_id),
             bytes: from.bytes,
@@ -44,17 +47,30 @@ impl TryFrom<wire::ShardLoad> for ShardLoad {
             reads_per_s: from.reads_per_s,
             size_samples: samples("size_samples", from.size_samples, SIZE_SAMPLES_MAX)?,
             request_samples: samples("request_samples", requests, REQUEST_SAMPLES_MAX)?,
+            request_spans: spans,
             single_shard_batch_age: from.single_shard_batch_age_ms.map(Duration::from_millis),
             blocking_shard: from.blocking_shard_id.map(ShardId::new),
         })
     }
 }
 
-/// Copies the keys, because a slice would keep the frame of a report in the leader's memory.
+/// Copies a key, because a slice would keep the frame of a report in the leader's memory.
+fn sample(field: &'static str, key: &[u8]) -> Result<Bytes, ParseError> {
+    bounded(field, key, SAMPLE_KEY_BYTES_MAX).map(Bytes::copy_from_slice)
+}
+
 fn samples(field: &'static str, keys: Vec<Bytes>, max: usize) -> Result<Vec<Bytes>, ParseError> {
-    let copy =
-        |key: &Bytes| bounded(field, &key[..], SAMPLE_KEY_BYTES_MAX).map(Bytes::copy_from_slice);
-    counted(field, keys, max)?.iter().map(copy).collect()
+    elements(field, keys, max, |key| sample(field, &key))
+}
+
+fn span(from: wire::RequestSpan) -> Result<RequestSpan, ParseError> {
+    if from.first > from.last {
+        return Err(invalid("request_spans", "a span ends before it begins"));
+    }
+    Ok(RequestSpan {
+        first: sample("request_spans", &from.first)?,
+        last: sample("request_spans", &from.last)?,
+    })
 }
 
 impl From<&ShardLoad> for wire::ShardUsage {
@@ -73,6 +89,7 @@ impl From<NodeLoad> for wire::NodeLoad {
             disk_free_bytes: load.disk_free_bytes,
             disk_total_bytes: load.disk_total_bytes,
             shards: load.shards.into_iter().map(Into::into).collect(),
+            utilization_percent: load.utilization_percent,
         }
     }
 }
@@ -91,6 +108,7 @@ impl TryFrom<wire::NodeLoad> for NodeLoad {
             disk_free_bytes: from.disk_free_bytes,
             disk_total_bytes: from.disk_total_bytes,
             shards,
+            utilization_percent: from.utilization_percent,
         })
     }
 }

@@ -12,6 +12,7 @@ impl From<&SplitPolicy> for wire::SplitPolicy {
             shard_bytes_max: policy.shard_bytes_max,
             hot_requests_per_s: policy.hot_requests_per_s,
             hot_excess_percent: policy.hot_excess_percent,
+            is_default_rate_chosen: policy.is_default_rate_chosen,
         }
     }
 }
@@ -25,6 +26,7 @@ impl From<wire::SplitPolicy> for SplitPolicy {
             shard_bytes_max: from.shard_bytes_max,
             hot_requests_per_s: from.hot_requests_per_s,
             hot_excess_percent: from.hot_excess_percent,
+            is_default_rate_chosen: from.is_default_rate_chosen,
         }
     }
 }

@@ -16,7 +16,7 @@ use catena_proto::ids::{
 };
 use catena_proto::level::Level;
 use catena_proto::limits;
-use catena_proto::load::{NodeLoad, ShardLoad};
+use catena_proto::load::{NodeLoad, RequestSpan, ShardLoad};
 use catena_proto::op::{Command, Expect, Outcome, RequestId, Row, WriteOp};
 use catena_proto::report::{Report, SettingsReport};
 use catena_proto::split_policy::SplitPolicy;
@@ -185,6 +185,7 @@ pub(crate) fn cluster_config() -> impl Strategy<Value = ClusterConfig> {
 
 fn split_policy(seed: u64) -> SplitPolicy {
     SplitPolicy {
+        is_default_rate_chosen: seed.is_multiple_of(5),
         keep_together: vec!["tenant/*/".into()],
         paused: seed.is_multiple_of(2),
         enabled: seed.is_multiple_of(3),
@@ -275,6 +276,10 @@ fn node_load() -> impl Strategy<Value = NodeLoad> {
             writes_per_s: numbers[2],
             reads_per_s: numbers[3],
             size_samples: by_size,
+            request_spans: Vec::from_iter(requests.first().map(|last| RequestSpan {
+                first: last.slice(..last.len() / 2),
+                last: last.clone(),
+            })),
             request_samples: requests,
             single_shard_batch_age: numbers[1]
                 .checked_sub(numbers[2])
@@ -286,6 +291,7 @@ fn node_load() -> impl Strategy<Value = NodeLoad> {
     (any::<(u64, u64)>(), shards).prop_map(|((free, total), shards)| NodeLoad {
         disk_free_bytes: free,
         disk_total_bytes: total,
+        utilization_percent: (free < total).then_some(free as u32),
         shards,
     })
 }

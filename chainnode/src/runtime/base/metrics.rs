@@ -14,6 +14,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::requests::RequestMetrics;
 use super::stats::StatsRecorder;
+use super::utilization::Stages;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ReasonLabel {
@@ -56,6 +57,8 @@ pub(crate) struct Metrics {
     pub(crate) disk_free_bytes: Gauge,
     pub(crate) disk_total_bytes: Gauge,
     pub(crate) disk_space_level: Gauge,
+    pub(crate) utilization_percent: Gauge,
+    pub(crate) stages: Stages,
     pub(crate) state_bytes: Gauge,
     pub(crate) state_live_bytes: Gauge,
     pub(crate) connections: Gauge,
@@ -195,6 +198,10 @@ impl Default for Metrics {
         let disk_free_bytes = node_gauge("disk_free_bytes", "Free space on the node's disk");
         let disk_total_bytes = node_gauge("disk_total_bytes", "Size of the node's disk");
         let disk_space_level = node_gauge("disk_space_level", "0 ok, 1 low, 2 full");
+        let utilization_percent = node_gauge(
+            "utilization_percent",
+            "Use of the node's fullest resource: its CPU, its worker threads, or a stage of a write",
+        );
         let mut shard_gauge = |name: &str, help: &str| {
             let family = Family::<ShardLabel, Gauge>::default();
             registry.register(name, help, family.clone());
@@ -253,6 +260,8 @@ impl Default for Metrics {
             disk_free_bytes,
             disk_total_bytes,
             disk_space_level,
+            utilization_percent,
+            stages: Stages::default(),
             state_bytes,
             state_live_bytes,
             connections,

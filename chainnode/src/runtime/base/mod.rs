@@ -11,3 +11,4 @@ pub(crate) mod metrics;
 pub(crate) mod reasons;
 pub(crate) mod requests;
 pub(crate) mod stats;
+pub(crate) mod utilization;

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use catena_proto::load::{NodeLoad, SAMPLED_SHARDS_MAX, ShardLoad};
 
 use super::alarms::OverdueLock;
+use crate::runtime::base::metrics::Metrics;
 use crate::runtime::state::topology::{Topology, scope_of};
 use crate::runtime::storage::disk_space::SpaceState;
 
@@ -13,7 +14,12 @@ use crate::runtime::storage::disk_space::SpaceState;
 const ALWAYS_SAMPLED: usize = 6;
 
 /// Returns the load for the report with the number `no`.
-pub(super) fn node_load(topology: &Topology, space: &SpaceState, no: u64) -> NodeLoad {
+pub(super) fn node_load(
+    topology: &Topology,
+    space: &SpaceState,
+    metrics: &Metrics,
+    no: u64,
+) -> NodeLoad {
     let local: Vec<_> = topology.shards.read().values().cloned().collect();
     let (mut shards, mut meters, mut heads) = (Vec::new(), Vec::new(), Vec::new());
     let config = topology.config();
@@ -37,6 +43,7 @@ pub(super) fn node_load(topology: &Topology, space: &SpaceState, no: u64) -> Nod
         disk_free_bytes: space.free_bytes,
         disk_total_bytes: space.total_bytes,
         shards,
+        utilization_percent: metrics.utilization_percent.get().try_into().ok(),
     }
 }
 

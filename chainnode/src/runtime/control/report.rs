@@ -117,7 +117,8 @@ impl Reporter {
         self.last_sent = Some(stable_part(&report, self.link_silence()));
         self.sent_at = now;
         // The load changes constantly, so it is no part of the comparison.
-        report.load = node_load(&self.ctx.topology, &self.ctx.space, self.no);
+        let ctx = &self.ctx;
+        report.load = node_load(&ctx.topology, &ctx.space, &ctx.metrics, self.no);
         report
     }
 

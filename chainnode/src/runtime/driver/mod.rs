@@ -42,6 +42,7 @@ use crate::replica::{
 };
 use crate::runtime::base::clock::{self, ReusableTimer};
 use crate::runtime::base::identity::NodeIdentity;
+use crate::runtime::base::metrics::Metrics;
 use crate::runtime::peer::liveness::{self, Peers};
 use crate::runtime::peer::outbound::Links;
 use crate::runtime::peer::state_transfer::{self, TransferSender};
@@ -73,6 +74,7 @@ pub(crate) struct DriverContext {
     pub(crate) transfer_sender: Arc<TransferSender>,
     pub(crate) expiry: Arc<ExpiryContext>,
     pub(crate) reads: Arc<ReadPath>,
+    pub(crate) metrics: Arc<Metrics>,
     /// True if heads stamp their records with the wall clock, for point-in-time restores.
     pub(crate) stamps_records: bool,
 }
@@ -154,7 +156,7 @@ impl Driver {
             if !inbox.take(&mut taken, Some(Duration::ZERO)) {
                 break;
             }
-            let mut stop = false;
+            let (began, mut stop) = (clock::now(), false);
             for work in taken.drain(..) {
                 match work {
                     Work::Requests(requests) => match self.drain.mode {
@@ -202,6 +204,7 @@ impl Driver {
                 let mut shards = self.shards.values();
                 !self.batcher.is_empty() || shards.any(|s| s.replica.read().has_pending_writes())
             });
+            (self.ctx.metrics.stages.driver).add(clock::now().since(began));
             if stop {
                 break;
             }

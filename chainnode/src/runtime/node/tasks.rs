@@ -119,6 +119,7 @@ pub(super) fn start_data_path(
         space: Arc::clone(&parts.space),
         corruption: Arc::clone(&parts.corruption),
         prev_values: Arc::clone(&parts.prev_values),
+        metrics: Arc::clone(&parts.metrics),
         queue: apply_queue,
         progress,
         flushed,
@@ -159,6 +160,7 @@ fn new_driver(parts: &Components, apply_queue: Arc<ApplyQueue>) -> Driver {
         transfer_sender: Arc::new(transfer_sender),
         expiry: parts.expiry_context(),
         reads: parts.read_path(),
+        metrics: Arc::clone(&parts.metrics),
         stamps_records: parts.backup.is_some(),
     };
     let links = Links::new(parts.peer_context());
@@ -199,6 +201,7 @@ pub(super) fn start_background(
     essential::spawn("isolation", isolation);
     let measuring = load_monitor::run(
         Arc::clone(&parts.topology),
+        Arc::clone(&parts.metrics),
         Arc::clone(&parts.storage),
         Arc::clone(&parts.lifecycle),
     );

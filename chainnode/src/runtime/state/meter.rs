@@ -14,13 +14,14 @@ use catena_proto::batch::Batch;
 use catena_proto::config::{ClusterConfig, KeyRange};
 use catena_proto::ids::Seq;
 use catena_proto::internal::keep_together::is_one_group;
-use catena_proto::internal::transaction::{TransactionBody, batch_of};
-use catena_proto::load::{REQUEST_SAMPLES_MAX, SAMPLE_KEY_BYTES_MAX, ShardLoad};
+use catena_proto::internal::transaction::TransactionBody;
+use catena_proto::load::{REQUEST_SAMPLES_MAX, ShardLoad};
 use catena_proto::op::Command;
 use catena_proto::rng;
 use catena_proto::time::Mono;
 use parking_lot::Mutex;
 
+use super::request_sample::{Request, Sample};
 use crate::replica::{Input, TransactionInput};
 
 /// The number of ticks over which a rate is averaged.
@@ -73,7 +74,7 @@ struct Window {
     scope: Option<(KeyRange, bool)>,
     /// The time and the counts of writes and reads at the last ticks, oldest first.
     ticks: VecDeque<(Mono, u64, u64)>,
-    keys: VecDeque<Vec<u8>>,
+    samples: VecDeque<Sample>,
     sampled_since_tick: usize,
 }
 
@@ -85,15 +86,14 @@ impl Window {
 }
 
 impl Meter {
-    /// Counts the write requests and the prepares of a replica's input. A batch counts once, under
-    /// its first key.
+    /// Counts the write requests and the prepares of a replica's input. A batch counts once.
     pub(crate) fn on_input(&self, input: &Input, config: impl Fn() -> Arc<ClusterConfig>) {
         match input {
             Input::Submissions(requests) => {
                 let commands = requests
                     .iter()
                     .map(|submission| &submission.request.command);
-                self.count(&self.writes, commands.clone().map(sampled_key));
+                self.count(&self.writes, commands.clone().map(Request::of));
                 for command in commands {
                     if let Command::Batch(batch) = command {
                         self.on_single_shard_batch(batch, &config);
@@ -105,7 +105,10 @@ impl Meter {
                     if let TransactionInput::Message { message, .. } = input
                         && let TransactionBody::Prepare(prepare) = &message.body
                     {
-                        self.count(&self.writes, [first_key(&prepare.part.batch)].into_iter());
+                        self.count(
+                            &self.writes,
+                            [Request::of_transaction(&prepare.part)].into_iter(),
+                        );
                     }
                 }
             }
@@ -149,7 +152,7 @@ impl Meter {
 
     /// Counts clients' reads. A page of a scan counts once, under its start key.
     pub(crate) fn on_reads<'k>(&self, keys: impl ExactSizeIterator<Item = &'k [u8]>) {
-        self.count(&self.reads, keys);
+        self.count(&self.reads, keys.map(Request::Key));
     }
 
     /// Counts a client's read.
@@ -157,26 +160,30 @@ impl Meter {
         self.on_reads(std::iter::once(key));
     }
 
-    fn count<'k>(&self, counter: &AtomicU64, keys: impl ExactSizeIterator<Item = &'k [u8]>) {
-        let first = counter.fetch_add(keys.len() as u64, Ordering::Relaxed);
-        for (no, key) in (first..).zip(keys) {
+    fn count<'r>(&self, counter: &AtomicU64, requests: impl ExactSizeIterator<Item = Request<'r>>) {
+        let first = counter.fetch_add(requests.len() as u64, Ordering::Relaxed);
+        for (no, request) in (first..).zip(requests) {
             // Every nth request would be the same key for a client that cycles through its keys.
-            if rng::mix(no) & self.skip_mask.load(Ordering::Relaxed) == 0 && !key.is_empty() {
-                self.sample(key);
+            let random = rng::mix(no);
+            if random & self.skip_mask.load(Ordering::Relaxed) == 0 {
+                self.sample(request, rng::mix(random));
             }
         }
     }
 
     #[cold]
-    fn sample(&self, key: &[u8]) {
+    fn sample(&self, request: Request<'_>, random: u64) {
         let Some(mut window) = self.window.try_lock() else {
             return;
         };
-        let is_full = window.keys.len() >= REQUEST_SAMPLES_MAX;
-        let oldest = is_full.then(|| window.keys.pop_front()).flatten();
-        let mut buffer = oldest.unwrap_or_default();
-        key[..key.len().min(SAMPLE_KEY_BYTES_MAX)].clone_into(&mut buffer);
-        window.keys.push_back(buffer);
+        let range = window.scope.as_ref().map(|(range, _)| range);
+        let Some(sample) = range.and_then(|range| request.sample(range, random)) else {
+            return;
+        };
+        if window.samples.len() >= REQUEST_SAMPLES_MAX {
+            window.samples.pop_front();
+        }
+        window.samples.push_back(sample);
         window.sampled_since_tick += 1;
         if window
             .sampled_since_tick
@@ -220,7 +227,7 @@ impl Meter {
         }
         window.ticks.push_back((now, writes, reads));
         if window.ticks.front().map(since) == Some(0) {
-            window.keys = VecDeque::new();
+            window.samples = VecDeque::new();
         }
     }
 
@@ -249,29 +256,22 @@ impl Meter {
         let Some(size) = &*size else { return };
         load.size_samples.clone_from(&size.samples);
         let window = self.window.lock();
-        // A client with old routes sends keys of the other half of a split.
-        let keys = window.keys.iter().filter(|key| size.range.contains(key));
-        load.request_samples = keys.map(|key| Bytes::copy_from_slice(key)).collect();
+        let spans = window
+            .samples
+            .iter()
+            .filter_map(|sample| sample.span.clone());
+        load.request_spans = spans.collect();
+        let (batches, others): (Vec<_>, Vec<_>) =
+            (window.samples.iter()).partition(|sample| sample.span.is_some());
+        let samples = batches.into_iter().chain(others);
+        load.request_samples = samples.map(|sample| sample.key.clone()).collect();
     }
-}
-
-fn sampled_key(command: &Command) -> &[u8] {
-    match command {
-        Command::Write { key, .. } => key,
-        Command::Turn(turn) => &turn.span.start,
-        _ => batch_of(command).map_or(&[], first_key),
-    }
-}
-
-/// Returns the first key that a batch changes, or else the first that it names.
-fn first_key(batch: &Batch) -> &[u8] {
-    let changed = batch.changes.first().map(|change| &change.key);
-    changed.or_else(|| batch.first_key()).map_or(&[], |key| key)
 }
 
 #[cfg(test)]
 mod tests {
     use catena_proto::ids::ClusterId;
+    use catena_proto::load::SAMPLE_KEY_BYTES_MAX;
     use catena_proto::split_policy::SplitPolicy;
 
     use super::*;
@@ -325,6 +325,7 @@ mod tests {
             shard_bytes_max: 1 << 30,
             hot_requests_per_s: 300,
             hot_excess_percent: 15,
+            is_default_rate_chosen: false,
         });
         let config = Arc::new(config);
         let range = KeyRange {

@@ -8,6 +8,7 @@ pub(crate) mod lifecycle;
 pub(crate) mod meter;
 pub(crate) mod misrouted;
 pub(crate) mod replies;
+mod request_sample;
 pub(crate) mod routes;
 pub(crate) mod settings;
 pub(crate) mod signals;

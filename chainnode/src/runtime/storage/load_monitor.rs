@@ -1,4 +1,5 @@
-//! The task that keeps the request rates and the size of each replica current.
+//! The task that keeps the node's utilization, and the request rates and the size of each replica,
+//! current.
 //!
 //! A replica that has applied nothing is not measured again. The size of any other comes from the
 //! engine's estimate, which is coarse for a small shard, so its rows are also read as often as a
@@ -8,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_platform::internal::available_cores;
+use catena_platform::process::Process;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::Seq;
 use catena_proto::load::{SAMPLE_KEY_BYTES_MAX, SIZE_SAMPLES_MAX, SizeProfile};
@@ -17,6 +20,8 @@ use super::Storage;
 use super::read_pool::Lane;
 use crate::engine::{Engine, PageLimit};
 use crate::runtime::base::clock;
+use crate::runtime::base::metrics::Metrics;
+use crate::runtime::base::utilization::{Usage, Utilization};
 use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::meter::Size;
 use crate::runtime::state::topology::{Shard, Topology, scope_of};
@@ -39,10 +44,15 @@ const READ_TIME_ONE_IN: u32 = 200;
 const READ_BUDGET_SPAN: Duration = Duration::from_secs(10);
 
 /// Runs until the node stops. Rates do not wait for sizes, which may wait for the disk.
-pub(crate) async fn run(topology: Arc<Topology>, storage: Arc<Storage>, lifecycle: Arc<Lifecycle>) {
+pub(crate) async fn run(
+    topology: Arc<Topology>,
+    metrics: Arc<Metrics>,
+    storage: Arc<Storage>,
+    lifecycle: Arc<Lifecycle>,
+) {
     tokio::select! {
         () = lifecycle.closed() => {}
-        () = update_rates(&topology, &lifecycle) => {}
+        () = update_rates(&topology, &metrics, &lifecycle) => {}
         () = update_sizes(&topology, &storage, &lifecycle) => {}
     }
 }
@@ -51,14 +61,34 @@ fn shards(topology: &Topology) -> Vec<Arc<Shard>> {
     topology.shards.read().values().cloned().collect()
 }
 
-async fn update_rates(topology: &Topology, lifecycle: &Lifecycle) {
+async fn update_rates(topology: &Topology, metrics: &Metrics, lifecycle: &Lifecycle) {
+    let mut utilization = Utilization::default();
     while !lifecycle.is_stopping() {
         let now = clock::now();
+        let usages = [&metrics.stages.usages()[..], &cpu_usages()].concat();
+        let percent = utilization.read(now, &usages);
+        metrics.utilization_percent.set(percent.into());
         for shard in shards(topology) {
             shard.meter.tick(now, scope_of(&shard.replica.read()));
         }
         lifecycle.sleep(clock::until_next(TICK_EVERY)).await;
     }
+}
+
+/// Returns the usage of the process's cores, and that of the async workers. A worker is also busy
+/// while another process has its core. Both read only the kernel's memory.
+fn cpu_usages() -> [Usage; 2] {
+    let runtime = tokio::runtime::Handle::current().metrics();
+    let workers = 0..runtime.num_workers();
+    let cores = Usage {
+        busy: Process::current().cpu_time().unwrap_or_default(),
+        units: available_cores(),
+    };
+    let workers = Usage {
+        units: workers.len() as f64,
+        busy: (workers.map(|no| runtime.worker_total_busy_duration(no))).sum(),
+    };
+    [cores, workers]
 }
 
 async fn update_sizes(topology: &Topology, storage: &Arc<Storage>, lifecycle: &Lifecycle) {

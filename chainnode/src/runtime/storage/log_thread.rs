@@ -157,6 +157,7 @@ impl LogThread {
             let inputs = self.disk.track(|| self.log.sync(batch))?;
             let (metrics, ended) = (&self.metrics, clock::now());
             self.disk.record_sync(write_begun, ended, bytes);
+            metrics.stages.add_sync(ended.since(write_begun), bytes);
             metrics
                 .sync_seconds
                 .observe(ended.since(begun).as_secs_f64());

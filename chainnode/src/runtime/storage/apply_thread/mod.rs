@@ -33,6 +33,7 @@ use crate::engine::{
 use crate::replica::{self, Apply, Input, StateProgress};
 use crate::runtime::base::clock;
 use crate::runtime::base::inbox::Inbox;
+use crate::runtime::base::metrics::Metrics;
 use crate::runtime::state::lifecycle::{Fatal, Lifecycle};
 use crate::runtime::state::topology::Topology;
 use crate::runtime::state::work::{DriverInbox, Work};
@@ -120,6 +121,7 @@ pub(crate) struct ApplyThread {
     pub(crate) space: Arc<SpaceState>,
     pub(crate) corruption: Arc<CorruptRows>,
     pub(crate) prev_values: Arc<PrevValues>,
+    pub(crate) metrics: Arc<Metrics>,
     pub(crate) queue: Arc<ApplyQueue>,
     /// The engine's applied progress, by shard. `flushed` holds each shard's durable position.
     pub(crate) progress: BTreeMap<ShardId, Progress>,
@@ -180,6 +182,7 @@ impl ApplyThread {
             if !work.is_empty() {
                 self.wait_for_more(&mut work, &mut taken);
             }
+            let began = clock::now();
             let done = self.work(work).and_then(|()| {
                 let space = &self.space;
                 let every = match space.is_tight() {
@@ -194,6 +197,7 @@ impl ApplyThread {
                 }
                 Ok(())
             });
+            self.metrics.stages.apply.add(clock::now().since(began));
             // A full disk loses nothing, and a later iteration retries.
             if let Err(why) = done
                 && !matches!(why, EngineError::Full { .. })
