@@ -43,6 +43,7 @@ pub use self::reconcile::{act, compare};
 pub use self::restore::nodes_to_query;
 pub use self::round::Action;
 pub use self::scaling::{Finding, Obstacle, automatic_splits, scaling_findings};
+pub(crate) use self::scaling::{cheaper_cut, spanning_percent};
 pub use self::split::check_split;
 pub use self::upgrade::{raise_level, raise_level_without_nodes};
 pub(crate) use self::why::blocked_chains;

@@ -370,7 +370,7 @@ impl TermState {
             }
             ChangeRequest::Split(request) => {
                 let (body, observed) = (&request.request, self.leader.observed());
-                let plan = split::plan(&state, body, at);
+                let plan = split::plan(&state, observed, body, at);
                 let members = split::check_members(&state, observed, body, now);
                 // Reports lag behind every config change, such as the previous split.
                 if plan.is_ok() && members.is_err() && now.since(request.received) < REPORT_WAIT {

@@ -44,6 +44,7 @@ impl MasterState {
             shard_bytes_max,
             hot_requests_per_s,
             hot_excess_percent,
+            is_default_rate_chosen,
         } = *scaling;
         SplitPolicy {
             keep_together: keep_together.patterns().cloned().collect(),
@@ -52,6 +53,7 @@ impl MasterState {
             shard_bytes_max,
             hot_requests_per_s,
             hot_excess_percent,
+            is_default_rate_chosen,
         }
     }
 
@@ -65,6 +67,7 @@ impl MasterState {
             shard_bytes_max: policy.shard_bytes_max,
             hot_requests_per_s: policy.hot_requests_per_s,
             hot_excess_percent: policy.hot_excess_percent,
+            is_default_rate_chosen: policy.is_default_rate_chosen,
         };
     }
 

@@ -3,12 +3,13 @@
 //! | command | effect |
 //! |---|---|
 //! | `upgrade`, `keep PATTERN` | raise the level; add a keep-together pattern |
-//! | `scaling [on\|off] [size=MIB] [requests=N] [excess=PERCENT]` | change the scaling policy |
-//! | `traffic [capacity=N] [mib=N] [hot=PERCENT] [keys=A..B] [drift=N] [disk=NODE:MIB]` | see [`Traffic`] |
+//! | `scaling [on\|off] [size=MIB] [requests=N\|auto] [excess=PERCENT]` | change the scaling policy |
+//! | `traffic [capacity=N] [demand=N] [batches=PERCENT] [mib=N] [hot=PERCENT] [keys=A..B] [drift=N] [disk=NODE:MIB]` | see [`Traffic`] |
 //! | `brief`, `layout` | omit the steps of moves from now on; print the shards |
 
 use catena_master::state::{Change, ScalingChange};
 use catena_proto::ids::NodeId;
+use catena_proto::split_policy::HOT_REQUESTS_PER_S_DEFAULT;
 
 use crate::script::number;
 use crate::traffic::Traffic;
@@ -35,6 +36,10 @@ fn scaling(options: &[&str]) -> Result<ScalingChange, String> {
         match option.split_once('=').unwrap_or((option, "")) {
             (switch @ ("on" | "off"), "") => change.enabled = Some(switch == "on"),
             ("size", mib) => change.shard_bytes_max = Some(number(mib)? << 20),
+            ("requests", "auto") => {
+                change.hot_requests_per_s = Some(HOT_REQUESTS_PER_S_DEFAULT);
+                change.hot_by_capacity = true;
+            }
             ("requests", rate) => change.hot_requests_per_s = Some(number(rate)?),
             ("excess", percent) => change.hot_excess_percent = Some(number(percent)?),
             _ => return Err(format!("no such option: {option}")),
@@ -51,6 +56,8 @@ fn traffic(traffic: &mut Traffic, options: &[&str]) -> Result<(), String> {
     for option in options {
         match option.split_once('=').unwrap_or((option, "")) {
             ("capacity", work) => traffic.capacity = number(work)? as f64,
+            ("demand", rate) => traffic.demand = number(rate)? as f64,
+            ("batches", percent) => traffic.batch_share = number(percent)? as f64 / 100.0,
             ("mib", mib) => traffic.bytes = number(mib)? << 20,
             ("hot", percent) => traffic.hot_share = number(percent)? as f64 / 100.0,
             ("keys", keys) => traffic.requested = pair(keys, "..").map(|(a, b)| a..b)?,

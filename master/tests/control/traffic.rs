@@ -10,13 +10,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, ClusterConfig, KeyRange};
 use catena_proto::ids::{NodeId, ShardId};
-use catena_proto::load::{NodeLoad, REQUEST_SAMPLES_MAX, SIZE_SAMPLES_MAX, ShardLoad};
+use catena_proto::load::{NodeLoad, REQUEST_SAMPLES_MAX, RequestSpan, SIZE_SAMPLES_MAX, ShardLoad};
 use catena_proto::rng::Rng;
 
 /// The number of keys. The key with the number 123456 is `user/1/23456`.
 pub(crate) const KEYS: u64 = 1_000_000;
 /// The number of the key that [`Traffic::hot_share`] goes to.
 const HOT_KEY: u64 = 424_242;
+/// The number of the key that all batches share.
+const TOTAL: u64 = KEYS - 1;
 /// The cost of a read, where a write costs each member 1.
 const READ_COST: f64 = 0.4;
 
@@ -44,6 +46,10 @@ fn numbers(range: &KeyRange) -> Range<u64> {
 pub(crate) struct Traffic {
     /// The work that a node can do per second; 0 for no requests.
     pub(crate) capacity: f64,
+    /// The requests per second that the clients send at most.
+    pub(crate) demand: f64,
+    /// The share of the requests that are batches which also write the key [`TOTAL`].
+    pub(crate) batch_share: f64,
     /// The cost of a write for the head.
     pub(crate) head_cost: f64,
     pub(crate) read_share: f64,
@@ -72,6 +78,8 @@ impl Default for Traffic {
     fn default() -> Self {
         Self {
             capacity: 0.0,
+            demand: f64::INFINITY,
+            batch_share: 0.0,
             head_cost: 1.8,
             read_share: 0.0,
             hot_share: 0.0,
@@ -110,6 +118,15 @@ impl Traffic {
 
     /// Returns the requests per second that the busiest node allows.
     pub(crate) fn throughput(&mut self, config: &ClusterConfig, now_ms: u64) -> f64 {
+        let highest = self
+            .costs(config, now_ms)
+            .into_values()
+            .fold(1e-9, f64::max);
+        self.demand.min(self.capacity / highest)
+    }
+
+    /// Returns the work that the average request gives each node.
+    fn costs(&mut self, config: &ClusterConfig, now_ms: u64) -> BTreeMap<NodeId, f64> {
         let mut costs: BTreeMap<NodeId, f64> = BTreeMap::new();
         for chain in config.chains.values() {
             let keys = self.keys_of(chain);
@@ -121,7 +138,7 @@ impl Traffic {
                 *costs.entry(member.node).or_default() += cost;
             }
         }
-        self.capacity / costs.into_values().fold(1e-9, f64::max)
+        costs
     }
 
     pub(crate) fn bytes_of(&mut self, chain: &ChainConfig) -> u64 {
@@ -142,7 +159,9 @@ impl Traffic {
             .collect();
         let disk_total_bytes = self.disks.get(&node).copied().unwrap_or(1 << 50);
         let held: u64 = shards.iter().map(|shard| shard.bytes).sum();
+        let cost = self.costs(config, now_ms).remove(&node).unwrap_or(0.0);
         NodeLoad {
+            utilization_percent: Some((100.0 * cost * throughput / self.capacity).round() as u32),
             disk_free_bytes: disk_total_bytes.saturating_sub(held),
             disk_total_bytes,
             shards,
@@ -179,6 +198,17 @@ impl Traffic {
                 false => requested.start + self.rng.below(requested.end - requested.start),
             };
             load.request_samples.push(key(no));
+        }
+        let batches = (self.batch_share * load.request_samples.len() as f64) as usize;
+        let with_total = |first: &Bytes| RequestSpan {
+            first: first.clone(),
+            last: key(TOTAL),
+        };
+        if keys.contains(&TOTAL) {
+            load.request_spans = load.request_samples[..batches]
+                .iter()
+                .map(with_total)
+                .collect();
         }
         load
     }

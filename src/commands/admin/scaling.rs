@@ -1,5 +1,8 @@
 //! `catena scaling`: turns automatic splitting on and off, and shows what it finds.
 
+use std::str::FromStr;
+
+use catena_proto::split_policy::HOT_REQUESTS_PER_S_DEFAULT;
 use catena_proto::wire;
 use clap::Subcommand;
 use serde::Serialize;
@@ -24,7 +27,8 @@ Shards are never merged. A split can make the batches of clients before 0.4 fail
 without `across_shards`, so a shard that has served such batches in the last 8 days is not split.
 Declare the prefixes of their keys with `catena chain keep-together`.
 
-A hot shard is split only if a less busy node can take a part of it.
+A hot shard is split only if a less busy node can take a part of it, and few batches would then
+span shards.
 
 Examples:
   catena scaling enable
@@ -47,14 +51,34 @@ pub(crate) struct ThresholdArgs {
     /// Size above which a shard is too large [initially: 4GiB]
     #[arg(long, value_name = "SIZE", value_parser = catena_input::quantity::size)]
     shard_size_max: Option<u64>,
-    /// Reads and writes per second below which a shard is never hot [initially: 300]
+    /// Reads and writes per second from which a shard can be hot, or `auto`: from 300, but only while a
+    /// member is near its capacity [initially: auto]
     #[arg(long, value_name = "RATE")]
-    hot_requests: Option<u64>,
+    hot_requests: Option<HotRequests>,
     /// Percentage by which a hot shard's busiest node exceeds the average load [initially: 15]
     #[arg(long, value_name = "PERCENT")]
     hot_excess: Option<u64>,
     #[command(flatten)]
     change: ChangeArgs,
+}
+
+/// The value of `--hot-requests`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum HotRequests {
+    Auto,
+    PerSecond(u64),
+}
+
+impl FromStr for HotRequests {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if text == "auto" {
+            return Ok(Self::Auto);
+        }
+        let rate = text.parse().map(Self::PerSecond);
+        rate.or(Err("give a whole number of requests per second, or `auto`"))
+    }
 }
 
 /// Arguments of every change.
@@ -76,6 +100,8 @@ struct PolicyLine {
     shard_bytes_max: u64,
     hot_requests_per_s: u64,
     hot_excess_percent: u64,
+    /// True if a shard is hot only while a member is near its capacity.
+    hot_by_capacity: bool,
 }
 
 /// The JSON output of a change.
@@ -103,6 +129,8 @@ struct FindingLine<'a> {
     obstacle: Option<&'a str>,
     /// The key to split at, the hot key, or the prefix of the group.
     key: Option<JsonBytes>,
+    /// The estimated share of the requests that would span shards after a split at that key.
+    spanning_percent: Option<u32>,
     detail: &'a str,
     /// The recommended action; null if the controller will act.
     to_do: Option<&'a str>,
@@ -117,6 +145,7 @@ impl PolicyLine {
             shard_bytes_max: policy.shard_bytes_max,
             hot_requests_per_s: policy.hot_requests_per_s,
             hot_excess_percent: policy.hot_excess_percent,
+            hot_by_capacity: policy.hot_by_capacity,
         }
     }
 
@@ -126,9 +155,14 @@ impl PolicyLine {
             (true, false) => "on",
             (true, true) => "on, but paused; resume it with `catena controller resume scaling`",
         };
+        let near_capacity = if self.hot_by_capacity {
+            "that is near its capacity and "
+        } else {
+            ""
+        };
         let text = format!(
             "automatic splitting {verb} {state}\n  too large: above {}\n  hot: from {} requests/s, \
-             on a node {} % above the average load",
+             on a node {near_capacity}{} % above the average load",
             format_bytes(self.shard_bytes_max),
             self.hot_requests_per_s,
             self.hot_excess_percent
@@ -145,6 +179,7 @@ impl<'a> From<&'a wire::ScalingStatus> for ScalingLine<'a> {
             kind: &finding.kind,
             obstacle: present(&finding.obstacle),
             key: (!finding.key.is_empty()).then(|| finding.key[..].into()),
+            spanning_percent: finding.spanning_percent,
             detail: &finding.detail,
             to_do: present(&finding.to_do),
         });
@@ -179,12 +214,7 @@ pub(crate) async fn run(
         Command::Enable(args) => ("scaling enable", args.request(Some(true))),
         Command::Disable(args) => ("scaling disable", args.request(Some(false))),
         Command::Set(args) => {
-            if (args
-                .shard_size_max
-                .or(args.hot_requests)
-                .or(args.hot_excess))
-            .is_none()
-            {
+            if args.shard_size_max.or(args.hot_excess).is_none() && args.hot_requests.is_none() {
                 let help = "give --shard-size-max, --hot-requests or --hot-excess";
                 return Err(Failure::usage("scaling set", "no threshold is given", help));
             }
@@ -240,7 +270,13 @@ impl ThresholdArgs {
     fn request(self, enabled: Option<bool>) -> wire::ChangeScalingRequest {
         wire::ChangeScalingRequest {
             shard_bytes_max: self.shard_size_max,
-            hot_requests_per_s: self.hot_requests,
+            hot_requests_per_s: match self.hot_requests {
+                Some(HotRequests::PerSecond(rate)) => Some(rate),
+                // Masters before 0.5 ignore the flag.
+                Some(HotRequests::Auto) => Some(HOT_REQUESTS_PER_S_DEFAULT),
+                None => None,
+            },
+            hot_by_capacity: self.hot_requests == Some(HotRequests::Auto),
             hot_excess_percent: self.hot_excess,
             ..self.change.request(enabled)
         }

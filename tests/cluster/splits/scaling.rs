@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use catena_client::Batch;
 use catena_proto::rng::Rng;
 use catena_testkit::{http, require, wait_until};
 use serde_json::{Value, json};
@@ -68,6 +69,50 @@ fn a_large_shard_gets_advice_and_is_split_only_after_scaling_is_enabled() {
     assert_eq!(cluster.json(&["scaling", "status"])["splits_last_hour"], 1);
     let metrics = http::get(&cluster.master(1).http, "/metrics").body;
     assert!(metrics.contains("catena_master_scaling_splits_last_hour 1"));
+}
+
+#[test]
+fn a_split_avoids_the_keys_of_recent_batches_and_shows_their_share() {
+    let cluster = Cluster::start(&["--masters", "1", "--nodes", "1", "--replicas", "1"]);
+    cluster.wait_healthy();
+    let (runtime, client) = cluster.patient_client();
+    let key = |no: u32| format!("k/{no:03}");
+    let all = (0..1000).fold(Batch::new(), |batch, no| batch.put(key(no), "value"));
+    runtime.block_on(client.batch(all)).expect("a batch");
+    let dry_run =
+        |flags: &[&str]| cluster.json(&[&["chain", "split", "1", "--dry-run"], flags].concat());
+
+    wait_until("the shard is measured", || {
+        let status = cluster.status().unwrap_or(Value::Null);
+        status["chains"][0]["bytes"].as_u64() > Some(0)
+    });
+    // The median is inside every batch.
+    wait_until("the masters have sampled the batches", || {
+        for _ in 0..40 {
+            let batch = Batch::new().put(key(400), "value").put(key(900), "value");
+            runtime.block_on(client.batch(batch)).expect("a batch");
+        }
+        // The batch that wrote all keys is among the samples too.
+        let percent = dry_run(&[])["spanning_percent"].as_u64();
+        percent.is_some_and(|percent| percent < 10)
+    });
+    let chosen = dry_run(&[]);
+    assert!(chosen["key"].as_str() <= Some("k/400"), "{chosen}");
+    assert_eq!(dry_run(&["--at", "k/500"])["spanning_percent"], 100);
+}
+
+#[test]
+fn a_rate_that_an_operator_has_set_replaces_the_capacity_until_it_is_auto_again() {
+    let cluster = Cluster::start(&["--masters", "1", "--nodes", "1", "--replicas", "1"]);
+    cluster.wait_healthy();
+    let by_capacity =
+        |rate| cluster.json(&["scaling", "set", "--hot-requests", rate])["hot_by_capacity"] == true;
+    assert_eq!(["20000", "auto"].map(by_capacity), [false, true]);
+    wait_until("the level lets 300 be a choice too", || !by_capacity("300"));
+    assert!(by_capacity("auto"));
+    cluster
+        .run(&["scaling", "set", "--hot-requests", "many"])
+        .ended(2);
 }
 
 #[test]

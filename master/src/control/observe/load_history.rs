@@ -5,13 +5,14 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
+use std::iter::repeat;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, ClusterConfig};
 use catena_proto::ids::{Epoch, ShardId};
-use catena_proto::load::ShardLoad;
+use catena_proto::load::{RequestSpan, ShardLoad};
 use catena_proto::range::KeyRange;
 use catena_proto::time::Mono;
 
@@ -28,7 +29,7 @@ const READINGS_MIN: u32 = 3;
 const POOLED_SAMPLES_MAX: usize = 1_024;
 /// The time after which samples are dropped if the head has sent no new ones.
 const SAMPLES_KEPT_FOR: Duration = Duration::from_secs(30);
-/// The number of busiest shards that keep request samples, which bounds those to 16 MiB.
+/// The number of busiest shards that keep request samples, which bounds those to 48 MiB.
 const BUSIEST_SAMPLED_MAX: usize = 64;
 /// The number of largest shards that keep size samples, which bounds those to 4 MiB.
 const LARGEST_SAMPLED_MAX: usize = 1_024;
@@ -51,8 +52,12 @@ impl Weight {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RequestSamples {
     by_age: VecDeque<Bytes>,
+    /// The span of each of those requests that has several keys.
+    spans: VecDeque<Option<RequestSpan>>,
     /// The keys in order. Most shards never need them, and a hot one does in every round.
     sorted: OnceLock<Vec<Bytes>>,
+    /// The first and the last keys of the spans, each in order.
+    bounds: OnceLock<[Vec<Bytes>; 2]>,
 }
 
 impl RequestSamples {
@@ -69,18 +74,49 @@ impl RequestSamples {
         })
     }
 
-    fn add(&mut self, keys: impl IntoIterator<Item = Bytes>) {
-        self.by_age.extend(keys);
-        let surplus = self.by_age.len().saturating_sub(POOLED_SAMPLES_MAX);
-        self.by_age.drain(..surplus);
+    /// Returns the sampled key and the span of each batch with several keys.
+    pub(crate) fn batches(&self) -> impl Iterator<Item = (&Bytes, &RequestSpan)> {
+        let samples = self.by_age.iter().zip(&self.spans);
+        samples.filter_map(|(key, span)| Some((key, span.as_ref()?)))
+    }
+
+    /// Returns the first and the last keys of those batches, each in order.
+    pub(crate) fn bounds(&self) -> &[Vec<Bytes>; 2] {
+        self.bounds.get_or_init(|| {
+            let spans = self.batches().map(|(_, span)| span.clone());
+            let (mut firsts, mut lasts): (Vec<_>, Vec<_>) =
+                spans.map(|span| (span.first, span.last)).unzip();
+            firsts.sort_unstable();
+            lasts.sort_unstable();
+            [firsts, lasts]
+        })
+    }
+
+    /// Returns the number of batches that have keys on both sides of `cut`.
+    pub(crate) fn count_divided_by(&self, cut: &Bytes) -> usize {
+        let below = |keys: &Vec<Bytes>| keys.partition_point(|key| key < cut);
+        let [begun, ended] = self.bounds().each_ref().map(below);
+        begun - ended
+    }
+
+    fn add(&mut self, samples: impl IntoIterator<Item = (Bytes, Option<RequestSpan>)>) {
+        for (key, span) in samples {
+            if self.by_age.len() == POOLED_SAMPLES_MAX {
+                self.by_age.pop_front();
+                self.spans.pop_front();
+            }
+            self.by_age.push_back(key);
+            self.spans.push_back(span);
+        }
         self.sorted.take();
+        self.bounds.take();
     }
 }
 
-impl FromIterator<Bytes> for RequestSamples {
-    fn from_iter<I: IntoIterator<Item = Bytes>>(keys: I) -> Self {
+impl FromIterator<(Bytes, Option<RequestSpan>)> for RequestSamples {
+    fn from_iter<I: IntoIterator<Item = (Bytes, Option<RequestSpan>)>>(all: I) -> Self {
         let mut samples = Self::default();
-        samples.add(keys);
+        samples.add(all);
         samples
     }
 }
@@ -141,11 +177,12 @@ impl ShardHistory {
 
     /// Starts the history of `chain`, which a split has made from this shard.
     fn part(&self, chain: &ChainConfig, now: Mono) -> Self {
-        let samples = self.request_samples.by_age.iter();
-        let inside = samples.filter(|key| chain.range.contains(key));
+        let RequestSamples { by_age, spans, .. } = &self.request_samples;
+        let samples = by_age.iter().cloned().zip(spans.iter().cloned());
+        let inside = samples.filter(|(key, _)| chain.range.contains(key));
         Self {
             weight: self.weight_of(&chain.range),
-            request_samples: inside.cloned().collect(),
+            request_samples: inside.collect(),
             ..Self::new(chain, now)
         }
     }
@@ -165,16 +202,15 @@ impl ShardHistory {
             average(&mut self.weight.writes_per_s, load.writes_per_s);
             average(&mut self.weight.reads_per_s, load.reads_per_s);
         }
-        // The keys are copied, so that they do not keep their report's buffer alive.
-        let copied = |keys: &[Bytes]| -> Vec<Bytes> {
-            let inside = keys.iter().filter(|key| self.range.contains(key));
-            inside.map(|key| Bytes::copy_from_slice(key)).collect()
-        };
-        let (mut by_size, requested) = (copied(&load.size_samples), copied(&load.request_samples));
+        let mut by_size = load.size_samples.clone();
+        by_size.retain(|key| self.range.contains(key));
         if !by_size.is_empty() {
             by_size.sort();
             (self.size_samples, self.sized_at) = (by_size, now);
         }
+        let spans = load.request_spans.iter().cloned().map(Some);
+        let requested = (load.request_samples.iter().cloned()).zip(spans.chain(repeat(None)));
+        let requested = Vec::from_iter(requested.filter(|(key, _)| self.range.contains(key)));
         if !requested.is_empty() {
             self.request_samples.add(requested);
             self.sampled_at = now;

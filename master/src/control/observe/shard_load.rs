@@ -30,6 +30,17 @@ impl Observed {
         Some(total)
     }
 
+    /// Returns the highest utilization that a member of `chain` has reported, in percent.
+    pub(crate) fn utilization_percent(&self, chain: &ChainConfig) -> Option<u32> {
+        let nodes = chain
+            .members
+            .iter()
+            .filter_map(|member| self.node(member.node));
+        nodes
+            .filter_map(|seen| seen.load()?.utilization_percent)
+            .max()
+    }
+
     fn member_load(&self, chain: &ChainConfig, member: &Member) -> Option<&ShardLoad> {
         let seen = self.node(member.node)?;
         let load = seen.load()?.shard(chain.shard)?;

@@ -21,8 +21,18 @@ impl fmt::Display for Finding {
             SplitReason::TooLarge { .. } => "most of its data is in",
             SplitReason::Hot { .. } => "most of its requests are for",
         };
+        let percent = self.spanning_percent.unwrap_or_default();
         match &self.cut {
-            Ok(_) => Ok(()),
+            Ok(_) if percent == 0 => Ok(()),
+            Ok(_) => write!(
+                f,
+                "; after a split, about {percent} % of its requests would span shards"
+            ),
+            Err(Obstacle::SpanningBatches(_)) => write!(
+                f,
+                ": even at the best key, about {percent} % of its requests would span shards, which \
+                 would cost more than a split gains"
+            ),
             Err(Obstacle::SingleKey(key)) if key.len() >= SAMPLE_KEY_BYTES_MAX => {
                 write!(f, ": {share} keys that start with `{}`", printable(key))
             }
@@ -77,6 +87,9 @@ impl Finding {
             }
             Err(Obstacle::SequentialKeys) => {
                 "start the keys with something that varies, such as a hash".to_owned()
+            }
+            Err(Obstacle::SpanningBatches(_)) => {
+                "give the keys of each batch a common prefix, and a shared key a copy under each prefix".to_owned()
             }
             Err(Obstacle::NoSamples) => format!("if this lasts, run {manual}"),
             Err(Obstacle::SingleShardBatches) => format!(

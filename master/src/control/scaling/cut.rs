@@ -6,6 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use catena_proto::range::KeyRange;
 
+use super::spanning;
 use crate::control::observe::RequestSamples;
 use crate::state::KeepTogether;
 
@@ -14,6 +15,13 @@ const REQUEST_SAMPLES_MIN: usize = 256;
 /// The smallest share of a shard's requests that is worth a shard of its own. It ends the splitting
 /// around a hot key.
 const REQUEST_SHARE_MIN: f64 = 0.07;
+/// The factor by which the gain of a split for load must exceed its cost, since both are estimates.
+const GAIN_PER_COST_MIN: f64 = 2.0;
+/// The share of the time for which a split for load may leave one key locked. Queues grow quickly
+/// above it.
+const LOCKED_SHARE_MAX: f64 = 0.5;
+/// The number of other places at which a cut is tried if the nearest one separates batches.
+const ALTERNATIVES_MAX: usize = 16;
 /// The bytes of a sampled key that a split key keeps beyond the first one that tells it from the
 /// previous sample. Every client sees the bounds of shards, so they reveal no more of a user's key
 /// than an accurate split needs.
@@ -34,6 +42,9 @@ pub enum Obstacle {
     /// The shard has recently served batches that may not span shards, and that a split could make
     /// fail.
     SingleShardBatches,
+    /// Even the best key, which is this one, would make so many batches span shards that the split
+    /// would cost more than it gains.
+    SpanningBatches(Bytes),
 }
 
 impl Obstacle {
@@ -46,13 +57,16 @@ impl Obstacle {
             Self::SequentialKeys => "sequential-keys",
             Self::NoSamples => "no-samples",
             Self::SingleShardBatches => "single-shard-batches",
+            Self::SpanningBatches(_) => "spanning-batches",
         }
     }
 }
 
-/// Returns the key that best halves the data, given sorted keys that divide it into equal parts.
+/// Returns the key that best halves the data, given sorted keys that divide it into equal parts. A key
+/// that separates fewer batches wins if it leaves a quarter of the data on each side.
 pub(super) fn by_size(
     sorted: &[Bytes],
+    requests: &RequestSamples,
     range: &KeyRange,
     groups: &KeepTogether,
 ) -> Result<Bytes, Obstacle> {
@@ -61,37 +75,48 @@ pub(super) fn by_size(
     }
     let samples = Samples {
         sorted,
+        targets: &[sorted.len() / 2],
+        requests,
         range,
         groups,
     };
-    let cut = samples.nearest_cut(&[sorted.len() / 2], 1);
-    cut.ok_or_else(|| samples.obstacle())
+    let nearest = samples.nearest_cut(1).ok_or_else(|| samples.obstacle())?;
+    let cuts = samples.ranked_cuts(nearest, sorted.len().div_ceil(4));
+    Ok(cuts[0].key.clone())
 }
 
 /// Returns the key that leaves `share` of the requests on one of its sides, or as close to that as
-/// possible.
+/// possible, unless a split there would cost more than it gains.
 pub(super) fn by_requests(
     requests: &RequestSamples,
+    requests_per_s: f64,
     share: f64,
     range: &KeyRange,
     groups: &KeepTogether,
 ) -> Result<Bytes, Obstacle> {
     let sorted = sorted(requests).ok_or(Obstacle::NoSamples)?;
+    let count = |share: f64| (share * sorted.len() as f64) as usize;
     let samples = Samples {
         sorted,
+        targets: &[count(1.0 - share), count(share)],
+        requests,
         range,
         groups,
     };
-    let count = |share: f64| (share * sorted.len() as f64) as usize;
-    let cut = samples.nearest_cut(
-        &[count(1.0 - share), count(share)],
-        count(REQUEST_SHARE_MIN),
-    );
-    let cut = cut.ok_or_else(|| samples.obstacle())?;
-    match is_steady(requests.by_age(), &cut) {
-        true => Ok(cut),
-        false => Err(Obstacle::SequentialKeys),
+    let side_min = count(REQUEST_SHARE_MIN);
+    let nearest = samples.nearest_cut(side_min);
+    let cuts = samples.ranked_cuts(nearest.ok_or_else(|| samples.obstacle())?, side_min);
+    let pays = |cut: &&Cut| {
+        // The gain is the work that another chain can take over.
+        GAIN_PER_COST_MIN * cut.cost < cut.smaller as f64 / sorted.len() as f64
+            && spanning::locked_share(requests, requests_per_s, &cut.key) <= LOCKED_SHARE_MAX
+    };
+    let cut = cuts.iter().find(pays);
+    let cut = cut.ok_or_else(|| Obstacle::SpanningBatches(cuts[0].key.clone()))?;
+    if !is_steady(requests.by_age(), &cut.key) {
+        return Err(Obstacle::SequentialKeys);
     }
+    Ok(cut.key.clone())
 }
 
 /// Returns the key that gets more than half of the requests, if there is one.
@@ -123,33 +148,93 @@ fn is_steady(requests: &VecDeque<Bytes>, cut: &Bytes) -> bool {
     is_similar(older, newer) && is_similar(half - older, half - newer)
 }
 
+/// A possible split key.
+struct Cut {
+    key: Bytes,
+    /// The number of samples on its smaller side.
+    smaller: usize,
+    /// Its distance from the nearest target, as a share of the samples.
+    imbalance: f64,
+    /// See [`spanning::cost`].
+    cost: f64,
+}
+
+impl Cut {
+    /// Returns the share of the shard by which this cut is worse than an ideal one.
+    fn loss(&self) -> f64 {
+        self.imbalance + self.cost
+    }
+}
+
 /// The samples of one shard; never empty.
 struct Samples<'a> {
     sorted: &'a [Bytes],
+    /// The numbers of samples that an ideal cut has below it.
+    targets: &'a [usize],
+    requests: &'a RequestSamples,
     range: &'a KeyRange,
     groups: &'a KeepTogether,
 }
 
 impl Samples<'_> {
-    /// Returns the cut for which the number of smaller samples is closest to one of `targets`. It
-    /// divides no group, and leaves at least `side_min` samples on each side.
-    fn nearest_cut(&self, targets: &[usize], side_min: usize) -> Option<Bytes> {
+    /// Returns the cut that is closest to one of the targets.
+    fn nearest_cut(&self, side_min: usize) -> Option<Cut> {
         let (sorted, len) = (self.sorted, self.sorted.len());
-        let options = targets.iter().flat_map(|target| {
+        let gaps = self.targets.iter().flat_map(|target| {
             let run = run_of(sorted, &sorted[(*target).min(len - 1)]);
-            let gaps = [run.start, run.end].into_iter();
-            let gaps = gaps.filter(|at| (1..len).contains(at));
-            gaps.flat_map(|at| self.outside_groups(separator(&sorted[at - 1], &sorted[at])))
-                .map(move |cut| (sorted.partition_point(|it| *it < cut), *target, cut))
+            [run.start, run.end]
         });
-        let valid = options.filter(|(below, _, cut)| {
-            (*below).min(len - below) >= side_min
-                && *cut > self.range.start
-                && self.range.contains(cut)
-                && self.groups.group_of(cut).is_none()
+        let gaps = gaps.filter(|at| (1..len).contains(at));
+        let cuts = gaps.flat_map(|at| self.cuts_between(&sorted[at - 1], &sorted[at], side_min));
+        cuts.min_by(|a, b| a.imbalance.total_cmp(&b.imbalance))
+    }
+
+    /// Returns `nearest` and, if it separates the keys of batches, its best alternatives; the best first.
+    fn ranked_cuts(&self, nearest: Cut, side_min: usize) -> Vec<Cut> {
+        if nearest.cost == 0.0 {
+            return vec![nearest];
+        }
+        let [firsts, lasts] = self.requests.bounds();
+        let mut keys = Vec::from_iter(self.sorted.iter().chain(firsts).chain(lasts));
+        // The stable sort merges the three runs.
+        keys.sort();
+        keys.dedup();
+        let rated = |gap: &[&Bytes]| Some((self.rate(gap[1].clone(), side_min)?, gap[0].clone()));
+        let mut gaps = Vec::from_iter(keys.windows(2).filter_map(rated));
+        gaps.sort_by(|(a, _), (b, _)| a.loss().total_cmp(&b.loss()));
+        let mut cuts = vec![nearest];
+        for (upper, lower) in gaps.iter().take(ALTERNATIVES_MAX) {
+            cuts.extend(self.cuts_between(lower, &upper.key, side_min));
+        }
+        cuts.sort_by(|a, b| a.loss().total_cmp(&b.loss()));
+        cuts
+    }
+
+    /// Returns the cut between two keys, or those around their group.
+    fn cuts_between(&self, lower: &Bytes, upper: &Bytes, side_min: usize) -> Vec<Cut> {
+        let mut keys = self.outside_groups(separator(lower, upper));
+        keys.retain(|key| {
+            *key > self.range.start
+                && self.range.contains(key)
+                && self.groups.group_of(key).is_none()
         });
-        let best = valid.min_by_key(|(below, target, _)| below.abs_diff(*target));
-        best.map(|(_, _, cut)| cut)
+        (keys.into_iter().filter_map(|key| self.rate(key, side_min))).collect()
+    }
+
+    /// Returns the cut at `key`, if it leaves at least `side_min` samples on each side.
+    fn rate(&self, key: Bytes, side_min: usize) -> Option<Cut> {
+        let (below, len) = (
+            self.sorted.partition_point(|sample| *sample < key),
+            self.sorted.len(),
+        );
+        let distances = self.targets.iter().map(|target| below.abs_diff(*target));
+        let cut = Cut {
+            smaller: below.min(len - below),
+            imbalance: distances.min()? as f64 / len as f64,
+            cost: spanning::cost(self.requests, &key),
+            key,
+        };
+        (cut.smaller >= side_min).then_some(cut)
     }
 
     /// Returns `cut`, or the bounds of the group that it would divide.
@@ -184,11 +269,35 @@ fn separator(lower: &Bytes, upper: &Bytes) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use catena_proto::load::RequestSpan;
+
     use super::*;
 
     fn cut(keys: impl Iterator<Item = String>, share: f64) -> Result<Bytes, Obstacle> {
-        let requests = keys.map(Bytes::from).collect();
-        by_requests(&requests, share, &KeyRange::all(), &KeepTogether::default())
+        by_load(&keys.map(|key| (key.into(), None)).collect(), share, 1000.0)
+    }
+
+    fn by_load(requests: &RequestSamples, share: f64, rate: f64) -> Result<Bytes, Obstacle> {
+        by_requests(
+            requests,
+            rate,
+            share,
+            &KeyRange::all(),
+            &KeepTogether::default(),
+        )
+    }
+
+    /// Returns 1,000 requests, each with the key `k/NO` and perhaps a second one.
+    fn batches(second: impl Fn(u32) -> Option<String>) -> RequestSamples {
+        let sample = |no: u32| {
+            let key = Bytes::from(format!("k/{no:03}"));
+            let span = second(no).map(Bytes::from).map(|other| RequestSpan {
+                first: key.clone().min(other.clone()),
+                last: key.clone().max(other),
+            });
+            (key, span)
+        };
+        scattered().map(sample).collect()
     }
 
     /// Returns the numbers below 1,000 in a scattered order.
@@ -216,6 +325,71 @@ mod tests {
         assert_eq!(cut(keys(300), 0.5), Ok("cou".into()));
         let single = Obstacle::SingleKey("counter".into());
         assert_eq!(cut(keys(50), 0.5), Err(single));
+    }
+
+    #[test]
+    fn no_split_for_load_separates_many_batches_from_their_shared_key() {
+        let all = batches(|_| Some("total".into()));
+        assert!(matches!(
+            by_load(&all, 0.5, 300.0),
+            Err(Obstacle::SpanningBatches(_))
+        ));
+        // The work of a few such batches is small, but they cannot lock one key often enough.
+        let few = batches(|no| no.is_multiple_of(40).then(|| "total".into()));
+        assert!(by_load(&few, 0.5, 300.0).is_ok());
+        assert!(matches!(
+            by_load(&few, 0.5, 100_000.0),
+            Err(Obstacle::SpanningBatches(_))
+        ));
+    }
+
+    #[test]
+    fn a_shared_key_counts_in_the_middle_of_a_batch_too() {
+        let sample = |no: u32| {
+            let span = no.is_multiple_of(50).then(|| RequestSpan {
+                first: format!("a/{no}").into(),
+                last: format!("z/{no}").into(),
+            });
+            let key = if no.is_multiple_of(150) {
+                "total".to_owned()
+            } else {
+                format!("k/{no:03}")
+            };
+            (Bytes::from(key), span)
+        };
+        let requests = scattered().map(sample).collect();
+        assert!(by_load(&requests, 0.5, 1000.0).is_ok());
+        assert!(by_load(&requests, 0.5, 50_000.0).is_err());
+    }
+
+    #[test]
+    fn a_less_even_cut_wins_if_it_separates_fewer_batches() {
+        let tenants = |border: u32| {
+            batches(|no| {
+                Some(if no < border {
+                    "k/000".into()
+                } else {
+                    "k/999".to_owned()
+                })
+            })
+        };
+        assert_eq!(by_load(&tenants(350), 0.5, 1000.0), Ok("k/350".into()));
+        let sizes =
+            Vec::from_iter((1..16).map(|no| Bytes::from(format!("k/{:03}", no * 1000 / 16))));
+        let by_size = |border| {
+            by_size(
+                &sizes,
+                &tenants(border),
+                &KeyRange::all(),
+                &KeepTogether::default(),
+            )
+        };
+        assert_eq!(by_size(350), Ok("k/350".into()));
+        assert_eq!(
+            by_size(100),
+            Ok("k/251".into()),
+            "a quarter stays on each side"
+        );
     }
 
     #[test]

@@ -1,9 +1,10 @@
 //! Finds the shards that are too large or hot, and the keys at which to split them.
 //!
-//! A saturated node serves no more than it can, so an absolute rate says little. A shard is hot if
-//! a member is clearly busier than the average node, no whole shard can move off that member, and
-//! placement would move a part of this one. The part is as large as the member's excess, so two
-//! chains on six nodes become equal shares on nine without being cut finer than necessary.
+//! A rate says little, because machines differ, and a saturated node serves no more than it can. A
+//! shard is hot if a member is near its capacity and clearly busier than the average node, no whole
+//! shard can move off that member, and placement would move a part of this one. The part is as large
+//! as the member's excess, so two chains on six nodes become equal shares on nine without being cut
+//! finer than necessary.
 
 use bytes::Bytes;
 use catena_proto::config::ChainConfig;
@@ -12,6 +13,7 @@ use catena_proto::range::KeyRange;
 
 use super::batch_marks::is_marked;
 use super::cut::{self, Obstacle};
+use super::spanning;
 use crate::control::balance::{Balance, MARGIN, member_nodes, member_work};
 use crate::control::discrepancy::{Measure, SplitReason};
 use crate::control::observe::{Observed, ShardHistory, Weight};
@@ -26,6 +28,9 @@ const FINDINGS_MAX: usize = 16;
 const SPLIT_MARGIN: f64 = 1.25 * MARGIN;
 /// The smallest share of its requests that a split takes from a shard.
 const SHARE_MIN: f64 = 0.1;
+/// The utilization from which a node is near its capacity. Queues grow quickly above it, and a split
+/// and its move take a minute.
+const NEAR_CAPACITY_PERCENT: u32 = 70;
 
 /// A shard that exceeds a threshold of the scaling policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +41,28 @@ pub struct Finding {
     pub reason: SplitReason,
     /// The key to split at, or the reason why there is none.
     pub cut: Result<Bytes, Obstacle>,
+    /// The estimated share of its requests that would span shards after a split at the best key.
+    pub spanning_percent: Option<u32>,
+}
+
+/// Returns the estimate for the key that was found, if any.
+fn estimate(history: &ShardHistory, cut: &Result<Bytes, Obstacle>) -> Option<u32> {
+    match cut {
+        Ok(key) | Err(Obstacle::SpanningBatches(key)) => {
+            spanning::percent(&history.request_samples, key)
+        }
+        Err(_) => None,
+    }
+}
+
+/// Returns true if the policy lets a split for load relieve the members of `chain`.
+pub(in crate::control) fn needs_relief(
+    desired: &MasterState,
+    observed: &Observed,
+    chain: &ChainConfig,
+) -> bool {
+    !desired.scaling().is_hot_by_capacity()
+        || observed.utilization_percent(chain) >= Some(NEAR_CAPACITY_PERCENT)
 }
 
 /// Returns the shards that are too large: first those that can be split, and the largest first.
@@ -49,10 +76,12 @@ pub(super) fn too_large(desired: &MasterState, observed: &Observed) -> Vec<Findi
     let found = large.filter_map(|(shard, weight)| {
         let history = loads.shard(*shard).filter(|it| it.is_measured())?;
         let (range, bytes) = (&config.chains.get(shard)?.range, weight.bytes as u64);
-        let cut = cut::by_size(&history.size_samples, range, desired.keep_together());
+        let (requests, groups) = (&history.request_samples, desired.keep_together());
+        let cut = cut::by_size(&history.size_samples, requests, range, groups);
         let finding = Finding {
             shard: *shard,
             reason: SplitReason::TooLarge { bytes, bytes_max },
+            spanning_percent: estimate(history, &cut),
             cut: unless_marked(cut, desired, *shard),
         };
         Some((bytes, finding))
@@ -98,7 +127,8 @@ pub(super) fn hot(
     observed: &Observed,
     model: &LoadModel<'_>,
 ) -> Vec<Finding> {
-    let busy = busiest(desired, observed, model);
+    let mut busy = busiest(desired, observed, model);
+    busy.retain(|(chain, _)| needs_relief(desired, observed, chain));
     // A repair or a recent split distorts the load, and a split cannot be undone.
     if busy.is_empty() || !model.is_stable() || model.has_estimates() {
         return Vec::new();
@@ -135,6 +165,7 @@ pub(super) fn hot_keys(
                 excess_percent: 0,
             },
             cut: Err(Obstacle::SingleKey(key)),
+            spanning_percent: None,
         })
     });
     found.collect()
@@ -173,8 +204,12 @@ impl Planner<'_> {
             return None;
         }
         let share = self.share(member_work(history.weight, members.len()), excess.min(room));
-        let groups = self.desired.keep_together();
-        let cut = cut::by_requests(&history.request_samples, share, &chain.range, groups);
+        let (rate, groups) = (
+            history.weight.requests_per_s(),
+            self.desired.keep_together(),
+        );
+        let requests = &history.request_samples;
+        let cut = cut::by_requests(requests, rate, share, &chain.range, groups);
         let cut = unless_marked(cut, self.desired, chain.shard);
         if let Ok(key) = &cut {
             let (weight, after) = self.move_of_a_half(chain, history, key)?;
@@ -187,6 +222,7 @@ impl Planner<'_> {
                 node: *node,
                 excess_percent,
             },
+            spanning_percent: estimate(history, &cut),
             cut,
         })
     }

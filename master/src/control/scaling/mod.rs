@@ -7,13 +7,18 @@ mod advice;
 pub(super) mod batch_marks;
 mod cut;
 mod findings;
+mod spanning;
 
 use std::time::Duration;
 
+use bytes::Bytes;
+use catena_proto::config::ChainConfig;
+use catena_proto::ids::ShardId;
 use catena_proto::time::Mono;
 
 pub use self::cut::Obstacle;
 pub use self::findings::Finding;
+pub(super) use self::findings::needs_relief;
 use super::discrepancy::{Discrepancy, SplitReason};
 use super::limits::{
     HOT_SPLIT_AFTER, LARGE_SPLIT_AFTER, NODES_ARRIVE_WITHIN, REBALANCE_AFTER, SPLIT_BUDGETS,
@@ -41,6 +46,31 @@ pub fn scaling_findings(desired: &MasterState, observed: &Observed, now: Mono) -
         found.extend(hot.into_iter().chain(keys));
     }
     found
+}
+
+/// Returns the estimated share of the requests of `shard` that would span shards after a split at `key`.
+pub(crate) fn spanning_percent(observed: &Observed, shard: ShardId, key: &Bytes) -> Option<u32> {
+    spanning::percent(&observed.load_history().shard(shard)?.request_samples, key)
+}
+
+/// Returns a split key near the middle of `size_samples` that separates fewer batches than `key`, if
+/// there is one.
+pub(crate) fn cheaper_cut(
+    desired: &MasterState,
+    observed: &Observed,
+    chain: &ChainConfig,
+    size_samples: &[Bytes],
+    key: &Bytes,
+) -> Option<Bytes> {
+    let requests = &observed.load_history().shard(chain.shard)?.request_samples;
+    let cut = cut::by_size(
+        size_samples,
+        requests,
+        &chain.range,
+        desired.keep_together(),
+    );
+    cut.ok()
+        .filter(|cut| requests.count_divided_by(cut) < requests.count_divided_by(key))
 }
 
 /// Counts the automatic splits within `window` before `wall`.

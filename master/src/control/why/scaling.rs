@@ -5,15 +5,20 @@ use catena_proto::ids::ShardId;
 use super::{Explanation, with_age};
 use crate::control::discrepancy::{Discrepancy, Size};
 use crate::control::round::Round;
-use crate::control::scaling::{budget, delay, scaling_findings};
+use crate::control::scaling::{budget, delay, needs_relief, scaling_findings, spanning_percent};
 use crate::state::SCALING;
 
 pub(super) fn explain(round: &Round<'_>) -> Explanation {
     let policy = round.desired.scaling();
+    let near_capacity = if policy.is_hot_by_capacity() {
+        "that is near its capacity and "
+    } else {
+        ""
+    };
     let mut explanation = Explanation {
         state: format!(
             "automatic splitting is {}; a shard is too large above {}, and hot from {} requests/s \
-             on a node {} % above the average load",
+             on a node {near_capacity}{} % above the average load",
             if policy.enabled { "on" } else { "off" },
             Size(policy.shard_bytes_max),
             policy.hot_requests_per_s,
@@ -49,13 +54,19 @@ pub(super) fn add_findings(
         }
     }
     for due in round.found {
-        if !matches!(due, Discrepancy::SplitDue { shard, .. } if is_about(*shard)) {
+        let Discrepancy::SplitDue { shard, key, .. } = due else {
+            continue;
+        };
+        if !is_about(*shard) {
             continue;
         }
-        let line = match delay(round, due) {
+        let mut line = match delay(round, due) {
             Some(reason) => format!("{}: {reason}", with_age(round, due)),
             None => with_age(round, due),
         };
+        if let Some(percent) = spanning_percent(round.observed, *shard, key) {
+            line = format!("{line}; about {percent} % of its requests will then span shards");
+        }
         explanation.waits_for.push(line);
         if let Err(used_up) = budget(round) {
             Explanation::add(&mut explanation.budgets, used_up);
@@ -92,12 +103,26 @@ fn add_busiest(round: &Round<'_>, explanation: &mut Explanation) {
     let weights = round.observed.load_history().weights().iter();
     let rates = weights.map(|(shard, weight)| (weight.requests_per_s() as u64, *shard));
     let floor = round.desired.scaling().hot_requests_per_s;
-    if let Some((rate, shard)) = rates.max().filter(|(rate, _)| *rate >= floor) {
-        explanation.waits_for.push(format!(
-            "shard {shard} is the busiest, with {rate} requests/s, but no node is idle enough to \
-             take a part of it"
-        ));
-        let line = "for more throughput, start more nodes";
-        explanation.to_do.push(line.to_owned());
+    let Some((rate, shard)) = rates.max().filter(|(rate, _)| *rate >= floor) else {
+        return;
+    };
+    let busiest = format!("shard {shard} is the busiest, with {rate} requests/s");
+    let chain = round.config.chains.get(&shard);
+    if let Some(chain) = chain.filter(|chain| !needs_relief(round.desired, round.observed, chain)) {
+        explanation
+            .waits_for
+            .push(match round.observed.utilization_percent(chain) {
+                Some(percent) => {
+                    format!("{busiest}, but no member uses more than {percent} % of its capacity")
+                }
+                None => format!(
+                    "{busiest}, but its members must be upgraded to report their utilization"
+                ),
+            });
+        return;
     }
+    let line = format!("{busiest}, but no node is idle enough to take a part of it");
+    explanation.waits_for.push(line);
+    let line = "for more throughput, start more nodes";
+    explanation.to_do.push(line.to_owned());
 }

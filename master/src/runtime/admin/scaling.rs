@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use catena_proto::split_policy::HOT_REQUESTS_PER_S_DEFAULT;
 use catena_proto::wire;
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};
@@ -42,10 +43,14 @@ impl wire::scaling_server::Scaling for ScalingService {
         let request = request.into_inner();
         context.check_cluster_bytes(&request.cluster_id)?;
         context.check_leading()?;
+        let default_rate = request
+            .hot_by_capacity
+            .then_some(HOT_REQUESTS_PER_S_DEFAULT);
         let change = Change::SetScaling(ScalingChange {
             enabled: request.enabled,
             shard_bytes_max: request.shard_bytes_max,
-            hot_requests_per_s: request.hot_requests_per_s,
+            hot_requests_per_s: default_rate.or(request.hot_requests_per_s),
+            hot_by_capacity: request.hot_by_capacity,
             hot_excess_percent: request.hot_excess_percent,
         });
         let command = operator_command(&request.cause, change)?;

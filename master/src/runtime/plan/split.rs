@@ -28,6 +28,7 @@ impl HasPosition for wire::SplitShardResponse {
 /// [`check_members`].
 pub(crate) fn plan(
     state: &MasterState,
+    observed: &Observed,
     request: &wire::SplitShardRequest,
     at: WallMs,
 ) -> Result<Plan<wire::SplitShardResponse>, Status> {
@@ -39,6 +40,9 @@ pub(crate) fn plan(
         ))
     })?;
     let key = choose_key(state, &before, request)?;
+    let cheaper = control::cheaper_cut(state, observed, &before, &request.size_samples, &key);
+    let key = cheaper.unwrap_or(key);
+    let spanning_percent = control::spanning_percent(observed, shard, &key);
     let warnings = state.keep_together().group_of(&key).map(|group| {
         format!(
             "the split divides the keys with the prefix `{}`, which are kept together: a batch \
@@ -70,6 +74,7 @@ pub(crate) fn plan(
                 .map(Into::into),
             warnings: warnings.into_iter().collect(),
             position: Some(trial.position().into()),
+            spanning_percent,
         },
     })
 }

@@ -28,6 +28,7 @@ pub(crate) const fn policy(policy: &ScalingPolicy) -> wire::ScalingPolicy {
         shard_bytes_max: policy.shard_bytes_max,
         hot_requests_per_s: policy.hot_requests_per_s,
         hot_excess_percent: policy.hot_excess_percent,
+        hot_by_capacity: policy.is_hot_by_capacity(),
     }
 }
 
@@ -38,11 +39,17 @@ fn finding(state: &MasterState, finding: &Finding) -> wire::ScalingFinding {
         kind: finding.reason.kind().to_owned(),
         obstacle: obstacle.map_or("", Obstacle::kind).to_owned(),
         key: match &finding.cut {
-            Ok(key) | Err(Obstacle::SingleKey(key) | Obstacle::KeepTogether(key)) => key.clone(),
+            Ok(key)
+            | Err(
+                Obstacle::SingleKey(key)
+                | Obstacle::KeepTogether(key)
+                | Obstacle::SpanningBatches(key),
+            ) => key.clone(),
             Err(Obstacle::SequentialKeys | Obstacle::NoSamples | Obstacle::SingleShardBatches) => {
                 Bytes::new()
             }
         },
+        spanning_percent: finding.spanning_percent,
         detail: finding.to_string(),
         to_do: finding.advice(state).unwrap_or_default(),
     }

@@ -6,6 +6,7 @@
 use std::ops::RangeInclusive;
 
 use catena_proto::level::Level;
+use catena_proto::split_policy::{HOT_REQUESTS_PER_S_DEFAULT, is_hot_by_capacity};
 use serde::{Deserialize, Serialize};
 
 use crate::state::MasterState;
@@ -34,6 +35,9 @@ pub struct ScalingPolicy {
     /// The amount by which the load of a hot shard's busiest member exceeds that of the average
     /// node.
     pub hot_excess_percent: u64,
+    /// True if an operator has set `hot_requests_per_s` to its default value. Needs level 5.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_default_rate_chosen: bool,
 }
 
 impl Default for ScalingPolicy {
@@ -43,8 +47,9 @@ impl Default for ScalingPolicy {
             // A state transfer of this size takes two minutes at the default rate.
             shard_bytes_max: 4 << 30,
             // A saturated node serves no more than it can, so a high floor would keep small
-            // machines from ever growing. The excess decides.
-            hot_requests_per_s: 300,
+            // machines from ever growing. The members' utilization decides.
+            hot_requests_per_s: HOT_REQUESTS_PER_S_DEFAULT,
+            is_default_rate_chosen: false,
             // Low enough for a seventh node to get work, which leaves the others 17 % above average.
             hot_excess_percent: 15,
         }
@@ -52,6 +57,12 @@ impl Default for ScalingPolicy {
 }
 
 impl ScalingPolicy {
+    /// Returns true if a shard is hot only while a member is near its capacity.
+    #[must_use]
+    pub const fn is_hot_by_capacity(&self) -> bool {
+        is_hot_by_capacity(self.hot_requests_per_s, self.is_default_rate_chosen)
+    }
+
     pub(in crate::state) fn is_default(&self) -> bool {
         *self == Self::default()
     }
@@ -68,6 +79,9 @@ pub struct ScalingChange {
     pub hot_requests_per_s: Option<u64>,
     /// See [`ScalingPolicy::hot_excess_percent`].
     pub hot_excess_percent: Option<u64>,
+    /// True if `hot_requests_per_s` restores the default, and is not an operator's choice.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub hot_by_capacity: bool,
 }
 
 impl MasterState {
@@ -106,11 +120,17 @@ impl MasterState {
     ) -> Result<Applied, Refused> {
         self.check_scaling_level()?;
         let held = self.scaling;
+        // Older masters must reach the same state, and cannot tell this rate from the default.
+        let may_choose = self.created_config().level >= Level::RELEASE_0_5;
+        let chooses_default =
+            |rate| rate == HOT_REQUESTS_PER_S_DEFAULT && may_choose && !change.hot_by_capacity;
         let next = ScalingPolicy {
             enabled: change.enabled.unwrap_or(held.enabled),
             shard_bytes_max: change.shard_bytes_max.unwrap_or(held.shard_bytes_max),
             hot_requests_per_s: change.hot_requests_per_s.unwrap_or(held.hot_requests_per_s),
             hot_excess_percent: change.hot_excess_percent.unwrap_or(held.hot_excess_percent),
+            is_default_rate_chosen: (change.hot_requests_per_s)
+                .map_or(held.is_default_rate_chosen, chooses_default),
         };
         let (bytes, requests, excess) = (
             next.shard_bytes_max,

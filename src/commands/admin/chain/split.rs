@@ -22,7 +22,8 @@ use crate::commands::data::Encoding;
 pub(crate) struct Args {
     /// ID of the shard
     shard: u64,
-    /// First key of the new shard [default: the median by size, moved out of keep-together groups]
+    /// First key of the new shard [default: near the median by size, where it divides no keep-together
+    /// group and few batches]
     #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
     at: Option<String>,
     #[command(flatten)]
@@ -42,6 +43,8 @@ struct SplitLine {
     child: Half,
     /// True if the sizes are exact; they are estimates otherwise.
     exact: bool,
+    /// The estimated share of the requests that span both halves; null if there were too few.
+    spanning_percent: Option<u32>,
     warnings: Vec<String>,
     config_version: Option<u64>,
     /// True if the command waited until both halves served.
@@ -128,6 +131,7 @@ impl Args {
             exact: profile.is_some_and(|it| {
                 it.exact && (it.bytes == 0 || it.samples.iter().any(|sample| sample.key == key))
             }),
+            spanning_percent: response.spanning_percent,
             warnings: response.warnings,
             config_version: response.position.map(|it| it.version),
             in_force: false,
@@ -236,6 +240,10 @@ fn show(
     let halves = [&line.parent, &line.child].into_iter().zip(chains);
     let headers = ["shard", "keys", "size", "members, head first"];
     output.table(&headers, halves.map(row).collect())?;
+    if let Some(percent) = line.spanning_percent {
+        let text = format!("about {percent} % of the recent requests have keys in both halves");
+        output.line(text.as_bytes())?;
+    }
     if line.dry_run {
         output.line(b"nothing was changed")?;
     }

@@ -10,7 +10,7 @@ use catena_client::{Cause, Error, Masters, SecurityFailure};
 use catena_master::state::SCALING;
 use catena_master::state::keep_together::REDIS_DATABASES;
 use catena_proto::access::{AccessChange, AccessTable};
-use catena_proto::split_policy::SplitPolicy;
+use catena_proto::split_policy::{SplitPolicy, is_hot_by_capacity};
 use catena_proto::wire;
 
 use super::Job;
@@ -139,7 +139,9 @@ impl MetadataChanges {
             shard_bytes_max,
             hot_requests_per_s,
             hot_excess_percent,
+            is_default_rate_chosen,
         } = *policy;
+        let hot_by_capacity = is_hot_by_capacity(hot_requests_per_s, is_default_rate_chosen);
         let (masters, timeout) = (&self.masters, job.global.timeout);
         let current = masters.scaling(timeout).await?;
         // A restore never resumes a controller that this cluster's operator has paused.
@@ -152,6 +154,7 @@ impl MetadataChanges {
             shard_bytes_max,
             hot_requests_per_s,
             hot_excess_percent,
+            hot_by_capacity,
         };
         if current.policy == Some(wanted) {
             return Ok(pauses);
@@ -161,6 +164,7 @@ impl MetadataChanges {
             shard_bytes_max: Some(shard_bytes_max),
             hot_requests_per_s: Some(hot_requests_per_s),
             hot_excess_percent: Some(hot_excess_percent),
+            hot_by_capacity,
             cause: CAUSE.into(),
             ..Default::default()
         };
