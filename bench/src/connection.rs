@@ -1,6 +1,7 @@
 //! The interface between the load generator and the store under test.
 
 use std::fmt::Display;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -21,6 +22,27 @@ pub trait Connection: Clone + Send + 'static {
         &mut self,
         key: Bytes,
         value: Bytes,
+    ) -> impl Future<Output = Result<(), Self::Error>> + Send {
+        self.put(key, value)
+    }
+
+    /// Writes a key that expires. By default it stays, as in a store without TTLs.
+    fn put_with_ttl(
+        &mut self,
+        key: Bytes,
+        value: Bytes,
+        _ttl: Duration,
+    ) -> impl Future<Output = Result<(), Self::Error>> + Send {
+        self.put(key, value)
+    }
+
+    /// Writes a key and increments a counter atomically. By default it only writes the key, as in a
+    /// store without batches.
+    fn put_and_count(
+        &mut self,
+        key: Bytes,
+        value: Bytes,
+        _counter: Bytes,
     ) -> impl Future<Output = Result<(), Self::Error>> + Send {
         self.put(key, value)
     }

@@ -17,13 +17,17 @@ use crate::connection::Connection;
 use crate::inserts::Inserts;
 use crate::keys::Keys;
 use crate::meter::{Meter, OperationError, Totals, Window};
-use crate::operations::{Operation, Operations};
+use crate::operations::{Operation, Operations, moved};
 use crate::process_stats::{CpuSample, CpuUsage};
 use crate::schedule::Schedule;
 use crate::workload::Workload;
 
 /// The number of concurrent writes during [`preload`].
 pub const PRELOAD_WORKERS: usize = 256;
+/// The TTL of the keys of [`Workload::Expiring`].
+const TTL: Duration = Duration::from_secs(10);
+/// The counter of [`Workload::Orders`].
+const TOTAL: &str = "bench/total";
 /// Redraw interval of the progress bar.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -193,6 +197,20 @@ impl<C: Connection> Worker<C> {
                 Ok(()) => connection.put(keys.key(index), value.clone()).await,
                 Err(error) => Err(error),
             },
+            Operation::InsertExpiring(index) => {
+                let result =
+                    Box::pin(connection.put_with_ttl(keys.key(index), value.clone(), TTL)).await;
+                self.inserts.end(index, result.is_ok());
+                result
+            }
+            Operation::UpdateAndCount(index) => {
+                Box::pin(connection.put_and_count(keys.key(index), value.clone(), TOTAL.into()))
+                    .await
+            }
+            Operation::UpdateMoving(index) => {
+                let index = moved(index, keys.count(), self.meter.age());
+                connection.put(keys.key(index), value.clone()).await
+            }
         };
         result.map_err(|error| OperationError {
             is_unknown: C::is_unknown(&error),

@@ -173,6 +173,11 @@ impl Meter {
         }
     }
 
+    /// Returns the time since the load began, with its warm-up.
+    pub(crate) fn age(&self) -> Duration {
+        self.origin.elapsed()
+    }
+
     fn nanos(&self, now: Instant) -> u64 {
         let since = now.saturating_duration_since(self.origin);
         u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)

@@ -1,6 +1,8 @@
 //! Chooses each operation of a workload and its key. Deterministic for a given seed, except that
 //! the keys that may be read depend on when inserts complete.
 
+use std::time::Duration;
+
 use catena_proto::rng::{Rng, mix};
 
 use crate::inserts::Inserts;
@@ -13,6 +15,8 @@ const SCAN_ROWS: u64 = 100;
 /// The number of ranks that YCSB's scrambled Zipfian distribution hashes onto the keys, however
 /// many keys there are.
 const YCSB_RANKS: u64 = 10_000_000_000;
+/// The time for which [`Workload::Moving`] stays in one part of the keys, in seconds.
+const MOVES_EVERY_S: u64 = 20;
 
 /// One operation, with the index of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +31,18 @@ pub(crate) enum Operation {
     },
     /// A read and then an unconditional write, as in YCSB.
     ReadModifyWrite(u64),
+    /// Like [`Self::Insert`], for a key with a TTL.
+    InsertExpiring(u64),
+    /// A batch that also increments the key that all workers share.
+    UpdateAndCount(u64),
+    /// An update whose index is passed to [`moved`] first.
+    UpdateMoving(u64),
+}
+
+/// Maps the index of one of `count` keys into the tenth that [`Workload::Moving`] writes at this time.
+pub(crate) fn moved(index: u64, count: u64, elapsed: Duration) -> u64 {
+    let width = count.div_ceil(10);
+    (elapsed.as_secs() / MOVES_EVERY_S * width + index % width) % count
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -77,6 +93,9 @@ impl Operations {
         let rng = &mut self.rng;
         match self.workload {
             Workload::Put => Operation::Update(key),
+            Workload::Expiring => Operation::InsertExpiring(inserts.begin()),
+            Workload::Orders => Operation::UpdateAndCount(key),
+            Workload::Moving => Operation::UpdateMoving(key),
             Workload::Get | Workload::YcsbC => Operation::Read(key),
             Workload::Mix | Workload::YcsbA | Workload::YcsbF if rng.one_in(2) => {
                 Operation::Read(key)
@@ -156,6 +175,16 @@ mod tests {
     }
 
     #[test]
+    fn a_moving_load_passes_through_all_keys_and_starts_again() {
+        let bounds = |seconds| {
+            let keys = (0..100).map(|index| moved(index, 100, Duration::from_secs(seconds)));
+            (keys.clone().min(), keys.max())
+        };
+        let expected = [(0, 9), (10, 19), (90, 99), (0, 9)].map(|(a, b)| (Some(a), Some(b)));
+        assert_eq!([19, 20, 199, 200].map(bounds), expected);
+    }
+
+    #[test]
     fn each_workload_has_its_mix() {
         // Percent of reads, updates, inserts, scans and read-modify-writes.
         for (workload, expected) in [
@@ -174,8 +203,10 @@ mod tests {
             for operation in draw(workload, None, 0) {
                 counts[match operation {
                     Operation::Read(_) => 0,
-                    Operation::Update(_) => 1,
-                    Operation::Insert(_) => 2,
+                    Operation::Update(_)
+                    | Operation::UpdateAndCount(_)
+                    | Operation::UpdateMoving(_) => 1,
+                    Operation::Insert(_) | Operation::InsertExpiring(_) => 2,
                     Operation::Scan { .. } => 3,
                     Operation::ReadModifyWrite(_) => 4,
                 }] += 1;

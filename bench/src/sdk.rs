@@ -3,8 +3,10 @@
 //! Generic and async code is compiled in the crate that calls it. These entry points are neither,
 //! so the workers and the SDK's request path are compiled, and optimized, here.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use catena_client::{Client, Error, ScanRange};
+use catena_client::{Batch, Client, Error, ScanRange};
 use futures::future::LocalBoxFuture;
 use tokio::task::JoinError;
 
@@ -38,9 +40,13 @@ pub fn preload<'a>(
 pub async fn probe(mut client: Client, load: &Load) -> Result<(), Error> {
     let key = load.keys.key(0);
     match load.workload {
-        Workload::Put | Workload::Mix | Workload::YcsbA | Workload::YcsbF => {
-            Connection::put(&mut client, key, load.value.clone()).await
-        }
+        Workload::Put
+        | Workload::Mix
+        | Workload::YcsbA
+        | Workload::YcsbF
+        | Workload::Expiring
+        | Workload::Orders
+        | Workload::Moving => Connection::put(&mut client, key, load.value.clone()).await,
         Workload::Get | Workload::YcsbB | Workload::YcsbC | Workload::YcsbD => {
             Connection::get(&mut client, key).await
         }
@@ -53,6 +59,21 @@ impl Connection for Client {
 
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Error> {
         Client::put(self, key, value).await.map(drop)
+    }
+
+    async fn put_with_ttl(&mut self, key: Bytes, value: Bytes, ttl: Duration) -> Result<(), Error> {
+        let batch = Batch::new().put_with_ttl(key, value, ttl);
+        self.batch(batch).await.map(drop)
+    }
+
+    async fn put_and_count(
+        &mut self,
+        key: Bytes,
+        value: Bytes,
+        counter: Bytes,
+    ) -> Result<(), Error> {
+        let batch = Batch::new().put(key, value).increment(counter, 1);
+        self.batch(batch).await.map(drop)
     }
 
     async fn get(&mut self, key: Bytes) -> Result<(), Error> {

@@ -25,6 +25,12 @@ pub enum Workload {
     YcsbE,
     /// YCSB F: 50% reads, 50% read-modify-writes
     YcsbF,
+    /// Write ascending keys that expire after 10 s
+    Expiring,
+    /// Write a random key and increment the key bench/total, in one batch
+    Orders,
+    /// Write within a tenth of the keys, which moves to the next tenth every 20 s
+    Moving,
 }
 
 impl Workload {
@@ -42,13 +48,25 @@ impl Workload {
             Self::YcsbD => "ycsb-d",
             Self::YcsbE => "ycsb-e",
             Self::YcsbF => "ycsb-f",
+            Self::Expiring => "expiring",
+            Self::Orders => "orders",
+            Self::Moving => "moving",
         }
     }
 
     /// Returns true for YCSB's core workloads.
     #[must_use]
     pub const fn is_ycsb(self) -> bool {
-        !matches!(self, Self::Put | Self::Get | Self::Mix | Self::Scan)
+        !self.only_writes() && !matches!(self, Self::Get | Self::Mix | Self::Scan)
+    }
+
+    /// Returns true if the workload needs no preloaded keys.
+    #[must_use]
+    pub const fn only_writes(self) -> bool {
+        matches!(
+            self,
+            Self::Put | Self::Expiring | Self::Orders | Self::Moving
+        )
     }
 
     /// Returns true if the workload adds keys to the preloaded ones.

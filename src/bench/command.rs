@@ -199,7 +199,7 @@ async fn run_load(args: &Args, global: &Global) -> Result<Report, Failure> {
     let mut clients = vec![connect(args, global).await?];
     let pids = args.server_pids(&clients[0])?;
     let load = args.load();
-    if load.workload != Workload::Put && !args.no_preload {
+    if !load.workload.only_writes() && !args.no_preload {
         let result = preload(&clients, &load.keys, &load.value).await;
         let result = result.map_err(panicked)?;
         result.map_err(|error| Failure::write("preloading the keys", &error))?;
