@@ -139,10 +139,7 @@ impl InDoubt {
         let (mut prepares, mut shards) = (Vec::new(), BTreeSet::new());
         for (node, listed) in self.ask(self.timeout, call).await {
             let listed = listed.unwrap_or_default();
-            // A shard that a split has created since then has inherited its parent's prepares.
-            let is_head = |shard: &u64| {
-                *shard != self.home_shard && self.heads.get(shard).is_none_or(|head| *head == node)
-            };
+            let is_head = |shard: &u64| self.lists_as_head(node, *shard);
             prepares.extend(
                 listed
                     .prepares
@@ -182,6 +179,27 @@ impl InDoubt {
             .is_some_and(|id| self.commits.contains_key(&id))
     }
 
+    /// Returns true if the list of `node` counts for `shard`. A shard that a split has created since
+    /// the search has no known head, and has inherited its parent's prepares.
+    fn lists_as_head(&self, node: u64, shard: u64) -> bool {
+        shard != self.home_shard && self.heads.get(&shard).is_none_or(|head| *head == node)
+    }
+
+    /// Updates the shards that have yet to apply a commit, after those in `listed` have responded.
+    fn update_waiting(
+        &self,
+        waiting: &mut BTreeSet<u64>,
+        open: &[wire::OpenPrepare],
+        listed: &BTreeSet<u64>,
+    ) {
+        // A blocked chain commits the resolve that its head has logged once it serves again.
+        let is_done =
+            |part: &wire::OpenPrepare| part.is_resolved && self.blocked.contains(&part.shard_id);
+        let open = (open.iter()).filter(|part| self.is_committed(part) && !is_done(part));
+        waiting.retain(|shard| !listed.contains(shard));
+        waiting.extend(open.map(|part| part.shard_id));
+    }
+
     /// Completes the transactions that have committed.
     pub(super) async fn complete(&self, what: &str) -> Result<(), Failure> {
         let committed = self.prepares.iter().filter(|part| self.is_committed(part));
@@ -202,13 +220,7 @@ impl InDoubt {
             }
             sleep(POLL_INTERVAL).await;
             let (open, listed) = self.list().await;
-            // A blocked chain commits the resolve that its head has logged once it serves again.
-            let is_done = |part: &wire::OpenPrepare| {
-                part.is_resolved && self.blocked.contains(&part.shard_id)
-            };
-            let open = (open.iter()).filter(|part| self.is_committed(part) && !is_done(part));
-            waiting.retain(|shard| !listed.contains(shard));
-            waiting.extend(open.map(|part| part.shard_id));
+            self.update_waiting(&mut waiting, &open, &listed);
             if let Some(shard) = waiting.first().filter(|_| Instant::now() > deadline) {
                 return Err(Failure::new(
                     Exit::Unavailable,
@@ -279,5 +291,46 @@ fn named(items: impl IntoIterator<Item = impl ToString>, count: u64) -> String {
     match count.saturating_sub(first.len() as u64) {
         0 => first.join(", "),
         more => format!("{} and {more} more", first.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recovery_waits_for_a_shard_that_a_split_has_created_since_the_search() {
+        let (home, parent, child, head) = (1, 2, 3, 7);
+        let attempt = wire::AttemptId::default();
+        let found = InDoubt {
+            connector: Connector::default(),
+            timeout: Duration::ZERO,
+            cluster_id: Bytes::new(),
+            home: wire::KeySpan::default(),
+            home_shard: home,
+            nodes: Vec::new(),
+            heads: [(parent, head)].into(),
+            blocked: BTreeSet::new(),
+            prepares: Vec::new(),
+            commits: [(attempt, wire::AttemptVerdict::default())].into(),
+            unlisted_shards: BTreeSet::new(),
+            unsearched_nodes: BTreeSet::new(),
+        };
+        let counts = |shard| found.lists_as_head(head, shard);
+        assert_eq!([home, parent, child].map(counts), [false, true, true]);
+
+        let uncommitted = wire::OpenPrepare {
+            shard_id: child,
+            attempt: Some(attempt),
+            is_resolved: true,
+            ..wire::OpenPrepare::default()
+        };
+        let mut waiting = BTreeSet::from([parent]);
+        found.update_waiting(&mut waiting, &[uncommitted], &[parent, child].into());
+        assert_eq!(waiting, [child].into());
+        found.update_waiting(&mut waiting, &[], &[parent].into());
+        assert_eq!(waiting, [child].into(), "its head has not responded");
+        found.update_waiting(&mut waiting, &[], &[parent, child].into());
+        assert!(waiting.is_empty());
     }
 }
