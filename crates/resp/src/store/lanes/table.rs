@@ -296,4 +296,27 @@ mod tests {
         lanes.set_suspect(&units[3..], false);
         assert_eq!(lanes.first_job(&units, false), (4, false));
     }
+
+    #[test]
+    fn a_lane_does_not_wait_for_its_dispensable_clients() {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .expect("a runtime");
+        for (dispensable, keeps_waiting) in [(0, true), (1, false)] {
+            let lanes = Lanes::default();
+            let first = lanes.admit(&mut vec![unit("incr k")], &FIRST_SHARD, Instant::now());
+            let Admission::First(lane, _) = first else {
+                panic!("no lane has the key");
+            };
+            let slow_client = runtime.spawn(async {}).id();
+            let awaited = Awaited {
+                missing: [None, Some(slow_client)].into(),
+                dispensable,
+                _wake: oneshot::channel().0,
+            };
+            lanes.lock().awaited.insert(lane, awaited);
+            assert_eq!(admit(&lanes, "incr k", &FIRST_SHARD), None);
+            assert_eq!(lanes.lock().awaited.contains_key(&lane), keeps_waiting);
+        }
+    }
 }
