@@ -9,7 +9,7 @@ use catena_chainnode::engine::{EngineError, EngineKind, EngineOptions};
 use catena_jepsen::live::disks::{DiskFault, DiskImage, FaultyDisk};
 use catena_testkit::require;
 
-use crate::{describe, fixture};
+use crate::compat::{describe, fixture};
 
 const KINDS: [EngineKind; 2] = [EngineKind::Sled, EngineKind::Fjall];
 /// The number of crashes per engine.

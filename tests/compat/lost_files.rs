@@ -9,7 +9,7 @@ use catena_chainnode::engine::{EngineError, EngineKind, EngineOptions, PageLimit
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Seq, ShardId};
 
-use crate::fixture;
+use crate::compat::fixture;
 
 fn files(dir: &Path) -> Vec<PathBuf> {
     if !dir.is_dir() {

@@ -20,7 +20,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::fixture;
+use crate::compat::fixture;
 use crate::harness::run;
 
 /// The prefix of each release's fixtures, and the ID of their cluster.

@@ -11,8 +11,8 @@ use catena_proto::level::ProtocolRange;
 use catena_testkit::WAIT_TIMEOUT;
 use serde_json::Value;
 
+use crate::compat::{describe, fixture};
 use crate::harness::Cluster;
-use crate::{describe, fixture};
 
 fn lines_of<'a>(state: &'a str, kinds: &[&str]) -> Vec<&'a str> {
     let is_wanted = |line: &&str| kinds.iter().any(|kind| line.starts_with(kind));

@@ -1,5 +1,5 @@
 //! Node directories, backup stores and exports of the releases since catena 0.3, which
-//! `generate/one_node.py` wrote. [`crate::masters`] has the files of their masters.
+//! `generate/one_node.py` wrote. [`crate::compat::masters`] has the files of their masters.
 //!
 //! The expected rows are the JSON lines that the release's `catena scan` printed.
 
@@ -14,10 +14,10 @@ use catena_testkit::wait_until;
 use redis::Commands;
 use serde_json::{Value, json};
 
+use crate::compat::masters::assert_covers;
+use crate::compat::nodes::{entries, identity, node_config};
+use crate::compat::{describe, fixture};
 use crate::harness::{Cluster, Finished, catena, run, write};
-use crate::masters::assert_covers;
-use crate::nodes::{entries, identity, node_config};
-use crate::{describe, fixture};
 
 /// The directory of each release's fixtures, and its level.
 const RELEASES: [(&str, Level); 2] = [("0.3", Level::RELEASE_0_3), ("0.4", Level::RELEASE_0_4)];

@@ -13,11 +13,11 @@ use catena_proto::internal::transaction::TransactionRecord;
 use catena_testkit::{http, poll_until, wait_until};
 use serde_json::{Value, json};
 
-use crate::fixture;
+use crate::compat::fixture;
+use crate::compat::nodes::identity;
+use crate::compat::one_node::{ENGINES, assert_nothing_set_aside, comparable};
 use crate::harness::daemon::Daemon;
 use crate::harness::{Cluster, Finished, catena, run};
-use crate::nodes::identity;
-use crate::one_node::{ENGINES, assert_nothing_set_aside, comparable};
 
 /// The addresses in the nodes' stored config. Nodes that move at the same time do not find each
 /// other without masters.

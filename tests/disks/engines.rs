@@ -4,7 +4,7 @@ use catena_chainnode::engine::open::open;
 use catena_chainnode::engine::{EngineError, EngineKind, EngineOptions, Progress};
 use catena_proto::ids::ShardId;
 
-use crate::{can_mount, mount_after_power_cut, mount_disk};
+use crate::disks::{can_mount, mount_after_power_cut, mount_disk};
 
 const SMALL: EngineOptions = EngineOptions {
     cache_bytes: 1 << 20,

@@ -7,10 +7,10 @@ use catena_jepsen::live::disks::{SmallDisk, corruption};
 use catena_proto::rng::Rng;
 use catena_testkit::{poll_until, wait_until};
 
-use crate::can_mount;
+use crate::disks::can_mount;
 use crate::harness::contents::Contents;
+use crate::harness::wire::{Connection, Value};
 use crate::harness::{Cluster, Finished, finish};
-use crate::wire::{Connection, Value};
 
 /// Two log segments, the margin, the reserve and some 80 MiB of data.
 const DISK_BYTES: u64 = 200 << 20;

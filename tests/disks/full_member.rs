@@ -6,7 +6,7 @@ use catena_jepsen::live::disks::{SmallDisk, corruption};
 use catena_testkit::wait_until;
 use serde_json::Value;
 
-use crate::can_mount;
+use crate::disks::can_mount;
 use crate::harness::Cluster;
 use crate::harness::contents::Contents;
 

@@ -4,8 +4,8 @@ use catena_client::{Batch, Cause, Client, Error};
 use catena_testkit::wait_until;
 use tokio::runtime::Runtime;
 
-use crate::can_mount;
-use crate::full::{FOREIGN, fill_to_zero, on_small_disks};
+use crate::disks::can_mount;
+use crate::disks::full::{FOREIGN, fill_to_zero, on_small_disks};
 use crate::harness::Cluster;
 
 /// Pairs of keys whose first selects the home. The keys from `m` on are on the full disk.

@@ -3,8 +3,8 @@
 use catena_jepsen::live::disks::DiskFault;
 use catena_testkit::{http, wait_until};
 
+use crate::disks::{can_mount, mount_disk};
 use crate::harness::Cluster;
-use crate::{can_mount, mount_disk};
 
 #[test]
 #[ignore = "slow"]

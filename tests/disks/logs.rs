@@ -7,7 +7,7 @@ use catena_jepsen::live::disks::DiskFault;
 use catena_proto::ids::{Epoch, Incarnation, Origin, Seq, ShardId};
 use catena_wal::{Entry, Log, LogError, LogOptions, RealDisk};
 
-use crate::{can_mount, mount_after_power_cut, mount_disk};
+use crate::disks::{can_mount, mount_after_power_cut, mount_disk};
 
 const SHARD: ShardId = ShardId::new(1);
 /// Small sizes, so that segments are created and trimmed during the test.

@@ -10,7 +10,7 @@ use catena_jepsen::live::disks::{DiskFault, FaultyDisk, ROOM_LEFT_BYTES, SlowDis
 use catena_testkit::{require, wait_until};
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::{can_mount, mount_after_power_cut, mount_disk};
+use crate::disks::{can_mount, mount_after_power_cut, mount_disk};
 
 /// The error code of a failed disk.
 const EIO: Option<i32> = Some(5);
@@ -224,7 +224,7 @@ fn no_mount_outlives_its_handle_or_its_process() {
     let mut holder = Command::new(std::env::current_exe().expect("this program"))
         .args([
             "--exact",
-            "mounted::helper_mounts_until_killed",
+            "disks::mounted::helper_mounts_until_killed",
             "--ignored",
         ])
         .env("CATENA_TEST_DIR", dir.path())

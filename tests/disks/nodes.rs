@@ -3,7 +3,7 @@
 use catena_jepsen::live::disks::{DiskFault, FaultyDisk, corruption};
 use catena_testkit::wait_until;
 
-use crate::can_mount;
+use crate::disks::can_mount;
 use crate::harness::Cluster;
 use crate::harness::contents::Contents;
 use crate::harness::load::Load;

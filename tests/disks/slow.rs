@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use catena_jepsen::live::disks::DiskFault;
 use catena_testkit::wait_until;
 
-use crate::can_mount;
+use crate::disks::can_mount;
+use crate::disks::nodes::on_a_faulty_disk;
 use crate::harness::Cluster;
 use crate::harness::load::Load;
-use crate::nodes::on_a_faulty_disk;
 
 /// The delay added to each disk operation.
 const DISK_DELAY: Duration = Duration::from_millis(300);

@@ -16,12 +16,12 @@ use catena_testkit::{eventually, http};
 use serde_json::{Value, json};
 use tonic::Code;
 
-use crate::credentials::Credentials;
-use crate::harness::Cluster;
-use crate::port::{Port, Unary, address};
-use crate::requests::{
+use crate::etcd::port::{Port, Unary, address};
+use crate::etcd::requests::{
     compact, delete, get, grant, op, put, put_leased, span, time_to_live, txn, watch,
 };
+use crate::harness::Cluster;
+use crate::security::client::Credentials;
 
 const DENIED: &str = "etcdserver: permission denied";
 

@@ -13,10 +13,10 @@ use catena_testkit::{eventually, http, soon};
 use tonic::codegen::Service;
 use tonic::{Code, Status};
 
+use crate::etcd::port::{Port, address, revision};
+use crate::etcd::requests::{delete, get, get_at, grant, put, txn, watch};
 use crate::harness::Cluster;
 use crate::harness::nodes::memory_kib;
-use crate::port::{Port, address, revision};
-use crate::requests::{delete, get, get_at, grant, put, txn, watch};
 
 const MIB: usize = 1 << 20;
 const INVALID: Code = Code::InvalidArgument;

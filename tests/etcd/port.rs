@@ -18,9 +18,9 @@ use futures::channel::mpsc::{UnboundedSender, unbounded};
 use futures::future::BoxFuture;
 use tonic::{Code, Status, Streaming};
 
-use crate::credentials::{Authenticated, Credentials};
+use crate::etcd::requests::{get, get_at, put, txn, watch};
 use crate::harness::Cluster;
-use crate::requests::{get, get_at, put, txn, watch};
+use crate::security::client::{Authenticated, Credentials};
 
 pub(crate) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 

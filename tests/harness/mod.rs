@@ -6,9 +6,8 @@
 //! generate load from other threads.
 
 #![allow(
-    dead_code,
     clippy::disallowed_methods,
-    reason = "runtime: the harness drives processes, and each test binary uses only part of it"
+    reason = "runtime: the harness drives processes"
 )]
 
 mod command;
@@ -23,6 +22,7 @@ mod resp;
 mod sdk;
 pub(crate) mod segments;
 pub(crate) mod tools;
+pub(crate) mod wire;
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -35,10 +35,6 @@ use rustix::process::Signal;
 use serde::Deserialize;
 use serde_json::Value;
 
-#[allow(
-    unused_imports,
-    reason = "not every test binary runs commands without a cluster"
-)]
 pub(crate) use self::command::{Finished, catena, finish, run};
 pub(crate) use self::processes::{is_alive, signal};
 

@@ -2,7 +2,7 @@
 
 use clap::{Arg, Command};
 
-use crate::generated::{check, code, table};
+use crate::manual::generated::{check, code, table};
 
 fn root() -> Command {
     let mut root = catena::command();

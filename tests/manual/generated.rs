@@ -25,7 +25,7 @@ pub(crate) fn check(page: &str, sections: &[(&str, String)]) {
         .take_while(|(a, b)| a == b)
         .count();
     panic!(
-        "{page}:{} is out of date; run `UPDATE=1 cargo test --workspace --test manual`\n\
+        "{page}:{} is out of date; run `UPDATE=1 cargo test --workspace --test main manual::`\n\
          page: {}\ncode: {}",
         equal + 1,
         current.lines().nth(equal).unwrap_or_default(),

@@ -5,7 +5,7 @@ use catena_proto::{redirect, wire};
 use prost::Message;
 use prost_types::{FileDescriptorProto, FileDescriptorSet, MethodDescriptorProto};
 
-use crate::generated::{check, code, table};
+use crate::manual::generated::{check, code, table};
 
 // Field numbers in `descriptor.proto`. A comment is addressed by a path of numbers and indexes.
 const FILE_ENUM: i32 = 5;

@@ -7,8 +7,8 @@ use catena_proto::wire::{PutRequest, RequestHeader};
 use catena_testkit::{http, wait_until};
 use tonic::transport::Endpoint;
 
-use crate::generated::{check, code, table};
 use crate::harness::Cluster;
+use crate::manual::generated::{check, code, table};
 
 #[derive(Default)]
 struct Family<'a> {

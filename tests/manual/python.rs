@@ -1,6 +1,6 @@
 //! The manual's copy of the Python example. `tests/cluster/stock_grpc` runs the example.
 
-use crate::generated::check;
+use crate::manual::generated::check;
 
 const EXAMPLE: &str = include_str!("../../examples/python/quickstart.py");
 

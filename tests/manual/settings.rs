@@ -2,7 +2,7 @@
 
 use catena_proto::settings::{SETTINGS, Settings};
 
-use crate::generated::{check, code, table};
+use crate::manual::generated::{check, code, table};
 
 #[test]
 fn the_settings_reference_matches_the_code() {

@@ -1,6 +1,6 @@
 //! The manual's copies of the transaction examples. `tests/cluster` runs them.
 
-use crate::generated::check;
+use crate::manual::generated::check;
 
 const TRANSFER: &str = include_str!("../../client/examples/transactions/transfer.rs");
 const INDEX: &str = include_str!("../../client/examples/transactions/index.rs");

@@ -8,7 +8,7 @@ use catena_testkit::wait_until;
 
 use crate::harness::Cluster;
 use crate::harness::nodes::memory_kib;
-use crate::wire::{Connection, Value, encode};
+use crate::harness::wire::{Connection, Value, encode};
 
 const BUFFERED: &str = "catena_resp_buffered_bytes";
 

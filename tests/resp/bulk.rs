@@ -1,7 +1,7 @@
 //! Commands, transactions and scripts of 10,000 keys.
 
 use crate::harness::Cluster;
-use crate::wire::{Connection, Value};
+use crate::harness::wire::{Connection, Value};
 
 const KEYS: i64 = 10_000;
 

@@ -7,7 +7,7 @@ use std::thread;
 use catena_testkit::wait_until;
 
 use crate::harness::Cluster;
-use crate::wire::{Connection, Value};
+use crate::harness::wire::{Connection, Value};
 
 const INCREMENT: &str = "local n = (redis.call('get', KEYS[1]) or 0) + 1 \
     redis.call('set', KEYS[1], n) return n";

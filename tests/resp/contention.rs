@@ -10,8 +10,8 @@ use std::thread::{self, JoinHandle};
 use catena_testkit::{WAIT_TIMEOUT, wait_until};
 use rustix::process::Signal;
 
+use crate::harness::wire::{Connection, Value, encode};
 use crate::harness::{Cluster, signal};
-use crate::wire::{Connection, Value, encode};
 
 const SCRIPT: &str = "local n = (redis.call('get', KEYS[1]) or 0) + 1 \
     redis.call('set', KEYS[1], n) return n";

@@ -5,8 +5,8 @@ use std::fs;
 
 use catena_testkit::wait_until;
 
+use crate::harness::wire::{Connection, Value, encode};
 use crate::harness::{Cluster, Process};
-use crate::wire::{Connection, Value, encode};
 
 /// Returns the inodes of the sockets that a node has connected to its own gRPC port.
 fn sockets_to_itself(node: &Process) -> BTreeSet<String> {

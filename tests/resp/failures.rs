@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use catena_testkit::wait_until;
 use rustix::process::Signal;
 
+use crate::harness::wire::{Connection, Value};
 use crate::harness::{Cluster, signal};
-use crate::wire::{Connection, Value};
 
 #[test]
 fn a_key_is_gone_on_every_node_as_soon_as_its_ttl_has_passed() {

@@ -3,8 +3,8 @@
 use catena_testkit::wait_until;
 use rustix::process::Signal;
 
+use crate::harness::wire::{Connection, Value};
 use crate::harness::{Cluster, signal};
-use crate::wire::{Connection, Value};
 
 /// Returns the value of a field of `INFO ALL`, or an empty text.
 fn info(connection: &mut Connection, name: &str) -> String {

@@ -7,8 +7,8 @@ use catena_testkit::wait_until;
 use rustix::process::Signal;
 
 use crate::harness::tools::export_redis_path;
+use crate::harness::wire::{Connection, Value};
 use crate::harness::{Cluster, catena, finish, is_alive, signal};
-use crate::wire::{Connection, Value};
 
 #[test]
 #[ignore = "slow"]

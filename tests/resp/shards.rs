@@ -2,9 +2,9 @@
 
 use catena_testkit::wait_until;
 
-use crate::concurrency::beside;
+use crate::harness::wire::{Connection, Value};
 use crate::harness::{Cluster, catena};
-use crate::wire::{Connection, Value};
+use crate::resp::concurrency::beside;
 
 const SPLIT_KEYS: &[&str] = &["resp/0/m"];
 

@@ -10,8 +10,8 @@ use rustix::process::Signal;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use crate::cluster::{CLUSTER, MASTER, NODES, SecureCluster, YEAR, new_ca};
 use crate::harness::signal;
+use crate::security::cluster::{CLUSTER, MASTER, NODES, SecureCluster, YEAR, new_ca};
 
 const EXPIRY: &str = "certificate_expiry_timestamp_seconds{file=\"tls_cert\"}";
 

@@ -14,8 +14,8 @@ use catena_security::issue::{Authority, Issued, Validity};
 use catena_testkit::wait_until;
 use serde_json::Value;
 
-use crate::client::Credentials;
 use crate::harness::{Finished, catena, finish};
+use crate::security::client::Credentials;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(0x5ec);
 pub(crate) const MASTER: &str = "master/1";

@@ -4,7 +4,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use catena_testkit::wait_until;
 use serde_json::Value;
 
-use crate::cluster::{MASTER, NODES, SecureCluster};
+use crate::security::cluster::{MASTER, NODES, SecureCluster};
 
 #[test]
 fn a_monitor_logs_in_with_a_password_or_a_certificate_and_sees_the_leaders_events() {

@@ -3,8 +3,8 @@
 use catena_proto::access::Token;
 use catena_security::issue::Validity;
 
-use crate::cluster::{CLUSTER, MASTER, NODES, SecureCluster, YEAR, expired, new_ca};
 use crate::harness::{Cluster, Finished, finish};
+use crate::security::cluster::{CLUSTER, MASTER, NODES, SecureCluster, YEAR, expired, new_ca};
 
 #[track_caller]
 fn assert_fails(finished: &Finished, fragment: &str) {

@@ -7,8 +7,8 @@ use catena_proto::errors::Reason;
 use catena_proto::wire::{self, batch_change::Op, batch_condition, compare_and_swap_request};
 use tonic::Status;
 
-use crate::client::{Credentials, reason};
-use crate::cluster::{NODES, SecureCluster};
+use crate::security::client::{Credentials, reason};
+use crate::security::cluster::{NODES, SecureCluster};
 
 /// Prefixes with no grant, `read`, `write`, and both. `b/` spans two shards.
 const PREFIXES: [char; 4] = ['n', 'r', 'w', 'b'];

@@ -11,8 +11,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-use crate::cluster::{MASTER, NODES, SecureCluster};
-use crate::wire::Connection;
+use crate::harness::wire::Connection;
+use crate::security::cluster::{MASTER, NODES, SecureCluster};
 
 /// The numbers of connections that ended in the handshake, and that sent data after it.
 #[derive(Default)]

@@ -2,7 +2,7 @@
 
 use catena_testkit::wait_until;
 
-use crate::cluster::{MASTER, NODES, SecureCluster};
+use crate::security::cluster::{MASTER, NODES, SecureCluster};
 
 #[test]
 fn a_node_that_enforces_auth_is_ready_only_with_an_access_table() {

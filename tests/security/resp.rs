@@ -6,9 +6,9 @@ use std::thread;
 use catena_testkit::wait_until;
 use rustls::{ClientConnection, StreamOwned};
 
-use crate::client::Credentials;
-use crate::cluster::{MASTER, NODES, SecureCluster, YEAR, expired};
-use crate::wire::{self, Value, encode};
+use crate::harness::wire::{self, Value, encode};
+use crate::security::client::Credentials;
+use crate::security::cluster::{MASTER, NODES, SecureCluster, YEAR, expired};
 
 type Connection = wire::Connection<StreamOwned<ClientConnection, TcpStream>>;
 
@@ -130,7 +130,7 @@ fn only_valid_credentials_over_tls_log_in() {
     }
 
     // New connections get a reloaded certificate, here one of another CA that the node trusts.
-    let (ca, ca_files) = crate::cluster::new_ca(crate::cluster::CLUSTER);
+    let (ca, ca_files) = crate::security::cluster::new_ca(crate::security::cluster::CLUSTER);
     cluster.write("ca.pem", &(cluster.read("ca.pem") + &ca_files.cert_pem));
     let validity = catena_security::issue::Validity::from_now(YEAR);
     cluster.install(node, &cluster.issue_by(&ca, node, validity));

@@ -20,9 +20,9 @@ use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::{Code, Status, Streaming};
 
-use crate::client::{Credentials, HTTP2_PREFACE, reason};
-use crate::cluster::{MASTER, NODES, SecureCluster, files_below};
 use crate::harness::finish;
+use crate::security::client::{Credentials, HTTP2_PREFACE, reason};
+use crate::security::cluster::{MASTER, NODES, SecureCluster, files_below};
 
 type Watch = Streaming<wire::WatchResponse>;
 

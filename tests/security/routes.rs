@@ -18,8 +18,8 @@ use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::{Code, Status};
 
-use crate::client::{Authenticated, Credentials};
-use crate::cluster::{CLUSTER, MASTER, NODES, SecureCluster, YEAR, expired, new_ca};
+use crate::security::client::{Authenticated, Credentials};
+use crate::security::cluster::{CLUSTER, MASTER, NODES, SecureCluster, YEAR, expired, new_ca};
 
 const PAGE: &str = "docs/reference/access-rules.md";
 const REFLECTION: [&str; 2] = [
@@ -346,7 +346,7 @@ fn the_manual_lists_the_rule_of_every_route() {
     if page != expected {
         assert!(
             std::env::var_os("UPDATE").is_some(),
-            "{PAGE} is out of date; run `UPDATE=1 cargo test --workspace --test security routes::`"
+            "{PAGE} is out of date; run `UPDATE=1 cargo test --workspace --test main security::routes::`"
         );
         std::fs::write(path, expected).expect("written");
     }

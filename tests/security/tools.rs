@@ -3,8 +3,8 @@
 
 use std::process::Command;
 
-use crate::cluster::{CLUSTER, MASTER, NODES, SecureCluster};
 use crate::harness::{Finished, finish};
+use crate::security::cluster::{CLUSTER, MASTER, NODES, SecureCluster};
 use catena_testkit::require::skip;
 use catena_testkit::wait_until;
 

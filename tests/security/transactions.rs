@@ -10,8 +10,8 @@ use catena_proto::wire;
 use catena_testkit::{WAIT_TIMEOUT, wait_until};
 use tokio::time::Instant;
 
-use crate::client::reason;
-use crate::cluster::{NODES, SecureCluster};
+use crate::security::client::reason;
+use crate::security::cluster::{NODES, SecureCluster};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn transactions_and_consistent_scans_need_the_grants_on_every_key_and_range() {

@@ -5,8 +5,8 @@ use std::io::{ErrorKind, Read, Write};
 use catena_proto::wire;
 use catena_testkit::wait_until;
 
-use crate::client::{HTTP2_PREFACE, socket};
-use crate::cluster::{MASTER, NODES, SecureCluster};
+use crate::security::client::{HTTP2_PREFACE, socket};
+use crate::security::cluster::{MASTER, NODES, SecureCluster};
 
 const OPEN: &str = "unauthenticated_connections";
 
@@ -100,7 +100,10 @@ fn a_failed_probe_gives_its_reason_only_to_an_authenticated_caller() {
     cluster.spawn(NODES[0]);
     let http = cluster.http(NODES[0]);
     let unavailable = (503, "unavailable\n".to_owned());
-    for stranger in [cluster.anonymous(), crate::client::Credentials::default()] {
+    for stranger in [
+        cluster.anonymous(),
+        crate::security::client::Credentials::default(),
+    ] {
         assert_eq!(
             stranger.http("GET", &http, "/livez"),
             (200, "ok\n".to_owned())

@@ -8,7 +8,7 @@ use catena_testkit::wait_until;
 use serde_json::Value;
 
 use super::contract::Location;
-use super::harness::{Cluster, Finished, catena, finish};
+use crate::harness::{Cluster, Finished, catena, finish};
 
 pub(super) const OFTEN: [&str; 4] = ["--backup-interval", "300ms", "--backup-full-interval", "3s"];
 

@@ -4,8 +4,8 @@ use axum::http::StatusCode;
 
 use super::backups::{backup, contents, directory, fill, instant, start, wait_restorable};
 use super::contract::Location;
-use super::harness::Cluster;
 use super::s3::S3Server;
+use crate::harness::Cluster;
 
 #[test]
 #[ignore = "slow"]

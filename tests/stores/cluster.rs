@@ -4,8 +4,8 @@
 use catena_proto::config::ConfigPosition;
 use catena_testkit::wait_until;
 
-use super::harness::Cluster;
 use super::s3::S3Server;
+use crate::harness::Cluster;
 
 /// Counts the configs that a node has loaded from a snapshot store, across all its restarts.
 fn configs_from_a_store(cluster: &Cluster, id: u64) -> usize {

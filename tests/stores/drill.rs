@@ -8,9 +8,9 @@ use catena_testkit::wait_until;
 
 use super::backups::{OFTEN, backup, contents, directory, instant, start, wait_restorable};
 use super::contract::Location;
-use super::harness::load::Load;
-use super::harness::{self, Cluster};
 use super::s3::S3Server;
+use crate::harness::load::Load;
+use crate::harness::{self, Cluster};
 
 fn drill(store: &Location) {
     let mut old = start(store, &[&["--split-keys", "load/l,m"], &OFTEN[..]].concat());

@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 use super::backups::{
     backup, backup_status, contents, directory, fill, instant, start, wait_restorable,
 };
-use super::harness::Cluster;
-use super::harness::load::Load;
 use super::s3::S3Server;
+use crate::harness::Cluster;
+use crate::harness::load::Load;
 
 fn has_alarm(cluster: &Cluster, name: &str, fragment: &str) -> bool {
     let status = cluster.status().unwrap_or_default();
@@ -149,10 +149,10 @@ fn status_shows_a_lost_copy_a_lost_directory_and_a_tail_without_a_store() {
     let flags = command.iter().enumerate().filter(|(at, word)| {
         !word.starts_with("--backup-") && !command[at.saturating_sub(1)].starts_with("--backup-")
     });
-    let mut without_store = super::harness::catena();
+    let mut without_store = crate::harness::catena();
     without_store.args(flags.skip(1).map(|(_, word)| word));
     let _node =
-        super::harness::daemon::Daemon::start(&mut without_store, scratch.path().join("log"));
+        crate::harness::daemon::Daemon::start(&mut without_store, scratch.path().join("log"));
     wait_until("the status names the tail", || {
         let status = backup_status(&cluster);
         status["state"] == "incomplete" && status["why"].to_string().contains("has no backup_store")

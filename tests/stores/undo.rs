@@ -7,8 +7,8 @@ use catena_testkit::{require, wait_until};
 use serde_json::{Value, json};
 
 use super::backups::{OFTEN, backup, contents, directory, fill, instant, start, wait_restorable};
-use super::harness::daemon::Daemon;
-use super::harness::{self, Cluster, Finished, catena, finish};
+use crate::harness::daemon::Daemon;
+use crate::harness::{self, Cluster, Finished, catena, finish};
 
 const SMALL: [&str; 6] = [
     "--masters",

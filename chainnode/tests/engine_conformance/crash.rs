@@ -11,7 +11,7 @@ use catena_proto::config::KeyRange;
 use catena_proto::rng::mix;
 use tempfile::TempDir;
 
-use crate::fixtures::{
+use crate::engine_conformance::fixtures::{
     EVERYTHING, QUIET, SHARD, batch, has_disk, key, new_engine, new_engine_with, page_of, progress,
     put, row, try_open,
 };
@@ -135,7 +135,7 @@ pub(crate) fn a_killed_process_keeps_a_prefix(kind: EngineKind) {
         let mut writer = Command::new(std::env::current_exe().expect("this program"))
             .args([
                 "--exact",
-                "helper_writes_until_killed",
+                "engine_conformance::helper_writes_until_killed",
                 "--ignored",
                 "--nocapture",
             ])

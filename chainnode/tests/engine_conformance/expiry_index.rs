@@ -4,7 +4,7 @@ use bytes::Bytes;
 use catena_chainnode::engine::{EngineKind, RowChange, StoredRow};
 use catena_proto::ids::{LogTime, Seq};
 
-use crate::fixtures::{SHARD, batch, delete, key, new_engine, put};
+use crate::engine_conformance::fixtures::{SHARD, batch, delete, key, new_engine, put};
 
 /// Returns the change that writes a row with this deadline.
 pub(crate) fn put_expiring(key: &Bytes, seq: u64, expires: u64) -> RowChange {

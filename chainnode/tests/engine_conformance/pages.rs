@@ -5,7 +5,7 @@ use catena_chainnode::engine::{EngineKind, PageLimit, Progress};
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::ids::ShardId;
 
-use crate::fixtures::{
+use crate::engine_conformance::fixtures::{
     EVERYTHING, QUIET, SHARD, batch, delete, key, new_engine, new_engine_with, page_of, put, range,
     row,
 };
@@ -91,7 +91,7 @@ pub(crate) fn a_long_range_is_wiped_and_its_neighbours_stay(kind: EngineKind) {
     assert_eq!(view.progress(SHARD).expect("progress"), Progress::default());
     assert_eq!(
         view.progress(other).expect("progress"),
-        crate::fixtures::progress(4)
+        crate::engine_conformance::fixtures::progress(4)
     );
 }
 

@@ -6,7 +6,9 @@ use catena_chainnode::engine::{Engine, EngineKind, PageLimit, Progress, RowChang
 use catena_proto::config::KeyRange;
 use catena_proto::ids::Seq;
 
-use crate::fixtures::{EVERYTHING, QUIET, SHARD, batch, has_disk, key, new_engine_with, range};
+use crate::engine_conformance::fixtures::{
+    EVERYTHING, QUIET, SHARD, batch, has_disk, key, new_engine_with, range,
+};
 
 /// The size of a row besides its value: a key of `key()`, and the overhead that the manual states.
 const ROW_BYTES: u64 = 10 + 24;

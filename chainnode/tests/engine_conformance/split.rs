@@ -14,9 +14,9 @@ use catena_proto::ids::{LogTime, RequestNo, Seq, SessionId, ShardId, SlotNo};
 use catena_proto::op::Outcome;
 use tempfile::TempDir;
 
-use crate::crash::copy_of;
-use crate::expiry_index::put_expiring;
-use crate::fixtures::{
+use crate::engine_conformance::crash::copy_of;
+use crate::engine_conformance::expiry_index::put_expiring;
+use crate::engine_conformance::fixtures::{
     QUIET, SHARD, batch, has_disk, key, new_engine_with, progress, put, try_open,
 };
 

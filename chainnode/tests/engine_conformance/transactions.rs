@@ -7,7 +7,9 @@ use catena_proto::internal::transaction::{
     AttemptId, Branch, Decision, LogPosition, OpenRecord, TransactionRecord,
 };
 
-use crate::fixtures::{SHARD, batch, has_disk, new_engine, progress, range, try_open};
+use crate::engine_conformance::fixtures::{
+    SHARD, batch, has_disk, new_engine, progress, range, try_open,
+};
 
 const CHILD: ShardId = ShardId::new(2);
 

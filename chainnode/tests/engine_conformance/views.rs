@@ -7,7 +7,7 @@ use catena_chainnode::engine::{EngineKind, EngineOptions, View};
 use catena_proto::config::KeyRange;
 use catena_proto::ids::Seq;
 
-use crate::fixtures::{
+use crate::engine_conformance::fixtures::{
     EVERYTHING, SHARD, SMALL, batch, delete, key, new_engine, new_engine_with, progress, put,
 };
 

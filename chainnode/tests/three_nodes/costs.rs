@@ -13,8 +13,8 @@ use catena_proto::ids::Epoch;
 use catena_proto::wire;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::cluster::{Cluster, SHARD, channel};
-use crate::short_scans::scan_from;
+use crate::three_nodes::cluster::{Cluster, SHARD, channel};
+use crate::three_nodes::short_scans::scan_from;
 
 const KEY: Bytes = Bytes::from_static(b"key");
 /// A key that the puts of `KEY` push out of the overlay.

@@ -10,7 +10,7 @@ use catena_proto::ids::{Epoch, ShardId};
 use catena_testkit::eventually;
 use catena_transport::PipeHandler;
 
-use crate::cluster::{Cluster, SHARD};
+use crate::three_nodes::cluster::{Cluster, SHARD};
 
 const KEYS: usize = 16;
 

@@ -12,7 +12,7 @@ use catena_proto::limits::SCANS_PER_NODE_MAX;
 use catena_proto::op::WriteOp;
 use catena_testkit::eventually_some;
 
-use crate::cluster::{Cluster, Pipe, write};
+use crate::three_nodes::cluster::{Cluster, Pipe, write};
 
 pub(crate) fn scan_from(start: &str, limit: u64) -> ScanCall {
     ScanCall {

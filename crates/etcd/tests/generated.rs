@@ -1,6 +1,6 @@
 //! Generates `generated/` from `proto/etcd.proto`, and fails if the checked-in copy differs.
 //!
-//! After a change to that file, run `UPDATE=1 cargo test --workspace --test generated`.
+//! After a change to that file, run `UPDATE=1 cargo test --workspace generated::`.
 
 #![allow(
     clippy::disallowed_methods,
@@ -37,7 +37,7 @@ fn the_generated_code_matches_the_proto_file() -> Result<(), Box<dyn Error>> {
         assert!(
             std::env::var_os("UPDATE").is_some(),
             "crates/etcd/generated/{name} is out of date; run \
-             `UPDATE=1 cargo test --workspace --test generated`"
+             `UPDATE=1 cargo test --workspace generated::`"
         );
         fs::write(checked_in, expected)?;
     }

@@ -6,13 +6,14 @@
 
 use std::path::Path;
 
-/// Replays every file in `dir`, and fails the test with the first differing line of each.
+/// Replays every transcript in `dir`, and fails the test with the first differing line of each.
 #[track_caller]
 pub fn check(dir: &Path, play: impl Fn(&str) -> Result<String, String>) {
     let update = std::env::var_os("UPDATE").is_some();
     let mut files: Vec<_> = std::fs::read_dir(dir)
         .expect("the scenario directory")
         .map(|e| e.expect("an entry").path())
+        .filter(|path| !path.ends_with("mod.rs"))
         .collect();
     files.sort();
     assert!(!files.is_empty(), "no scenarios found");

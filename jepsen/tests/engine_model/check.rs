@@ -7,7 +7,7 @@ use catena_chainnode::engine::{Engine, EngineError, ExpiredKeys, PageLimit, Stor
 use catena_proto::config::KeyRange;
 use catena_proto::ids::LogTime;
 
-use crate::model::{Model, SHARDS, Shard, State};
+use crate::engine_model::model::{Model, SHARDS, Shard, State};
 
 /// The outcome of a check or a step.
 pub(crate) type Checked<T = ()> = Result<T, String>;

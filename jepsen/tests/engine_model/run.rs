@@ -17,9 +17,11 @@ use catena_proto::ids::LogTime;
 use catena_proto::rng::Rng;
 use tempfile::TempDir;
 
-use crate::check::{self, Checked, ok};
-use crate::model::{Model, Mutation, Shard, State};
-use crate::workload::{self, Crash, KEYS, Keys, RngExt, Step, TIME_PER_SEQ, Workload, key};
+use crate::engine_model::check::{self, Checked, ok};
+use crate::engine_model::model::{Model, Mutation, Shard, State};
+use crate::engine_model::workload::{
+    self, Crash, KEYS, Keys, RngExt, Step, TIME_PER_SEQ, Workload, key,
+};
 
 /// The maximum number of engine views (snapshots) that are held open at a time.
 const VIEWS_MAX: usize = 3;

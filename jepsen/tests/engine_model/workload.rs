@@ -23,7 +23,7 @@ use catena_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use catena_proto::op::Outcome;
 use catena_proto::rng::Rng;
 
-use crate::model::{SHARDS, Shard};
+use crate::engine_model::model::{SHARDS, Shard};
 
 /// The minimum number of steps that each seed generates.
 const STEPS: usize = 160;

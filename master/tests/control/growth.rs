@@ -10,8 +10,8 @@ use catena_proto::rng::Rng;
 use catena_testkit::require::is_long_run;
 use proptest::prelude::*;
 
-use crate::traffic::KEYS;
-use crate::world::World;
+use crate::control::traffic::KEYS;
+use crate::control::world::World;
 
 /// The actions with which the controllers split a shard or begin to rebalance.
 const STEPS: &[&str] = &["split", "move-member", "order"];

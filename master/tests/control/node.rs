@@ -11,7 +11,7 @@ use catena_proto::report::{
 };
 use catena_proto::shared_map::SharedMap;
 
-use crate::world::{PushBehavior, Space};
+use crate::control::world::{PushBehavior, Space};
 
 /// A node receives only so many state transfers at once; here those of the first shards.
 const TRANSFERS_MAX: u64 = 4;

@@ -12,8 +12,8 @@ use catena_proto::report::{LinkReport, NodeOpen, PeerLatency, ReplicaReport, Rep
 use catena_proto::time::Mono;
 use proptest::prelude::*;
 
-use crate::rules::Rules;
-use crate::world::{PushBehavior, Space, World};
+use crate::control::rules::Rules;
+use crate::control::world::{PushBehavior, Space, World};
 
 #[derive(Clone, Debug)]
 enum Fault {

@@ -13,7 +13,7 @@ use catena_proto::level::Level;
 use catena_proto::report::NodeOpen;
 use catena_proto::time::Mono;
 
-use crate::world::World;
+use crate::control::world::World;
 
 const SHARD: ShardId = ShardId::new(1);
 /// The generation that the restored masters promise to exceed.

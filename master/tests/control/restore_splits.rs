@@ -10,8 +10,8 @@ use catena_proto::range::printable;
 use catena_proto::report::NodeFrame;
 use catena_proto::wire;
 
-use crate::restore::Restored;
-use crate::world::World;
+use crate::control::restore::Restored;
+use crate::control::world::World;
 
 /// Restored masters of three nodes, and the configs before and after the splits that they missed.
 fn restored_before(splits: &[(u64, &str)]) -> (Restored, ClusterConfig, ClusterConfig) {

@@ -31,7 +31,7 @@ use catena_master::state::{Change, DesiredNodeState};
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::level::Level;
 
-use crate::world::{PushBehavior, Space, World};
+use crate::control::world::{PushBehavior, Space, World};
 
 pub(crate) fn play(text: &str) -> Result<String, String> {
     let mut out = String::new();
@@ -196,7 +196,7 @@ fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
         }),
         ["stalls", n, ms, every] => world.stall_disk(node(n)?, number(ms)?, number(every)? * 1_000),
         ["touch"] => world.touch(),
-        _ => return crate::script_load::perform(world, words),
+        _ => return crate::control::script_load::perform(world, words),
     }
     Ok(())
 }

@@ -11,9 +11,9 @@ use catena_master::state::{Change, ScalingChange};
 use catena_proto::ids::NodeId;
 use catena_proto::split_policy::HOT_REQUESTS_PER_S_DEFAULT;
 
-use crate::script::number;
-use crate::traffic::Traffic;
-use crate::world::World;
+use crate::control::script::number;
+use crate::control::traffic::Traffic;
+use crate::control::world::World;
 
 pub(crate) fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
     match words {

@@ -5,7 +5,7 @@ use catena_master::state::{Change, ScalingChange};
 use catena_proto::ids::ShardId;
 use catena_proto::level::Level;
 
-use crate::world::World;
+use crate::control::world::World;
 
 const SHARD: ShardId = ShardId::new(1);
 const DAY_MS: i64 = 24 * 60 * 60 * 1000;

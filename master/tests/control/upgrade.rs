@@ -6,7 +6,7 @@ use catena_proto::config::Settings;
 use catena_proto::ids::{ClusterId, NodeId};
 use catena_proto::level::Level;
 
-use crate::world::World;
+use crate::control::world::World;
 
 const OLD: Level = Level::RELEASE_0_1;
 const NEW: Level = Level::RELEASE_0_2;

@@ -25,10 +25,10 @@ use catena_proto::report::{
 use catena_proto::shared_map::SharedMap;
 use catena_proto::time::Mono;
 
-use crate::node::{LINK_SILENCE, Node};
-use crate::outbox::Outbox;
-use crate::rules::{Rules, may_delete};
-use crate::traffic::Traffic;
+use crate::control::node::{LINK_SILENCE, Node};
+use crate::control::outbox::Outbox;
+use crate::control::rules::{Rules, may_delete};
+use crate::control::traffic::Traffic;
 
 /// One step of time, in milliseconds.
 pub(crate) const STEP_MS: u64 = 100;

@@ -7,7 +7,7 @@ use catena_testkit::soon;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use crate::harness::{Masters, create, master, note, subjects};
+use crate::raft::harness::{Masters, create, master, note, subjects};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]

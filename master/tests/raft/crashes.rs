@@ -11,7 +11,7 @@ use catena_testkit::soon;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::{CommittedLeaderId, EntryPayload, RaftLogReader, RaftSnapshotBuilder};
 
-use crate::harness::{CLUSTER, Masters, create, master, note, subjects};
+use crate::raft::harness::{CLUSTER, Masters, create, master, note, subjects};
 
 /// The last entry of the snapshot that is installed.
 const SNAPSHOT_INDEX: u64 = 40;

@@ -3,7 +3,7 @@
 use catena_master::raft::{InitMode, RaftHandle, StartError};
 use catena_proto::ids::ClusterId;
 
-use crate::harness::{Masters, master, note};
+use crate::raft::harness::{Masters, master, note};
 
 async fn refused(
     masters: &Masters,

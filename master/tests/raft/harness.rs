@@ -18,8 +18,8 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tonic::transport::server::TcpIncoming;
 
-use crate::older_release::Release;
-use crate::relay::Relay;
+use crate::raft::older_release::Release;
+use crate::raft::relay::Relay;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(0xca7e);
 

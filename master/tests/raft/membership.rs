@@ -7,7 +7,7 @@ use catena_proto::ids::MasterId;
 use catena_testkit::{eventually, ports, soon};
 use tokio::net::TcpListener;
 
-use crate::harness::{Masters, create, master, note, subjects};
+use crate::raft::harness::{Masters, create, master, note, subjects};
 
 /// Submits a change to the current leader until it succeeds.
 async fn change(masters: &Masters, change: MembershipChange) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use catena_master::raft::Timing;
 use catena_testkit::eventually;
 
-use crate::harness::{Masters, create, master, note};
+use crate::raft::harness::{Masters, create, master, note};
 
 /// Elects a leader, commits, loses the leader, commits again, and takes the old leader back.
 async fn fails_over(rtt: Duration, timing: Timing) {

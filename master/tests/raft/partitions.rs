@@ -10,8 +10,8 @@ use catena_master::raft::Timing;
 use catena_proto::ids::MasterId;
 use catena_testkit::{eventually, require, soon};
 
-use crate::harness::{Masters, create, master, note, subjects};
-use crate::relay::Failure;
+use crate::raft::harness::{Masters, create, master, note, subjects};
+use crate::raft::relay::Failure;
 
 /// A period in which every master without a leader campaigns at least twice.
 const TWO_CAMPAIGNS: Duration = Duration::from_secs(2);

@@ -13,7 +13,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep_until};
 
-use crate::harness::{CLUSTER, master};
+use crate::raft::harness::{CLUSTER, master};
 
 /// The way in which a connection fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use catena_proto::wire::raft_client::RaftClient;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::harness::{CLUSTER, Masters, master};
+use crate::raft::harness::{CLUSTER, Masters, master};
 
 fn client_of(addr: &str) -> RaftClient<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).expect("an address");
@@ -113,14 +113,14 @@ async fn a_corrupt_snapshot_is_refused_and_raft_continues() {
         Reason::Invalid,
         "{torn}"
     );
-    masters.propose(&crate::harness::note("one")).await;
+    masters.propose(&crate::raft::harness::note("one")).await;
     masters.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_master_of_an_older_release_is_rejected_once_the_level_has_risen() {
     let mut masters = Masters::start(1).await;
-    masters.propose(&crate::harness::create()).await;
+    masters.propose(&crate::raft::harness::create()).await;
     let addr = masters.config(master(1), None).addr;
     let dir = Bytes::copy_from_slice(&masters.raft(master(1)).disk_id().to_bytes());
     let mut client = client_of(&addr);
@@ -136,7 +136,7 @@ async fn a_master_of_an_older_release_is_rejected_once_the_level_has_risen() {
     let before = client.vote(request()).await.expect_err("no vote");
     assert!(before.message().contains("cannot parse"), "{before}");
     masters
-        .propose(&crate::harness::raise(Level::RELEASE_0_2))
+        .propose(&crate::raft::harness::raise(Level::RELEASE_0_2))
         .await;
     let after = client.vote(request()).await.expect_err("refused");
     assert!(after.message().contains("upgrade master 2"), "{after}");

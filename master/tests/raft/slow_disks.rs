@@ -7,7 +7,7 @@ use catena_proto::ids::MasterId;
 use catena_testkit::{eventually, eventually_some, require};
 use futures::future::join_all;
 
-use crate::harness::{Masters, create, master, note};
+use crate::raft::harness::{Masters, create, master, note};
 
 /// A delay that outlasts every test.
 const HUNG: Duration = Duration::from_secs(3600);

@@ -14,7 +14,7 @@ use openraft::testing::{StoreBuilder, Suite};
 use openraft::{CommittedLeaderId, EntryPayload, RaftLogId, RaftLogReader, RaftSnapshotBuilder};
 use tempfile::TempDir;
 
-use crate::harness::{CLUSTER, create, master, note, subjects};
+use crate::raft::harness::{CLUSTER, create, master, note, subjects};
 
 const OPTIONS: LogOptions = LogOptions {
     log_id: 7,

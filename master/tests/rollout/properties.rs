@@ -5,7 +5,7 @@ use catena_master::state::rollout::RolloutPlan;
 use catena_proto::ids::NodeId;
 use proptest::prelude::*;
 
-use crate::world::{Regression, World};
+use crate::rollout::world::{Regression, World};
 
 /// A random fault: its kind, and a number that selects the node and duration.
 type Draw = (u8, u64);

@@ -22,7 +22,7 @@ use catena_master::state::Change;
 use catena_master::state::rollout::{RolloutPlan, RolloutStep};
 use catena_proto::ids::NodeId;
 
-use crate::world::{Regression, World};
+use crate::rollout::world::{Regression, World};
 
 pub(crate) fn play(text: &str) -> Result<String, String> {
     let mut out = String::new();

@@ -7,7 +7,7 @@ use catena_proto::access::{AccessChange, AccessTable, AccessVersion, Digest, Nam
 use catena_proto::ids::NodeId;
 use catena_proto::time::Mono;
 
-use crate::script::Script;
+use crate::state::script::Script;
 
 fn name(text: &str) -> Result<Name, String> {
     text.parse().map_err(|_| format!("`{text}` is not a name"))

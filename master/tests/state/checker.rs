@@ -57,7 +57,7 @@ impl CheckedState {
             Applied::Refused(_) => assert_eq!(before, self.state, "a refusal leaves no trace"),
         }
         assert_events_are_logged(&before, &self.state, &command);
-        crate::split::assert_split_rules(&before, &self.state);
+        crate::state::split::assert_split_rules(&before, &self.state);
         for (shard, record) in self.state.shards() {
             let after = chain(&self.state, *shard).expect("a record has a chain");
             if let Some(held) = chain(&before, *shard) {

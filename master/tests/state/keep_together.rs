@@ -6,7 +6,7 @@ use catena_master::state::{KeepTogether, MasterState};
 use catena_proto::range::KeyRange;
 use proptest::prelude::*;
 
-use crate::script::Script;
+use crate::state::script::Script;
 
 fn script_with(patterns: impl IntoIterator<Item = String>) -> Script {
     let mut script = Script::new();

@@ -9,8 +9,8 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
-use crate::checker::chain;
-use crate::script::Script;
+use crate::state::checker::chain;
+use crate::state::script::Script;
 
 /// The random input for one command: its kind and two parameters.
 type Draw = (u8, u8, u8);

@@ -2,7 +2,7 @@
 
 use catena_master::state::{Applied, MasterState};
 
-use crate::script::Script;
+use crate::state::script::Script;
 
 fn outcomes(lines: &[&str]) -> Vec<String> {
     let mut script = Script::new();

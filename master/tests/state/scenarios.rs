@@ -1,12 +1,12 @@
 //! Golden transcripts: each file in `scenarios/` lists commands with their complete output.
 //!
-//! `UPDATE=1 cargo test --workspace --test state` rewrites them. Review the diff.
+//! `UPDATE=1 cargo test --workspace --test main state::` rewrites them. Review the diff.
 
 use std::path::Path;
 
 use catena_testkit::transcripts;
 
-use crate::script::Script;
+use crate::state::script::Script;
 
 #[test]
 fn every_scenario_matches_its_transcript() {

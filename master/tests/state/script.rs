@@ -19,9 +19,9 @@ use catena_proto::ids::{
 
 use catena_proto::level::Level;
 
-use crate::access;
-use crate::checker::{CheckedState, chain};
-use crate::split;
+use crate::state::access;
+use crate::state::checker::{CheckedState, chain};
+use crate::state::split;
 
 /// A script interpreter over a checked state.
 pub(crate) struct Script {

@@ -11,8 +11,8 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
-use crate::checker::chain;
-use crate::script::Script;
+use crate::state::checker::chain;
+use crate::state::script::Script;
 
 /// Parses `split SHARD KEY [EPOCH]`, `keep PATTERN` or `unkeep PATTERN`.
 pub(crate) fn change(state: &MasterState, verb: &str, words: &[&str]) -> Result<Change, String> {

@@ -8,8 +8,8 @@ use catena_master::state::{Applied, Change, Controller, StepContext, next_chain_
 use catena_proto::config::ChainPhase;
 use catena_proto::ids::{NodeId, ShardId};
 
-use crate::checker::chain;
-use crate::script::{Script, format_refusal};
+use crate::state::checker::chain;
+use crate::state::script::{Script, format_refusal};
 
 const SHARD: ShardId = ShardId::new(1);
 /// The longest chain in the table; longer ones show nothing new.

@@ -6,8 +6,8 @@ use catena_proto::report::Report;
 use catena_proto::wire;
 use proptest::prelude::*;
 
-use crate::round_trip;
-use crate::strategies::{cluster, cluster_config, delta_item, position, report};
+use crate::conversion::round_trip;
+use crate::conversion::strategies::{cluster, cluster_config, delta_item, position, report};
 
 proptest! {
     #[test]

@@ -12,7 +12,7 @@ use catena_proto::wire;
 use proptest::prelude::*;
 use prost::Message;
 
-use crate::strategies::{bytes, call, cluster_config, response};
+use crate::conversion::strategies::{bytes, call, cluster_config, response};
 
 proptest! {
     #[test]

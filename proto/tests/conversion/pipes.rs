@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use prost::Message;
 use std::time::Duration;
 
-use crate::strategies::{call, response};
+use crate::conversion::strategies::{call, response};
 
 proptest! {
     #[test]

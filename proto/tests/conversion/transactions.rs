@@ -13,8 +13,8 @@ use catena_proto::record::{Effect, Effects, NewValue};
 use catena_proto::wire;
 use proptest::prelude::*;
 
-use crate::round_trip;
-use crate::strategies::{batch, outcome, row};
+use crate::conversion::round_trip;
+use crate::conversion::strategies::{batch, outcome, row};
 
 const ATTEMPT: AttemptId = AttemptId {
     no: 4,

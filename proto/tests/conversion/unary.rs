@@ -14,8 +14,8 @@ use catena_proto::wire;
 use proptest::prelude::*;
 use std::time::Duration;
 
-use crate::round_trip;
-use crate::strategies::{
+use crate::conversion::round_trip;
+use crate::conversion::strategies::{
     batch, bytes, chains, cluster, expect, freshness, header, key, node, outcome, refusal,
     request_id, row, stale, write_op,
 };

@@ -9,7 +9,7 @@ use catena_proto::watch::*;
 use catena_proto::wire;
 use proptest::prelude::*;
 
-use crate::round_trip;
+use crate::conversion::round_trip;
 
 fn position() -> impl Strategy<Value = WatchPosition> {
     any::<(u64, u64, Option<u64>)>().prop_map(|(shard, seq, recovered)| WatchPosition {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::daemon::permissions::{mode, set_mode};
+use crate::cluster::daemon::permissions::{mode, set_mode};
 use crate::harness::{Finished, catena, finish};
 
 /// Runs a command line, whose words have no spaces, in `dir`.

@@ -6,7 +6,7 @@ use catena_proto::ids::{ClusterId, ConfigVersion, Generation};
 use catena_proto::snapshot;
 use serde_json::Value;
 
-use crate::control::masters::{PROGRESS_WRITES, wait_in_sync, wait_until_or_dump};
+use crate::cluster::control::masters::{PROGRESS_WRITES, wait_in_sync, wait_until_or_dump};
 use crate::harness::Cluster;
 use crate::harness::load::Load;
 

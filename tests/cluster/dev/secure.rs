@@ -8,7 +8,7 @@ use catena_security::issue::{Authority, Validity};
 use catena_testkit::wait_until;
 use rustix::process::Signal;
 
-use crate::daemon::permissions::mode;
+use crate::cluster::daemon::permissions::mode;
 use crate::harness::{self, Cluster, catena, signal};
 
 fn text(path: &Path) -> &str {

@@ -1,6 +1,6 @@
 //! Runs the gateway as a child process, and calls it over HTTP.
 //!
-//! Cargo builds no examples for `cargo test --test cluster`, so the child is this test binary,
+//! Cargo builds no examples for `cargo test --test main`, so the child is this test binary,
 //! which does what the example's `main` does.
 
 use std::ffi::OsString;
@@ -31,7 +31,7 @@ pub(super) fn command(scratch: &Path, flags: &[&str]) -> Command {
     let args = [&["gateway", "--listen=127.0.0.1:0", "--dir", &dir], flags].concat();
     let mut command = Command::new(std::env::current_exe().expect("the test binary"));
     command.args([
-        "gateway::process::helper_runs_the_gateway",
+        "cluster::gateway::process::helper_runs_the_gateway",
         "--exact",
         "--ignored",
     ]);

@@ -10,9 +10,9 @@ use catena_testkit::wait_until;
 
 use super::Samples;
 use super::requests::channel;
+use crate::cluster::storage::compaction::{KEYS, VALUE_BYTES, fill, wait_applied, with_client};
 use crate::harness::Cluster;
 use crate::harness::nodes::memory_kib;
-use crate::storage::compaction::{KEYS, VALUE_BYTES, fill, wait_applied, with_client};
 
 /// Reads `key` three times: on a pipe, and with a linearizable and a stale unary call. Returns the
 /// increase of the cache's hits and misses.

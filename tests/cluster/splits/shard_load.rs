@@ -6,8 +6,8 @@ use catena_proto::wire::ShardUsage;
 use catena_testkit::{WAIT_TIMEOUT, wait_until};
 use serde_json::Value;
 
+use crate::cluster::storage::compaction::with_client;
 use crate::harness::Cluster;
-use crate::storage::compaction::with_client;
 
 /// The size of each row that `fill` writes: its key, its value, and 24 bytes.
 const ROW_BYTES: u64 = 1000;

@@ -1,7 +1,7 @@
 //! Every path that the crates of catena 0.2 to 0.4 export, with variants, public fields, methods,
 //! associated constants and common traits. The lists of 0.2 are in this directory. A rename or
 //! removal stops this module from compiling: keep the old name as an alias, and do not edit the
-//! lists. Additions pass, unlike in [`crate::sdk_program`].
+//! lists. Additions pass, unlike in [`crate::compat::sdk_program`].
 #![allow(deprecated, reason = "a released name may be deprecated, not removed")]
 #![allow(elided_lifetimes_in_paths, reason = "one macro for all types")]
 #![allow(unused_imports, reason = "the check is that they resolve")]
@@ -30,7 +30,7 @@ macro_rules! associated {
 
 macro_rules! implements {
     ($type:ident: $($name:ident)*) => {{
-        const fn check<T: $(crate::api::traits::$name +)*>() {}
+        const fn check<T: $(crate::compat::api::traits::$name +)*>() {}
         check::<$type>();
     }};
 }

@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 
 use super::Etcd;
 use super::revisions::Revisions;
-use crate::credentials::socket;
+use crate::etcd::port::{Port, address};
 use crate::harness::Cluster;
-use crate::port::{Port, address};
+use crate::security::client::socket;
 
 /// Returns the HTTP status and the first objects of a response.
 fn post(addr: SocketAddr, path: &str, body: &str, objects: usize) -> (String, Vec<Value>) {

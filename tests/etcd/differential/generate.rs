@@ -10,7 +10,7 @@ use catena_etcd::internal::wire::{
 };
 use catena_proto::rng::Rng;
 
-use crate::requests::op;
+use crate::etcd::requests::op;
 
 /// In order. With more than six, etcd's sort leaves the order of equal keys open.
 const KEYS: [&[u8]; 6] = [b"\0", b"a", b"a\0", b"a/b", b"b", b"\xff\xff"];

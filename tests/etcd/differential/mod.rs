@@ -22,11 +22,11 @@ use catena_testkit::ports;
 use self::generate::{Generator, deletes_own_put};
 use self::revisions::Revisions;
 use self::watches::{History, Streams};
-use crate::credentials::Credentials;
+use crate::etcd::port::{Failure, Port, Unary, revision};
+use crate::etcd::requests::{get, grant, watch};
 use crate::harness::daemon::Daemon;
 use crate::harness::{Cluster, tools};
-use crate::port::{Failure, Port, Unary, revision};
-use crate::requests::{get, grant, watch};
+use crate::security::client::Credentials;
 
 const SEEDS_DEFAULT: u64 = 1;
 /// Between two phases, one node restarts, and its listener then serves the watches.
@@ -132,7 +132,7 @@ impl Drop for Run {
             let log = &self.log[self.log.len().saturating_sub(CONTEXT_LINES)..];
             eprintln!(
                 "Catena is on the left, after:\n{}\nrepeat with: CATENA_TEST_SEED={} \
-                 CATENA_TEST_SEEDS=1 cargo test --workspace --test etcd -- --ignored differential::",
+                 CATENA_TEST_SEEDS=1 cargo test --workspace --test main -- --ignored etcd::differential::",
                 log.join("\n"),
                 self.seed
             );

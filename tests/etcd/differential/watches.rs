@@ -13,8 +13,8 @@ use catena_etcd::internal::wire::{
 
 use super::generate::covers;
 use super::revisions::Revisions;
-use crate::port::{Port, Watches, revision, revision_of};
-use crate::requests::watch;
+use crate::etcd::port::{Port, Watches, revision, revision_of};
+use crate::etcd::requests::watch;
 
 /// All events of etcd.
 pub(super) struct History {

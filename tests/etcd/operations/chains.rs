@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tonic::Code;
 
 use super::{Seen, assert_lease_lives, assert_writable};
+use crate::etcd::port::{Port, revision, revision_of};
+use crate::etcd::requests::{get, grant, put, put_leased, watch};
 use crate::harness::Cluster;
-use crate::port::{Port, revision, revision_of};
-use crate::requests::{get, grant, put, put_leased, watch};
 
 #[tokio::test]
 #[ignore = "slow"]

@@ -7,9 +7,9 @@ use catena_testkit::{eventually, require, wait_until};
 use tonic::Code;
 
 use super::{Seen, assert_lease_lives, assert_writable};
+use crate::etcd::port::{COMPACTED, Port, revision};
+use crate::etcd::requests::{compact, delete, get, get_at, put, watch};
 use crate::harness::Cluster;
-use crate::port::{COMPACTED, Port, revision};
-use crate::requests::{compact, delete, get, get_at, put, watch};
 
 /// Two log segments, the margin and the reserve.
 const DISK_BYTES: u64 = 200 << 20;

@@ -11,8 +11,8 @@ mod writes;
 use bytes::Bytes;
 use catena_etcd::internal::wire::KeyValue;
 
-use crate::port::{Port, revision, revision_of};
-use crate::requests::{delete, get, grant, put_leased, time_to_live, watch};
+use crate::etcd::port::{Port, revision, revision_of};
+use crate::etcd::requests::{delete, get, grant, put_leased, time_to_live, watch};
 
 /// The lease of the key `leased`, and its TTL in seconds.
 const LEASE: i64 = 7;

@@ -4,10 +4,10 @@ use catena_etcd::internal::wire::MemberListRequest;
 use tonic::Code;
 
 use super::{Seen, assert_writable};
-use crate::credentials::Credentials;
+use crate::etcd::port::{COMPACTED, Port, address};
+use crate::etcd::requests::{get, get_at, put, watch};
 use crate::harness::Cluster;
-use crate::port::{COMPACTED, Port, address};
-use crate::requests::{get, get_at, put, watch};
+use crate::security::client::Credentials;
 
 fn restart_with(cluster: &mut Cluster, node: u64, variables: &[(&str, &str)]) {
     let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());

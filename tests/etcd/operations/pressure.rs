@@ -9,9 +9,9 @@ use catena_testkit::{eventually, http, require, wait_until};
 use futures::future::join_all;
 use tonic::Code;
 
+use crate::etcd::port::{Port, address, revision};
+use crate::etcd::requests::{compact, delete, put, txn};
 use crate::harness::Cluster;
-use crate::port::{Port, address, revision};
-use crate::requests::{compact, delete, put, txn};
 
 #[tokio::test]
 #[ignore = "slow"]

@@ -9,10 +9,10 @@ use catena_proto::internal::RESTORE_KEY;
 use catena_testkit::{eventually_some, require, wait_until};
 
 use super::{LEASE, Seen, TTL, assert_lease_lives, assert_writable};
-use crate::credentials::Credentials;
+use crate::etcd::port::{COMPACTED, Port, address, revision};
+use crate::etcd::requests::{compact, delete, get, get_at, grant, put_leased, time_to_live, watch};
 use crate::harness::{Cluster, run};
-use crate::port::{COMPACTED, Port, address, revision};
-use crate::requests::{compact, delete, get, get_at, grant, put_leased, time_to_live, watch};
+use crate::security::client::Credentials;
 
 /// A cluster with a backup.
 struct Source {

@@ -10,9 +10,9 @@ use catena_etcd::internal::wire::{LeaseRevokeRequest, PutRequest};
 use futures::future::join_all;
 use tonic::Code;
 
+use crate::etcd::port::{Port, revision, revision_of};
+use crate::etcd::requests::{delete, get, grant, put, put_leased, time_to_live, txn, watch};
 use crate::harness::Cluster;
-use crate::port::{Port, revision, revision_of};
-use crate::requests::{delete, get, grant, put, put_leased, time_to_live, txn, watch};
 
 /// Runs `work` while four writers put new keys with a prefix. Returns their number with the result.
 async fn under_writers<T>(port: &Port, prefix: &str, work: impl Future<Output = T>) -> (T, i64) {

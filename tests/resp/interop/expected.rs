@@ -162,7 +162,7 @@ fn the_manual_lists_the_expected_results_and_the_tested_versions() {
     } else {
         assert!(
             generated == render(),
-            "{PAGE} is out of date: UPDATE=1 cargo test --workspace --test resp interop::expected"
+            "{PAGE} is out of date: UPDATE=1 cargo test --workspace --test main resp::interop::expected"
         );
     }
 

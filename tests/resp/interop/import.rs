@@ -11,8 +11,8 @@ use catena_testkit::{WAIT_TIMEOUT, ports, wait_until};
 use serde_json::json;
 
 use crate::harness::daemon::Daemon;
+use crate::harness::wire::{Connection, Value};
 use crate::harness::{Cluster, finish, tools, write};
-use crate::wire::{Connection, Value};
 
 #[test]
 #[ignore = "slow"]

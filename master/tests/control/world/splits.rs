@@ -12,7 +12,7 @@ use catena_proto::ids::{Epoch, NodeId, ShardId};
 use catena_proto::level::Level;
 
 use super::World;
-use crate::node::Node;
+use crate::control::node::Node;
 
 #[derive(Debug, Default)]
 pub(super) struct Forks {

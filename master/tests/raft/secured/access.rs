@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 
 use super::{Cluster, bootstrap, open};
-use crate::harness::{create, raise};
+use crate::raft::harness::{create, raise};
 
 fn token(user: &str) -> Token {
     Token::from_random([user.as_bytes()[0]; 32])

@@ -20,7 +20,7 @@ use catena_testkit::{Certificates, ports};
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::harness::{CLUSTER, master};
+use crate::raft::harness::{CLUSTER, master};
 
 /// The CA, addresses and directories of a group of masters.
 struct Cluster {

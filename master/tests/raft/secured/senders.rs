@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use super::{Cluster, bootstrap, open};
-use crate::harness::CLUSTER;
+use crate::raft::harness::CLUSTER;
 
 #[track_caller]
 fn assert_denied<T>(result: Result<T, Status>) {

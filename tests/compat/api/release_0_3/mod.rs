@@ -1,4 +1,4 @@
-//! The exports of catena 0.3. `interfaces.txt` is checked by [`crate::interfaces`].
+//! The exports of catena 0.3. `interfaces.txt` is checked by [`crate::compat::interfaces`].
 
 mod backup;
 mod bench;

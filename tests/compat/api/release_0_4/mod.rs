@@ -1,5 +1,5 @@
-//! The exports of catena 0.4 that 0.3 lacks. `interfaces.txt` is checked by [`crate::interfaces`],
-//! and `json_fields.txt` by [`crate::json_fields`].
+//! The exports of catena 0.4 that 0.3 lacks. `interfaces.txt` is checked by [`crate::compat::interfaces`],
+//! and `json_fields.txt` by [`crate::compat::json_fields`].
 
 mod backup;
 mod chainnode;

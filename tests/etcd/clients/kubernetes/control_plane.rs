@@ -6,7 +6,7 @@ use std::process::Command;
 use catena_testkit::ports;
 use serde_json::{Value, json};
 
-use crate::clients::{directory, endpoints, guide_block, isolated, retry_until};
+use crate::etcd::clients::{directory, endpoints, guide_block, isolated, retry_until};
 use crate::harness::daemon::Daemon;
 use crate::harness::{Cluster, Finished, finish, is_alive, tools, write};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::wire::Value;
+use crate::harness::wire::Value;
 
 /// The start of the one error whose text differs: each server goes on to name its own limit.
 const TOO_LONG: &str = "ERR string exceeds maximum allowed size (";

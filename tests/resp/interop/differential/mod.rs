@@ -19,8 +19,8 @@ use self::commands::{Command, Commands, KEYS};
 use self::compare::{Rule, agree};
 use self::steps::Step;
 use crate::harness::daemon::Daemon;
+use crate::harness::wire::{self, Connection, Value};
 use crate::harness::{Cluster, tools};
-use crate::wire::{self, Connection, Value};
 
 const SEEDS_DEFAULT: u64 = 10;
 const STEPS_PER_SEED: usize = 250;
@@ -53,7 +53,7 @@ fn random_commands_get_the_same_replies_as_from_redis() {
             let log = &servers.log[servers.log.len().saturating_sub(CONTEXT_LINES)..];
             panic!(
                 "seed {seed}:\n{}\n{difference}\nrepeat with: CATENA_TEST_SEED={seed} \
-                 CATENA_TEST_SEEDS=1 cargo test --workspace --test resp interop::differential",
+                 CATENA_TEST_SEEDS=1 cargo test --workspace --test main resp::interop::differential",
                 log.join("\n")
             );
         }

@@ -1,0 +1,24 @@
+//! Compatibility with catena 0.2, 0.3 and 0.4: their files open with the same contents, and programs
+//! written against them work. `fixtures/README.md` describes the files.
+//!
+//! `decoders` checks that corrupt files and messages never cause a panic.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: these tests open real directories"
+)]
+
+mod aliases;
+mod api;
+mod bounds;
+mod decoders;
+mod describe;
+mod fixture;
+mod interfaces;
+mod interrupted;
+mod json_fields;
+mod lost_files;
+mod masters;
+mod nodes;
+mod one_node;
+mod sdk_program;
+mod two_nodes;

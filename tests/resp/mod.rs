@@ -1,0 +1,17 @@
+//! End-to-end tests of the listener for Redis clients, on clusters of real processes.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: these tests drive processes and sockets"
+)]
+
+mod bounds;
+mod bulk;
+mod concurrency;
+mod contention;
+mod costs;
+mod failures;
+mod interop;
+mod introspection;
+mod listener;
+mod shards;
