@@ -18,7 +18,15 @@ const LOCK_FILE: &str = "lock";
 /// An exclusive lock on a directory, released on drop or when the process exits.
 #[derive(Debug)]
 pub struct DirLock {
-    _file: File,
+    file: File,
+}
+
+impl Drop for DirLock {
+    /// Unlocks explicitly. Closing the file would not release the lock while a child process that
+    /// is being spawned has a copy of the descriptor.
+    fn drop(&mut self) {
+        drop(self.file.unlock());
+    }
 }
 
 /// Creates `dir` if necessary and locks it. Returns `None` if it is already locked.
@@ -29,7 +37,7 @@ pub fn try_lock(dir: &Path) -> io::Result<Option<DirLock>> {
     std::fs::create_dir_all(dir)?;
     let file = create_private(&dir.join(LOCK_FILE))?;
     match file.try_lock() {
-        Ok(()) => Ok(Some(DirLock { _file: file })),
+        Ok(()) => Ok(Some(DirLock { file })),
         Err(TryLockError::WouldBlock) => Ok(None),
         Err(TryLockError::Error(why)) => Err(why),
     }
@@ -72,7 +80,8 @@ mod tests {
         let parent = tempfile::tempdir().expect("a directory");
         let dir = parent.path().join("new");
         let first = try_lock(&dir).expect("no I/O error");
-        assert!(first.is_some());
+        let first = first.expect("the directory is free");
+        let _inherited = first.file.try_clone().expect("a second descriptor");
         assert!(try_lock(&dir).expect("no I/O error").is_none());
         drop(first);
         assert!(try_lock(&dir).expect("no I/O error").is_some());
