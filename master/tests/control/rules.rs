@@ -103,7 +103,7 @@ impl Rules {
                 }
                 // An unsynced member's removal loses nothing, and may be what lets the chain heal.
                 if (was_serving || copies < 2) && removal.evidence != Evidence::Unsynced {
-                    let is_faulty = was_serving || !observed.is_reporting(node, now);
+                    let is_faulty = was_serving || !is_heard(observed, now, node);
                     self.assert_half(state, observed, now, (node, is_faulty));
                 }
                 self.exclusions.push((wall, node, *shard));
