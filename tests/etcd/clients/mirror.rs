@@ -76,7 +76,7 @@ fn make_mirror_copies_a_real_etcd() {
     old.run("put /registry/000 changed");
     assert_eq!(old.run("del --prefix /registry/01"), "10\n");
     retry_until("later changes are copied", || count(&new) == 112);
-    signal(mirror.pid(), Signal::INT);
+    signal(mirror.pid(), Signal::TERM);
     mirror.wait_exit();
     let copied = contents(&new);
     assert_eq!(copied.len(), 112);
