@@ -33,7 +33,7 @@ use crate::request::Consistency;
 use crate::response::Value;
 use crate::routing::topology::{ChainHandle, Topology};
 use crate::session::RequestIdGuard;
-use crate::unary::invalid_response;
+use crate::unary::{invalid_response, waiting_permit};
 use crate::{Cause, Error};
 
 /// A read whose first attempt has failed.
@@ -166,6 +166,7 @@ impl ClientContext {
         let reads = batch_of(command).is_some_and(|batch| !batch.reads.is_empty());
         let mut unary = reads || weight > PIPE_REQUEST_BYTES_MAX;
         let follows = self.topology.unpositioned_count();
+        let mut is_blocked = false;
         loop {
             let chain = self.topology.chain_for(key);
             let node = chain.as_deref().and_then(|chain| self.writer(chain, &op));
@@ -190,10 +191,11 @@ impl ClientContext {
             }
             let request = request_id.as_ref().map(|request_id| request_id.request);
             let result = if unary || !chain.is_head(node.id()) {
-                let until = op.patient_deadline(now);
+                let waiting = Box::pin(waiting_permit(node, is_blocked, op.deadline())).await;
+                let until = op.patient_deadline(if is_blocked { Instant::now() } else { now });
                 let attempt =
-                    Box::pin(self.write_unary(chain, node, command.clone(), request, until));
-                Box::pin(self.unless_removed(chain, node, attempt)).await
+                    self.write_unary((chain, node), command.clone(), request, waiting, until);
+                Box::pin(self.unless_removed(chain, node, Box::pin(attempt))).await
             } else {
                 let until = op.attempt_deadline(now);
                 let body = CallBodyRef::Command(command, request.as_ref());
@@ -217,6 +219,7 @@ impl ClientContext {
                 }
                 Err(failure) => failure,
             };
+            is_blocked = matches!(&failure, AttemptError::Refused(refusal) if refusal.reason == Reason::Deadline);
             declined_to_wait(command, &op, &failure).map_or(Ok(()), Err)?;
             let step = self
                 .handle_failure(&mut op, failure, key, chain, node.id())

@@ -46,6 +46,11 @@ pub(crate) const LATE_REFRESH_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) const UNARY_PER_CHAIN_MAX: usize = 64;
 /// The same per node. Calls to a blocked chain must leave room for the node's other chains.
 pub(crate) const UNARY_IN_FLIGHT_MAX: usize = 4 * UNARY_PER_CHAIN_MAX;
+/// Maximum unary writes per node that may wait there for a stalled lock or an unavailable shard.
+/// Further ones wait in the client, so that a healthy chain always has permits left.
+pub(crate) const UNARY_WAITING_MAX: usize = UNARY_PER_CHAIN_MAX / 2;
+/// Time after which a write that waits in the client asks whether it is still blocked.
+pub(crate) const UNARY_BLOCKED_PAUSE: Duration = Duration::from_secs(1);
 /// Time that `Client::close` waits for sessions to close. They also expire when idle.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Initial retry backoff. A chain that loses a member recovers within a few retries.
@@ -128,6 +133,8 @@ pub(crate) const LOCK_WAIT_RETRY_MIN: Duration = Duration::from_millis(200);
 pub(crate) const TRANSACTION_SCAN_ROWS_MAX: usize = 10_000;
 /// Time by which a turn is prolonged if its holder still has to wait for one in a later shard.
 pub(crate) const TURN_NEXT_SHARD_WAIT: Duration = Duration::from_millis(250);
+/// Interval between the renewals of a long turn. The turn outlasts two that fail.
+pub(crate) const TURN_RENEWAL_INTERVAL: Duration = Duration::from_millis(700);
 /// Requests for one turn. A head sends a client's requests away if one of its turns has run out.
 pub(crate) const TURN_ATTEMPTS_MAX: u32 = 4;
 /// The longest pause after the first request for a turn that fails, as with a head of release 0.4.

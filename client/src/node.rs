@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 
 use crate::connector::Dialer;
 use crate::io_task::{IoTask, Job};
-use crate::limits::UNARY_IN_FLIGHT_MAX;
+use crate::limits::{UNARY_IN_FLIGHT_MAX, UNARY_WAITING_MAX};
 use crate::pipe::{Dial, Pipe, keep_connected};
 use crate::routing::balancer::Rotation;
 use crate::{Channel, Connector, Error, Options};
@@ -82,6 +82,8 @@ pub(crate) struct Node {
     watches: Channel,
     /// Limits concurrent unary calls.
     pub(crate) unary_permits: Semaphore,
+    /// Limits the unary writes that may wait at the node.
+    pub(crate) waiting_permits: Semaphore,
     /// The client's uptime until which short scans bypass the pipes, in milliseconds.
     pub(crate) streams_scans_until_ms: AtomicU64,
     /// The number of attempts whose response is late.
@@ -139,6 +141,7 @@ impl Node {
                 })
                 .lazy(),
             unary_permits: Semaphore::new(UNARY_IN_FLIGHT_MAX),
+            waiting_permits: Semaphore::new(UNARY_WAITING_MAX),
             streams_scans_until_ms: AtomicU64::new(0),
             late: AtomicUsize::new(0),
             refreshing: tokio::sync::Mutex::default(),

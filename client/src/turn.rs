@@ -5,7 +5,7 @@
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: ages, pauses, and the task that ends an unused turn"
+    reason = "runtime: ages, pauses, and the tasks that renew and end a turn"
 )]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,15 +16,18 @@ use bytes::Bytes;
 use catena_proto::call::CallResponse;
 use catena_proto::conversion::frames::CallBodyRef;
 use catena_proto::errors::Reason;
-use catena_proto::internal::turn::{self, Granted, HOLD_MAX, HOLD_MIN, TurnRequest};
+use catena_proto::internal::turn::{
+    self, Granted, HOLD_MAX, HOLD_MIN, RENEWED_HOLD_MAX, TurnRequest,
+};
 use catena_proto::op::{Command, Expect, Row};
 use catena_proto::wire;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use crate::context::ClientContext;
 use crate::limits::{
     PAUSE_MAX, PIPE_REQUEST_BYTES_MAX, REQUEST_OVERHEAD_BYTES_MAX, TURN_ATTEMPTS_MAX,
-    TURN_NEXT_SHARD_WAIT, TURNLESS_PAUSE_MIN,
+    TURN_NEXT_SHARD_WAIT, TURN_RENEWAL_INTERVAL, TURNLESS_PAUSE_MIN,
 };
 use crate::node::Node;
 use crate::plan::retry::AttemptError;
@@ -60,6 +63,8 @@ pub struct Turn {
     client: Client,
     held: Vec<turn::Turn>,
     rows: BTreeMap<Bytes, Option<Value>>,
+    /// The tasks that renew long turns. They stop when this is dropped.
+    renewals: JoinSet<()>,
 }
 
 /// Makes a batch fail with [`Cause::TimedOut`](crate::Cause::TimedOut) as soon as it meets a stalled
@@ -96,10 +101,10 @@ impl Contender {
             self.since = Instant::now();
         }
         // A turn that is sure to run out would only delay the other writers.
-        if work < HOLD_MAX {
+        if work < RENEWED_HOLD_MAX {
             // The last turn may have run out while its grant waited for a slow commit.
-            let doubled = 2 * last_hold.unwrap_or_default();
-            let hold = (HOLD_MIN + 2 * work).max(doubled).min(HOLD_MAX);
+            let doubled = (2 * last_hold.unwrap_or_default()).min(HOLD_MAX);
+            let hold = (HOLD_MIN + 2 * work).max(doubled).min(RENEWED_HOLD_MAX);
             if let Some(turn) = self.take_all(client, claim, hold, deadline).await {
                 self.hold = Some(hold);
                 return Some(turn);
@@ -126,13 +131,25 @@ impl Contender {
             client: client.clone(),
             held: Vec::new(),
             rows: BTreeMap::new(),
+            renewals: JoinSet::new(),
         };
         let mut requests = divide(shared, claim).into_iter().peekable();
         while let Some((chain, mut request)) = requests.next() {
             let waits_next = requests.peek().map(|_| TURN_NEXT_SHARD_WAIT);
-            request.hold = (hold + waits_next.unwrap_or_default()).min(HOLD_MAX);
+            let hold = hold + waits_next.unwrap_or_default();
+            request.hold = hold.min(HOLD_MAX);
             let Granted { turn: held, rows } =
                 self.take(shared, &chain, &request, deadline).await?;
+            if hold > HOLD_MAX {
+                let renewal = TurnRequest {
+                    renew: Some(held.token),
+                    ..request.clone()
+                };
+                let renewing = renew(client.clone(), Arc::clone(&chain), renewal, hold);
+                (turn.renewals).spawn_on(renewing, &shared.topology.env().runtime);
+                // Until it has run once, the task is stuck behind a caller that blocks its thread.
+                tokio::task::yield_now().await;
+            }
             turn.held.push(held);
             let value = |row: Row| Value {
                 value: row.value,
@@ -180,6 +197,23 @@ impl Contender {
             }
         }
         None
+    }
+}
+
+/// Q2: keeps a turn for `hold` in all. If this process stops, the head ends it after [`HOLD_MAX`].
+async fn renew(client: Client, chain: Arc<ChainHandle>, mut renewal: TurnRequest, hold: Duration) {
+    let Some(head) = chain.head() else {
+        return;
+    };
+    let mut sent_at = Instant::now();
+    let end = sent_at + hold;
+    while sent_at + HOLD_MAX < end {
+        sleep_until(sent_at + TURN_RENEWAL_INTERVAL).await;
+        sent_at = Instant::now();
+        renewal.hold = (end - sent_at).min(HOLD_MAX);
+        let next = sent_at + TURN_RENEWAL_INTERVAL;
+        // After a failure the next renewal may still be in time, and costs little if it is not.
+        drop(send(client.shared(), &chain, head, renewal.clone(), next).await);
     }
 }
 

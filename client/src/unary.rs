@@ -11,14 +11,18 @@ use catena_proto::conversion::write::UnaryWrite;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{SessionId, ShardId};
 use catena_proto::internal::transaction::TransactionCall;
+use catena_proto::internal::turn::NO_WAIT_METADATA;
 use catena_proto::op::{Command, Outcome, RequestId};
 use catena_proto::wire;
+use futures::FutureExt;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
+use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::connector::Progress;
 use crate::context::ClientContext;
 use crate::error::located;
+use crate::limits::UNARY_BLOCKED_PAUSE;
 use crate::node::Node;
 use crate::pipe::root_cause;
 use crate::plan::retry::AttemptError;
@@ -74,38 +78,46 @@ impl ClientContext {
     }
 
     /// Sends one attempt of a write as a unary call, because the write or the rows that it reads
-    /// may be too large for the pipe.
+    /// may be too large for the pipe. Without a `waiting` permit, the node must not let it wait.
     pub(crate) async fn write_unary(
         &self,
-        chain: &ChainHandle,
-        node: &Node,
+        (chain, node): (&ChainHandle, &Node),
         command: Command,
         request: Option<RequestId>,
+        waiting: Option<SemaphorePermit<'_>>,
         until: Instant,
     ) -> Result<WriteResponse, AttemptError> {
         let header = self.header();
         let mut kv = node.kv();
+        let (mut metadata, ..) = routed(timed((), until), chain).into_parts();
+        if waiting.is_none() {
+            metadata.insert(NO_WAIT_METADATA, MetadataValue::from_static("1"));
+        }
         let call = match command {
-            Command::Write { key, op } => WriteCall {
-                header,
-                request,
-                key,
-                op,
-            },
+            Command::Write { key, op } => {
+                let call = WriteCall {
+                    header,
+                    request,
+                    key,
+                    op,
+                };
+                match UnaryWrite::from(call) {
+                    UnaryWrite::Put(put) => kv.put(with(metadata, put)).boxed(),
+                    UnaryWrite::Delete(delete) => kv.delete(with(metadata, delete)).boxed(),
+                    UnaryWrite::CompareAndSwap(swap) => {
+                        kv.compare_and_swap(with(metadata, swap)).boxed()
+                    }
+                    UnaryWrite::Increment(add) => kv.increment(with(metadata, add)).boxed(),
+                    UnaryWrite::Append(append) => kv.append(with(metadata, append)).boxed(),
+                }
+            }
             Command::Batch(batch) => {
                 let call = wire::BatchRequest::from(BatchCall {
                     header,
                     request,
                     batch,
                 });
-                let response = chain_call(
-                    chain,
-                    node,
-                    until,
-                    kv.batch(routed(timed(call, until), chain)),
-                )
-                .await?;
-                return outcome(response);
+                kv.batch(with(metadata, call)).boxed()
             }
             Command::Transaction(transaction) => {
                 let call = wire::BatchRequest::from(TransactionCall {
@@ -113,14 +125,7 @@ impl ClientContext {
                     request,
                     transaction,
                 });
-                let response = chain_call(
-                    chain,
-                    node,
-                    until,
-                    kv.batch(routed(timed(call, until), chain)),
-                )
-                .await?;
-                return outcome(response);
+                kv.batch(with(metadata, call)).boxed()
             }
             Command::OpenSession | Command::CloseSession(_) => {
                 return Err(invalid_response(
@@ -133,53 +138,31 @@ impl ClientContext {
                 ));
             }
         };
-        let response = match UnaryWrite::from(call) {
-            UnaryWrite::Put(w) => {
-                chain_call(chain, node, until, kv.put(routed(timed(w, until), chain))).await
-            }
-            UnaryWrite::Delete(w) => {
-                chain_call(
-                    chain,
-                    node,
-                    until,
-                    kv.delete(routed(timed(w, until), chain)),
-                )
-                .await
-            }
-            UnaryWrite::CompareAndSwap(w) => {
-                chain_call(
-                    chain,
-                    node,
-                    until,
-                    kv.compare_and_swap(routed(timed(w, until), chain)),
-                )
-                .await
-            }
-            UnaryWrite::Increment(w) => {
-                chain_call(
-                    chain,
-                    node,
-                    until,
-                    kv.increment(routed(timed(w, until), chain)),
-                )
-                .await
-            }
-            UnaryWrite::Append(w) => {
-                chain_call(
-                    chain,
-                    node,
-                    until,
-                    kv.append(routed(timed(w, until), chain)),
-                )
-                .await
-            }
-        };
-        outcome(response?)
+        let response = chain_call(chain, node, until, call).await?;
+        WriteResponse::try_from(response).map_err(parse_failure)
     }
 }
 
-fn outcome(response: wire::WriteResponse) -> Result<WriteResponse, AttemptError> {
-    WriteResponse::try_from(response).map_err(parse_failure)
+fn with<T>(metadata: MetadataMap, message: T) -> tonic::Request<T> {
+    tonic::Request::from_parts(metadata, tonic::Extensions::new(), message)
+}
+
+/// Returns the permit with which a unary write may wait at `node` for a stalled lock or an
+/// unavailable shard, or `None` if other writes have all of them.
+///
+/// A write that the node has found blocked waits here for a while, where it delays no other. It
+/// leaves half of its time for the attempt, whose refusal names the cause.
+pub(crate) async fn waiting_permit(
+    node: &Node,
+    is_blocked: bool,
+    deadline: Instant,
+) -> Option<SemaphorePermit<'_>> {
+    if !is_blocked {
+        return node.waiting_permits.try_acquire().ok();
+    }
+    let now = Instant::now();
+    let pause = UNARY_BLOCKED_PAUSE.min((deadline - now) / 2);
+    permit(&node.waiting_permits, now + pause).await.ok()
 }
 
 /// Like [`unary_call`], for a call that a blocked `chain` would leave waiting.

@@ -929,6 +929,10 @@ pub struct TurnRequest {
     /// The longest time for which the turn lasts, in milliseconds: from 100, the default, to 2500.
     #[prost(uint32, tag = "6")]
     pub hold_ms: u32,
+    /// A turn to prolong, instead of waiting for a new one. It then lasts `hold_ms` from now, but at
+    /// most a minute in all. Send the same keys and ranges as before. The response has no rows.
+    #[prost(message, optional, tag = "7")]
+    pub renew: ::core::option::Option<Turn>,
 }
 impl ::prost::Name for TurnRequest {
     const NAME: &'static str = "TurnRequest";

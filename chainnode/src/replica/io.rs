@@ -319,6 +319,12 @@ pub struct ReplyTo {
     pub request: u64,
 }
 
+impl ReplyTo {
+    /// The connection of the unary calls that must not wait for a stalled lock or an unavailable
+    /// shard (Q6). The fields of a [`Request`] are released, so it cannot have a flag for that.
+    pub(crate) const NO_WAIT_CONNECTION: u64 = u64::MAX;
+}
+
 /// A client's request to the head.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {

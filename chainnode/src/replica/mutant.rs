@@ -165,6 +165,8 @@ catena_proto::named! {
         WriteIgnoresTurn = "write-ignores-turn",
         /// Q2: a turn lasts until its batch arrives, however long that takes.
         TurnNeverEnds = "turn-never-ends",
+        /// Q2: a turn lasts as long as its holder renews it.
+        TurnRenewedForever = "turn-renewed-forever",
         /// Q4: a head trusts the versions that an earlier head has delivered before their commit.
         TurnTrustsLostRows = "turn-trusts-lost-rows",
         /// Q6: a request that waits behind a stalled lock blocks its other keys.

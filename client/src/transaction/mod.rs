@@ -44,8 +44,9 @@ impl Client {
     /// such a run is never returned, not even an error. All reads and writes must fit in one
     /// [`Batch`](crate::Batch).
     ///
-    /// After a conflict, other writes of the same keys wait for the next run, for up to 2.5 s. So do
-    /// those that `body` itself makes outside the transaction.
+    /// After a conflict, other writes of the same keys wait for the next run, for up to twice as
+    /// long as the last one took, and at most a minute. So do those that `body` itself makes
+    /// outside the transaction.
     ///
     /// ```no_run
     /// # async fn example(client: catena_client::Client) -> Result<(), catena_client::Error> {

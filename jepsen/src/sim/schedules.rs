@@ -215,6 +215,7 @@ pub const SCHEDULES: &[Schedule] = &[
     ),
     schedule!(WriteIgnoresTurn, "write-ignores-turn", "Q2"),
     schedule!(TurnNeverEnds, "turn-never-ends", "liveness"),
+    schedule!(TurnRenewedForever, "turn-renewed-forever", "liveness"),
     schedule!(TurnTrustsLostRows, "turn-trusts-lost-rows", "Q4"),
     schedule!(StallSpreads, "stall-spreads", "liveness"),
     schedule!(ObstaclesForgotten, "obstacles-forgotten", "liveness"),

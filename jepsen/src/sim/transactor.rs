@@ -55,7 +55,7 @@ impl Transactor {
         let n = self
             .rng
             .pick(&Vec::from_iter(world.nodes.keys().copied()))?;
-        match self.rng.below(21) {
+        match self.rng.below(22) {
             0..=4 => self.transaction(world),
             5 | 6 => {
                 let (home, request) = self.repeatable.clone()?;
@@ -78,6 +78,10 @@ impl Transactor {
             10 => Some("stabilize".to_owned()),
             11..=13 => self.take_turn(world),
             14 | 15 => self.use_turns(world),
+            16 => {
+                let (number, key) = *self.turns.last()?;
+                self.at_head(world, key, &format!("renew {number}"))
+            }
             _ if !world.shards_with_pending_read(n).is_empty() => None,
             _ if world.has_waiting_read(n) => Some(format!("continue {n}")),
             _ => Some(format!("await {n} {}", self.key())),

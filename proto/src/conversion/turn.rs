@@ -34,6 +34,7 @@ fn range_in(
 impl From<TurnRequest> for wire::TurnRequest {
     fn from(turn: TurnRequest) -> Self {
         let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+        let span = turn.span.clone();
         Self {
             header: None,
             writes: turn.writes().cloned().collect(),
@@ -41,6 +42,7 @@ impl From<TurnRequest> for wire::TurnRequest {
             ranges: turn.locks.ranges.into_iter().map(range_out).collect(),
             age_ms: ms(turn.age),
             hold_ms: ms(turn.hold),
+            renew: turn.renew.map(|token| Turn { span, token }.into()),
         }
     }
 }
@@ -63,7 +65,9 @@ impl TryFrom<wire::TurnRequest> for (Header, TurnRequest) {
             elements("ranges", from.ranges, RANGES_MAX, range_in)?,
         );
         let empty = || invalid("writes", "it is empty; send `writes`, `reads` or `ranges`");
+        let renew = from.renew.map(Turn::try_from).transpose()?;
         let turn = TurnRequest {
+            renew: renew.map(|turn| turn.token),
             age: Duration::from_millis(from.age_ms.into()),
             hold: hold.max(HOLD_MIN),
             ..turn.ok_or_else(empty)?

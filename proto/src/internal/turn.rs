@@ -14,9 +14,14 @@ use crate::range::KeyRange;
 
 /// The shortest time for which a turn is held. It covers a round trip on a busy machine.
 pub const HOLD_MIN: Duration = Duration::from_millis(100);
-/// The longest time for which a turn is held. The writes that wait must not time out, and those of
-/// Redis clients have three seconds.
+/// The longest time for which a turn is held without a renewal. The writes that wait for a stopped
+/// holder must not time out, and those of Redis clients have three seconds.
 pub const HOLD_MAX: Duration = Duration::from_millis(2500);
+/// The longest time for which a turn is held with all its renewals.
+pub const RENEWED_HOLD_MAX: Duration = Duration::from_secs(60);
+/// The metadata of a unary write that must not wait for a stalled lock or an unavailable shard. It
+/// means the same as [`Queueing::no_wait`], which a write of one key does not have.
+pub const NO_WAIT_METADATA: &str = "catena-no-wait";
 /// Maximum number of rows that a turn delivers.
 pub const ROWS_MAX: usize = 256;
 /// Maximum size of the values that a turn delivers, in bytes. They fit in a frame of a pipe.
@@ -37,6 +42,8 @@ pub struct TurnRequest {
     pub age: Duration,
     /// The time after which the turn ends without a batch.
     pub hold: Duration,
+    /// The granted turn that this request prolongs, if it does not ask for a new one.
+    pub renew: Option<Token>,
 }
 
 impl TurnRequest {
@@ -53,6 +60,7 @@ impl TurnRequest {
             span,
             age: Duration::ZERO,
             hold: HOLD_MIN,
+            renew: None,
         })
     }
 
@@ -62,10 +70,10 @@ impl TurnRequest {
         keys.filter_map(|(key, mode)| (*mode == LockMode::Exclusive).then_some(key))
     }
 
-    /// Returns the keys whose rows are read: none if there are too many to deliver.
+    /// Returns the keys whose rows are read: none for a renewal, or if there are too many to deliver.
     #[must_use]
     pub fn delivered(&self) -> &[Bytes] {
-        if self.reads.len() <= ROWS_MAX {
+        if self.reads.len() <= ROWS_MAX && self.renew.is_none() {
             &self.reads
         } else {
             &[]

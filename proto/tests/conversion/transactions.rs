@@ -142,7 +142,15 @@ fn range_conditions_are_bounded_and_not_empty() {
 #[test]
 fn turns_round_trip_and_bad_ones_name_their_field() {
     let request = TurnRequest::new(vec!["a".into()], vec!["b".into()], vec![span("x", None)]);
-    let request = request.expect("it names keys");
+    let token = Token {
+        id: 1,
+        term: u64::MAX,
+        committed: Seq::new(3),
+    };
+    let request = TurnRequest {
+        renew: Some(token),
+        ..request.expect("it names keys")
+    };
     let sent = wire::TurnRequest::from(request.clone());
     let parse = |sent| <(Header, TurnRequest)>::try_from(round_trip(sent)).map(|(_, turn)| turn);
     assert_eq!(parse(sent.clone()), Ok(request.clone()));
@@ -158,11 +166,6 @@ fn turns_round_trip_and_bad_ones_name_their_field() {
         assert!(error.contains(field), "{error}");
     }
 
-    let token = Token {
-        id: 1,
-        term: u64::MAX,
-        committed: Seq::new(3),
-    };
     let transaction = Transaction {
         ranges: [span("x", None)].into(),
         queueing: Some(Box::new(Queueing {

@@ -8,11 +8,14 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use catena_client::{Client, Error, ScanRange};
+use bytes::Bytes;
+use catena_client::{Batch, Client, Error, Options, ScanRange, Transaction, internal};
+use catena_proto::internal::turn::HOLD_MAX;
 use catena_proto::wire;
 use catena_proto::wire::turns_client::TurnsClient;
-use catena_testkit::{eventually_some, soon};
+use catena_testkit::{WAIT_TIMEOUT, eventually_some, soon};
 use futures::future::join_all;
+use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 use super::batches::{start, values};
@@ -28,6 +31,111 @@ fn turns_let_every_transaction_finish() {
         plain_grpc_takes_a_turn_at_any_node(&cluster, &client).await;
         a_turn_that_runs_out_fails_no_other_grpc_client(&cluster).await;
     });
+}
+
+/// The second run outlasts a turn without renewals, and blocks its thread meanwhile.
+#[test]
+#[ignore = "slow"]
+fn a_closure_that_outlasts_a_turn_finishes_beside_a_busy_writer() {
+    let (_cluster, runtime, client) = start();
+    let writer = client.clone();
+    let busy = runtime.spawn(async move {
+        loop {
+            writer.increment("m/busy", 1).await.unwrap();
+        }
+    });
+    let slow = runtime.spawn(async move {
+        let closure = |tx: Transaction| async move {
+            tx.get("m/busy").await?;
+            std::thread::sleep(HOLD_MAX + Duration::from_millis(500));
+            tx.put("a/slow", "done");
+            Ok::<_, Error>(())
+        };
+        client.transact(closure).await
+    });
+    runtime.block_on(slow).unwrap().unwrap();
+    assert!(!busy.is_finished(), "a write has failed");
+}
+
+/// Large writes and batches that read are unary calls, of which a client has few for each chain.
+#[test]
+#[ignore = "slow"]
+fn unary_writes_behind_a_long_turn_leave_room_for_other_keys() {
+    let (cluster, runtime, _) = start();
+    runtime.block_on(async {
+        // Without a session, an attempt that waits at the head keeps its permit until the timeout.
+        let options = Options {
+            sessions: false,
+            timeout: WAIT_TIMEOUT,
+            ..Options::default()
+        };
+        let endpoints = cluster.endpoints();
+        let client = Client::connect(endpoints.split(','), options)
+            .await
+            .unwrap();
+        let large = Bytes::from(vec![7; 200 << 10]);
+        let holder = Holder::take(&cluster, "m/held").await;
+        let mut blocked = JoinSet::new();
+        for no in 0..240 {
+            let (client, large) = (client.clone(), large.clone());
+            let reading = Batch::new().read("m/other").put("m/held", "x");
+            let across = Batch::new().read("a").put("a", "x").put("m/held", "x");
+            blocked.spawn(async move {
+                match no % 3 {
+                    0 => client.put("m/held", large).await.map(drop),
+                    1 => client.batch(reading).await.map(drop),
+                    _ => client.batch(across).await.map(drop),
+                }
+            });
+        }
+        let healthy = async {
+            let probe = internal::no_wait(Batch::new().put("m/held", "x"));
+            client.batch(probe).await.expect_err("the turn has stalled");
+            client.put("m/free", large.clone()).await.unwrap();
+            let batch = Batch::new().read("a/free").put("a/free", "x");
+            client.batch(batch).await.unwrap();
+        };
+        tokio::select! {
+            () = healthy => {}
+            () = holder.renew_for_ever() => {}
+            ended = blocked.join_next() => panic!("a write has not waited: {ended:?}"),
+        }
+        blocked
+            .join_all()
+            .await
+            .into_iter()
+            .for_each(Result::unwrap);
+    });
+}
+
+/// A gRPC client that holds the turn on a key.
+struct Holder {
+    turns: TurnsClient<Channel>,
+    renewal: wire::TurnRequest,
+}
+
+impl Holder {
+    async fn take(cluster: &Cluster, key: &'static str) -> Self {
+        let endpoint = Channel::from_shared(format!("http://{}", cluster.node(1).addr));
+        let mut turns = TurnsClient::new(endpoint.unwrap().connect().await.unwrap());
+        let mut renewal = wire::TurnRequest {
+            writes: vec![key.into()],
+            hold_ms: 2500,
+            ..Default::default()
+        };
+        let take = async || turns.take(renewal.clone()).await.ok();
+        let granted = eventually_some("the node serves turns", take).await;
+        renewal.renew = granted.into_inner().turn;
+        Self { turns, renewal }
+    }
+
+    async fn renew_for_ever(mut self) {
+        let mut ticks = tokio::time::interval(Duration::from_millis(100));
+        loop {
+            ticks.tick().await;
+            self.turns.take(self.renewal.clone()).await.unwrap();
+        }
+    }
 }
 
 async fn slow_and_wide_closures_finish_beside_busy_writers(client: &Client) {

@@ -16,7 +16,7 @@ use catena_proto::op::{Command, WriteOp};
 use catena_proto::record::SessionChange;
 use catena_proto::restore::RestoredRow;
 
-use crate::replica::{Mutant, PrereadRows, Refusal, Replica, Request};
+use crate::replica::{Mutant, PrereadRows, Refusal, Replica, ReplyTo, Request};
 
 /// A client's request to the head, with its caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +29,13 @@ pub struct Submission {
 }
 
 impl Submission {
+    /// Returns true if the request fails instead of waiting for a stalled lock or an unavailable
+    /// shard.
+    pub(crate) fn is_no_wait(&self) -> bool {
+        self.request.reply_to.connection == ReplyTo::NO_WAIT_CONNECTION
+            || matches!(&self.request.command, Command::Transaction(whole) if whole.is_no_wait())
+    }
+
     /// Returns the bytes that the request occupies in queues.
     pub(crate) fn bytes(&self) -> usize {
         let request = &self.request;

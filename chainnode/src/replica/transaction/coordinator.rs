@@ -286,6 +286,7 @@ impl Replica {
         };
         (attempt.timeout_at, attempt.obstacle) = (attempt.give_up_at, Some(obstacle));
         if attempt.transaction.is_no_wait()
+            || attempt.submission.is_no_wait()
             || head.attempts.len() >= ATTEMPTS_MAX / 2
             || head.attempts.bytes > self.memory.pending / 2
         {

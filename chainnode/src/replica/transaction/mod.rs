@@ -54,7 +54,7 @@ use self::queue::Queue;
 use self::status::TransactionCounts;
 use self::table::Table;
 use super::write::head::{Batch, session_record};
-use super::{Mutant, Outputs, Refusal, Replica, Submission, Timer};
+use super::{Mutant, Outputs, Refusal, Replica, Reply, Submission, Timer};
 
 /// Interval at which a head with transactions checks their timeouts, and repeats an attempt that
 /// found a shard unavailable.
@@ -168,7 +168,15 @@ impl Replica {
             return self.coordinate(now, submission, out);
         }
         match &mut submission.request.command {
-            Command::Turn(turn) => self.check_span(turn)?,
+            Command::Turn(turn) => {
+                self.check_span(turn)?;
+                if let Some(token) = turn.renew {
+                    self.renew_turn(now, token, turn)?;
+                    let (to, granted) = (submission.request.reply_to, Outcome::Granted(token));
+                    out.replies.push(Reply::done(to, granted, None));
+                    return Ok(());
+                }
+            }
             Command::Transaction(transaction) => self.distrust_lost_rows(transaction),
             _ => {}
         }

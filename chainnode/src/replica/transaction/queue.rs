@@ -175,6 +175,15 @@ impl Queue {
         self.turns.get(&id).copied()
     }
 
+    /// Returns a granted turn and the time at which it ends, if it holds exactly `locks`.
+    pub(super) fn held_mut(&mut self, id: u64, locks: &LockSet) -> Option<(Held, &mut Mono)> {
+        let waiter = self.waiters.get_mut(self.turns.get(&id)?)?;
+        match waiter.work {
+            Work::Held(held) if waiter.locks == *locks => Some((held, &mut waiter.until)),
+            _ => None,
+        }
+    }
+
     pub(super) fn has_stalled(&self) -> bool {
         !self.stalled.is_empty()
     }

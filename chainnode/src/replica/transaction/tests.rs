@@ -212,6 +212,27 @@ fn a_slow_holder_passes_the_obstacles_that_its_own_turns_have_caused() {
 }
 
 #[test]
+fn a_user_who_may_no_longer_write_a_key_cannot_renew_its_turn() {
+    let mut world = two_shards();
+    play(&mut world, "at 1 turn write a + read a + read b; stabilize");
+    let Some(&Ok(Outcome::Granted(token))) = last_reply(&world) else {
+        panic!("no turn: {:?}", world.replies);
+    };
+    let words = ["turn", "write", "a", "+", "read", "a", "+", "read", "b"];
+    let Some((_, Command::Turn(mut renewal))) = parse_request(&words) else {
+        panic!("not a turn");
+    };
+    renewal.renew = Some(token);
+    world.submit(1, None, Command::Turn(renewal.clone()));
+    assert_eq!(last_reply(&world), Some(&Ok(Outcome::Granted(token))));
+    // The node leaves out the keys that the user may not write.
+    renewal.locks.keys.pop();
+    world.submit(1, None, Command::Turn(renewal));
+    let reply = last_reply(&world);
+    assert!(matches!(reply, Some(Err(Refusal::TurnHasEnded { .. }))));
+}
+
+#[test]
 fn granted_turns_are_bounded_and_one_without_locks_takes_no_room() {
     let mut world = two_shards();
     let Some((_, Command::Turn(mut of_reader))) = parse_request(&["turn", "read", "a"]) else {

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::internal::transaction::{LockSet, Transaction};
-use catena_proto::internal::turn::{ROW_BYTES_MAX, Token, TurnRequest};
+use catena_proto::internal::turn::{RENEWED_HOLD_MAX, ROW_BYTES_MAX, Token, TurnRequest};
 use catena_proto::level::Level;
 use catena_proto::op::{Command, Expect, Found, Outcome};
 use catena_proto::range::KeyRange;
@@ -107,6 +107,27 @@ impl Replica {
         );
         // From now on it blocks older requests too.
         self.transactions.head.queue.insert(Rank::first(no), waiter);
+        Ok(())
+    }
+
+    /// Q2: prolongs a turn whose holder still runs.
+    ///
+    /// The request's locks are those that its user may write now. They must equal the turn's, so
+    /// that a user who has lost a right cannot keep the key (Q5).
+    pub(super) fn renew_turn(
+        &mut self,
+        now: Mono,
+        token: Token,
+        request: &TurnRequest,
+    ) -> Result<(), Refusal> {
+        let is_unbounded = self.has_mutant(Mutant::TurnRenewedForever);
+        let (queue, shard) = (&mut self.transactions.head.queue, self.id.shard);
+        let (held, until) =
+            (queue.held_mut(token.id, &request.locks)).ok_or(Refusal::TurnHasEnded { shard })?;
+        *until = now.plus(request.hold);
+        if !is_unbounded {
+            *until = (*until).min(held.granted_at.plus(RENEWED_HOLD_MAX));
+        }
         Ok(())
     }
 

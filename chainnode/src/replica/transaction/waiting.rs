@@ -116,11 +116,7 @@ impl Replica {
             // Q6: these may hold keys in other shards. A home of release 0.4 would ask again at once.
             Work::Prepare(..) => !is_stalled || self.level() < Level::RELEASE_0_5,
             Work::Turn(_) | Work::Pause(..) => !is_stalled,
-            Work::Write(write) => {
-                let command = &write.request.command;
-                !is_stalled
-                    || !matches!(command, Command::Transaction(transaction) if transaction.is_no_wait())
-            }
+            Work::Write(write) => !is_stalled || !write.is_no_wait(),
             Work::Expiry { .. } | Work::Held(_) => true,
         }
     }

@@ -45,6 +45,12 @@ pub enum Refusal {
         /// The shard that refused the request.
         shard: ShardId,
     },
+    /// The turn that a request would renew is over, or holds other keys than it names.
+    #[error("shard {shard} holds no such turn on these keys: continue without it")]
+    TurnHasEnded {
+        /// The shard that refused the request.
+        shard: ShardId,
+    },
     /// The request has waited for another client's turn. It was not executed.
     #[error("another client has a long turn on a key in shard {shard}: retry")]
     TurnIsTaken {
@@ -236,6 +242,7 @@ impl Refusal {
             | Self::TurnSpansShards { .. }
             | Self::TransactionsNeedLevel => Reason::CrossShard,
             Self::ReadsTooLarge
+            | Self::TurnHasEnded { .. }
             | Self::TooManyForLevel
             | Self::TooManyShards
             | Self::PartTooLarge { .. }

@@ -74,12 +74,16 @@ impl ReplyRouter {
     }
 
     /// Registers a unary call, and returns its reply address and receiver.
-    pub(crate) fn register_unary(&self) -> PendingReply<'_> {
+    pub(crate) fn register_unary(&self, is_no_wait: bool) -> PendingReply<'_> {
         let request = self.last_unary.fetch_add(1, Ordering::Relaxed) + 1;
         let (sender, reply) = oneshot::channel();
         self.unary.lock().insert(request, sender);
         let to = ReplyTo {
-            connection: UNARY,
+            connection: if is_no_wait {
+                ReplyTo::NO_WAIT_CONNECTION
+            } else {
+                UNARY
+            },
             request,
         };
         PendingReply {
@@ -99,7 +103,7 @@ impl ReplyRouter {
         let mut rest = replies.drain(..).peekable();
         while let Some(first) = rest.next() {
             let number = first.to.connection;
-            if number == UNARY {
+            if matches!(number, UNARY | ReplyTo::NO_WAIT_CONNECTION) {
                 if let Some(waiting) = self.unary.lock().remove(&first.to.request) {
                     // The caller may have been canceled.
                     let _ = waiting.send(first);

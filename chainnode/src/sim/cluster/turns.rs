@@ -33,12 +33,36 @@ impl World {
         }
     }
 
-    /// Plays `at NODE use REQUESTS`.
+    /// Plays `at NODE use REQUESTS` and `at NODE renew REQUEST`.
     pub(in crate::sim) fn play_turns(&mut self, words: &[&str]) -> Option<()> {
-        let ["at", n, "use", requests] = *words else {
-            return None;
+        match *words {
+            ["at", n, "use", requests] => self.use_turns(n.parse().ok()?, requests),
+            ["at", n, "renew", request] => {
+                self.renew_turn(n.parse().ok()?, request.parse().ok()?);
+                Some(())
+            }
+            _ => None,
+        }
+    }
+
+    /// Repeats a request for a turn with the token that it has got.
+    fn renew_turn(&mut self, n: u64, number: u64) {
+        let (Some(Command::Turn(request)), Some((token, _))) = (
+            self.requests.get(&number),
+            self.exchange.granted.get(&number),
+        ) else {
+            return self.log("  no turn to renew");
         };
-        let (n, mut transaction) = (n.parse().ok()?, Transaction::default());
+        let mut renewal = request.clone();
+        renewal.renew = Some(*token);
+        let shard = self.shard_at(n, &renewal.span.start);
+        self.log(&format!("  #{}", self.next_request()));
+        self.within(shard, |world| world.submit(n, None, Command::Turn(renewal)));
+    }
+
+    /// Sends the batch that ends the turns of some requests.
+    fn use_turns(&mut self, n: u64, requests: &str) -> Option<()> {
+        let mut transaction = Transaction::default();
         let mut seen = Vec::new();
         for request in requests.split(',') {
             seen.extend(self.add_turn(&mut transaction, request.parse().ok()?));

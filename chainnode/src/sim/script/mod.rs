@@ -22,6 +22,7 @@
 //! | `at 1 transaction put a v + range c..f + …` | submits a batch that may span shards |
 //! | `at 1 turn write a + read a + range c..f + age MS + hold MS` | asks for a turn |
 //! | `at 1 use 3,4` | sends the batch of these turns, if granted: it adds `+` to each written key |
+//! | `at 1 renew 3` | renews that turn, if granted |
 //! | `written 5` | requires that the changes of transaction #5 were applied |
 //! | `routes 1 keep\|pin\|follow` | keeps a node's routes until it asks for one; for good; not at all |
 //! | `rows 1 late\|prompt` | reads the rows of transactions at the next `apply`; at once |

@@ -5,6 +5,9 @@
 //! delivers; the others send a write that the head evaluates, like an increment. The model relies on
 //! the [model of a chain](super) for replication: a chain is one log with a commit point, and a
 //! failover loses any part of the log above that point.
+//!
+//! The model has no clock: a turn may expire after any step. That covers renewals, which only delay
+//! the expiry.
 
 mod rules;
 mod state;

@@ -157,7 +157,8 @@ impl Forwarder {
         request: Option<RequestId>,
         by: &Requester,
     ) -> Option<Result<wire::WriteResponse, Status>> {
-        if !fits_pipe(&command) {
+        // A pipe has no metadata for each call.
+        if !fits_pipe(&command) || by.is_no_wait {
             return None;
         }
         let body = CallBodyRef::Command(&command, request.as_ref());

@@ -334,6 +334,7 @@ mod tests {
     async fn only_a_write_that_was_not_sent_or_was_refused_is_repeated() {
         let by = Requester {
             route: Epoch::ZERO,
+            is_no_wait: false,
             caller: Caller::default(),
             owner: None,
             deadline: clock::now().plus(Duration::from_secs(600)),

@@ -108,7 +108,7 @@ impl KvService {
                     .for_client(shard, &ReplicaRefusal::NotReady { shard, why }));
             }
             let prior = preread(&self.ctx.reads, shard, &command, attempt > 0, deadline).await?;
-            let mut pending = self.ctx.replies.register_unary();
+            let mut pending = self.ctx.replies.register_unary(by.is_no_wait);
             let request = ReplicaRequest {
                 reply_to: pending.to,
                 id,

@@ -6,6 +6,7 @@ use catena_proto::config::ChainConfig;
 use catena_proto::conversion::write::WriteOrBatch;
 use catena_proto::errors::Refusal;
 use catena_proto::ids::Epoch;
+use catena_proto::internal::turn::NO_WAIT_METADATA;
 use catena_proto::op::Command;
 use catena_proto::time::Mono;
 use catena_security::Caller;
@@ -24,6 +25,8 @@ pub(crate) struct Requester {
     pub(crate) deadline: Mono,
     /// The chain epoch of the route by which the caller chose this node; zero if it named none.
     pub(in crate::runtime::server) route: Epoch,
+    /// True if a write must not wait for a stalled lock or an unavailable shard.
+    pub(in crate::runtime::server) is_no_wait: bool,
 }
 
 impl Requester {
@@ -34,6 +37,7 @@ impl Requester {
             caller,
             deadline: deadline(request),
             route: route_epoch(request).unwrap_or_default(),
+            is_no_wait: request.metadata().contains_key(NO_WAIT_METADATA),
         }
     }
 
@@ -66,6 +70,9 @@ impl Requester {
         if self.route > Epoch::ZERO {
             let epoch = self.route.get().into();
             request.metadata_mut().insert(ROUTE_EPOCH_METADATA, epoch);
+        }
+        if self.is_no_wait {
+            request.metadata_mut().insert(NO_WAIT_METADATA, 1.into());
         }
         request
     }
