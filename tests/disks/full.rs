@@ -125,6 +125,9 @@ fn deletes_free_disks_that_the_data_has_filled() {
 #[test]
 #[ignore = "slow"]
 fn deletes_free_disks_that_the_data_has_filled_with_sled() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     if can_mount() {
         own_data_fills_every_disk("sled");
     }

@@ -16,6 +16,9 @@ const DISK_DELAY: Duration = Duration::from_millis(300);
 #[test]
 #[ignore = "slow"]
 fn a_member_with_a_slow_disk_is_reported_and_evicted_until_it_recovers() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     if !can_mount() {
         return;
     }

@@ -117,6 +117,9 @@ fn a_run_through_kills_partitions_and_splits_is_linearizable_and_a_doubled_write
 #[test]
 #[ignore = "slow"]
 fn chains_heal_in_time_from_a_closed_port_and_from_a_partitioned_zone() {
+    if require::skips_long_check() {
+        return;
+    }
     let (_, listed, _) = catena(&["jepsen", "live", "--list-faults"]);
     let is_missing = |line: &&str| line.starts_with("pattern") && line.contains("unavailable");
     if let Some(why) = listed.lines().find(is_missing) {
@@ -185,6 +188,9 @@ fn has_kept(summary: &Value, promise: &str) -> bool {
 #[test]
 #[ignore = "slow"]
 fn sled_stays_linearizable_through_kills() {
+    if require::skips_long_check() {
+        return;
+    }
     through_kills("sled", &[]);
 }
 
@@ -192,6 +198,9 @@ fn sled_stays_linearizable_through_kills() {
 #[test]
 #[ignore = "slow"]
 fn a_secured_cluster_replaces_its_ca_and_revokes_tokens_through_kills() {
+    if require::skips_long_check() {
+        return;
+    }
     let summary = through_kills("memory", &["--secure"]);
     for kind in ["ca-rotation", "revocation"] {
         assert!(summary["faults"][kind].as_u64() > Some(0), "{summary:#}");
@@ -209,6 +218,9 @@ fn a_secured_cluster_replaces_its_ca_and_revokes_tokens_through_kills() {
 #[test]
 #[ignore = "slow"]
 fn a_plaintext_cluster_migrates_to_enforced_auth_without_a_failed_write() {
+    if require::skips_long_check() {
+        return;
+    }
     let dir = tempfile::tempdir().expect("a directory");
     let history = dir.path().join("history.jsonl").display().to_string();
     let flags = [
@@ -234,6 +246,9 @@ fn a_plaintext_cluster_migrates_to_enforced_auth_without_a_failed_write() {
 #[test]
 #[ignore = "slow"]
 fn redis_clients_and_paused_lock_holders_stay_correct_through_failovers() {
+    if require::skips_long_check() {
+        return;
+    }
     let dir = tempfile::tempdir().expect("a directory");
     let history = dir.path().join("history.jsonl").display().to_string();
     let flags = "--seed 11 --faults kill,stop --workload resp,lock --history".split(' ');
@@ -269,6 +284,9 @@ fn redis_clients_and_paused_lock_holders_stay_correct_through_failovers() {
 #[test]
 #[ignore = "slow"]
 fn etcd_clients_stay_correct_through_kills_and_splits() {
+    if require::skips_long_check() {
+        return;
+    }
     let dir = tempfile::tempdir().expect("a directory");
     let history = dir.path().join("history.jsonl").display().to_string();
     let flags = "--seed 3 --faults kill,split --workload etcd --history".split(' ');
@@ -309,6 +327,9 @@ fn etcd_clients_stay_correct_through_kills_and_splits() {
 #[test]
 #[ignore = "slow"]
 fn each_mutant_of_the_etcd_listener_is_caught() {
+    if require::skips_long_check() {
+        return;
+    }
     let dir = tempfile::tempdir().expect("a directory");
     for (mutant, violation) in [
         ("no-wait", "a response is stale"),
@@ -411,6 +432,9 @@ fn ageing_keeps_the_contents_right_and_resources_bounded() {
 #[test]
 #[ignore = "slow"]
 fn a_blocked_chain_causes_no_error_in_another() {
+    if require::skips_long_check() {
+        return;
+    }
     let line = "jepsen live --workload containment --seconds 1 --masters 1 --output json";
     let (_, stdout, stderr) = catena(&line.split(' ').collect::<Vec<_>>());
     assert!(!stdout.is_empty(), "{stderr}");
@@ -457,6 +481,9 @@ fn a_workload_and_a_fault_that_do_not_exist_are_refused_by_name() {
 #[test]
 #[ignore = "slow"]
 fn every_copy_that_succeeds_during_drains_splits_and_store_faults_matches_the_history() {
+    if require::skips_long_check() {
+        return;
+    }
     let dir = tempfile::tempdir().expect("a directory");
     let history = dir.path().join("history.jsonl").display().to_string();
     let flags = ["--workload", "copies", "--faults", "kill", "--seed", "2"];

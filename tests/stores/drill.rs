@@ -76,6 +76,9 @@ fn drill(store: &Location) {
 #[test]
 #[ignore = "slow"]
 fn a_mistaken_delete_is_undone_from_a_directory() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let scratch = tempfile::tempdir().expect("a directory");
     drill(&directory(scratch.path()));
 }

@@ -198,6 +198,9 @@ async fn conflicting_configs_fence_the_replica_and_are_reported() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn invalid_master_frame_ends_the_subscription_with_a_long_backoff() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut master = Master::start().await;
     let mut nodes = Nodes::new(1);
     nodes.masters = vec![master.addr];

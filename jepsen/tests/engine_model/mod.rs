@@ -84,6 +84,9 @@ fn fjall_matches_the_model() {
 #[test]
 #[ignore = "slow"]
 fn sled_matches_the_model() {
+    if require::skips_long_check() {
+        return;
+    }
     matches_the_model(EngineKind::Sled);
 }
 

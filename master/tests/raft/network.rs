@@ -28,6 +28,9 @@ async fn the_default_timing_works_at_a_round_trip_of_200_ms() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn a_longer_election_timeout_works_at_a_round_trip_above_the_default_one() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let timing = Timing::new(Some(Duration::from_millis(1400)), None).expect("valid");
     fails_over(Duration::from_millis(550), timing).await;
 }
@@ -35,6 +38,9 @@ async fn a_longer_election_timeout_works_at_a_round_trip_above_the_default_one()
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn leadership_transfers_among_five_masters_at_a_round_trip_of_200_ms() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let rtt = Duration::from_millis(200);
     let masters = Masters::start_behind_relays(5, rtt, Timing::default()).await;
     masters.propose(&create()).await;

@@ -92,6 +92,9 @@ fn good_settings_reach_every_node_in_waves() {
 #[test]
 #[ignore = "slow"]
 fn bad_settings_roll_back_after_the_first_node_while_traffic_continues() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let cluster = Cluster::start_with_masters(&["--supervise"]);
     cluster.wait_healthy();
     let load = Load::start(&cluster.ready().endpoints);

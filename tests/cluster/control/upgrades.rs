@@ -142,6 +142,9 @@ fn upgrade_from_own_binary_at(from: Level) {
 #[test]
 #[ignore = "slow"]
 fn the_level_rises_when_the_last_process_is_upgraded_under_load() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     upgrade_from_own_binary_at(Level::RELEASE_0_2);
 }
 
@@ -282,6 +285,9 @@ fn the_previous_release_is_upgraded_under_load() {
 #[test]
 #[ignore = "slow"]
 fn the_previous_release_can_be_restored_until_the_level_rises() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     if let Some(older) = previous_release::binary() {
         assert_restorable(&older, Level::RELEASE_0_4);
     }

@@ -140,6 +140,9 @@ fn a_copy_of_a_solo_member_waits_for_its_paused_original_and_exits() {
 #[test]
 #[ignore = "slow"]
 fn a_paused_tail_that_its_copy_has_replaced_serves_nothing_stale_and_exits() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = Cluster::start(&[]);
     let id = cluster.with_role(1, "tail");
     // Restart the node as a child of this test, so that its exit status can be read.
@@ -170,6 +173,9 @@ fn a_paused_tail_that_its_copy_has_replaced_serves_nothing_stale_and_exits() {
 #[test]
 #[ignore = "slow"]
 fn an_original_that_restarts_after_a_move_exits_without_fencing_the_copy() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let solo = ["--nodes", "1", "--replicas", "1"];
     let solo_with_master = [&solo[..], &["--masters", "1"]].concat();
     for (flags, role) in [

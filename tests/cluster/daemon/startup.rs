@@ -65,6 +65,9 @@ fn entries(dir: &Path) -> usize {
 #[test]
 #[ignore = "slow"]
 fn dev_killed_at_any_stage_of_its_first_start_starts_with_the_same_command() {
+    if require::skips_long_check() {
+        return;
+    }
     for masters in ["0", "1"] {
         let scratch = tempfile::tempdir().expect("a directory");
         let (dir, ready) = (scratch.path().join("dev"), scratch.path().join("ready"));

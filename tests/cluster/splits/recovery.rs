@@ -34,6 +34,9 @@ fn recover_as_advised(cluster: &Cluster, shard: u64, node: u64) -> String {
 #[test]
 #[ignore = "slow"]
 fn a_child_is_recovered_from_a_node_that_missed_its_split_and_the_parent_loses_nothing() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = start_placed("3", "1");
     run(&cluster, "put x old");
     let stale = cluster.with_role(1, "solo");

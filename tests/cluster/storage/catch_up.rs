@@ -66,6 +66,9 @@ fn a_returning_member_copies_only_what_it_missed() {
 #[test]
 #[ignore = "slow"]
 fn a_state_transfer_is_rate_limited_and_resumes_after_a_crash_of_either_side() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     const VALUES: u64 = 36;
     const STATE_BYTES: u64 = VALUES * 4 * MIB;
     let scratch = tempfile::tempdir().expect("a directory");

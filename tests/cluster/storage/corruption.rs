@@ -212,6 +212,9 @@ fn corrupt_rows_are_repaired(role: &str) {
 #[test]
 #[ignore = "slow"]
 fn a_row_that_differs_from_two_peers_is_overwritten() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let cluster = Cluster::start(&[]);
     let contents = Contents::write(&cluster, "d/", KEYS);
     wait_applied(&cluster);

@@ -40,6 +40,9 @@ fn wait_deleted(cluster: &Cluster, node: u64) {
 #[test]
 #[ignore = "slow"]
 fn a_drained_node_deletes_its_replica_and_rejoins_with_the_right_contents() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "4"]);
     cluster.wait_healthy();
     let old = Contents::write(&cluster, "old/", KEYS);

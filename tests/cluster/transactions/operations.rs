@@ -35,6 +35,9 @@ fn why(cluster: &Cluster, target: &str) -> String {
 #[test]
 #[ignore = "slow"]
 fn a_batch_that_cannot_span_shards_keeps_only_its_own_shard_from_being_split() {
+    if require::skips_long_check() {
+        return;
+    }
     let (mut cluster, runtime, client) = start(&[]);
     // Long keys reach the smallest limit with few writes.
     for prefix in ["acct/", "user/"] {

@@ -117,6 +117,9 @@ fn streams_move_on_when_their_node_stops() {
 #[test]
 #[ignore = "slow"]
 fn streams_outlast_a_pause_of_their_node() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let Some(program) = Etcdctl::find() else {
         return;
     };

@@ -121,6 +121,9 @@ fn one_ascending_stream_is_hardly_rewritten() {
 #[test]
 #[ignore = "slow"]
 fn of_requests_that_overtake_each_other_only_the_overlap_is_rewritten() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     // Groups of four requests arrive in reverse, and every flush falls into the middle of one.
     let cost = load(FLUSHES, |request| in_turns(1, (request + 2) ^ 3));
     assert!(cost.rewritten <= 20, "{cost:?}");
@@ -130,6 +133,9 @@ fn of_requests_that_overtake_each_other_only_the_overlap_is_rewritten() {
 #[test]
 #[ignore = "slow"]
 fn several_ascending_streams_are_rewritten_about_once() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let cost = load(FLUSHES, |request| in_turns(4, request));
     assert!(cost.rewritten <= 120, "{cost:?}");
     assert!(cost.on_disk <= 110 && cost.tables <= 200, "{cost:?}");
@@ -138,6 +144,9 @@ fn several_ascending_streams_are_rewritten_about_once() {
 #[test]
 #[ignore = "slow"]
 fn scattered_requests_are_rewritten_once_for_each_tier_into_full_tables() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let cost = load(40, scatter);
     // Two tiers, and the padding of the tables.
     assert!(cost.rewritten <= 205, "{cost:?}");
