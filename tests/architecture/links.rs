@@ -1,7 +1,7 @@
 //! Links and paths in the manual and in comments lead to files and headings that exist.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::{assert_none, repository};
 
@@ -78,6 +78,40 @@ fn missing_files<'a>(text: &'a str, roots: &[String]) -> Vec<&'a str> {
         .collect()
 }
 
+/// Returns the directories and modules in backquotes, such as `server/pipe`, that do not exist. They
+/// start at the root, or at the directory that the page names after "relative to".
+fn missing_modules(page: &str) -> Vec<&str> {
+    let declared = page.split_once("names are relative to `");
+    let declared = declared.and_then(|(_, rest)| Some(rest.split_once('`')?.0));
+    let bases = Vec::from_iter([Some(""), declared].into_iter().flatten());
+    let bases = Vec::from_iter(bases.iter().map(|base| repository::root().join(base)));
+    let is_missing = |name: &&str| {
+        let is_path = name
+            .chars()
+            .all(|c| c.is_ascii_lowercase() || "_/".contains(c));
+        let Some((top, _)) = name.split_once('/').filter(|_| is_path) else {
+            return false;
+        };
+        let starts_here = |base: &&PathBuf| !top.is_empty() && base.join(top).is_dir();
+        let paths = Vec::from_iter(bases.iter().filter(starts_here).map(|base| base.join(name)));
+        let exists = |path: &PathBuf| path.exists() || path.with_extension("rs").exists();
+        !paths.is_empty() && !paths.iter().any(exists)
+    };
+    let quoted = prose(page).flat_map(|line| line.split('`').skip(1).step_by(2));
+    quoted.filter(is_missing).collect()
+}
+
+#[test]
+fn modules_named_in_the_internals_exist() {
+    let mut missing = Vec::new();
+    for path in repository::files("docs/internals", "md") {
+        let page = repository::text(&path).expect("the page exists");
+        let modules = missing_modules(&page).into_iter();
+        missing.extend(modules.map(|module| format!("{path}: {module}")));
+    }
+    assert_none("These modules do not exist:", &missing);
+}
+
 #[test]
 fn links_and_paths_in_the_manual_resolve() {
     let mut roots = source_directories();
@@ -122,4 +156,7 @@ fn a_missing_file_or_heading_is_found() {
     );
     let text = "See `src/main.rs` and src/gone.rs.";
     assert_eq!(missing_files(text, &["src".to_owned()]), ["src/gone.rs"]);
+    let page = "Module names are relative to `chainnode/src/runtime`. See `server/pipe`, \
+                `server/watch`, `server/gone`, `crates/gone/`, and the key `user/a`.";
+    assert_eq!(missing_modules(page), ["server/gone", "crates/gone/"]);
 }
