@@ -63,8 +63,8 @@ fn matches_the_model(kind: EngineKind) {
         if let Err(why) = catch_unwind(run).unwrap_or_else(|_| Err("a panic, see above".into())) {
             panic!(
                 "{kind}, seed {seed}: {why}\nrepeat with: CATENA_TEST_SEED={seed} \
-                 CATENA_TEST_SEEDS=1 CATENA_TEST_SKIP={skipped} \
-                 cargo test --workspace --test main engine_model::{kind}"
+                 CATENA_TEST_SEEDS=1 CATENA_TEST_SKIP={skipped} CATENA_TEST_SLOW=1 \
+                 cargo test --workspace --test main -- --ignored engine_model::{kind}"
             );
         }
     }

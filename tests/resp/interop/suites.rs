@@ -118,7 +118,7 @@ fn check_unit(unit: &str, command: impl Fn(&str) -> Command) {
     assert!(
         differences.is_empty(),
         "{unit} has unexpected results: {differences:#?}\nrepeat with: CATENA_TEST_UNIT={unit} \
-         cargo test --workspace --test main resp::interop::suites\nadd UPDATE=1 to accept them"
+         cargo test --workspace --test main -- --ignored interop::suites\nadd UPDATE=1 to accept them"
     );
 }
 

@@ -53,7 +53,7 @@ fn random_commands_get_the_same_replies_as_from_redis() {
             let log = &servers.log[servers.log.len().saturating_sub(CONTEXT_LINES)..];
             panic!(
                 "seed {seed}:\n{}\n{difference}\nrepeat with: CATENA_TEST_SEED={seed} \
-                 CATENA_TEST_SEEDS=1 cargo test --workspace --test main resp::interop::differential",
+                 CATENA_TEST_SEEDS=1 cargo test --workspace --test main -- --ignored interop::differential",
                 log.join("\n")
             );
         }
