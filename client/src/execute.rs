@@ -166,7 +166,7 @@ impl ClientContext {
         let reads = batch_of(command).is_some_and(|batch| !batch.reads.is_empty());
         let mut unary = reads || weight > PIPE_REQUEST_BYTES_MAX;
         let follows = self.topology.unpositioned_count();
-        let mut is_blocked = false;
+        let mut waiting = None;
         loop {
             let chain = self.topology.chain_for(key);
             let node = chain.as_deref().and_then(|chain| self.writer(chain, &op));
@@ -190,9 +190,9 @@ impl ClientContext {
                 now = Instant::now();
             }
             let request = request_id.as_ref().map(|request_id| request_id.request);
-            let result = if unary || !chain.is_head(node.id()) {
-                let waiting = Box::pin(waiting_permit(node, is_blocked, op.deadline())).await;
-                let until = op.patient_deadline(if is_blocked { Instant::now() } else { now });
+            let is_unary_attempt = unary || !chain.is_head(node.id());
+            let result = if is_unary_attempt {
+                let (waiting, until) = (waiting.take(), op.patient_deadline(now));
                 let attempt =
                     self.write_unary((chain, node), command.clone(), request, waiting, until);
                 Box::pin(self.unless_removed(chain, node, Box::pin(attempt))).await
@@ -219,12 +219,15 @@ impl ClientContext {
                 }
                 Err(failure) => failure,
             };
-            is_blocked = matches!(&failure, AttemptError::Refused(refusal) if refusal.reason == Reason::Deadline);
+            let is_blocked = matches!(&failure, AttemptError::Refused(refusal) if refusal.reason == Reason::Deadline);
             declined_to_wait(command, &op, &failure).map_or(Ok(()), Err)?;
             let step = self
                 .handle_failure(&mut op, failure, key, chain, node.id())
                 .await?;
             unary |= step == Step::Unary;
+            if is_blocked && is_unary_attempt {
+                waiting = Box::pin(waiting_permit(node, op.deadline())).await;
+            }
             if step == Step::NewSession
                 && let Some(request_id) = request_id.take()
             {

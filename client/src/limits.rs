@@ -49,8 +49,6 @@ pub(crate) const UNARY_IN_FLIGHT_MAX: usize = 4 * UNARY_PER_CHAIN_MAX;
 /// Maximum unary writes per node that may wait there for a stalled lock or an unavailable shard.
 /// Further ones wait in the client, so that a healthy chain always has permits left.
 pub(crate) const UNARY_WAITING_MAX: usize = UNARY_PER_CHAIN_MAX / 2;
-/// Time after which a write that waits in the client asks whether it is still blocked.
-pub(crate) const UNARY_BLOCKED_PAUSE: Duration = Duration::from_secs(1);
 /// Time that `Client::close` waits for sessions to close. They also expire when idle.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Initial retry backoff. A chain that loses a member recovers within a few retries.

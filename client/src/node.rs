@@ -83,7 +83,7 @@ pub(crate) struct Node {
     /// Limits concurrent unary calls.
     pub(crate) unary_permits: Semaphore,
     /// Limits the unary writes that may wait at the node.
-    pub(crate) waiting_permits: Semaphore,
+    pub(crate) waiting_permits: Arc<Semaphore>,
     /// The client's uptime until which short scans bypass the pipes, in milliseconds.
     pub(crate) streams_scans_until_ms: AtomicU64,
     /// The number of attempts whose response is late.
@@ -141,7 +141,7 @@ impl Node {
                 })
                 .lazy(),
             unary_permits: Semaphore::new(UNARY_IN_FLIGHT_MAX),
-            waiting_permits: Semaphore::new(UNARY_WAITING_MAX),
+            waiting_permits: Arc::new(Semaphore::new(UNARY_WAITING_MAX)),
             streams_scans_until_ms: AtomicU64::new(0),
             late: AtomicUsize::new(0),
             refreshing: tokio::sync::Mutex::default(),

@@ -55,6 +55,8 @@ pub struct Contender {
     hold: Option<Duration>,
     /// The longest pause after its next request that fails.
     pause_max: Duration,
+    /// True if its requests fail instead of waiting for a stalled turn.
+    is_no_wait: bool,
 }
 
 /// The turns of one try, in all its shards. Dropping it ends them.
@@ -83,7 +85,16 @@ impl Contender {
             since,
             hold: None,
             pause_max: TURNLESS_PAUSE_MIN,
+            is_no_wait: false,
         }
+    }
+
+    /// Makes its requests fail instead of waiting for a stalled turn, for a caller that has other
+    /// work waiting behind them.
+    #[must_use]
+    pub const fn no_wait(mut self) -> Self {
+        self.is_no_wait = true;
+        self
     }
 
     /// Waits for a turn on `claim`, at most until `deadline`. `work` is the time that the last try
@@ -175,6 +186,7 @@ impl Contender {
         for _ in 0..TURN_ATTEMPTS_MAX {
             let request = TurnRequest {
                 age: self.since.elapsed(),
+                no_wait: self.is_no_wait,
                 ..request.clone()
             };
             let span = request.span.clone();

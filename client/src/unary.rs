@@ -2,6 +2,8 @@
 
 #![allow(clippy::disallowed_methods, reason = "runtime: timeouts")]
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use catena_proto::call::{
     BatchCall, CallResponse, GetCall, GetResponse, ROUTE_EPOCH_METADATA, StaleBound, WriteCall,
@@ -15,14 +17,14 @@ use catena_proto::internal::turn::NO_WAIT_METADATA;
 use catena_proto::op::{Command, Outcome, RequestId};
 use catena_proto::wire;
 use futures::FutureExt;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::connector::Progress;
 use crate::context::ClientContext;
 use crate::error::located;
-use crate::limits::UNARY_BLOCKED_PAUSE;
+use crate::limits::{LOCK_WAIT_RETRY_MIN, WRITE_ATTEMPT_TIMEOUT};
 use crate::node::Node;
 use crate::pipe::root_cause;
 use crate::plan::retry::AttemptError;
@@ -78,18 +80,21 @@ impl ClientContext {
     }
 
     /// Sends one attempt of a write as a unary call, because the write or the rows that it reads
-    /// may be too large for the pipe. Without a `waiting` permit, the node must not let it wait.
+    /// may be too large for the pipe. Unless it has or gets a `waiting` permit, the node must not
+    /// let it wait for a stalled lock or an unavailable shard.
     pub(crate) async fn write_unary(
         &self,
         (chain, node): (&ChainHandle, &Node),
         command: Command,
         request: Option<RequestId>,
-        waiting: Option<SemaphorePermit<'_>>,
+        waiting: Option<OwnedSemaphorePermit>,
         until: Instant,
     ) -> Result<WriteResponse, AttemptError> {
         let header = self.header();
         let mut kv = node.kv();
         let (mut metadata, ..) = routed(timed((), until), chain).into_parts();
+        let waiting =
+            waiting.or_else(|| Arc::clone(&node.waiting_permits).try_acquire_owned().ok());
         if waiting.is_none() {
             metadata.insert(NO_WAIT_METADATA, MetadataValue::from_static("1"));
         }
@@ -147,22 +152,14 @@ fn with<T>(metadata: MetadataMap, message: T) -> tonic::Request<T> {
     tonic::Request::from_parts(metadata, tonic::Extensions::new(), message)
 }
 
-/// Returns the permit with which a unary write may wait at `node` for a stalled lock or an
-/// unavailable shard, or `None` if other writes have all of them.
+/// Waits for the permit with which a blocked write may wait at `node`. Here it delays no other write.
 ///
-/// A write that the node has found blocked waits here for a while, where it delays no other. It
-/// leaves half of its time for the attempt, whose refusal names the cause.
-pub(crate) async fn waiting_permit(
-    node: &Node,
-    is_blocked: bool,
-    deadline: Instant,
-) -> Option<SemaphorePermit<'_>> {
-    if !is_blocked {
-        return node.waiting_permits.try_acquire().ok();
-    }
-    let now = Instant::now();
-    let pause = UNARY_BLOCKED_PAUSE.min((deadline - now) / 2);
-    permit(&node.waiting_permits, now + pause).await.ok()
+/// It waits as long as an attempt would, and leaves time for one more, whose refusal names the cause.
+pub(crate) async fn waiting_permit(node: &Node, deadline: Instant) -> Option<OwnedSemaphorePermit> {
+    let left = (deadline - Instant::now()).saturating_sub(LOCK_WAIT_RETRY_MIN);
+    let permit = Arc::clone(&node.waiting_permits).acquire_owned();
+    let permit = tokio::time::timeout(left.min(WRITE_ATTEMPT_TIMEOUT), permit);
+    permit.await.ok()?.ok()
 }
 
 /// Like [`unary_call`], for a call that a blocked `chain` would leave waiting.

@@ -933,6 +933,9 @@ pub struct TurnRequest {
     /// most a minute in all. Send the same keys and ranges as before. The response has no rows.
     #[prost(message, optional, tag = "7")]
     pub renew: ::core::option::Option<Turn>,
+    /// Fails with DEADLINE instead of waiting for another turn that has lasted a second.
+    #[prost(bool, tag = "8")]
+    pub no_wait: bool,
 }
 impl ::prost::Name for TurnRequest {
     const NAME: &'static str = "TurnRequest";

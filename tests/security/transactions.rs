@@ -7,7 +7,8 @@ use catena_client::internal::{Claim, Contender};
 use catena_client::{Batch, BatchOutcome, Client, Expect, KeyRange, SecurityFailure};
 use catena_proto::errors::Reason;
 use catena_proto::wire;
-use catena_testkit::{WAIT_TIMEOUT, wait_until};
+use catena_proto::wire::turns_client::TurnsClient;
+use catena_testkit::{WAIT_TIMEOUT, eventually, wait_until};
 use tokio::time::Instant;
 
 use crate::security::client::reason;
@@ -68,6 +69,7 @@ async fn transactions_and_consistent_scans_need_the_grants_on_every_key_and_rang
     }
     assert_eq!(cluster.admin("get b/count"), count.to_string());
     turn_holds_only_what_its_user_may_write(&cluster, &client).await;
+    turn_needs_its_grant_at_the_end_of_its_wait(&cluster, &client, &token).await;
     scan_needs_its_grant_until_it_ends(&cluster, &client, &token).await;
 }
 
@@ -92,6 +94,47 @@ async fn turn_holds_only_what_its_user_may_write(cluster: &SecureCluster, client
     cluster.admin("put r/x 1");
     assert_eq!(waits(), before, "a reader has delayed a writer");
     drop(turn);
+}
+
+/// The SDK asks on a pipe, and other clients with a unary call.
+async fn turn_needs_its_grant_at_the_end_of_its_wait(
+    cluster: &SecureCluster,
+    client: &Client,
+    token: &str,
+) {
+    cluster.admin("role grant alice --read-write t/");
+    let take = async |key: &'static str| {
+        let claim = Claim {
+            writes: [key.into()].into(),
+            reads: [key.into()].into(),
+            ranges: Vec::new(),
+        };
+        // The client renews this turn until it is dropped.
+        let (now, work) = (Instant::now(), Duration::from_secs(20));
+        let mut contender = Contender::new(now);
+        (contender.take_turn(client, &claim, work, now + WAIT_TIMEOUT)).await
+    };
+    let waits = || {
+        let of_node = |node| cluster.metric(node, "transaction_lock_waits_total");
+        NODES.into_iter().filter_map(of_node).sum::<i64>()
+    };
+    let _held = (take("t/pipe").await, take("t/unary").await);
+    let before = waits();
+    let request = wire::TurnRequest {
+        writes: vec!["t/unary".into()],
+        reads: vec!["t/unary".into()],
+        ..Default::default()
+    };
+    let mut turns = TurnsClient::new(cluster.bearer(token).channel(&cluster.addr(NODES[0])));
+    // Another user's turns would end by themselves. These end because their renewals are refused.
+    let revoke = async {
+        eventually("both requests wait", async || waits() >= before + 2).await;
+        cluster.admin("role revoke alice --read-write t/");
+    };
+    let (piped, unary, ()) = tokio::join!(take("t/pipe"), turns.take(request), revoke);
+    assert!(piped.is_none(), "{piped:?}");
+    let refusal = unary.expect_err("the grant is revoked");
+    assert_eq!(refusal.code(), tonic::Code::PermissionDenied, "{refusal}");
 }
 
 async fn scan_needs_its_grant_until_it_ends(cluster: &SecureCluster, client: &Client, token: &str) {

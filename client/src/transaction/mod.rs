@@ -44,7 +44,7 @@ impl Client {
     /// such a run is never returned, not even an error. All reads and writes must fit in one
     /// [`Batch`](crate::Batch).
     ///
-    /// After a conflict, other writes of the same keys wait for the next run, for up to twice as
+    /// After a conflict, other writes of the same keys wait for the next run, for about twice as
     /// long as the last one took, and at most a minute. So do those that `body` itself makes
     /// outside the transaction.
     ///

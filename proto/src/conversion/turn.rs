@@ -43,6 +43,7 @@ impl From<TurnRequest> for wire::TurnRequest {
             age_ms: ms(turn.age),
             hold_ms: ms(turn.hold),
             renew: turn.renew.map(|token| Turn { span, token }.into()),
+            no_wait: turn.no_wait,
         }
     }
 }
@@ -65,9 +66,10 @@ impl TryFrom<wire::TurnRequest> for (Header, TurnRequest) {
             elements("ranges", from.ranges, RANGES_MAX, range_in)?,
         );
         let empty = || invalid("writes", "it is empty; send `writes`, `reads` or `ranges`");
-        let renew = from.renew.map(Turn::try_from).transpose()?;
+        let renew = from.renew.map(|turn| turn_in("renew", turn)).transpose()?;
         let turn = TurnRequest {
             renew: renew.map(|turn| turn.token),
+            no_wait: from.no_wait,
             age: Duration::from_millis(from.age_ms.into()),
             hold: hold.max(HOLD_MIN),
             ..turn.ok_or_else(empty)?
@@ -89,20 +91,27 @@ impl From<Turn> for wire::Turn {
 impl TryFrom<wire::Turn> for Turn {
     type Error = ParseError;
 
-    fn try_from(wire::Turn { span, mut token }: wire::Turn) -> Result<Self, ParseError> {
-        let Some(span) = span.filter(|_| token.len() == TOKEN_BYTES) else {
-            let why = "it is incomplete; send the turn as `Turns.Take` has returned it";
-            return Err(invalid("turn", why));
-        };
-        Ok(Self {
-            span: range_in(span)?,
-            token: Token {
-                id: token.get_u64(),
-                term: token.get_u64(),
-                committed: Seq::new(token.get_u64()),
-            },
-        })
+    fn try_from(from: wire::Turn) -> Result<Self, ParseError> {
+        turn_in("turn", from)
     }
+}
+
+fn turn_in(
+    field: &'static str,
+    wire::Turn { span, mut token }: wire::Turn,
+) -> Result<Turn, ParseError> {
+    let Some(span) = span.filter(|_| token.len() == TOKEN_BYTES) else {
+        let why = "it is incomplete; send the turn as `Turns.Take` has returned it";
+        return Err(invalid(field, why));
+    };
+    Ok(Turn {
+        span: range_in(span)?,
+        token: Token {
+            id: token.get_u64(),
+            term: token.get_u64(),
+            committed: Seq::new(token.get_u64()),
+        },
+    })
 }
 
 impl From<Granted> for wire::TurnResponse {

@@ -44,6 +44,8 @@ pub struct TurnRequest {
     pub hold: Duration,
     /// The granted turn that this request prolongs, if it does not ask for a new one.
     pub renew: Option<Token>,
+    /// True if the request fails instead of waiting for a stalled turn.
+    pub no_wait: bool,
 }
 
 impl TurnRequest {
@@ -61,6 +63,7 @@ impl TurnRequest {
             age: Duration::ZERO,
             hold: HOLD_MIN,
             renew: None,
+            no_wait: false,
         })
     }
 

@@ -149,6 +149,7 @@ fn turns_round_trip_and_bad_ones_name_their_field() {
     };
     let request = TurnRequest {
         renew: Some(token),
+        no_wait: true,
         ..request.expect("it names keys")
     };
     let sent = wire::TurnRequest::from(request.clone());

@@ -32,8 +32,12 @@ impl Submission {
     /// Returns true if the request fails instead of waiting for a stalled lock or an unavailable
     /// shard.
     pub(crate) fn is_no_wait(&self) -> bool {
-        self.request.reply_to.connection == ReplyTo::NO_WAIT_CONNECTION
-            || matches!(&self.request.command, Command::Transaction(whole) if whole.is_no_wait())
+        let has_flag = match &self.request.command {
+            Command::Transaction(whole) => whole.is_no_wait(),
+            Command::Turn(turn) => turn.no_wait,
+            _ => false,
+        };
+        has_flag || self.request.reply_to.connection == ReplyTo::NO_WAIT_CONNECTION
     }
 
     /// Returns the bytes that the request occupies in queues.

@@ -13,7 +13,7 @@ use catena_proto::ids::{LogTime, Seq};
 use catena_proto::internal::transaction::{LockSet, PreparePart};
 use catena_proto::time::Mono;
 
-use super::claims::Claims;
+use super::claims::{Claims, exclusive_locks};
 use super::io::{Rows, Sender};
 use crate::replica::{Refusal, Submission};
 
@@ -133,6 +133,8 @@ impl Waiter {
 pub(super) struct Queue {
     waiters: BTreeMap<Rank, Waiter>,
     pub(super) claims: Claims<Rank>,
+    /// The locks of the parked waiters, which are not in `claims`.
+    pub(super) parked: Claims<Rank>,
     blocked: BTreeSet<(Blocker, Rank)>,
     /// The waiters whose blocker has gone, or whose rows have arrived.
     woken: BTreeSet<Rank>,
@@ -184,6 +186,24 @@ impl Queue {
         }
     }
 
+    /// Returns true if the waiter of this rank is a granted turn.
+    pub(super) fn is_turn(&self, rank: Rank) -> bool {
+        (self.get(rank)).is_some_and(|waiter| matches!(waiter.work, Work::Held(_)))
+    }
+
+    /// Returns a stalled turn behind which a request older than `rank` is parked, for a key on which
+    /// that request conflicts with `locks`.
+    pub(super) fn turn_before_parked(&self, rank: Rank, locks: &LockSet) -> Option<Blocker> {
+        let conflicts = self.parked.conflicts_by_key(locks);
+        conflicts
+            .filter(|(_, other)| *other < rank)
+            .find_map(|(key, _)| {
+                let key = exclusive_locks([key]);
+                let mut holders = self.claims.conflicts(&key).map(Blocker::Waiter);
+                holders.find(|holder| self.is_stalled(*holder))
+            })
+    }
+
     pub(super) fn has_stalled(&self) -> bool {
         !self.stalled.is_empty()
     }
@@ -213,7 +233,9 @@ impl Queue {
     /// Removes a waiter. [`Self::wake`] must follow, unless it is inserted again.
     pub(super) fn remove(&mut self, rank: Rank) -> Option<Waiter> {
         let mut waiter = self.waiters.remove(&rank)?;
-        if !std::mem::take(&mut waiter.is_parked) {
+        if std::mem::take(&mut waiter.is_parked) {
+            self.parked.remove(rank, &waiter.locks);
+        } else {
             self.claims.remove(rank, &waiter.locks);
         }
         if let Work::Held(held) = &waiter.work {
@@ -257,9 +279,13 @@ impl Queue {
         ) {
             (false, true) => {
                 self.claims.remove(rank, &waiter.locks);
+                self.parked.insert(rank, &waiter.locks);
                 self.wake(Blocker::Waiter(rank));
             }
-            (true, false) => self.claims.insert(rank, &waiter.locks),
+            (true, false) => {
+                self.parked.remove(rank, &waiter.locks);
+                self.claims.insert(rank, &waiter.locks);
+            }
             (false, false) | (true, true) => {}
         }
     }
@@ -305,7 +331,8 @@ impl Queue {
             "Q1: each waiter is in each index at most once"
         );
         assert!(
-            !self.is_empty() || (self.claims.is_empty() && self.bytes == 0),
+            !self.is_empty()
+                || (self.claims.is_empty() && self.parked.is_empty() && self.bytes == 0),
             "Q1: a waiter that has left claims nothing"
         );
     }

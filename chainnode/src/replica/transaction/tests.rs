@@ -233,6 +233,29 @@ fn a_user_who_may_no_longer_write_a_key_cannot_renew_its_turn() {
 }
 
 #[test]
+fn a_pause_passes_a_turn_and_delays_its_holder() {
+    let mut world = two_shards();
+    play(
+        &mut world,
+        "at 1 turn write a + read a + hold 2500; run 1200",
+    );
+    let range = KeyRange::all();
+    receive(&mut world, TransactionBody::Pause { id: 1, range });
+    assert_eq!(waiters(&mut world), 2, "the pause has not begun");
+    play(&mut world, "at 1 use 1; run 500");
+    assert!(matches!(last_reply(&world), Some(Ok(Outcome::Granted(_)))));
+    play(&mut world, "run 2000; written 2");
+}
+
+#[test]
+fn a_long_turn_that_runs_out_sends_away_the_parked_requests_of_its_holder() {
+    let mut world = two_shards();
+    let turn = "at 1 turn write a + read a + hold 2500";
+    play(&mut world, &format!("{turn}; {turn}; {turn}; run 2700"));
+    assert_eq!(waiters(&mut world), 0);
+}
+
+#[test]
 fn granted_turns_are_bounded_and_one_without_locks_takes_no_room() {
     let mut world = two_shards();
     let Some((_, Command::Turn(mut of_reader))) = parse_request(&["turn", "read", "a"]) else {

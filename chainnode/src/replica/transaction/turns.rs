@@ -220,7 +220,11 @@ impl Replica {
             matches!(work, Some(Work::Turn(request)) if holder_of(request) == holder)
         };
         let shard = self.id.shard;
-        for rank in Vec::from_iter(queue.claims.conflicts(locks).filter(is_its_own)) {
+        let waiting = queue
+            .claims
+            .conflicts(locks)
+            .chain(queue.parked.conflicts(locks));
+        for rank in Vec::from_iter(waiting.filter(is_its_own)) {
             if let Some(waiter) = self.transactions.head.queue.cancel(rank) {
                 self.refuse_waiter(waiter.work, Refusal::TurnRanOut { shard }, out);
             }

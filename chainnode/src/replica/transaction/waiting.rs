@@ -48,7 +48,7 @@ impl Replica {
         };
         may_conflict
             && self
-                .nearest_blocker(Rank::LAST, &locks_of(command))
+                .nearest_blocker(Rank::LAST, &locks_of(command), false)
                 .is_some()
     }
 
@@ -60,26 +60,39 @@ impl Replica {
 
     /// Returns what a waiter of this rank must wait for.
     fn blocker(&self, rank: Rank, waiter: &Waiter) -> Option<Blocker> {
-        let stalled = self.stalled_blocker(&waiter.locks);
-        let mut modes = waiter.locks.keys.iter().map(|(_, mode)| *mode);
-        // A batch that only reads takes no lock, so it delays nobody whom it passes. The holder of
-        // a turn can thus read, although writes wait for it.
-        if matches!(waiter.work, Work::Write(_)) && modes.all(|mode| mode == LockMode::Shared) {
-            let stalled = stalled.filter(|(_, blocker)| matches!(blocker, Blocker::Prepare(_)));
-            return (stalled.map(|(_, blocker)| blocker)).or_else(|| self.held_lock(&waiter.locks));
+        let locks = &waiter.locks;
+        let only_reads = locks.keys.iter().all(|(_, mode)| *mode == LockMode::Shared);
+        // Q2: a turn may last a minute. It must not delay what cannot make its holder conflict, nor
+        // keep a key beyond its TTL.
+        let passes_turns = match waiter.work {
+            Work::Turn(_) | Work::Held(_) => false,
+            Work::Expiry { .. } => true,
+            Work::Write(_) | Work::Prepare(..) | Work::Pause(..) => only_reads,
+        };
+        let stalled = self.stalled_blocker(locks).map(|(_, blocker)| blocker);
+        if let Some(Blocker::Prepare(_)) = stalled {
+            return stalled;
         }
-        (stalled.map(|(_, blocker)| blocker)).or_else(|| self.nearest_blocker(rank, &waiter.locks))
+        match waiter.work {
+            // A batch that only reads takes no lock, so it delays nobody whom it passes. The holder
+            // of a turn can thus read, although writes wait for it.
+            Work::Write(_) if only_reads => self.held_lock(locks),
+            _ if passes_turns => self.nearest_blocker(rank, locks, true),
+            // Q6: turns that only read a key do not conflict with each other. If a new one could pass
+            // the writer that is parked behind an old one, they could keep it waiting for ever.
+            Work::Turn(_) => stalled
+                .or_else(|| self.transactions.head.queue.turn_before_parked(rank, locks))
+                .or_else(|| self.nearest_blocker(rank, locks, false)),
+            _ => stalled.or_else(|| self.nearest_blocker(rank, locks, false)),
+        }
     }
 
     /// Returns the nearest older waiter before any lock, so that a release wakes one request, not all.
-    fn nearest_blocker(&self, rank: Rank, locks: &LockSet) -> Option<Blocker> {
+    fn nearest_blocker(&self, rank: Rank, locks: &LockSet, passes_turns: bool) -> Option<Blocker> {
         let queue = &self.transactions.head.queue;
-        let is_ignored = |other: Rank| {
-            self.has_mutant(Mutant::WriteIgnoresTurn)
-                && (queue.get(other)).is_some_and(|waiter| matches!(waiter.work, Work::Held(_)))
-        };
+        let passes_turns = passes_turns || self.has_mutant(Mutant::WriteIgnoresTurn);
         let older = queue.claims.conflicts(locks);
-        let older = older.filter(|other| *other < rank && !is_ignored(*other));
+        let older = older.filter(|other| *other < rank && !(passes_turns && queue.is_turn(*other)));
         (older.max().map(Blocker::Waiter)).or_else(|| self.held_lock(locks))
     }
 
@@ -94,7 +107,8 @@ impl Replica {
         open.map(Blocker::Prepare)
     }
 
-    /// Q6: returns a stalled lock or turn that conflicts with `locks`, and a key of that conflict.
+    /// Q6: returns a stalled lock, or else a stalled turn, that conflicts with `locks`, and a key of
+    /// that conflict.
     fn stalled_blocker<'a>(&'a self, locks: &'a LockSet) -> Option<(&'a Bytes, Blocker)> {
         let (table, queue) = (&self.transactions.table, &self.transactions.head.queue);
         if !queue.has_stalled() {
@@ -115,7 +129,11 @@ impl Replica {
             Work::Prepare(_, prepare) if prepare.age.is_none() => false,
             // Q6: these may hold keys in other shards. A home of release 0.4 would ask again at once.
             Work::Prepare(..) => !is_stalled || self.level() < Level::RELEASE_0_5,
-            Work::Turn(_) | Work::Pause(..) => !is_stalled,
+            Work::Pause(..) => !is_stalled,
+            // Its turns in other shards run out by themselves, and so does the turn that it waits for.
+            Work::Turn(turn) => {
+                !is_stalled || (matches!(blocker, Blocker::Waiter(_)) && !turn.is_no_wait())
+            }
             Work::Write(write) => !is_stalled || !write.is_no_wait(),
             Work::Expiry { .. } | Work::Held(_) => true,
         }
@@ -257,9 +275,10 @@ impl Replica {
     /// Returns true if the queue has room for `locks` within one `share`th of each limit.
     pub(super) fn has_room_for(&self, locks: &LockSet, share: usize) -> bool {
         let (queue, ranges) = (&self.transactions.head.queue, locks.ranges.len());
+        let known_ranges = queue.claims.range_count() + queue.parked.range_count();
         queue.len() < WAITERS_MAX / share
             && queue.bytes() <= self.memory.pending / share
-            && (ranges == 0 || queue.claims.range_count() + ranges <= RANGE_LOCKS_MAX / share)
+            && (ranges == 0 || known_ranges + ranges <= RANGE_LOCKS_MAX / share)
     }
 
     /// Runs the waiters that nothing blocks any more, the oldest first.

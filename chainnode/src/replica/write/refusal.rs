@@ -193,8 +193,8 @@ pub enum Refusal {
     },
     /// The request has waited for locks until its deadline. It was not executed.
     #[error(
-        "chain {awaited} has not finished a transaction that locks a key in shard {shard}: retry, \
-         and see `catena why chain/{awaited}` if this persists"
+        "chain {awaited} has not finished a transaction or turn that locks a key in shard {shard}: \
+         retry, and see `catena why chain/{awaited}` if this persists"
     )]
     Locked {
         /// The shard of the locked key.

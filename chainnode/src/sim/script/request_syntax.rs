@@ -124,10 +124,10 @@ pub(super) fn parse_range(word: &str) -> Option<KeyRange> {
     })
 }
 
-/// Parses `write KEY + read KEY + range a..f + age MS + hold MS`, in any order and number.
+/// Parses `write KEY + read KEY + range a..f + age MS + hold MS + no-wait`, in any order and number.
 fn parse_turn(words: &[&str]) -> Option<TurnRequest> {
     let (mut writes, mut reads, mut ranges) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut age, mut hold) = (Duration::ZERO, HOLD_MIN);
+    let (mut age, mut hold, mut no_wait) = (Duration::ZERO, HOLD_MIN, false);
     for words in words.split(|word| *word == "+") {
         match *words {
             ["write", key] => writes.push(key.to_owned().into()),
@@ -135,12 +135,14 @@ fn parse_turn(words: &[&str]) -> Option<TurnRequest> {
             ["range", range] => ranges.push(parse_range(range).filter(|range| !range.is_empty())?),
             ["age", ms] => age = Duration::from_millis(number(ms)?),
             ["hold", ms] => hold = Duration::from_millis(number(ms)?),
+            ["no-wait"] => no_wait = true,
             _ => return None,
         }
     }
     Some(TurnRequest {
         age,
         hold,
+        no_wait,
         ..TurnRequest::new(writes, reads, ranges)?
     })
 }

@@ -1,5 +1,5 @@
 //! Transactions across shards: the request, the messages between heads, and the log records. The
-//! rules T1 to T13 are in `docs/internals/transactions.md`.
+//! rules T1 to T14 are in `docs/internals/transactions.md`.
 
 mod message;
 mod record;

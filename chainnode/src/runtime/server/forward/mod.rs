@@ -1,7 +1,7 @@
 //! Forwarding of unary calls by one hop to the responsible node, for clients that know only one
 //! address. A forwarded call names its caller, whose rights the receiver checks again.
 //!
-//! Small gets and writes travel in batches where they can: see `forward_pipes`.
+//! Small gets and writes travel in batches where they can: see `pipes`.
 
 pub(super) mod pipes;
 pub(super) mod snapshots;

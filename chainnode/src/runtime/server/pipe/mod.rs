@@ -502,8 +502,13 @@ impl Connection {
         let waiting = self.pending.remove(reply.to.request)?;
         let done = reply.result.is_ok().then_some(waiting.call.since);
         if let Ok(Outcome::Granted(token)) = reply.result
-            && let Some((_, Command::Turn(request), _)) = waiting.retry.as_deref()
+            && let Some((_, command @ Command::Turn(request), _)) = waiting.retry.as_deref()
         {
+            // Q5: the rows are from the end of the wait, and the user may have lost its rights by then.
+            if let Err(refusal) = self.caller.authorize(Action::Command(command)) {
+                self.refuse(waiting.call, refusal);
+                return None;
+            }
             let (span, rows) = (request.span.clone(), reply.found);
             let turn = Turn { span, token };
             let granted = CallResponse::Turn(Box::new(Granted { turn, rows }));

@@ -29,6 +29,8 @@ impl wire::turns_server::Turns for KvService {
         self.ctx.responses.admit_write()?;
         let attempt = |chain| self.take_in(chain, header, &turn, by);
         let response = self.routed(&turn.span.start, by, attempt).await?;
+        // Q5: the rows are from the end of the wait, and the user may have lost its rights by then.
+        by.caller.authorize(Action::Command(&command))?;
         let charge = self.ctx.responses.charge(response.encoded_len());
         Ok(charged(Response::new(response), charge))
     }

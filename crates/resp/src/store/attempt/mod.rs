@@ -126,7 +126,7 @@ impl Executor {
             has_met_rival: false,
             is_counting: start.is_counting,
             is_impatient: start.is_impatient,
-            contender: Contender::new(since),
+            contender: Contender::new(since).no_wait(),
             turn: None,
             may_take_turn: true,
             asked_after: None,
