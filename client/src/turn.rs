@@ -158,8 +158,6 @@ impl Contender {
                 };
                 let renewing = renew(client.clone(), Arc::clone(&chain), renewal, hold);
                 (turn.renewals).spawn_on(renewing, &shared.topology.env().runtime);
-                // Until it has run once, the task is stuck behind a caller that blocks its thread.
-                tokio::task::yield_now().await;
             }
             turn.held.push(held);
             let value = |row: Row| Value {

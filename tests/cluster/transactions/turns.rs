@@ -33,7 +33,6 @@ fn turns_let_every_transaction_finish() {
     });
 }
 
-/// The second run outlasts a turn without renewals, and blocks its thread meanwhile.
 #[test]
 #[ignore = "slow"]
 fn a_closure_that_outlasts_a_turn_finishes_beside_a_busy_writer() {
@@ -47,7 +46,7 @@ fn a_closure_that_outlasts_a_turn_finishes_beside_a_busy_writer() {
     let slow = runtime.spawn(async move {
         let closure = |tx: Transaction| async move {
             tx.get("m/busy").await?;
-            std::thread::sleep(HOLD_MAX + Duration::from_millis(500));
+            tokio::time::sleep(HOLD_MAX + Duration::from_millis(500)).await;
             tx.put("a/slow", "done");
             Ok::<_, Error>(())
         };

@@ -55,7 +55,6 @@ impl Replica {
         mut prepare: PreparePart,
         out: &mut Outputs,
     ) {
-        let has_held = self.end_turns(&prepare.part);
         self.distrust_lost_rows(&mut prepare.part);
         let span = span_of(&prepare.part);
         let own = self.chain().zip(span.as_ref());
@@ -64,6 +63,7 @@ impl Replica {
         // The child of a split may have inherited another part of the same attempt.
         let is_repeated = self.transactions.table.prepare(prepare.attempt).is_some();
         if !is_own || is_repeated || self.has_unlogged_split() {
+            self.end_turns(&prepare.part);
             return out
                 .transactions
                 .push(from.vote(&prepare, Vote::Unavailable));
@@ -75,7 +75,10 @@ impl Replica {
         if self.has_mutant(Mutant::RangeNotLocked) {
             locks.ranges.clear();
         }
-        let rank = if has_held {
+        // Q2: a reader that has passed the turn may be in the way of a first attempt, which does not
+        // wait. The turn then stays for the next attempt, or the writers behind it would go first.
+        let is_refused = prepare.age.is_none() && self.is_blocked_for_holder(&locks);
+        let rank = if !is_refused && self.end_turns(&prepare.part) {
             self.holders_rank()
         } else {
             self.new_rank(now, prepare.age.unwrap_or_default())

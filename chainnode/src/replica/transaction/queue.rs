@@ -191,17 +191,26 @@ impl Queue {
         (self.get(rank)).is_some_and(|waiter| matches!(waiter.work, Work::Held(_)))
     }
 
-    /// Returns a stalled turn behind which a request older than `rank` is parked, for a key on which
-    /// that request conflicts with `locks`.
+    /// Returns the stalled turn that a request older than `rank` is parked behind, if that turn holds
+    /// a key on which the request conflicts with `locks`.
     pub(super) fn turn_before_parked(&self, rank: Rank, locks: &LockSet) -> Option<Blocker> {
         let conflicts = self.parked.conflicts_by_key(locks);
         conflicts
             .filter(|(_, other)| *other < rank)
-            .find_map(|(key, _)| {
-                let key = exclusive_locks([key]);
+            .find_map(|(key, other)| {
+                let (blocker, key) = (self.get(other)?.blocker?, exclusive_locks([key]));
                 let mut holders = self.claims.conflicts(&key).map(Blocker::Waiter);
-                holders.find(|holder| self.is_stalled(*holder))
+                holders.find(|holder| *holder == blocker)
             })
+    }
+
+    /// Wakes the parked requests for turns. The writer that one has yielded to may have left.
+    pub(super) fn wake_parked_turns(&mut self) {
+        if self.has_stalled() {
+            let is_turn = |waiter: &Waiter| matches!(waiter.work, Work::Turn(_));
+            let parked = self.find(|waiter| waiter.is_parked && is_turn(waiter));
+            self.woken.extend(parked);
+        }
     }
 
     pub(super) fn has_stalled(&self) -> bool {

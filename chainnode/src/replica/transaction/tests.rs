@@ -9,6 +9,7 @@ use catena_proto::internal::turn::Turn;
 use catena_proto::op::{Command, Outcome};
 
 use super::io::TransactionInput;
+use super::queue::Work;
 use crate::replica::{Input, Refusal, Replica};
 use crate::sim::{World, execute, parse_request};
 
@@ -253,6 +254,47 @@ fn a_long_turn_that_runs_out_sends_away_the_parked_requests_of_its_holder() {
     let turn = "at 1 turn write a + read a + hold 2500";
     play(&mut world, &format!("{turn}; {turn}; {turn}; run 2700"));
     assert_eq!(waiters(&mut world), 0);
+}
+
+#[test]
+fn a_holder_keeps_its_turn_if_its_first_attempt_meets_a_reader() {
+    let mut world = two_shards();
+    play(&mut world, "at 1 turn write a + read a + hold 2500");
+    play(&mut world, "at 2 turn write x + read x + hold 2500");
+    play(&mut world, "at 1 put a other; run 1200");
+    let range = KeyRange::all();
+    receive(&mut world, TransactionBody::Pause { id: 1, range });
+    play(&mut world, "at 1 use 1,2; run 100");
+    receive(&mut world, TransactionBody::Resume(1));
+    play(&mut world, "run 300; written 4");
+}
+
+#[test]
+fn a_turn_yields_only_to_a_writer_that_still_waits_for_the_same_turn() {
+    let mut world = two_shards();
+    let reader = |key| format!("at 1 turn write {key} + read c + hold 2500");
+    play(
+        &mut world,
+        &format!("{}; at 1 put c 1; run 1200", reader("a")),
+    );
+    play(&mut world, &format!("{}; run 100", reader("b")));
+    assert_eq!(head(&mut world).transactions.head.queue.turn_count(), 1);
+    head(&mut world).cancel_waiters(|work| matches!(work, Work::Write(_)));
+    play(&mut world, "run 100");
+    assert_eq!(head(&mut world).transactions.head.queue.turn_count(), 2);
+
+    // The lock on `f` stays, because its home stops.
+    let mut world = two_shards();
+    play(
+        &mut world,
+        "pause 1; at 2 transaction del x + del f; stabilize; pause 2; resume 1",
+    );
+    play(&mut world, &format!("stabilize; {}; run 1200", reader("a")));
+    play(
+        &mut world,
+        &format!("at 1 batch del f + del c; {}; run 100", reader("b")),
+    );
+    assert_eq!(head(&mut world).transactions.head.queue.turn_count(), 2);
 }
 
 #[test]

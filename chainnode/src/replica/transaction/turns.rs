@@ -192,6 +192,16 @@ impl Replica {
         has_held
     }
 
+    /// Returns true if a prepare's lock or a pause that has begun conflicts with `locks`.
+    pub(super) fn is_blocked_for_holder(&self, locks: &LockSet) -> bool {
+        let queue = &self.transactions.head.queue;
+        let is_pause = |rank: Rank| {
+            let work = queue.get(rank).map(|waiter| &waiter.work);
+            rank.since == Mono::ZERO && matches!(work, Some(Work::Pause(..)))
+        };
+        self.held_lock(locks).is_some() || queue.claims.conflicts(locks).any(is_pause)
+    }
+
     /// Returns the rank of a batch that has ended its turn: behind the other granted turns and
     /// pauses, and before all that wait. Those include the batches of other holders, which may have
     /// waited for this very turn, for a key outside their own.
@@ -208,6 +218,7 @@ impl Replica {
                 queue.stall(Blocker::Waiter(rank), &locks);
             }
         }
+        queue.wake_parked_turns();
     }
 
     /// Q2: sends away the requests of a holder that has let its turn run out, for the same keys. If

@@ -145,6 +145,7 @@ impl KvService {
                 // All unary calls are one connection to the head, so that turn may have been another
                 // client's. This call still waits, and asks again until its deadline.
                 Ok(Ok((Err(ReplicaRefusal::TurnRanOut { .. }), _))) => {
+                    by.caller.authorize(Action::Command(&command))?;
                     let now = clock::now();
                     if let Command::Turn(turn) = &mut command {
                         turn.age = turn.age.saturating_add(now.since(aged_at));
