@@ -301,6 +301,12 @@ pub struct ClusterConfig {
     /// The lowest chain epoch of the latest thaw that an operator forced. 0 below level 4.
     #[prost(uint64, tag = "12")]
     pub forced_thaw_epoch: u64,
+    /// The merges that the masters have asked for. Empty below level 5.
+    #[prost(message, repeated, tag = "13")]
+    pub merges: ::prost::alloc::vec::Vec<PendingMerge>,
+    /// The shards that the latest merges have ended. Empty below level 5.
+    #[prost(message, repeated, tag = "14")]
+    pub retired: ::prost::alloc::vec::Vec<RetiredShard>,
 }
 impl ::prost::Name for ClusterConfig {
     const NAME: &'static str = "ClusterConfig";
@@ -310,6 +316,60 @@ impl ::prost::Name for ClusterConfig {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.ClusterConfig".into()
+    }
+}
+/// The masters' plan to merge a shard into its left neighbor.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PendingMerge {
+    /// The shard that would end.
+    #[prost(uint64, tag = "1")]
+    pub right_shard_id: u64,
+    /// The only epoch of that shard in which the merge may begin.
+    #[prost(uint64, tag = "2")]
+    pub right_epoch: u64,
+    /// The first key of that shard.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub start_key: ::prost::bytes::Bytes,
+    /// The left neighbor's chain with the keys of both. Absent in a delta if the merge is canceled.
+    #[prost(message, optional, tag = "4")]
+    pub merged: ::core::option::Option<ChainConfig>,
+}
+impl ::prost::Name for PendingMerge {
+    const NAME: &'static str = "PendingMerge";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.PendingMerge".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.PendingMerge".into()
+    }
+}
+/// A shard that a merge has ended.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetiredShard {
+    #[prost(uint64, tag = "1")]
+    pub shard_id: u64,
+    /// The first key that it had.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub start_key: ::prost::bytes::Bytes,
+    /// The shard that took over its keys. Absent in a delta if the config forgets the shard.
+    #[prost(uint64, optional, tag = "3")]
+    pub into_shard_id: ::core::option::Option<u64>,
+    /// The epoch of its last recovery; 0 if there was none.
+    #[prost(uint64, tag = "4")]
+    pub recovered_epoch: u64,
+    /// The config version at which it was retired.
+    #[prost(uint64, tag = "5")]
+    pub config_version: u64,
+}
+impl ::prost::Name for RetiredShard {
+    const NAME: &'static str = "RetiredShard";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.RetiredShard".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.RetiredShard".into()
     }
 }
 /// The operator's rules for splitting shards. Nodes hold them only to back them up.
@@ -333,6 +393,8 @@ pub struct SplitPolicy {
     /// True if an operator has set `hot_requests_per_s` to the value that is also its default.
     #[prost(bool, tag = "7")]
     pub is_default_rate_chosen: bool,
+    #[prost(bool, tag = "8")]
+    pub merges: bool,
 }
 impl ::prost::Name for SplitPolicy {
     const NAME: &'static str = "SplitPolicy";
@@ -365,7 +427,10 @@ impl ::prost::Name for ShardParent {
 /// One change to the cluster configuration. A node accepts or rejects each item independently.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DeltaItem {
-    #[prost(oneof = "delta_item::Item", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(
+        oneof = "delta_item::Item",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13"
+    )]
     pub item: ::core::option::Option<delta_item::Item>,
 }
 /// Nested message and enum types in `DeltaItem`.
@@ -403,6 +468,12 @@ pub mod delta_item {
         /// Sent only at level 4.
         #[prost(uint64, tag = "11")]
         ForcedThawEpoch(u64),
+        /// Sent only at level 5.
+        #[prost(message, tag = "12")]
+        Merge(super::PendingMerge),
+        /// Removes the shard's chain, learners and pending merge. Sent only at level 5.
+        #[prost(message, tag = "13")]
+        Retired(super::RetiredShard),
     }
 }
 impl ::prost::Name for DeltaItem {
@@ -7130,6 +7201,9 @@ pub struct ScalingPolicy {
     /// operator sets `hot_requests_per_s`.
     #[prost(bool, tag = "5")]
     pub hot_by_capacity: bool,
+    /// True if the masters also merge small and idle shards, while `enabled` is true.
+    #[prost(bool, tag = "6")]
+    pub merges: bool,
 }
 impl ::prost::Name for ScalingPolicy {
     const NAME: &'static str = "ScalingPolicy";
@@ -7155,6 +7229,12 @@ pub struct ScalingStatus {
     /// The number of automatic splits in the last hour.
     #[prost(uint64, tag = "4")]
     pub splits_last_hour: u64,
+    /// The number of automatic merges that began in the last hour.
+    #[prost(uint64, tag = "5")]
+    pub merges_last_hour: u64,
+    /// The merges that the controller will begin next; at most 16.
+    #[prost(message, repeated, tag = "6")]
+    pub upcoming_merges: ::prost::alloc::vec::Vec<UpcomingMerge>,
 }
 impl ::prost::Name for ScalingStatus {
     const NAME: &'static str = "ScalingStatus";
@@ -7166,6 +7246,30 @@ impl ::prost::Name for ScalingStatus {
         "/catena.v1.ScalingStatus".into()
     }
 }
+/// Two neighbors that the controller will merge if nothing changes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpcomingMerge {
+    #[prost(uint64, tag = "1")]
+    pub left_shard_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub right_shard_id: u64,
+    /// "empty", "idle" or "regression".
+    #[prost(string, tag = "3")]
+    pub kind: ::prost::alloc::string::String,
+    /// A description of the reason, and of the time that remains.
+    #[prost(string, tag = "4")]
+    pub detail: ::prost::alloc::string::String,
+}
+impl ::prost::Name for UpcomingMerge {
+    const NAME: &'static str = "UpcomingMerge";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.UpcomingMerge".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.UpcomingMerge".into()
+    }
+}
 /// A shard that is too large or hot. It is advice, and does not affect the cluster's health.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScalingFinding {
@@ -7175,7 +7279,7 @@ pub struct ScalingFinding {
     #[prost(string, tag = "2")]
     pub kind: ::prost::alloc::string::String,
     /// The reason why the shard cannot be split: "single-key", "keep-together", "sequential-keys",
-    /// "no-samples", "single-shard-batches" or "spanning-batches". Empty if it can.
+    /// "no-samples", "single-shard-batches", "spanning-batches" or "regression". Empty if it can.
     #[prost(string, tag = "3")]
     pub obstacle: ::prost::alloc::string::String,
     /// The key to split at. With "single-key" the first 256 bytes of that key, and with
@@ -7227,6 +7331,9 @@ pub struct ChangeScalingRequest {
     /// a member is near its capacity.
     #[prost(bool, tag = "8")]
     pub hot_by_capacity: bool,
+    /// Turns automatic merges on or off. Needs protocol level 5.
+    #[prost(bool, optional, tag = "9")]
+    pub merges: ::core::option::Option<bool>,
 }
 impl ::prost::Name for ChangeScalingRequest {
     const NAME: &'static str = "ChangeScalingRequest";
@@ -8384,6 +8491,14 @@ pub struct ChainView {
     /// 0.5.
     #[prost(bool, tag = "10")]
     pub is_blocked: bool,
+    /// The neighbor that this shard is to be merged with; 0 unless a merge is requested. Since catena
+    /// 0.5.
+    #[prost(uint64, tag = "11")]
+    pub merging_with_shard_id: u64,
+    /// The condition that the shard's merge waits for; empty if there is none. After a merge, it is set
+    /// until every member has flushed it.
+    #[prost(string, tag = "12")]
+    pub merge_why: ::prost::alloc::string::String,
 }
 impl ::prost::Name for ChainView {
     const NAME: &'static str = "ChainView";
@@ -9113,6 +9228,71 @@ impl ::prost::Name for SplitShardResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.SplitShardResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MergeShardsRequest {
+    /// The expected cluster, 16 bytes. Optional.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub shard_id: u64,
+    /// A neighbor of that shard. 0 selects the one of a merge that is already requested, else the right
+    /// one, or the left one for the last shard.
+    #[prost(uint64, tag = "3")]
+    pub neighbor_shard_id: u64,
+    /// Withdraws the request. A merge that the nodes have already committed still completes.
+    #[prost(bool, tag = "4")]
+    pub cancel: bool,
+    /// Validates the change and returns its effects without applying it.
+    #[prost(bool, tag = "5")]
+    pub dry_run: bool,
+}
+impl ::prost::Name for MergeShardsRequest {
+    const NAME: &'static str = "MergeShardsRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.MergeShardsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.MergeShardsRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MergeShardsResponse {
+    /// The shard that continues, before the merge.
+    #[prost(message, optional, tag = "1")]
+    pub left: ::core::option::Option<ChainConfig>,
+    /// The shard that ends.
+    #[prost(message, optional, tag = "2")]
+    pub right: ::core::option::Option<ChainConfig>,
+    /// The expected members of the merged shard, head first.
+    #[prost(uint64, repeated, tag = "3")]
+    pub node_ids: ::prost::alloc::vec::Vec<u64>,
+    /// The shard whose members must change first; 0 if both chains are alike.
+    #[prost(uint64, tag = "4")]
+    pub moving_shard_id: u64,
+    /// The estimated bytes that this copies to new members. Absent if the shard is not measured yet.
+    #[prost(uint64, optional, tag = "5")]
+    pub copied_bytes: ::core::option::Option<u64>,
+    /// The estimated size of the merged shard. Absent if a shard is not measured yet.
+    #[prost(uint64, optional, tag = "6")]
+    pub bytes: ::core::option::Option<u64>,
+    /// The drawbacks of the merge, one sentence each.
+    #[prost(string, repeated, tag = "7")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The version of the cluster configuration.
+    #[prost(message, optional, tag = "8")]
+    pub position: ::core::option::Option<ConfigPosition>,
+}
+impl ::prost::Name for MergeShardsResponse {
+    const NAME: &'static str = "MergeShardsResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.MergeShardsResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.MergeShardsResponse".into()
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -11116,7 +11296,7 @@ pub mod shards_client {
             self
         }
         /// Splits a shard in two without copying data (rule P1). It returns once the masters have committed
-        /// the split, which the nodes then complete. A split cannot be undone.
+        /// the split, which the nodes then complete.
         pub async fn split_shard(
             &mut self,
             request: impl tonic::IntoRequest<super::SplitShardRequest>,
@@ -11139,6 +11319,33 @@ pub mod shards_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("catena.v1.Shards", "SplitShard"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Merges two neighboring shards (rule J1), or withdraws that request. It returns once the masters
+        /// have recorded the request. The merge is complete when the cluster configuration lists the right
+        /// shard as retired. Masters before 0.5 return UNIMPLEMENTED.
+        pub async fn merge_shards(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MergeShardsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MergeShardsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Shards/MergeShards",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Shards", "MergeShards"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the patterns of the key prefixes that no automatic split divides.
@@ -11207,12 +11414,22 @@ pub mod shards_server {
     #[async_trait]
     pub trait Shards: std::marker::Send + std::marker::Sync + 'static {
         /// Splits a shard in two without copying data (rule P1). It returns once the masters have committed
-        /// the split, which the nodes then complete. A split cannot be undone.
+        /// the split, which the nodes then complete.
         async fn split_shard(
             &self,
             request: tonic::Request<super::SplitShardRequest>,
         ) -> std::result::Result<
             tonic::Response<super::SplitShardResponse>,
+            tonic::Status,
+        >;
+        /// Merges two neighboring shards (rule J1), or withdraws that request. It returns once the masters
+        /// have recorded the request. The merge is complete when the cluster configuration lists the right
+        /// shard as retired. Masters before 0.5 return UNIMPLEMENTED.
+        async fn merge_shards(
+            &self,
+            request: tonic::Request<super::MergeShardsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MergeShardsResponse>,
             tonic::Status,
         >;
         /// Returns the patterns of the key prefixes that no automatic split divides.
@@ -11338,6 +11555,51 @@ pub mod shards_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SplitShardSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Shards/MergeShards" => {
+                    #[allow(non_camel_case_types)]
+                    struct MergeShardsSvc<T: Shards>(pub Arc<T>);
+                    impl<
+                        T: Shards,
+                    > tonic::server::UnaryService<super::MergeShardsRequest>
+                    for MergeShardsSvc<T> {
+                        type Response = super::MergeShardsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::MergeShardsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Shards>::merge_shards(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = MergeShardsSvc(inner);
                         let codec = crate::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -12087,6 +12349,10 @@ pub struct ReplicaReport {
     /// catena 0.5.
     #[prost(uint64, optional, tag = "17")]
     pub copied_bytes: ::core::option::Option<u64>,
+    /// True if the replica's log has a seal, or if it is taking over the rows of a merged shard and the
+    /// storage engine has not flushed that yet.
+    #[prost(bool, tag = "18")]
+    pub merging: bool,
 }
 impl ::prost::Name for ReplicaReport {
     const NAME: &'static str = "ReplicaReport";

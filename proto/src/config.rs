@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::candidate::Candidate;
 use crate::ids::{ClusterId, ConfigVersion, DiskId, Epoch, Generation, NodeId, ShardId};
+use crate::internal::merge::{MergePlan, RETIRED_MAX, RetiredShard};
 use crate::level::Level;
 use crate::limits;
 pub use crate::masters::MasterInfo;
@@ -136,8 +137,9 @@ impl ChainConfig {
             .filter(|_| self.recovered == self.epoch)
     }
 
-    /// Returns true if `other` is the child of a split that restored masters have lost (rule P9).
-    /// Every other child has a higher epoch than all configs that include its first key.
+    /// Returns true if `other` has been merged (rule J3), or is the child of a split that restored
+    /// masters have lost (P9). Any other shard has a higher epoch than all configs of other shards
+    /// that include its first key.
     #[must_use]
     pub fn supersedes(&self, other: &Self) -> bool {
         self.shard != other.shard
@@ -288,6 +290,14 @@ pub struct ClusterConfig {
     /// and below level 4. Such a thaw can lose writes and splits that only absent nodes have.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub forced_thaw: Epoch,
+    /// The pending merges, by the shard that each would end. Empty below level 5.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub merges: SharedMap<ShardId, MergePlan>,
+    /// The shards that the latest merges have ended. They keep their entries in `parents`.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub retired: SharedMap<ShardId, RetiredShard>,
 }
 
 fn is_zero(epoch: &Epoch) -> bool {
@@ -348,6 +358,8 @@ impl ClusterConfig {
             parents: SharedMap::new(),
             split_policy: None,
             forced_thaw: Epoch::ZERO,
+            merges: SharedMap::new(),
+            retired: SharedMap::new(),
         }
     }
 
@@ -391,6 +403,12 @@ impl ClusterConfig {
                 self.chains.len(),
                 limits::NODES_MAX,
                 limits::SHARDS_MAX
+            )));
+        }
+        if self.retired.len() > RETIRED_MAX {
+            return Err(ConfigError::Inconsistent(format!(
+                "{} retired shards exceed the limit of {RETIRED_MAX}",
+                self.retired.len()
             )));
         }
         for (shard, chain) in &self.chains {

@@ -126,6 +126,9 @@ pub const LEVELS: &[(Level, &[&str])] = &[
             "prepares without the locks of the keys that their effects name, and decisions with more \
              than 256 parts",
             "turns that deliver uncommitted rows, and the vote for a stalled lock",
+            "shard merges: pending merges and retired shards in the cluster config, the seal, the \
+             merge record, the last merge in a replica's metadata, and the commands and state of \
+             merges in the masters",
         ],
     ),
 ];

@@ -181,9 +181,9 @@ pub const NODES_MAX: usize = 10_000;
 /// Maximum number of masters. Seven survive the loss of three, and each additional master slows
 /// every change.
 pub const MASTERS_MAX: usize = 7;
-/// Maximum number of items in a delta: every chain with its learners and its parent, every node,
-/// the settings and the masters.
-pub const DELTA_ITEMS_MAX: usize = 3 * SHARDS_MAX + 2 * NODES_MAX + 2;
+/// Maximum number of items in a delta: every chain with its learners, its parent, its merge and
+/// the end of another chain, every node, the settings and the masters.
+pub const DELTA_ITEMS_MAX: usize = 5 * SHARDS_MAX + 2 * NODES_MAX + 2;
 /// Maximum number of alarms in one node report. More would add no information.
 pub const REPORT_ALARMS_MAX: usize = 64;
 

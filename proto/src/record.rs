@@ -5,9 +5,10 @@
 //! resent.
 //!
 //! A group has one record per position, except for a *skip* (rule V1): its only record has no
-//! effects and stands at the group's last position. A *split record* (rule P3) is a group of its
-//! own too.
+//! effects and stands at the group's last position. A *split record* (rule P3) and the records of a
+//! merge (J2, J4) are groups of their own too.
 
+mod merge;
 mod outcome;
 mod read;
 mod split;
@@ -432,7 +433,8 @@ const OPENS_OWNED_SESSION: u8 = 8;
 const HAS_WALL_MS: u8 = 16;
 // The record is the only one of its group, and stands at the group's last position.
 const SKIPS: u8 = 32;
-// The record is the only one of its group and has no effects. A chain config follows it.
+// The record is the only one of its group and has no effects. It changes the shard's range, and
+// ends with the child of a split or with the details of a merge.
 const SPLITS: u8 = 64;
 // The payload of a transaction follows the outcome.
 const TRANSACTS: u8 = 128;

@@ -150,6 +150,9 @@ pub struct ReplicaReport {
     pub data_range: Option<KeyRange>,
     /// The bytes received to catch up since the node started; `None` before catena 0.5.
     pub copied_bytes: Option<u64>,
+    /// True if the replica's log has a seal (rule J2), or if it is taking over the rows of a merged
+    /// shard and the engine has not flushed that yet (J5).
+    pub is_merging: bool,
 }
 
 /// The latencies of a peer, as measured by its neighbor in a chain.

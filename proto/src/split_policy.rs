@@ -26,6 +26,9 @@ pub struct SplitPolicy {
     /// level 5.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_default_rate_chosen: bool,
+    /// True if the scaling controller also merges small and idle shards. Needs level 5.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub merges: bool,
 }
 
 /// The request rate below which a shard is never hot, unless an operator has set another.

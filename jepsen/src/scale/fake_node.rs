@@ -244,6 +244,7 @@ impl FakeNode {
             serving_reads: chain.phase == ChainPhase::Serving,
             data_range: None,
             copied_bytes: None,
+            is_merging: false,
             copying: false,
             why: String::new(),
         }

@@ -158,6 +158,7 @@ impl Cluster {
                 serving_reads: true,
                 data_range: None,
                 copied_bytes: None,
+                is_merging: false,
                 copying: false,
                 why: String::new(),
             })

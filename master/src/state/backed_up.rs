@@ -45,6 +45,7 @@ impl MasterState {
             hot_requests_per_s,
             hot_excess_percent,
             is_default_rate_chosen,
+            merges,
         } = *scaling;
         SplitPolicy {
             keep_together: keep_together.patterns().cloned().collect(),
@@ -54,6 +55,7 @@ impl MasterState {
             hot_requests_per_s,
             hot_excess_percent,
             is_default_rate_chosen,
+            merges,
         }
     }
 
@@ -68,6 +70,7 @@ impl MasterState {
             hot_requests_per_s: policy.hot_requests_per_s,
             hot_excess_percent: policy.hot_excess_percent,
             is_default_rate_chosen: policy.is_default_rate_chosen,
+            merges: policy.merges,
         };
     }
 

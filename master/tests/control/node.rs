@@ -108,6 +108,7 @@ impl Node {
                 serving_reads: synced && works(chain),
                 data_range: None,
                 copying: self.copying,
+                is_merging: false,
                 copied_bytes: (self.newest >= Level::RELEASE_0_5)
                     .then_some(self.copied_bytes * u64::from(chain.shard.get() <= TRANSFERS_MAX)),
                 why: if has_ceded { RANGE_CEDED } else { "" }.to_owned(),

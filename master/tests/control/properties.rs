@@ -343,6 +343,7 @@ fn observe(world: &World, all: &[Observation], now: u64) -> Observed {
                 serving_reads: true,
                 data_range: None,
                 copied_bytes: None,
+                is_merging: false,
                 copying: false,
                 why: String::new(),
             })

@@ -7,6 +7,7 @@ use super::{
     MasterInfo, NodeInfo, Settings, accept_chain,
 };
 use crate::ids::{ClusterId, Epoch, NodeId, ShardId};
+use crate::internal::merge::{MergePlan, RetiredShard};
 use crate::level::Level;
 use crate::split_policy::SplitPolicy;
 
@@ -40,6 +41,13 @@ pub enum DeltaItem {
     SplitPolicy(SplitPolicy),
     /// A new value of [`ClusterConfig::forced_thaw`]. Sent only at level 4.
     ForcedThaw(Epoch),
+    /// The pending merge that would end a shard; `None` if it is canceled. Sent only at level 5.
+    #[doc(hidden)]
+    Merge(ShardId, Option<MergePlan>),
+    /// A shard has ended: removes its chain, its learners and its pending merge. With `None`, the
+    /// config forgets the shard altogether. Sent only at level 5.
+    #[doc(hidden)]
+    Retired(ShardId, Option<RetiredShard>),
 }
 
 /// The changes from one version of the cluster configuration to a later one.
@@ -66,6 +74,8 @@ impl ClusterConfig {
                 let found = accept_chain(self.chains.get(&chain.shard), chain)?;
                 if found == Acceptance::Newer {
                     self.chains.insert(chain.shard, chain.clone());
+                    // A recovery can undo a merge.
+                    self.retired.remove(&chain.shard);
                 }
                 return Ok(found);
             }
@@ -101,6 +111,12 @@ impl ClusterConfig {
             DeltaItem::Level(level) => self.level = *level,
             DeltaItem::SplitPolicy(policy) => self.split_policy = Some(policy.clone()),
             DeltaItem::ForcedThaw(epoch) => self.forced_thaw = *epoch,
+            DeltaItem::Merge(right, Some(plan)) => {
+                plan.check()?;
+                self.merges.insert(*right, plan.clone());
+            }
+            DeltaItem::Merge(right, None) => drop(self.merges.remove(right)),
+            DeltaItem::Retired(shard, retired) => self.retire(*shard, retired.as_ref()),
             DeltaItem::Parent { child, parent } => {
                 if self.parents.insert(*child, *parent) == Some(*parent) {
                     return Ok(Acceptance::Same);
@@ -108,6 +124,45 @@ impl ClusterConfig {
             }
         }
         Ok(Acceptance::Newer)
+    }
+
+    fn retire(&mut self, shard: ShardId, retired: Option<&RetiredShard>) {
+        self.chains.remove(&shard);
+        self.merges.remove(&shard);
+        self.learners.retain(|learner| learner.shard != shard);
+        if let Some(retired) = retired {
+            self.retired.insert(shard, retired.clone());
+            return;
+        }
+        self.retired.remove(&shard);
+        // Its children still count as split off, unless it was one of the cluster's first shards.
+        let grandparent = self.parents.remove(&shard);
+        let children = self.parents.iter().filter(|(_, parent)| **parent == shard);
+        for child in Vec::from_iter(children.map(|(child, _)| *child)) {
+            match grandparent {
+                Some(grandparent) => self.parents.insert(child, grandparent),
+                None => self.parents.remove(&child),
+            };
+        }
+    }
+
+    /// Returns the items that end the shards which `later` has retired or forgotten.
+    fn retirements_in(&self, later: &Self) -> Vec<DeltaItem> {
+        if later.level < Level::RELEASE_0_5 {
+            return Vec::new();
+        }
+        let is_gone = |shard: &&ShardId| {
+            !later.chains.contains_key(shard) && !later.retired.contains_key(shard)
+        };
+        let gone = self
+            .chains
+            .keys()
+            .chain(self.retired.keys())
+            .filter(is_gone);
+        let new = (later.retired.iter()).filter(|(shard, it)| self.retired.get(shard) != Some(it));
+        gone.map(|shard| DeltaItem::Retired(*shard, None))
+            .chain(new.map(|(shard, it)| DeltaItem::Retired(*shard, Some(it.clone()))))
+            .collect()
     }
 
     /// Applies a delta and returns a result for each item. A rejected item does not affect the
@@ -139,7 +194,8 @@ impl ClusterConfig {
     /// Returns the delta from `self` to `later`, with chains before settings.
     #[must_use]
     pub fn delta_to(&self, later: &Self) -> Delta {
-        let mut items = Vec::new();
+        // These come first, so that no two ranges overlap between two items.
+        let mut items = self.retirements_in(later);
         for (node, info) in &later.nodes {
             if self.nodes.get(node) != Some(info) {
                 items.push(DeltaItem::Node(info.clone()));
@@ -155,6 +211,16 @@ impl ClusterConfig {
                 items.push(DeltaItem::Parent { child, parent });
             }
         }
+        for (right, plan) in &later.merges {
+            if self.merges.get(right) != Some(plan) {
+                items.push(DeltaItem::Merge(*right, Some(plan.clone())));
+            }
+        }
+        let ended = self
+            .merges
+            .keys()
+            .filter(|it| !later.merges.contains_key(it));
+        items.extend(ended.map(|right| DeltaItem::Merge(*right, None)));
         for shard in later.chains.keys().chain(self.chains.keys()) {
             let (before, after) = (self.learners_of(*shard), later.learners_of(*shard));
             let item = || DeltaItem::Learners(*shard, after.to_vec());

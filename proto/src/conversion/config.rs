@@ -1,5 +1,6 @@
 //! Conversion of chains, nodes, settings, cluster configurations and deltas (`config.proto`).
 
+use super::merge;
 use super::{ParseError, bounded, counted, each, id_bytes};
 use crate::config::{
     Candidate, ChainConfig, ChainPhase, ClusterConfig, ConfigPosition, Delta, DeltaItem, KeyRange,
@@ -8,6 +9,7 @@ use crate::config::{
 use crate::ids::{
     ClusterId, ConfigVersion, DiskId, Epoch, Generation, MasterId, NodeId, SettingsVersion, ShardId,
 };
+use crate::internal::merge::RETIRED_MAX;
 use crate::level::{Level, ProtocolRange};
 use crate::shared_map::SharedMap;
 use crate::{limits, wire};
@@ -336,6 +338,12 @@ impl From<&ClusterConfig> for wire::ClusterConfig {
             parents: config.parents.iter().map(shard_parent).collect(),
             split_policy: config.split_policy.as_ref().map(Into::into),
             forced_thaw_epoch: config.forced_thaw.get(),
+            merges: (config.merges.iter())
+                .map(|(right, plan)| merge::encode_merge(*right, Some(plan)))
+                .collect(),
+            retired: (config.retired.iter())
+                .map(|(shard, retired)| merge::encode_retired(*shard, Some(retired)))
+                .collect(),
         }
     }
 }
@@ -371,6 +379,15 @@ impl TryFrom<wire::ClusterConfig> for ClusterConfig {
         let learners_max = limits::SHARDS_MAX * limits::CHAIN_MEMBERS_MAX;
         let mut learners: Vec<Learner> = each(counted("learners", from.learners, learners_max)?)?;
         learners.sort();
+        let (mut merges, mut retired) = (SharedMap::new(), SharedMap::new());
+        for entry in counted("merges", from.merges, limits::SHARDS_MAX)? {
+            let (right, plan) = merge::parse_merge(entry)?;
+            merges.insert(right, plan.ok_or(ParseError::Missing("merged"))?);
+        }
+        for entry in counted("retired", from.retired, RETIRED_MAX)? {
+            let (shard, found) = merge::parse_retired(entry)?;
+            retired.insert(shard, found.ok_or(ParseError::Missing("into_shard_id"))?);
+        }
         let config = Self {
             cluster: ClusterId::from_slice(&from.cluster_id)?,
             position: from.position.ok_or(ParseError::Missing("position"))?.into(),
@@ -384,13 +401,15 @@ impl TryFrom<wire::ClusterConfig> for ClusterConfig {
             masters: masters(from.masters)?,
             candidate: from.candidate.map_or(Ok(None), candidate)?,
             level: Level::new(from.level),
-            parents: counted("parents", from.parents, limits::SHARDS_MAX)?
+            parents: counted("parents", from.parents, limits::SHARDS_MAX + RETIRED_MAX)?
                 .iter()
                 .map(|it| (it.child_shard_id, it.parent_shard_id))
                 .map(|(child, parent)| (ShardId::new(child), ShardId::new(parent)))
                 .collect(),
             split_policy: from.split_policy.map(Into::into),
             forced_thaw: Epoch::new(from.forced_thaw_epoch),
+            merges,
+            retired,
         };
         config.check()?;
         Ok(config)
@@ -430,6 +449,12 @@ impl From<&DeltaItem> for wire::DeltaItem {
                 DeltaItem::Parent { child, parent } => Item::Parent(shard_parent((child, parent))),
                 DeltaItem::SplitPolicy(policy) => Item::SplitPolicy(policy.into()),
                 DeltaItem::ForcedThaw(epoch) => Item::ForcedThawEpoch(epoch.get()),
+                DeltaItem::Merge(right, plan) => {
+                    Item::Merge(merge::encode_merge(*right, plan.as_ref()))
+                }
+                DeltaItem::Retired(shard, retired) => {
+                    Item::Retired(merge::encode_retired(*shard, retired.as_ref()))
+                }
             }),
         }
     }
@@ -465,6 +490,14 @@ impl TryFrom<wire::DeltaItem> for DeltaItem {
             Item::Level(level) => Self::Level(Level::new(level)),
             Item::SplitPolicy(policy) => Self::SplitPolicy(policy.into()),
             Item::ForcedThawEpoch(epoch) => Self::ForcedThaw(Epoch::new(epoch)),
+            Item::Merge(from) => {
+                let (right, plan) = merge::parse_merge(from)?;
+                Self::Merge(right, plan)
+            }
+            Item::Retired(from) => {
+                let (shard, retired) = merge::parse_retired(from)?;
+                Self::Retired(shard, retired)
+            }
             Item::Parent(split) => Self::Parent {
                 child: ShardId::new(split.child_shard_id),
                 parent: ShardId::new(split.parent_shard_id),

@@ -112,6 +112,7 @@ impl From<ReplicaReport> for wire::ReplicaReport {
             data_start_key: replica.data_range.as_ref().map(|range| range.start.clone()),
             data_end_key: replica.data_range.and_then(|range| range.end),
             copied_bytes: replica.copied_bytes,
+            merging: replica.is_merging,
         }
     }
 }
@@ -138,6 +139,7 @@ impl TryFrom<wire::ReplicaReport> for ReplicaReport {
             copying: from.copying,
             data_range,
             copied_bytes: from.copied_bytes,
+            is_merging: from.merging,
             why: bounded("why", from.why, limits::REFUSAL_MESSAGE_BYTES_MAX)?,
         })
     }

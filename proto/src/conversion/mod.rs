@@ -12,6 +12,7 @@ mod expect;
 pub mod frames;
 pub mod kv;
 mod load;
+mod merge;
 pub mod pipe;
 pub mod repair;
 mod restore;

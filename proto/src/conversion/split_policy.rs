@@ -13,6 +13,7 @@ impl From<&SplitPolicy> for wire::SplitPolicy {
             hot_requests_per_s: policy.hot_requests_per_s,
             hot_excess_percent: policy.hot_excess_percent,
             is_default_rate_chosen: policy.is_default_rate_chosen,
+            merges: policy.merges,
         }
     }
 }
@@ -27,6 +28,7 @@ impl From<wire::SplitPolicy> for SplitPolicy {
             hot_requests_per_s: from.hot_requests_per_s,
             hot_excess_percent: from.hot_excess_percent,
             is_default_rate_chosen: from.is_default_rate_chosen,
+            merges: from.merges,
         }
     }
 }

@@ -2,6 +2,7 @@
 
 pub mod audit;
 pub mod keep_together;
+pub mod merge;
 pub mod reachability;
 pub mod transaction;
 pub mod turn;

@@ -79,8 +79,8 @@ impl Group {
         if bytes > max {
             return Err(RecordError::TooLarge { bytes, max });
         }
-        if self.is_split() {
-            return self.read_split().map(|_| SPLITS);
+        if self.changes_range() {
+            return self.check_range_change().map(|()| SPLITS);
         }
         if self.is_skip() {
             return self.check_skip().map(|()| SKIPS);

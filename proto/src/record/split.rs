@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::read::{check_end, get_bytes, get_header, get_record, get_varint};
 use super::{Effects, Group, GroupBuilder, Record, RecordError, SKIPS, SPLITS, SessionChange};
-use super::{put_bytes, put_varint};
+use super::{merge, put_bytes, put_varint};
 use crate::config::{ChainConfig, ChainPhase, KeyRange, Member};
 use crate::ids::{DiskId, Epoch, LogTime, NodeId, ShardId};
 use crate::limits;
@@ -17,7 +17,15 @@ impl GroupBuilder {
     /// # Panics
     /// If the current group has not been taken.
     pub fn split(&mut self, child: &ChainConfig, at: LogTime) -> Group {
-        assert!(self.is_empty(), "P3: a split record is a group of its own");
+        self.range_change(&encode_chain(child), at)
+    }
+
+    /// Returns a record without effects that ends with `trailer`, as a group.
+    pub(super) fn range_change(&mut self, trailer: &[u8], at: LogTime) -> Group {
+        assert!(
+            self.is_empty(),
+            "P3, J2, J4: a change of the range is a group of its own"
+        );
         let record = Record {
             at,
             request: None,
@@ -25,7 +33,7 @@ impl GroupBuilder {
             effects: Effects::new(),
             session: SessionChange::None,
         };
-        self.push_with_flags(&record, SPLITS, None, &encode_child(child));
+        self.push_with_flags(&record, SPLITS, None, trailer);
         self.finish_group()
     }
 }
@@ -35,18 +43,40 @@ impl Group {
     #[inline]
     #[must_use]
     pub fn split(&self) -> Option<ChainConfig> {
-        self.is_split().then(|| self.read_split().ok())?
+        let trailer = self.range_change().filter(|it| !merge::is_of_merge(it))?;
+        decode_child(trailer).ok()
     }
 
     /// Returns true if the group starts with a split record.
     #[inline]
     #[must_use]
     pub fn is_split(&self) -> bool {
+        self.changes_range() && !self.range_change().is_some_and(merge::is_of_merge)
+    }
+
+    /// Returns true if the group starts with a split record, a seal or a merge record.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn changes_range(&self) -> bool {
         let record = get_record(&mut &self.records[..]);
         record.is_ok_and(|record| record.first().is_some_and(|flags| flags & SPLITS != 0))
     }
 
-    pub(super) fn read_split(&self) -> Result<ChainConfig, RecordError> {
+    /// Returns the end of the group's record, if that changes the range.
+    #[inline]
+    pub(super) fn range_change(&self) -> Option<&[u8]> {
+        self.changes_range().then(|| self.trailer().ok())?
+    }
+
+    pub(super) fn check_range_change(&self) -> Result<(), RecordError> {
+        match self.trailer()? {
+            trailer if merge::is_of_merge(trailer) => merge::check(trailer),
+            trailer => decode_child(trailer).map(drop),
+        }
+    }
+
+    fn trailer(&self) -> Result<&[u8], RecordError> {
         let mut rest = &self.records[..];
         let mut record = get_record(&mut rest)?;
         let is_skip = record.first().is_some_and(|flags| flags & SKIPS != 0);
@@ -58,17 +88,21 @@ impl Group {
         if effects > 0 || header.request.is_some() || header.session != SessionChange::None {
             return Err(RecordError::Malformed("a split with effects"));
         }
-        let child = decode_child(&mut record)?;
-        check_end(record)?;
-        match child.check().is_ok() && !child.range.start.is_empty() {
-            true => Ok(child),
-            false => Err(RecordError::Malformed("a split with an invalid config")),
-        }
+        Ok(record)
+    }
+}
+
+fn decode_child(mut trailer: &[u8]) -> Result<ChainConfig, RecordError> {
+    let child = decode_chain(&mut trailer)?;
+    check_end(trailer)?;
+    match child.check().is_ok() && !child.range.start.is_empty() {
+        true => Ok(child),
+        false => Err(RecordError::Malformed("a split with an invalid config")),
     }
 }
 
 /// Encodes the config of a serving chain. An empty end stands for the end of the key space.
-fn encode_child(child: &ChainConfig) -> Vec<u8> {
+pub(super) fn encode_chain(child: &ChainConfig) -> Vec<u8> {
     let mut out = Vec::new();
     for number in [child.shard.get(), child.epoch.get(), child.recovered.get()] {
         put_varint(&mut out, number);
@@ -84,7 +118,7 @@ fn encode_child(child: &ChainConfig) -> Vec<u8> {
     out
 }
 
-fn decode_child(from: &mut &[u8]) -> Result<ChainConfig, RecordError> {
+pub(super) fn decode_chain(from: &mut &[u8]) -> Result<ChainConfig, RecordError> {
     let shard = ShardId::new(get_varint(from)?);
     let epoch = Epoch::new(get_varint(from)?);
     let recovered = Epoch::new(get_varint(from)?);

@@ -14,6 +14,7 @@ use catena_proto::ids::{
     ClusterId, ConfigVersion, DiskId, Epoch, Generation, MasterId, NodeId, RequestNo, Seq,
     SessionId, SettingsVersion, ShardId, SlotNo,
 };
+use catena_proto::internal::merge::{MergePlan, RetiredShard};
 use catena_proto::level::Level;
 use catena_proto::limits;
 use catena_proto::load::{NodeLoad, RequestSpan, ShardLoad};
@@ -155,6 +156,37 @@ fn master() -> impl Strategy<Value = MasterInfo> {
     })
 }
 
+fn pending_merge(no: u64) -> (ShardId, MergePlan) {
+    let merged = ChainConfig {
+        shard: ShardId::new(1),
+        epoch: Epoch::new(no + 9),
+        range: KeyRange::all(),
+        phase: ChainPhase::Serving,
+        recovered: Epoch::ZERO,
+        members: vec![Member {
+            node: NodeId::new(no),
+            disk: DiskId::new(7),
+            joined_epoch: Epoch::new(1),
+        }],
+    };
+    let plan = MergePlan {
+        right_epoch: Epoch::new(no),
+        start: "m".into(),
+        merged,
+    };
+    (ShardId::new(no), plan)
+}
+
+fn retired_shard(no: u64) -> (ShardId, RetiredShard) {
+    let retired = RetiredShard {
+        start: no.to_string().into(),
+        into: ShardId::new(1),
+        recovered: Epoch::new(no - 5),
+        version: ConfigVersion::new(no + 1),
+    };
+    (ShardId::new(1_000 + no), retired)
+}
+
 pub(crate) fn cluster_config() -> impl Strategy<Value = ClusterConfig> {
     let nodes = prop::collection::vec(node(), 0..5);
     let learners = prop::collection::vec(learner(1), 0..3);
@@ -179,6 +211,8 @@ pub(crate) fn cluster_config() -> impl Strategy<Value = ClusterConfig> {
                 .collect(),
             split_policy: (rest.4 >= 4).then(|| split_policy(rest.4.into())),
             forced_thaw: Epoch::new(u64::from(rest.4) / 4),
+            merges: (5..rest.4.into()).map(pending_merge).collect(),
+            retired: (5..rest.4.into()).map(retired_shard).collect(),
         },
     )
 }
@@ -186,6 +220,7 @@ pub(crate) fn cluster_config() -> impl Strategy<Value = ClusterConfig> {
 fn split_policy(seed: u64) -> SplitPolicy {
     SplitPolicy {
         is_default_rate_chosen: seed.is_multiple_of(5),
+        merges: seed.is_multiple_of(2),
         keep_together: vec!["tenant/*/".into()],
         paused: seed.is_multiple_of(2),
         enabled: seed.is_multiple_of(3),

@@ -201,6 +201,8 @@ impl Plan {
             learners: _,
             parents: _,
             forced_thaw: _,
+            merges: _,
+            retired: _,
         } = Arc::unwrap_or_clone(then.config);
         let mut access = Arc::unwrap_or_clone(then.access);
         let mut valid = (*newest.access).clone();

@@ -104,6 +104,7 @@ mod tests {
             serving_reads: true,
             data_range: None,
             copied_bytes: None,
+            is_merging: false,
             copying: false,
             why: String::new(),
         };

@@ -52,6 +52,7 @@ impl wire::scaling_server::Scaling for ScalingService {
             hot_requests_per_s: default_rate.or(request.hot_requests_per_s),
             hot_by_capacity: request.hot_by_capacity,
             hot_excess_percent: request.hot_excess_percent,
+            merges: request.merges,
         });
         let command = operator_command(&request.cause, change)?;
         // The trial checks the level: masters of the previous release cannot read this command.

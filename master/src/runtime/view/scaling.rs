@@ -19,6 +19,7 @@ pub(super) fn view(state: &MasterState, observed: &Observed, now: Mono) -> wire:
         paused: state.is_paused(SCALING),
         findings: findings.iter().map(|it| finding(state, it)).collect(),
         splits_last_hour: control::automatic_splits(state, HOUR, clock::wall()) as u64,
+        ..Default::default()
     }
 }
 
@@ -29,6 +30,7 @@ pub(crate) const fn policy(policy: &ScalingPolicy) -> wire::ScalingPolicy {
         hot_requests_per_s: policy.hot_requests_per_s,
         hot_excess_percent: policy.hot_excess_percent,
         hot_by_capacity: policy.is_hot_by_capacity(),
+        merges: policy.merges,
     }
 }
 

@@ -38,6 +38,9 @@ pub struct ScalingPolicy {
     /// True if an operator has set `hot_requests_per_s` to its default value. Needs level 5.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_default_rate_chosen: bool,
+    /// True if the controller also merges small and idle shards. Needs level 5.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub merges: bool,
 }
 
 impl Default for ScalingPolicy {
@@ -52,6 +55,7 @@ impl Default for ScalingPolicy {
             is_default_rate_chosen: false,
             // Low enough for a seventh node to get work, which leaves the others 17 % above average.
             hot_excess_percent: 15,
+            merges: false,
         }
     }
 }
@@ -82,6 +86,9 @@ pub struct ScalingChange {
     /// True if `hot_requests_per_s` restores the default, and is not an operator's choice.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hot_by_capacity: bool,
+    /// See [`ScalingPolicy::merges`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub merges: Option<bool>,
 }
 
 impl MasterState {
@@ -131,6 +138,7 @@ impl MasterState {
             hot_excess_percent: change.hot_excess_percent.unwrap_or(held.hot_excess_percent),
             is_default_rate_chosen: (change.hot_requests_per_s)
                 .map_or(held.is_default_rate_chosen, chooses_default),
+            merges: change.merges.unwrap_or(held.merges),
         };
         let (bytes, requests, excess) = (
             next.shard_bytes_max,

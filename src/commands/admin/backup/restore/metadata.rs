@@ -140,6 +140,7 @@ impl MetadataChanges {
             hot_requests_per_s,
             hot_excess_percent,
             is_default_rate_chosen,
+            merges,
         } = *policy;
         let hot_by_capacity = is_hot_by_capacity(hot_requests_per_s, is_default_rate_chosen);
         let (masters, timeout) = (&self.masters, job.global.timeout);
@@ -155,6 +156,7 @@ impl MetadataChanges {
             hot_requests_per_s,
             hot_excess_percent,
             hot_by_capacity,
+            merges,
         };
         if current.policy == Some(wanted) {
             return Ok(pauses);
@@ -165,6 +167,8 @@ impl MetadataChanges {
             hot_requests_per_s: Some(hot_requests_per_s),
             hot_excess_percent: Some(hot_excess_percent),
             hot_by_capacity,
+            // A cluster below level 5 refuses either value.
+            merges: (current.policy.unwrap_or_default().merges != merges).then_some(merges),
             cause: CAUSE.into(),
             ..Default::default()
         };
