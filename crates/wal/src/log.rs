@@ -117,6 +117,8 @@ pub struct Log<D> {
     pub(crate) disk_full: bool,
     pub(crate) limit: SpaceLimit,
     pub(crate) pinned_by: Option<ShardId>,
+    /// The shards whose entries a trim does not copy forward.
+    pub(crate) obsolete: std::collections::BTreeSet<ShardId>,
 }
 
 impl<D: Disk> Log<D> {

@@ -110,6 +110,7 @@ impl<D: Disk> Log<D> {
             disk_full: false,
             limit: SpaceLimit::NONE,
             pinned_by: None,
+            obsolete: std::collections::BTreeSet::new(),
         };
         log.repair_and_sync(&scanned, newest)?;
         log.record_losses(&scanned)?;

@@ -5,7 +5,7 @@
 //! shard with no records left, and log generations. The whole remaining log of a rarely written
 //! (cold) shard is copied too, since it would otherwise pin the segment forever.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use catena_proto::ids::{LogGeneration, Seq, ShardId};
@@ -57,6 +57,21 @@ impl<D: Disk> Log<D> {
             }
         }
         Ok(moved.into_iter().collect())
+    }
+
+    /// Names the shards that have ended for good. [`Log::trim`] lets their entries go with the
+    /// segments that they are in, whatever their floors. Until then a recovery finds any part of
+    /// them. A shard that is no longer named must write its metadata again.
+    #[doc(hidden)]
+    pub fn set_obsolete(&mut self, shards: BTreeSet<ShardId>) {
+        self.obsolete = shards;
+    }
+
+    /// Returns true if any segment may have an entry of `shard`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_entries(&self, shard: ShardId) -> bool {
+        self.index.contains_key(&shard)
     }
 
     /// Advances the start of one shard's log to a group boundary without freeing segments, by
@@ -149,6 +164,10 @@ impl<D: Disk> Log<D> {
                 moved.insert(*shard, index.start);
             }
         }
+        self.index.retain(|shard, index| {
+            let later = index.meta_segment.max(index.anchor_segment) > Some(oldest.number);
+            later || !index.extents.is_empty() || !self.obsolete.contains(shard)
+        });
         self.segments.pop_front();
         let name = segment::name(oldest.number);
         // Another program could take the space of a removed file before the log gets it back.
@@ -172,7 +191,7 @@ impl<D: Disk> Log<D> {
     ) -> Result<Vec<Copied>, ShardId> {
         let mut copies = Vec::new();
         let mut copied_bytes = 0;
-        for (shard, index) in &self.index {
+        for (shard, index) in (self.index.iter()).filter(|(it, _)| !self.obsolete.contains(it)) {
             let here = index.extents.partition_point(|e| e.segment <= segment);
             let floor = floor(*shard);
             let held = here.checked_sub(1).and_then(|i| index.extents.get(i));

@@ -222,3 +222,23 @@ fn a_crash_anywhere_in_a_trim_loses_nothing() {
         assert_eq!(recovered.shards[&A].end, Seq::new(60));
     }
 }
+
+#[test]
+fn an_obsolete_shard_leaves_the_log_with_its_last_segment() {
+    let (mut log, _) = open(SimDisk::default());
+    put(&mut log, &[group(B, 1, 1, 9, 10), cut(B, 0, 1)]);
+    age(&mut log);
+    put(&mut log, &[meta(B, "ended")]);
+    log.set_obsolete([B].into());
+    trim(&mut log, 0);
+    assert!(log.has_entries(B), "its metadata is in a later segment");
+    age(&mut log);
+    trim(&mut log, 0);
+    assert!(log.has_entries(A) && !log.has_entries(B));
+    let (mut log, recovered) = open(log.into_disk());
+    assert_eq!(Vec::from_iter(recovered.shards.keys()), [&A]);
+    put(&mut log, &[meta(B, "again"), group(B, 1, 1, 9, 10)]);
+    let (log, recovered) = open(log.into_disk());
+    assert_eq!(recovered.shards[&B].damage, None);
+    assert_eq!(read(&log, B), [(1, 1, 9)]);
+}
