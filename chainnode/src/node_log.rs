@@ -5,7 +5,7 @@
 //! real disk and the simulation a faulty one in memory, so the simulation tests the production
 //! recovery code.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use catena_proto::ids::{LogGeneration, Seq, ShardId};
 use catena_proto::message::{OriginSpan, SessionState};
@@ -171,7 +171,13 @@ impl<D: Disk> NodeLog<D> {
         } else {
             meta
         };
-        let from = state.applied.clamp(found.start, found.end.max(found.start));
+        // A retired replica has no state, and needs only its seal.
+        let is_retired = meta.as_ref().is_some_and(Meta::is_retired);
+        let from = match is_retired && found.end > Seq::ZERO {
+            true => found.end.prev(),
+            false => state.applied,
+        };
+        let from = from.clamp(found.start, found.end.max(found.start));
         let groups = match self.log.read(shard, from, usize::MAX) {
             Ok(groups) => groups.into_iter().filter_map(group).collect(),
             Err(why) => {
@@ -294,6 +300,21 @@ impl<D: Disk> NodeLog<D> {
         let moved = self.log.trim(floor)?;
         let inputs = |(shard, start)| (shard, Input::LogTrimmed { start });
         Ok(moved.into_iter().map(inputs).collect())
+    }
+
+    /// Names the replicas that have ended, as [`Log::set_obsolete`].
+    pub(crate) fn set_obsolete(&mut self, shards: BTreeSet<ShardId>) {
+        self.log.set_obsolete(shards);
+    }
+
+    /// Returns true if a start would find a replica of `shard` in the log.
+    pub(crate) fn has_entries(&self, shard: ShardId) -> bool {
+        self.log.has_entries(shard)
+    }
+
+    /// Forgets the durable position of a replica that the node has dropped.
+    pub(crate) fn forget(&mut self, shard: ShardId) {
+        self.durable.remove(&shard);
     }
 
     /// Closes the log and returns its disk, so that a simulation can crash it.
@@ -477,6 +498,7 @@ mod tests {
             forks: Vec::new(),
             inherited: catena_proto::ids::Seq::ZERO,
             ceded_for: Epoch::ZERO,
+            merged: None,
         };
         let replica = log.recovered(
             &found,

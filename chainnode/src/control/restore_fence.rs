@@ -82,6 +82,11 @@ impl RestoreFence {
         self.active(now).is_none() || held.is_some_and(is_member)
     }
 
+    /// Returns true if the node has reported its configs, and must not derive a newer one.
+    pub(crate) fn is_engaged(&self, now: Mono) -> bool {
+        self.active(now).is_some()
+    }
+
     fn active(&self, now: Mono) -> Option<Engaged> {
         self.engaged.filter(|engaged| now < engaged.until)
     }

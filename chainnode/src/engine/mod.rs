@@ -35,6 +35,7 @@ use bytes::Bytes;
 use catena_proto::access::SessionOwner;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, RequestNo, Seq, SessionId, ShardId, SlotNo};
+use catena_proto::internal::merge::MergeRecord;
 use catena_proto::internal::transaction::{LogPosition, OpenRecord};
 use catena_proto::load::SizeProfile;
 use catena_proto::message::StateRow;
@@ -362,6 +363,17 @@ pub trait View: Send {
     }
 }
 
+/// The result of [`Engine::merge`].
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MergeStep {
+    /// The next step starts from this position.
+    Continue(ExpiryPosition),
+    /// The merge record is applied.
+    Done,
+}
+
 /// A storage engine. Writes are serialized, and reads run concurrently with them.
 ///
 /// Calls may wait for the disk, so async tasks must not make them. The exceptions are `name`,
@@ -436,6 +448,30 @@ pub trait Engine: Send + Sync {
             engine: self.name(),
             what: "split a shard",
             why: "the engine does not support splits".to_owned(),
+        })
+    }
+
+    /// Takes one bounded step of applying a merge record to `left`, whose `progress` is then the
+    /// given one. The first step starts `from` the default position, and so may any later one.
+    ///
+    /// The last step is atomic: it ends the sessions of both shards and the progress of the right
+    /// one, whose expiry entries are handed over as after a split. The cost depends only on the
+    /// rows with a TTL. No other call may write either shard in between.
+    ///
+    /// # Errors
+    /// [`EngineError`]. The default suits an engine that cannot merge, and always fails.
+    #[doc(hidden)]
+    fn merge(
+        &self,
+        _left: ShardId,
+        _progress: &Progress,
+        _merge: &MergeRecord,
+        _from: ExpiryPosition,
+    ) -> Result<MergeStep, EngineError> {
+        Err(EngineError::Failed {
+            engine: self.name(),
+            what: "merge two shards",
+            why: "the engine does not support merges".to_owned(),
         })
     }
 

@@ -12,17 +12,21 @@ impl Replica {
     /// Does all work that the current state allows: committing, sending, replying, applying and
     /// arming timers. Idempotent.
     pub(super) fn advance(&mut self, now: Mono, out: &mut Outputs) {
+        self.update_pause();
         self.advance_deletion(out);
         self.advance_lease_waits(now, out);
         self.advance_in_sync(out);
         self.advance_commit();
         self.advance_splits(out);
+        self.advance_take_over(now, out);
         self.advance_transactions(now, out);
+        self.advance_seal(now, out);
         self.open_links(now, out);
         self.flush_down(out);
         self.flush_up(out);
         self.reply_committed(out);
         self.apply_committed(out);
+        self.hurry_last_records(out);
         self.advance_clock(now);
         self.continue_expiry(now, out);
         self.update_freshness(now);
@@ -126,12 +130,12 @@ impl Replica {
             return;
         }
         self.sessions.commit(self.commit());
-        if self.ancestry.is_forking() || !self.apply_forks(out) {
+        if self.ancestry.is_forking() || !self.apply_forks(out) || !self.apply_merge(out) {
             return;
         }
         if self.state.is_complete() {
             let end = self.meta.newest().and_then(|meta| meta.data_end.clone());
-            self.apply_up_to(self.commit(), end, out);
+            self.apply_up_to(self.before_seal(self.commit()), end, out);
         }
     }
 

@@ -55,9 +55,26 @@ pub enum Event {
     },
     /// The replica has given up keys that were split off, without forking (rule P5).
     Ceded,
-    /// The replica has stopped, because restored masters have lost the split that created its
-    /// shard (rule P9).
+    /// The replica has stopped, because its shard was merged (rule J3), or restored masters have
+    /// lost the split that created it (P9).
     Orphaned,
+    /// This head has logged the seal that ends its shard (rule J2).
+    #[doc(hidden)]
+    Sealed {
+        /// The position of the seal.
+        at: Seq,
+    },
+    /// The replica has taken over the rows of its right neighbor (rule J5).
+    #[doc(hidden)]
+    Merged {
+        /// The shard that has ended.
+        right: ShardId,
+        /// The position of the merge record.
+        at: Seq,
+    },
+    /// The replica lacks the rows that a merge brings, and needs a state transfer (rule J6).
+    #[doc(hidden)]
+    MissedMerge,
     /// An invalid message from a peer was refused.
     PeerRefused {
         /// The peer.

@@ -62,6 +62,11 @@ impl Replica {
                 "C2, L2: a fenced replica is never in sync"
             );
         }
+        assert!(
+            self.seal()
+                .is_none_or(|seal| seal.position.seq == self.log.last()),
+            "J2: no record follows a seal"
+        );
         (self.transactions).check_invariants(self.is_head(), self.log.last());
         if self.down.has_successor() {
             assert!(

@@ -13,6 +13,7 @@ use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{
     DiskId, Epoch, Incarnation, LinkId, LogGeneration, LogTime, NodeId, Origin, Seq, ShardId,
 };
+use catena_proto::internal::merge::MergeRecord;
 use catena_proto::internal::transaction::{LogPosition, OpenRecord};
 use catena_proto::level::Level;
 use catena_proto::limits;
@@ -24,6 +25,7 @@ use catena_proto::time::Mono;
 use super::event::Event;
 use super::expiry::{ExpiryRequest, ExpiryResponse};
 use super::log::meta::Meta;
+use super::merge::MergeInput;
 use super::session::ownership::Submission;
 use super::split::child::Fork;
 use super::split::parent::Handover;
@@ -197,6 +199,9 @@ pub enum Input {
     Covered,
     /// Another replica of this node needs the keys of this orphan (rule P9).
     Evict,
+    /// An event of a merge (rules J).
+    #[doc(hidden)]
+    Merge(Box<MergeInput>),
     /// A message from a peer.
     Message {
         /// The sender. The runtime has verified its cluster and node id.
@@ -451,6 +456,18 @@ pub enum Apply {
         /// The keys that it takes.
         range: Box<KeyRange>,
     },
+    /// Applies a merge record, which follows the last record of the right shard (rule J5). It ends
+    /// that shard's state and all sessions. Completed by an [`Input::Applied`] for the left shard.
+    #[doc(hidden)]
+    Merge {
+        /// The record, which follows the records that were applied before.
+        record: Group,
+        /// Its contents.
+        merge: Box<MergeRecord>,
+    },
+    /// Applies the earlier records without waiting for more to share their batch.
+    #[doc(hidden)]
+    Hurry,
     /// Deletes the state, because a state transfer begins (its first chunk brings the sessions) or
     /// the replica is deleted.
     Wipe,

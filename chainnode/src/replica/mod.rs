@@ -17,6 +17,7 @@
 //! | `advance` | getting in sync, committing and applying (S2) |
 //! | `read` | point reads, scans and watches |
 //! | `split` | shard splits (P) |
+//! | `merge` | shard merges (J) |
 //! | `transaction` | transactions across shards (T) |
 //! | `status`, `invariants`, `mutant` | status reports, assertions and deliberate bugs |
 
@@ -28,6 +29,7 @@ mod invariants;
 mod io;
 mod link;
 mod log;
+mod merge;
 mod mutant;
 mod read;
 mod session;
@@ -64,6 +66,7 @@ use self::log::overlay::Overlay;
 use self::log::pins::LogPins;
 use self::log::positions::Positions;
 use self::log::window::LogWindow;
+use self::merge::Merges;
 pub(crate) use self::session::eviction::SessionLimits;
 use self::session::sessions::Sessions;
 use self::split::ancestry::Ancestry;
@@ -86,6 +89,7 @@ pub use self::io::{
 pub use self::link::catch_up::{CatchUpBytes, CatchUpProgress};
 pub(crate) use self::log::committed::records_between;
 pub use self::log::meta::{Meta, MetaError};
+pub(crate) use self::merge::{MergeInput, MergeRequest, PastMerge};
 pub use self::mutant::{MUTANTS, Mutant};
 pub use self::read::point::{KeyState, ReadRefusal, ReadView};
 pub use self::read::scan_page::{PageLimit, ReadPage, merge, merge_through, rows_to_read};
@@ -135,6 +139,7 @@ pub struct Replica {
 
     splits: Splits,
     ancestry: Ancestry,
+    merges: Merges,
 
     up: Option<UpLink>,
     learner: Learner,
@@ -172,6 +177,7 @@ impl Replica {
             Input::Salvage(child) => self.on_salvage(now, &child, out),
             Input::Orphan(epoch) => self.on_orphan(epoch, out),
             Input::Evict => self.on_evict(out),
+            Input::Merge(input) => self.on_merge(now, *input, out),
             Input::Message { from, message } => self.on_message(now, from, message, out),
             Input::LinkLost { to } => self.on_link_lost(to),
             Input::Requests(requests) => {
@@ -278,6 +284,9 @@ impl Replica {
     }
 
     fn on_applied(&mut self, applied: Seq, flushed: Seq, out: &mut Outputs) {
+        if self.is_retired() {
+            return;
+        }
         // Lags by one input, so that a row read before this input is still covered (see `overlay`).
         let search = self.transactions.oldest_search();
         let search = search.filter(|_| self.overlay.bytes() <= self.memory.pending);
@@ -413,13 +422,15 @@ impl Replica {
             incarnation: self.id.incarnation,
             lease_until: self.lease.until(),
             solo: self.role() == Some(Role::Solo),
-            barrier_passed: self.sync.has_passed(self.commit()) || skips_barrier,
+            barrier_passed: (self.sync.has_passed(self.commit()) || skips_barrier)
+                && !self.is_paused_by_merge(),
             commit: self.commit(),
             applied: self.applied(),
             log_time: self.clock.newest(),
             whole: self.is_synced()
                 && !self.is_fenced()
                 && self.state.is_complete()
+                && !self.is_paused_by_merge()
                 // Transferred rows may be newer than the commit point until the log catches up with
                 // them.
                 && self.state.merge_until() <= self.commit(),
@@ -463,6 +474,9 @@ impl Replica {
     /// state transfer.
     #[must_use]
     pub fn log_floor(&self) -> Seq {
+        if self.is_retired() {
+            return self.commit();
+        }
         let pinned = self
             .log_pins
             .oldest()

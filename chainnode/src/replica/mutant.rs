@@ -173,5 +173,25 @@ catena_proto::named! {
         StallSpreads = "stall-spreads",
         /// Q7: each transaction finds an unavailable shard by itself, with its other keys locked.
         ObstaclesForgotten = "obstacles-forgotten",
+        /// J2: a member with the seal in its log still serves.
+        SealedMemberServes = "sealed-member-serves",
+        /// J2: the seal does not wait for open transactions.
+        SealIgnoresLocks = "seal-ignores-locks",
+        /// J3: the left shard gets the merged config as soon as the seal is logged.
+        MergeBeforeSealCommits = "merge-before-seal-commits",
+        /// J4: the left log does not skip past the right one.
+        MergeWithoutSkip = "merge-without-skip",
+        /// J4: the left shard keeps its sessions.
+        MergeKeepsSessions = "merge-keeps-sessions",
+        /// J4: the merged shard takes the later clock, and no deadline moves.
+        MergeIgnoresClocks = "merge-ignores-clocks",
+        /// J5: a member applies the merge record before the right shard's last records.
+        TakeOverBeforeSeal = "take-over-before-seal",
+        /// J5: the right replica is retired before the engine has flushed the merge.
+        RightLogDroppedEarly = "right-log-dropped-early",
+        /// J6: a learner passes a merge record without the rows that it brings.
+        LearnerReplaysMerge = "learner-replays-merge",
+        /// J7: a seal outlasts a recovery or a restore of the masters.
+        VoidSealKept = "void-seal-kept",
     }
 }

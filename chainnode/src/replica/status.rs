@@ -63,7 +63,10 @@ impl Replica {
             in_sync: self.sync.is_in_sync() || (self.is_synced() && !self.serving_phase()),
             synced: self.is_synced(),
             serving_reads: readable,
-            serving_writes: self.is_head() && self.sync.is_in_sync() && self.shortage().is_none(),
+            serving_writes: self.is_head()
+                && self.sync.is_in_sync()
+                && self.shortage().is_none()
+                && !self.is_paused_by_merge(),
             last: self.log.last(),
             durable: self.log.durable(),
             commit: self.commit(),
@@ -87,7 +90,8 @@ impl Replica {
     #[must_use]
     pub fn synced_chain(&self) -> Option<&ChainConfig> {
         let is_copy = self.role().is_some() && self.is_synced() && !self.is_fenced();
-        let has_state = !self.state.is_invalid() && !self.ancestry.is_forking();
+        let has_state =
+            !self.state.is_invalid() && !self.ancestry.is_forking() && !self.is_paused_by_merge();
         self.chain()
             .filter(|_| is_copy && self.serving_phase() && has_state)
     }
@@ -97,7 +101,10 @@ impl Replica {
     pub fn report(&self, now: Mono) -> Option<ReplicaReport> {
         let orphaned = self.newest_config().filter(|_| self.is_orphan());
         let chain = self.chain().or(orphaned).filter(|_| !self.is_deleted())?;
-        let rows = self.data_range().filter(|_| self.has_consistent_state());
+        // A replica that is about to take over the rest of its config's keys lacks none.
+        let is_whole =
+            self.is_taking_over() && !self.has_unflushed_merge() && self.has_complete_state();
+        let rows = (self.data_range()).filter(|_| self.has_consistent_state() && !is_whole);
         let (status, has_ceded) = (self.status(now), self.has_ceded_as_member());
         Some(ReplicaReport {
             shard: self.id.shard,
@@ -122,14 +129,18 @@ impl Replica {
             },
             data_range: rows.filter(|rows| *rows != chain.range || self.is_orphan()),
             copied_bytes: Some(status.copied.state_bytes + status.copied.log_bytes),
+            is_merging: self.is_merging(),
         })
     }
 
     /// Returns the first reason why the replica does not serve; empty if there is none.
     fn why(&self, now: Mono) -> String {
+        if let Some(why) = self.why_merging() {
+            return why;
+        }
         if self.is_orphan() {
-            return "restored masters have lost the split that created this shard (rule P9): it \
-                    keeps its rows until another replica needs their keys"
+            return "the shard was merged, or restored masters have lost the split that created it \
+                    (rule P9): it keeps its rows until another replica needs their keys"
                 .into();
         }
         let Some(chain) = self.chain() else {

@@ -5,6 +5,7 @@
 //! - `sizes`: measurements and estimates of key ranges;
 //! - `expiry_index`: searches for expired rows;
 //! - `split`: the child's state, and the handover of expiry entries;
+//! - `merge`: the end of the right shard, and the move of deadlines;
 //! - `transactions`: open records across splits, wipes and restarts;
 //! - `crash`: recovery after a kill, and detection of corruption.
 //!
@@ -22,6 +23,7 @@
 mod crash;
 mod expiry_index;
 mod fixtures;
+mod merge;
 mod pages;
 mod sizes;
 mod split;
@@ -58,6 +60,10 @@ conforms! {
         both_halves_can_split_again_during_a_handover,
         a_wipe_of_one_half_leaves_the_other_its_keys,
         a_crash_keeps_all_of_a_split_or_none_and_the_handover_resumes;
+    merge: the_left_shard_finds_all_keys_at_their_deadlines,
+        sessions_end_and_dependencies_pass_to_the_left_shard,
+        a_shift_resumes_after_a_crash_at_any_step,
+        a_split_can_undo_a_merge_during_its_handover;
     transactions: a_split_copies_open_records_a_wipe_removes_them_and_a_restart_keeps_them,
         dependencies_only_advance_and_pass_to_the_child_of_a_split;
     views: #[ignore = "slow"] a_view_does_not_change,

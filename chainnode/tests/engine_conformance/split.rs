@@ -20,26 +20,26 @@ use crate::engine_conformance::fixtures::{
     QUIET, SHARD, batch, has_disk, key, new_engine_with, progress, put, try_open,
 };
 
-const CHILD: ShardId = ShardId::new(2);
+pub(crate) const CHILD: ShardId = ShardId::new(2);
 /// More keys than one step of a handover visits.
-const KEYS: u64 = 5000;
-const MIDDLE: u64 = KEYS / 2;
+pub(crate) const KEYS: u64 = 5000;
+pub(crate) const MIDDLE: u64 = KEYS / 2;
 /// A time after every deadline.
 const LATE: u64 = 1000;
 
 /// Returns a key's deadline. Each deadline is shared by keys of the whole range.
-const fn deadline(no: u64) -> u64 {
+pub(crate) const fn deadline(no: u64) -> u64 {
     100 + no % 100
 }
 
-fn keys(nos: Range<u64>) -> KeyRange {
+pub(crate) fn keys(nos: Range<u64>) -> KeyRange {
     KeyRange {
         start: key(nos.start),
         end: Some(key(nos.end)),
     }
 }
 
-fn filled(kind: EngineKind) -> (TempDir, SharedEngine) {
+pub(crate) fn filled(kind: EngineKind) -> (TempDir, SharedEngine) {
     let (dir, engine) = new_engine_with(kind, QUIET);
     let rows = (0..KEYS).map(|no| put_expiring(&key(no), 1, deadline(no)));
     let first = batch(rows.collect(), 1);
@@ -47,13 +47,24 @@ fn filled(kind: EngineKind) -> (TempDir, SharedEngine) {
     (dir, engine)
 }
 
-fn split(engine: &dyn Engine, parent: ShardId, seq: u64, child: ShardId, nos: Range<u64>) {
+pub(crate) fn split(
+    engine: &dyn Engine,
+    parent: ShardId,
+    seq: u64,
+    child: ShardId,
+    nos: Range<u64>,
+) {
     let split = engine.split(parent, batch(Vec::new(), seq), child, &keys(nos));
     split.expect("a split");
 }
 
 /// Searches as a head does: in the given direction first, then the rest from its start.
-fn expired(engine: &dyn Engine, shard: ShardId, until: u64, newest_first: bool) -> BTreeSet<Bytes> {
+pub(crate) fn expired(
+    engine: &dyn Engine,
+    shard: ShardId,
+    until: u64,
+    newest_first: bool,
+) -> BTreeSet<Bytes> {
     let end = ExpiryPosition::first_at(LogTime::new(until));
     let (mut rest, mut found) = (Some(ExpiryPosition::default()..end), BTreeSet::new());
     for step in 0..100 {

@@ -2,6 +2,7 @@
 
 mod expiry_index;
 mod handover;
+mod merge;
 mod size;
 mod split;
 mod view;
@@ -13,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::ShardId;
+use catena_proto::internal::merge::MergeRecord;
 use catena_proto::load::SizeProfile;
 use parking_lot::Mutex;
 
@@ -27,7 +29,9 @@ use super::{
     Batch, Engine, EngineError, ExpirySearch, ExpirySearchResult, PageLimit, Progress,
     RepairOutcome, RowChange, RowRepair, SessionRowChange,
 };
-use super::{CompactionProgress, DiskUsage, EngineStats, StoredRow, View};
+use super::{
+    CompactionProgress, DiskUsage, EngineStats, ExpiryPosition, MergeStep, StoredRow, View,
+};
 
 /// Typical size of a metadata entry with its key, for preallocation.
 const META_ENTRY_BYTES: usize = 64;
@@ -353,6 +357,16 @@ impl<S: Store> Engine for StoreEngine<S> {
         range: &KeyRange,
     ) -> Result<(), EngineError> {
         self.split_shard(parent, &batch, child, range)
+    }
+
+    fn merge(
+        &self,
+        left: ShardId,
+        progress: &Progress,
+        merge: &MergeRecord,
+        from: ExpiryPosition,
+    ) -> Result<MergeStep, EngineError> {
+        self.merge_shards(left, progress, merge, from)
     }
 
     fn continue_handover(&self, shard: ShardId) -> Result<bool, EngineError> {

@@ -41,6 +41,10 @@ impl Replica {
         let Some(chain) = self.newest_config() else {
             return;
         };
+        // J8: a node that left a shard before its merge still has the rows.
+        if self.is_orphan() && chain.epoch == epoch {
+            return self.on_evict(out);
+        }
         let is_current = (chain.epoch, self.epoch()) == (epoch, epoch)
             || self.has_mutant(Mutant::DeletionOfAnyEpoch);
         let is_outside = chain.position(self.id.node).is_none() && !self.learner.is_wanted();
@@ -63,6 +67,7 @@ impl Replica {
             meta.set_descent(Descent::Deleted);
             meta.inherited = Seq::ZERO;
             meta.forks.clear();
+            meta.merged = None;
         });
     }
 

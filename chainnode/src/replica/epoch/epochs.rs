@@ -38,6 +38,9 @@ impl Replica {
         if self.ancestry.is_superseded(chain.epoch) {
             return;
         }
+        let Some(chain) = self.relist_merged(chain, out) else {
+            return;
+        };
         // A config that is still being persisted counts as held, so later offers are compared with
         // it.
         let held = self.meta.newest().map(|m| &m.chain);
@@ -91,10 +94,10 @@ impl Replica {
     pub(in crate::replica) fn apply_recovery(&mut self, meta: &mut Meta, out: &mut Outputs) {
         if let Some(member) = self.chosen_in(&meta.chain)
             && meta.descent() != Descent::AwaitsFork
-            && !meta.lacks_keys()
+            && !self.lacks_rows(meta)
             && self.has_consistent_state()
         {
-            self.drop_undone_split(&meta.chain.range, out);
+            self.drop_undone_records(meta, out);
             self.state.accept();
             meta.synced_for = Some((member.disk, member.joined_epoch));
             meta.adopt_chain_history();
@@ -112,7 +115,7 @@ impl Replica {
 
     /// Returns true if the replica has a consistent state of all keys in its config.
     pub(in crate::replica) fn has_complete_state(&self) -> bool {
-        self.has_consistent_state() && self.meta.newest().is_none_or(|meta| !meta.lacks_keys())
+        self.has_consistent_state() && self.meta.newest().is_none_or(|meta| !self.lacks_rows(meta))
     }
 
     /// Returns true if log and state are a consistent copy of some history, however old or short.
@@ -124,7 +127,7 @@ impl Replica {
             && self
                 .meta
                 .newest()
-                .is_none_or(|m| m.descent() != Descent::AwaitsFork)
+                .is_none_or(|m| !matches!(m.descent(), Descent::AwaitsFork | Descent::Merged))
             && state.scan.is_none()
             && state.merge_until <= self.log.last()
             && !(self.state.is_invalid() && lacks_origin)
@@ -215,6 +218,7 @@ impl Replica {
         let nodes = members.map(|member| member.node);
         let former_peers = nodes.chain(self.lease_waits.peers()).collect();
         self.put_in_force(chain);
+        self.drop_void_seal(out);
         if was_head && !self.is_head() {
             self.interrupt_waiters(out);
         }

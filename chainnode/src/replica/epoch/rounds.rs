@@ -41,6 +41,7 @@ impl Replica {
             return;
         }
         self.start_round(now);
+        self.poll_merge(now, out);
         if self.write_refusal().is_none() {
             self.close_idle_sessions(now, out);
             self.poll_expiry(now, out);

@@ -365,7 +365,9 @@ impl Replica {
             .iter()
             .filter(|d| d.learner && d.peer != from)
             .count();
-        if !self.may_replicate() || is_member || learners >= LEARNERS_MAX {
+        // J6: a learner would seem to have caught up before the merge record.
+        let is_source = self.may_replicate() && !self.is_paused_by_merge();
+        if !is_source || is_member || learners >= LEARNERS_MAX {
             return;
         }
         self.down.links.retain(|d| d.peer != from);

@@ -159,7 +159,7 @@ impl Replica {
         self.lose_sync(out);
         self.learner.on_transfer();
         // The positions of the new log may belong to other records.
-        self.change_meta(out, |meta| meta.forks.clear());
+        self.change_meta(out, |meta| (meta.forks, meta.merged) = Default::default());
         self.deletion = crate::replica::Deletion::None;
         self.reset_log(page.applied, page.applied_origin, out);
         out.apply.push(Apply::Wipe);
@@ -216,6 +216,10 @@ impl Replica {
         // M4: rows newer than the position that the chunk names would mislead the follower. It
         // retries the request.
         if self.state.merge_until() > self.state.applied() || self.ancestry.is_forking() {
+            return;
+        }
+        // J6: it could not pass the merge record.
+        if self.is_paused_by_merge() && self.seal().is_none() {
             return;
         }
         let PullPage {

@@ -333,6 +333,10 @@ impl Replica {
                 self.up = None;
                 return self.send(from, Body::Unlink { link: forward.link }, out);
             }
+            if !self.can_follow(&group) {
+                self.leave_history(out);
+                return self.send(from, Body::Unlink { link: forward.link }, out);
+            }
             if let Some(up) = &mut self.up {
                 up.unacked_bytes += group.weight();
             }

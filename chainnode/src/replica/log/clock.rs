@@ -45,6 +45,11 @@ impl LogClock {
         self.newest = self.newest.max(at);
     }
 
+    /// Sets the clock to the time of a merge record, which may be an earlier one (J4).
+    pub(in crate::replica) const fn set(&mut self, at: LogTime) {
+        self.newest = at;
+    }
+
     /// Resumes from `now` after a restart or a change of head. The gap does not count as log time.
     pub(in crate::replica) fn restart(&mut self, now: Mono) {
         *self = Self::new(self.newest, now);

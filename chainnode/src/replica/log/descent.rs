@@ -9,6 +9,7 @@ use super::meta::Meta;
 const DELETED: Epoch = Epoch::new(u64::MAX);
 const AWAITS_FORK: Epoch = Epoch::new(u64::MAX - 1);
 const DIVERGED: Epoch = Epoch::new(u64::MAX - 2);
+const MERGED: Epoch = Epoch::new(u64::MAX - 3);
 
 /// The meaning of [`Meta::descends`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +26,8 @@ pub(in crate::replica) enum Descent {
     /// Its history is not its chain's (P7 to P9). It needs a state transfer, unless a recovery
     /// chooses it.
     Diverged,
+    /// Its left neighbor has taken over its rows (J8). Only its log is left.
+    Merged,
 }
 
 impl Descent {
@@ -35,6 +38,7 @@ impl Descent {
             Self::Deleted => DELETED,
             Self::AwaitsFork => AWAITS_FORK,
             Self::Diverged => DIVERGED,
+            Self::Merged => MERGED,
         }
     }
 }
@@ -45,6 +49,7 @@ impl Meta {
             DELETED => Descent::Deleted,
             AWAITS_FORK => Descent::AwaitsFork,
             DIVERGED => Descent::Diverged,
+            MERGED => Descent::Merged,
             epoch => Descent::Recovery(epoch),
         }
     }

@@ -8,6 +8,7 @@ use catena_proto::config::{ChainConfig, ChainPhase, KeyRange, Member};
 use catena_proto::ids::{DiskId, Epoch, NodeId, Seq, ShardId};
 use catena_proto::limits;
 
+use crate::replica::PastMerge;
 use crate::replica::split::past_forks::{ForkRun, PastFork};
 
 /// A replica's durable metadata.
@@ -36,6 +37,9 @@ pub struct Meta {
     /// The start of the membership period in which the replica gave up keys without a fork (rule
     /// P5). Otherwise zero.
     pub ceded_for: Epoch,
+    /// The last merge record that this replica has committed in its own log (rule J5).
+    #[doc(hidden)]
+    pub merged: Option<PastMerge>,
 }
 
 /// A failure to decode [`Meta`].
@@ -48,6 +52,8 @@ const FORMAT: u8 = 2;
 const FORMAT_SPLITTING: u8 = 3;
 /// [`FORMAT_SPLITTING`], with runs of forks. A run is only begun at level 4.
 const FORMAT_RUNS: u8 = 4;
+/// [`FORMAT_RUNS`], followed by the last merge. Written only after one, so at level 5.
+const FORMAT_MERGED: u8 = 5;
 const EVIDENCE_BYTES_MAX: usize = 4096;
 
 impl Meta {
@@ -65,6 +71,7 @@ impl Meta {
             forks: Vec::new(),
             inherited: Seq::ZERO,
             ceded_for: Epoch::ZERO,
+            merged: None,
         }
     }
 
@@ -76,9 +83,12 @@ impl Meta {
         let is_splitting = self.data_end != chain.range.end
             || !self.forks.is_empty()
             || self.inherited > Seq::ZERO
-            || self.ceded_for > Epoch::ZERO;
-        let has_runs = self.forks.iter().any(|fork| fork.run.is_some());
-        out.put_u8(if has_runs {
+            || self.ceded_for > Epoch::ZERO
+            || self.merged.is_some();
+        let has_runs = self.merged.is_some() || self.forks.iter().any(|fork| fork.run.is_some());
+        out.put_u8(if self.merged.is_some() {
+            FORMAT_MERGED
+        } else if has_runs {
             FORMAT_RUNS
         } else if is_splitting {
             FORMAT_SPLITTING
@@ -129,6 +139,12 @@ impl Meta {
                 }
             }
         }
+        if let Some(merge) = &self.merged {
+            out.put_u64_le(merge.at.get());
+            out.put_u64_le(merge.right.get());
+            put_bytes(&mut out, &merge.start);
+            out.put_u8(u8::from(merge.is_flushed));
+        }
         out.freeze()
     }
 
@@ -139,7 +155,7 @@ impl Meta {
     pub fn decode(mut from: Bytes) -> Result<Self, MetaError> {
         let from = &mut from;
         let format = from.try_get_u8().map_err(|_| TRUNCATED)?;
-        if ![FORMAT, FORMAT_SPLITTING, FORMAT_RUNS].contains(&format) {
+        if !(FORMAT..=FORMAT_MERGED).contains(&format) {
             return Err(MetaError("unknown format"));
         }
         let shard = ShardId::new(get_u64(from)?);
@@ -189,7 +205,7 @@ impl Meta {
             for _ in 0..from.try_get_u32_le().map_err(|_| TRUNCATED)? {
                 let (at, data_end) = (Seq::new(get_u64(from)?), get_end(from)?);
                 let mut run = None;
-                if format == FORMAT_RUNS && get_bool(from)? {
+                if format >= FORMAT_RUNS && get_bool(from)? {
                     let last = Seq::new(get_u64(from)?);
                     let key = get_bytes(from, limits::KEY_BYTES_MAX)?;
                     run = Some(ForkRun { last, key });
@@ -197,6 +213,15 @@ impl Meta {
                 forks.push(PastFork { at, data_end, run });
             }
         }
+        let merged = match format {
+            FORMAT_MERGED => Some(PastMerge {
+                at: Seq::new(get_u64(from)?),
+                right: ShardId::new(get_u64(from)?),
+                start: get_bytes(from, limits::KEY_BYTES_MAX)?,
+                is_flushed: get_bool(from)?,
+            }),
+            _ => None,
+        };
         if from.has_remaining() {
             return Err(MetaError("trailing bytes"));
         }
@@ -219,6 +244,7 @@ impl Meta {
             forks,
             ceded_for,
             inherited,
+            merged,
         })
     }
 }
@@ -294,6 +320,7 @@ mod tests {
             forks: Vec::new(),
             inherited: Seq::ZERO,
             ceded_for: Epoch::ZERO,
+            merged: None,
         };
         let splitting = Meta {
             data_end: Some("c".into()),
@@ -315,8 +342,17 @@ mod tests {
                 key: "c".into(),
             }),
         });
-        let formats = [FORMAT, FORMAT_SPLITTING, FORMAT_RUNS];
-        for (meta, format) in [meta, splitting, with_run].into_iter().zip(formats) {
+        let merged = Meta {
+            merged: Some(PastMerge {
+                at: Seq::new(50),
+                right: ShardId::new(6),
+                start: "b".into(),
+                is_flushed: true,
+            }),
+            ..splitting.clone()
+        };
+        let all = [meta, splitting, with_run, merged];
+        for (meta, format) in all.into_iter().zip(FORMAT..=FORMAT_MERGED) {
             let bytes = meta.encode();
             assert_eq!(bytes[0], format);
             assert_eq!(Meta::decode(bytes.clone()), Ok(meta));

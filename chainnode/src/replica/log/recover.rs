@@ -27,6 +27,7 @@ use crate::replica::link::catch_up::CatchUp;
 use crate::replica::link::downlink::DownLinks;
 use crate::replica::link::learner::Learner;
 use crate::replica::log::engine_state::EngineState;
+use crate::replica::merge::{Merges, Taken};
 use crate::replica::session::sessions::Sessions;
 use crate::replica::split::ancestry::Ancestry;
 use crate::replica::split::parent::Splits;
@@ -83,6 +84,8 @@ impl Replica {
     ) -> Self {
         #[cfg(not(feature = "mutants"))]
         let _ = mutant;
+        let taken = recovered.take_over_progress(startup.merges.taken);
+        let is_retired = taken == Some(Taken::Finished);
         let new_fork = recovered.take_new_fork();
         let fork = recovered.fork.take();
         let is_continued = fork.as_ref().is_none_or(|fork| recovered.continues(fork));
@@ -93,6 +96,9 @@ impl Replica {
             && startup.orphaned_in.is_none()
             && recovered.state == StateProgress::default()
             && recovered.log_start > Seq::ZERO;
+        let has_leftovers = (has_leftovers || recovered.has_lost_merge()) && taken.is_none();
+        // Corruption may hide that the engine has applied a merge record, which would never come again.
+        let trusts_offers = recovered.damage.is_none();
         let Recovered {
             meta,
             state,
@@ -134,6 +140,7 @@ impl Replica {
             transactions: Transactions::new(&recovered.transactions),
             splits: Splits::default(),
             ancestry: Ancestry::new(recovered.is_covered, fork.as_ref().map(|fork| fork.applied)),
+            merges: Merges::default(),
             up: None,
             learner: Learner::default(),
             catch_up: CatchUp::default(),
@@ -162,14 +169,21 @@ impl Replica {
             replica.overlay = fork.overlay;
         }
         // After an interrupted deletion, log and state need not match.
-        if has_leftovers && replica.deletion == Deletion::None {
-            let (start, end) = (recovered.log_start, recovered.log_end);
-            let what = format!("the log holds {start}..{end}, the state is at 0");
+        if is_retired {
+            replica.deletion = Deletion::None;
+            replica.open_retired_log(recovered, out);
+        } else if has_leftovers && replica.deletion == Deletion::None {
+            let (start, end, applied) = (recovered.log_start, recovered.log_end, replica.applied());
+            let what = format!("the log holds {start}..{end}, the state is at {applied}");
             out.events.push(Event::Damaged { what });
             replica.record_deletion(out);
         } else if replica.deletion != Deletion::Recorded {
             replica.replay_log(recovered, out);
             replica.repeat_forks(out);
+            replica.resume_take_over(out);
+        }
+        if trusts_offers {
+            replica.expect_offers(&startup.merges);
         }
         if let Some(mut meta) = replica.meta.newest().cloned() {
             replica.diverge_if_unsplit(&mut meta);
@@ -177,12 +191,19 @@ impl Replica {
             replica.meta.stage(meta);
             replica.meta.assume_durable();
         }
+        replica.expect_offers(&startup.merges);
+        if taken.is_none() {
+            replica.drop_void_seal(out);
+        }
         replica.start_epoch(now, Vec::new(), out);
         if let Some(fork) = new_fork {
             replica.on_inherit(now, *fork, out);
         }
         if let Some(epoch) = startup.orphaned_in {
             replica.on_orphan(epoch, out);
+        }
+        if let Some(taken) = taken {
+            replica.start_taken(taken, out);
         }
         replica.advance(now, out);
         replica
@@ -271,6 +292,7 @@ impl Replica {
 
     /// Appends a validated group to the log window and all that is derived from it.
     pub(in crate::replica) fn push_group(&mut self, group: Group) {
+        self.push_merge_records(&group);
         self.overlay.push_group(group.clone(), |record| {
             self.sessions.add(record.seq, record.header);
             self.clock.observe(record.header.at);
@@ -290,6 +312,7 @@ impl Replica {
         self.sessions.truncate(after);
         self.transactions.table.truncate(after);
         self.splits.truncate(after);
+        self.merges.truncate(after);
         self.sync.on_truncate(after);
         out.persist.push(Persist::Cut {
             after,
@@ -308,6 +331,7 @@ impl Replica {
         self.sessions.truncate(base);
         self.transactions.table.truncate(base);
         self.splits.truncate(Seq::ZERO);
+        self.merges.truncate(Seq::ZERO);
         out.persist.push(Persist::Reset {
             base,
             origin,

@@ -233,6 +233,13 @@ impl Sessions {
         }
     }
 
+    /// Closes all sessions, for the merge record at `seq` (J4).
+    pub(in crate::replica) fn close_all(&mut self, seq: Seq) {
+        let closed = std::mem::take(&mut self.open).into_iter();
+        (self.undo).extend(closed.map(|(id, session)| (seq, Undo::Closed(id, session))));
+        self.slots_used = 0;
+    }
+
     /// Undoes the records above `after` (rule L2).
     pub(in crate::replica) fn truncate(&mut self, after: Seq) {
         while self.undo.back().is_some_and(|(seq, _)| *seq > after) {

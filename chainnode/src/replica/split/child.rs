@@ -185,6 +185,7 @@ impl Replica {
             inherited: fork.at,
             ..meta
         };
+        self.forget_take_over();
         self.state = EngineState::new(fork.progress(), false);
         // The parent's log has these records until the engine has flushed them.
         self.positions = Positions::flushed_at(fork.at);

@@ -10,7 +10,8 @@ use catena_proto::config::{ChainConfig, ChainPhase, KeyRange};
 use catena_proto::ids::{Epoch, NodeId, ShardId};
 use catena_proto::level::Level;
 
-use crate::replica::{Handover, Input, Recovered, Replica, Startup, StateProgress};
+use crate::replica::merge::host::{self as merge, MergesAtStart};
+use crate::replica::{Handover, Input, Meta, Recovered, Replica, Startup, StateProgress};
 
 /// The replicas of one node.
 pub(crate) trait Host {
@@ -58,7 +59,9 @@ pub(crate) trait Host {
             .map(|(shard, found)| (*shard, found.log_start));
         let log_starts = log_starts.collect();
         let held = recovered.values().filter_map(|found| found.meta.as_ref());
+        let held = held.filter(|meta| !meta.is_retired());
         let held = Configs::new(held.map(|meta| meta.chain.clone()).collect());
+        let (mut merges, mut requests) = (MergesAtStart::of(&recovered), Vec::new());
         // A replica that does not cover one start covers no later one, so this list stays short.
         let mut covering: Vec<ShardId> = Vec::new();
         while let Some((start, shard)) = order.pop_first() {
@@ -70,8 +73,12 @@ pub(crate) trait Host {
                 orphaned_in: found
                     .config()
                     .and_then(|chain| held.superseding(self, chain)),
+                merges: merges.remove(&shard).unwrap_or_default(),
                 ..Startup::default()
             };
+            let has_ended = startup.orphaned_in.is_some()
+                || startup.merges.taken.is_some()
+                || found.meta.as_ref().is_some_and(Meta::is_retired);
             if is_engine_empty {
                 found.relist_forks(&log_starts, startup.level);
             }
@@ -84,17 +91,21 @@ pub(crate) trait Host {
                 startup.foreign = later.cloned().collect();
             }
             covering.retain(|other| covers(self, *other, &start));
-            if found.fork.is_none() && found.has_data() && startup.orphaned_in.is_none() {
+            if found.fork.is_none() && found.has_data() && !has_ended {
                 ask_to_cede(self, &covering, &start, true);
                 covering.retain(|other| covers(self, *other, &start));
             }
             found.is_covered = !covering.is_empty();
             covering.push(shard);
             for handover in self.start_replica(shard, (found, startup)) {
-                // The replicas repeat their other requests.
-                if let Handover::Fork(fork) = handover {
-                    order.insert((fork.child.range.start.clone(), fork.child.shard));
-                    recovered.entry(fork.child.shard).or_default().inherit(fork);
+                match handover {
+                    Handover::Fork(fork) => {
+                        order.insert((fork.child.range.start.clone(), fork.child.shard));
+                        recovered.entry(fork.child.shard).or_default().inherit(fork);
+                    }
+                    Handover::Merge(request) => requests.push((shard, *request)),
+                    // The replicas repeat their other requests.
+                    _ => {}
                 }
             }
         }
@@ -103,6 +114,9 @@ pub(crate) trait Host {
             self.start_replica(shard, (found, Startup::default()));
         }
         self.stop_orphans();
+        for (shard, request) in requests {
+            merge::hand_over(self, shard, request);
+        }
     }
 
     /// P9: stops the replicas that a newer config supersedes, and makes the replicas that have
@@ -188,17 +202,22 @@ pub(crate) trait Host {
                     let chain = replica.newest_config().filter(|_| !replica.is_orphan());
                     chain.map(|chain| chain.range.clone())
                 });
-                let orphans = range
-                    .flatten()
-                    .map_or_else(Vec::new, |range| orphans_in(self, &range));
+                let range = range.flatten();
+                let orphans = (range.as_ref()).map_or_else(Vec::new, |it| orphans_in(self, it));
                 for &orphan in &orphans {
                     self.step_replica(orphan, Input::Evict);
                 }
-                if orphans.is_empty() && covering(self, &start).is_empty() {
+                // An orphan must not wait for an empty replica that waits for its eviction.
+                let is_in_the_way = |other: &ShardId| {
+                    range.is_some()
+                        || self.query_one(*other, Replica::is_empty_placeholder) == Some(false)
+                };
+                if orphans.is_empty() && !covering(self, &start).iter().any(is_in_the_way) {
                     self.step_replica(shard, Input::Uncovered);
                 }
             }
             Handover::NewRange => self.stop_orphans(),
+            Handover::Merge(request) => merge::hand_over(self, shard, *request),
         }
     }
 }
@@ -224,14 +243,18 @@ impl Configs {
     /// Returns the epoch of a config that supersedes `chain`: a listed one, or one of these.
     fn superseding(&self, host: &(impl Host + ?Sized), chain: &ChainConfig) -> Option<Epoch> {
         let listed = host.listed_chain(&chain.range.start);
-        // A shard that the cluster config lists is no orphan, which spares nearly all the search.
+        let start = &chain.range.start;
+        let before = &self.0[..self.0.partition_point(|held| held.range.start <= *start)];
+        // Only a merge that the masters have yet to learn of ends a listed shard, so its left
+        // neighbor is the only candidate. That spares nearly all the search.
         let before = match &listed {
-            Some(listed) if listed.shard == chain.shard => 0,
-            _ => self
-                .0
-                .partition_point(|held| held.range.start <= chain.range.start),
+            Some(listed) if listed.shard == chain.shard => {
+                let left = before.partition_point(|held| held.range.start < *start);
+                &before[left.saturating_sub(1)..left]
+            }
+            _ => before,
         };
-        let mut candidates = listed.iter().chain(&self.0[..before]);
+        let mut candidates = listed.iter().chain(before);
         candidates
             .find(|other| other.supersedes(chain))
             .map(|other| other.epoch)

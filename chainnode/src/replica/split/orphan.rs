@@ -4,6 +4,9 @@
 //! child's replica is an *orphan*: it stops for good, unless the masters list its shard again, and
 //! keeps any rows until another replica needs their keys. A parent that has begun the split cannot
 //! serve the whole range, and leaves its chain's history.
+//!
+//! A merge makes orphans in the same way, of the right shard's replicas (J3). Those that have the
+//! seal give their rows to the left replica.
 
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Epoch, Seq};
@@ -23,7 +26,7 @@ impl Meta {
 }
 
 impl Replica {
-    /// Returns true if restored masters have lost the split that created this shard.
+    /// Returns true if the shard was merged, or restored masters have lost the split that created it.
     #[must_use]
     pub const fn is_orphan(&self) -> bool {
         self.ancestry.is_orphan()
@@ -36,7 +39,8 @@ impl Replica {
             Deletion::Recorded | Deletion::Flushing => true,
             Deletion::Done => false,
         };
-        self.data_range().filter(|_| self.is_orphan() && has_data)
+        self.data_range()
+            .filter(|_| self.is_orphan() && has_data && !self.is_merged())
     }
 
     /// Returns true for an orphan without data, which the rest of the node ignores.
@@ -70,21 +74,31 @@ impl Replica {
         }
     }
 
-    /// Invalidates log and state if `meta`'s config undoes a split that they have begun.
+    /// Invalidates log and state if `meta`'s config undoes a split or a merge that they have begun,
+    /// or shows a merge that they have missed (J6).
     pub(in crate::replica) fn diverge_if_unsplit(&self, meta: &mut Meta) {
-        let is_undone =
-            meta.lacks_keys() || self.splits.first_logged_in(&meta.chain.range).is_some();
+        let is_undone = self.lacks_rows(meta) || self.first_undone(meta).is_some();
         if is_undone
-            && !matches!(meta.descent(), Descent::Deleted | Descent::AwaitsFork)
+            && !matches!(
+                meta.descent(),
+                Descent::Deleted | Descent::AwaitsFork | Descent::Merged
+            )
             && !self.has_mutant(Mutant::UndoneSplitIgnored)
         {
             meta.set_descent(Descent::Diverged);
         }
     }
 
-    /// Truncates the log before the record of an undone split, when a recovery chooses this replica.
-    pub(in crate::replica) fn drop_undone_split(&mut self, range: &KeyRange, out: &mut Outputs) {
-        if let Some(at) = self.splits.first_logged_in(range) {
+    /// Returns the position of the first split or merge record that `meta`'s config undoes.
+    fn first_undone(&self, meta: &Meta) -> Option<Seq> {
+        let split = self.splits.first_logged_in(&meta.chain.range);
+        split.into_iter().chain(self.undone_merge(meta)).min()
+    }
+
+    /// Truncates the log before an undone split or merge, when a recovery chooses this replica.
+    pub(in crate::replica) fn drop_undone_records(&mut self, meta: &Meta, out: &mut Outputs) {
+        if let Some(at) = self.first_undone(meta) {
+            self.positions.uncommit_after(at.prev());
             self.truncate_log(at.prev(), out);
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! A node stores the rows of all its replicas in one key space, so at most one of them may write a
 //! key. A replica's *data range* says which keys are its own. It starts as the range of the first
-//! config, and only its end moves, downward. Only a wipe lets it grow again (P9).
+//! config, and only its end moves, downward. Only a wipe (P9) or a merge (J5) lets it grow.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -17,7 +17,8 @@ use catena_proto::time::Mono;
 
 use super::child::Fork;
 use super::past_forks;
-use crate::replica::{Apply, Event, MetaNo, Mutant, Outputs, Replica};
+use crate::replica::log::descent::Descent;
+use crate::replica::{Apply, Event, MergeRequest, MetaNo, Mutant, Outputs, Replica};
 
 /// A request that concerns other replicas of the same node. The driver must handle it before it
 /// gives any replica another input.
@@ -43,6 +44,9 @@ pub enum Handover {
     /// The replica has accepted its first config, or one with another range. Send
     /// [`Input::Orphan`](crate::replica::Input::Orphan) to each replica that is superseded now.
     NewRange,
+    /// A request to the other replica of a merge.
+    #[doc(hidden)]
+    Merge(Box<MergeRequest>),
 }
 
 /// The splits of a replica's shard that it has not finished.
@@ -180,6 +184,18 @@ impl Replica {
         &meta.chain.range.start[..] < start && ends.any(|end| is_before(start, end.as_ref()))
     }
 
+    /// Returns true if the replica has no rows, and none that a start would write.
+    pub(in crate::replica) fn is_empty_placeholder(&self) -> bool {
+        let descent = self.meta.newest().map(|meta| meta.descent());
+        matches!(descent, Some(Descent::AwaitsFork | Descent::Deleted))
+            && self.splits.released.is_empty()
+    }
+
+    /// Returns true if the engine has all splits that the replica is a part of.
+    pub(in crate::replica) fn is_past_splits(&self) -> bool {
+        self.splits.logged.is_empty() && !self.has_unlogged_split() && !self.ancestry.is_forking()
+    }
+
     /// Runs the next steps of any split.
     #[inline]
     pub(in crate::replica) fn advance_splits(&mut self, out: &mut Outputs) {
@@ -203,8 +219,10 @@ impl Replica {
     #[inline]
     fn pending_split_key(&self) -> Option<&Bytes> {
         let key = self.chain()?.range.end.as_ref()?;
-        let is_pending =
-            self.is_head() && self.has_unlogged_split() && self.write_refusal().is_none();
+        let is_pending = self.is_head()
+            && self.has_unlogged_split()
+            && self.write_refusal().is_none()
+            && !self.has_unflushed_merge();
         is_pending.then_some(key)
     }
 
@@ -237,7 +255,8 @@ impl Replica {
     ) {
         let at = self.clock.tick(now);
         let mut batch = self.batch(at);
-        self.splits.push(batch.split(child));
+        self.splits
+            .push(batch.change_range(|builder| builder.split(child, at)));
         self.finish(batch, out);
     }
 
@@ -249,7 +268,9 @@ impl Replica {
         if !is_before(&key, meta.data_end.as_ref()) {
             return;
         }
-        if (self.state.is_invalid() && !is_salvaged) || self.state.is_partial() {
+        // J5: the child may be the right replica of that merge, which still needs its log.
+        let cannot_fork = self.state.is_partial() || self.has_unflushed_merge();
+        if (self.state.is_invalid() && !is_salvaged) || cannot_fork {
             return self.cede(&key, out);
         }
         let end = meta.data_end.clone();
@@ -456,7 +477,7 @@ impl Replica {
     /// P5: returns true if the replica may replace its log and its rows now. Otherwise it begins
     /// what that needs: no child may depend on its log, and no other replica may write its rows.
     pub(in crate::replica) fn prepare_wipe(&mut self, out: &mut Outputs) -> bool {
-        if self.splits.salvaged_to.is_some() {
+        if self.splits.salvaged_to.is_some() || self.has_unflushed_merge() {
             return false;
         }
         self.cede_to_config(out);

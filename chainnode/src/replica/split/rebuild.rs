@@ -13,6 +13,7 @@ use catena_proto::level::Level;
 use super::child::Fork;
 use super::parent::is_wider;
 use super::past_forks;
+use crate::replica::merge::host::MergesAtStart;
 use crate::replica::{Mutant, Outputs, Recovered, Replica};
 
 /// The facts about its node that a replica needs at its start.
@@ -24,6 +25,7 @@ pub(crate) struct Startup {
     pub(in crate::replica) foreign: Vec<KeyRange>,
     /// The epoch of a config that supersedes the replica's (P9).
     pub(in crate::replica) orphaned_in: Option<Epoch>,
+    pub(in crate::replica) merges: MergesAtStart,
 }
 
 impl Default for Startup {
@@ -32,6 +34,7 @@ impl Default for Startup {
             level: Level::NEWEST,
             foreign: Vec::new(),
             orphaned_in: None,
+            merges: MergesAtStart::default(),
         }
     }
 }

@@ -56,7 +56,8 @@ impl Replica {
     ) {
         let start = &child.range.start;
         // The child repeats its request.
-        let Some(meta) = self.meta.newest().filter(|_| self.meta.is_settled()) else {
+        let is_settled = self.meta.is_settled() && !self.has_unflushed_merge();
+        let Some(meta) = self.meta.newest().filter(|_| is_settled) else {
             return;
         };
         if meta.chain.range.contains(start) || !is_before(start, meta.data_end.as_ref()) {
@@ -76,6 +77,8 @@ impl Replica {
         self.invalidate_superseded_data(&mut meta);
         self.change_meta(out, |held| *held = meta);
         self.up = None;
+        // It cannot commit a merge record or a seal without its chain.
+        self.drop_merge_records(out);
         if !self.splits.has_logged_up_to(start) {
             // Time without a head does not count as log time.
             self.clock.restart(now);

@@ -11,6 +11,7 @@
 //! | `queue`, `waiting` | the requests that wait at the head for locks, turns or rows (Q1, Q6) |
 //! | `turns` | the turns of clients on contended keys (Q2 to Q4) |
 //! | `obstacles` | the home's memory of shards and locks that have failed attempts (Q7) |
+//! | `drain` | the open records of two shards that are about to merge (J2) |
 //! | `outbox` | the messages that wait for a commit |
 //! | `status` | the locks as reads and operators see them (T11, T12) |
 
@@ -18,6 +19,7 @@ mod attempt;
 mod claims;
 mod coordinator;
 mod decisions;
+mod drain;
 mod evaluate;
 pub(super) mod io;
 mod obstacles;
@@ -307,7 +309,7 @@ impl Replica {
 
     /// T2: ends all that this replica did as the head. No request has had an effect yet, so each
     /// starts again, or is refused like a new one.
-    fn end_term(&mut self, now: Mono, out: &mut Outputs) {
+    pub(super) fn end_term(&mut self, now: Mono, out: &mut Outputs) {
         let head = std::mem::take(&mut self.transactions.head);
         head.outbox.withdraw(out);
         let mut requests = waiting::withdraw(head.queue, out);

@@ -62,7 +62,7 @@ impl Replica {
             own.is_some_and(|(chain, span)| chain.range.overlap(span).as_ref() == Some(span));
         // The child of a split may have inherited another part of the same attempt.
         let is_repeated = self.transactions.table.prepare(prepare.attempt).is_some();
-        if !is_own || is_repeated || self.has_unlogged_split() {
+        if !is_own || is_repeated || self.has_unlogged_split() || self.is_draining() {
             self.end_turns(&prepare.part);
             return out
                 .transactions

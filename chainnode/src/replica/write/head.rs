@@ -3,7 +3,6 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use catena_proto::config::ChainConfig;
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::internal::transaction::{Transaction, TransactionPayload};
 use catena_proto::level::Level;
@@ -74,8 +73,15 @@ impl Replica {
         })
     }
 
-    /// Returns the reason why this replica cannot append any record now, if any.
+    /// Returns the reason why this replica cannot append a record for a request now, if any.
     pub(in crate::replica) fn head_refusal(&self) -> Option<Refusal> {
+        let (shard, why) = (self.id.shard, "the shard is being merged");
+        let is_paused = self.is_paused_by_merge();
+        (self.log_refusal()).or(is_paused.then_some(Refusal::NotReady { shard, why }))
+    }
+
+    /// Returns the reason why this replica cannot append any record now, if any.
+    pub(in crate::replica) fn log_refusal(&self) -> Option<Refusal> {
         let shard = self.id.shard;
         let not_ready = |why| Some(Refusal::NotReady { shard, why });
         if self.is_fenced() {
@@ -446,11 +452,14 @@ impl Batch {
         self.next = last.next();
     }
 
-    /// Adds the split record for `child`, and returns it (P3).
-    pub(in crate::replica) fn split(&mut self, child: &ChainConfig) -> &Group {
+    /// Adds the split record, seal or merge record that `build` returns, and returns it.
+    pub(in crate::replica) fn change_range(
+        &mut self,
+        build: impl FnOnce(&mut GroupBuilder) -> Group,
+    ) -> &Group {
         self.groups.extend(self.builder.take());
         self.next = self.next.next();
-        self.groups.push_mut(self.builder.split(child, self.at))
+        self.groups.push_mut(build(&mut self.builder))
     }
 }
 

@@ -29,11 +29,14 @@ pub(super) fn log_event(shard: ShardId, event: &Event) {
         Event::Deleting => tracing::info!(shard, "deleting the removed replica (rule M5)"),
         Event::Split { child, at } => tracing::info!(shard, %child, %at, "shard split"),
         Event::Ceded => tracing::info!(shard, "gave up keys that were split off (rule P5)"),
-        Event::Orphaned => {
-            tracing::warn!(
-                shard,
-                "stopped: restored masters have lost this split (rule P9)"
-            )
+        Event::Orphaned => tracing::info!(
+            shard,
+            "stopped: the shard was merged, or restored masters have lost its split (rule P9)"
+        ),
+        Event::Sealed { at } => tracing::info!(shard, %at, "shard sealed for a merge"),
+        Event::Merged { right, at } => tracing::info!(shard, %right, %at, "shards merged"),
+        Event::MissedMerge => {
+            tracing::info!(shard, "missed a merge; needs a state transfer (rule J6)");
         }
         Event::PeerRefused { from, why } => tracing::warn!(shard, %from, why, "message refused"),
         Event::Fenced { evidence } => {

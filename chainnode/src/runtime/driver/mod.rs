@@ -9,6 +9,7 @@ mod batcher;
 mod drain;
 mod events;
 pub(crate) mod expiry;
+mod merges;
 mod splits;
 mod succession;
 mod transactions;
@@ -37,8 +38,7 @@ use self::transactions::Exchange;
 use crate::control::restore_fence::RestoreFence;
 use crate::repair::TransferSlots;
 use crate::replica::{
-    Apply, Event, Handover, Host, Input, MemoryBudget, Outputs, Recovered, Replica, Reply, Startup,
-    Timer,
+    Apply, Event, Handover, Host, Input, Outputs, Recovered, Replica, Reply, Startup, Timer,
 };
 use crate::runtime::base::clock::{self, ReusableTimer};
 use crate::runtime::base::identity::NodeIdentity;
@@ -182,6 +182,7 @@ impl Driver {
                     }
                     Work::LinkLost { to } => self.step_all(|| Input::LinkLost { to }),
                     Work::Config(config) => self.on_config(&config),
+                    Work::Forget(shards) => self.forget(&shards),
                     Work::DiskSpace => self.on_disk_space(),
                     Work::Leave(mode, done) => {
                         self.drain.begin(mode, done);
@@ -302,6 +303,7 @@ impl Driver {
             self.step(chain.shard, Input::Learn(learns));
             self.step(chain.shard, Input::Config(chain.clone()));
         }
+        self.pass_merge_plans(config);
         if self
             .shards
             .keys()
@@ -311,7 +313,7 @@ impl Driver {
         }
         let settings = self.ctx.settings.for_replica();
         self.step_all(|| Input::Settings(settings));
-        let room = MemoryBudget::per_replica(self.shards.len());
+        let room = self.memory_per_replica();
         self.step_all(|| Input::Room(room));
         self.step_all(|| Input::Level(config.level));
         self.on_disk_space();
@@ -358,7 +360,10 @@ impl Driver {
             if self.is_blocked_by_restore_fence(&replica, &input) {
                 return;
             }
-            let mark = |r: &Replica| (r.commit(), r.chain().map(|c| c.epoch));
+            let mark = |r: &Replica| {
+                let epoch = r.chain().map(|chain| chain.epoch);
+                (r.commit(), epoch, r.is_paused_by_merge(), r.is_merged())
+            };
             let (before, last) = (mark(&replica), replica.last());
             let wall_ms = self.ctx.stamps_records.then(clock::wall_ms);
             replica.step_stamped(clock::now(), wall_ms, input, &mut self.round.out);
@@ -380,10 +385,14 @@ impl Driver {
         }
     }
 
-    /// Returns true if `input` is a peer's `Refuse` message with a config that the restore fence
-    /// blocks. Must be called with the replica locked, so that every config that the replica has
+    /// Returns true if `input` brings a config that the restore fence blocks, from a peer or from a
+    /// merge. Must be called with the replica locked, so that every config that the replica has
     /// accepted is reported to the restored masters.
     fn is_blocked_by_restore_fence(&self, replica: &Replica, input: &Input) -> bool {
+        if let Input::Merge(input) = input {
+            let fence = *self.ctx.restore_fence.lock();
+            return input.needs_unfenced_node() && fence.is_engaged(clock::now());
+        }
         let Input::Message { from, message } = input else {
             return false;
         };

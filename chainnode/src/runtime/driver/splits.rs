@@ -5,7 +5,7 @@ use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::level::Level;
 
 use super::Driver;
-use crate::replica::{Handover, Host, Input, MemoryBudget, Recovered, Replica, Startup};
+use crate::replica::{Handover, Host, Input, Recovered, Replica, Startup};
 use crate::runtime::base::clock;
 use crate::runtime::storage::disk_space::SpaceLevel;
 
@@ -27,7 +27,7 @@ impl Host for Driver {
     fn configure_replica(&mut self, shard: ShardId) {
         let (level, space) = (self.ctx.topology.config().level, self.ctx.space.plan());
         for input in [
-            Input::Room(MemoryBudget::per_replica(self.shards.len())),
+            Input::Room(self.memory_per_replica()),
             Input::Level(level),
             Input::ReadOnly(space.level == SpaceLevel::Full),
             Input::LogFull(space.log_full),

@@ -126,6 +126,7 @@ pub(super) fn start_data_path(
         unflushed_bytes: 0,
         pending_inputs: PendingInputs::default(),
         waiting: BTreeMap::new(),
+        merge_cursors: BTreeMap::new(),
     };
     let mut threads = vec![
         spawn("catena-log", move || log_thread.run())?,

@@ -39,6 +39,8 @@ pub(crate) enum Work {
     LinkLost { to: NodeId },
     /// The node accepted a newer cluster config.
     Config(Arc<ClusterConfig>),
+    /// The log has no entry left of these replicas, which have ended.
+    Forget(Vec<ShardId>),
     /// The disk space plan changed which writes are admitted.
     DiskSpace,
     /// A graceful shutdown sets the write mode. The sender fires once earlier writes have their

@@ -63,6 +63,13 @@ impl EpochFiles {
             }
         }
     }
+
+    /// Removes the file of a shard that has ended.
+    pub(crate) fn remove(&mut self, shard: ShardId) {
+        self.stored.remove(&shard);
+        // A file that stays starts an empty replica, which is then forgotten again.
+        let _ = std::fs::remove_file(self.dir.join(name(shard)));
+    }
 }
 
 /// Returns a shard's stored metadata if its file is intact.
@@ -118,6 +125,7 @@ mod tests {
             forks: Vec::new(),
             inherited: catena_proto::ids::Seq::ZERO,
             ceded_for: Epoch::ZERO,
+            merged: None,
         }
     }
 

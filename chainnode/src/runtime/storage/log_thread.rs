@@ -3,7 +3,7 @@
 //! Each iteration drains the queue, appends everything in one write, fsyncs once, and sends one
 //! completion per shard. The next batch accumulates during the fsync.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -39,6 +39,8 @@ pub(crate) enum LogWork {
     Read(ShardId, LogRead),
     /// Read records for a watch.
     WatchRead(WatchRead),
+    /// The driver has dropped this replica. A new one of the same shard starts from nothing.
+    Forget(ShardId),
     /// Notify the observer after the fsync of this batch. Peers measure log latency with it.
     Barrier(Arc<dyn SyncObserver>),
 }
@@ -142,6 +144,7 @@ impl LogThread {
                 LogWork::Persist(shard, persist) => persists.push((shard, persist)),
                 LogWork::Read(shard, read) => reads.push((shard, read)),
                 LogWork::WatchRead(read) => watch_reads.push(read),
+                LogWork::Forget(shard) => self.log.forget(shard),
                 LogWork::Barrier(observer) => barriers.push(observer),
             }
         }
@@ -247,15 +250,20 @@ impl LogThread {
     }
 
     fn trim(&mut self) -> Result<(), LogError> {
-        let floors: BTreeMap<ShardId, Seq> = self
-            .topology
-            .shards
-            .read()
-            .iter()
-            .map(|(id, shard)| (*id, shard.replica.read().log_floor()))
-            .collect();
+        let (mut floors, mut obsolete) = (BTreeMap::new(), BTreeSet::new());
+        for (id, shard) in self.topology.shards.read().iter() {
+            let replica = shard.replica.read();
+            floors.insert(*id, replica.log_floor());
+            obsolete.extend(replica.is_obsolete().then_some(*id));
+        }
+        self.log.set_obsolete(obsolete.clone());
         let inputs = self.disk.track(|| self.log.trim(&floors))?;
         self.notify_driver(inputs);
+        obsolete.retain(|shard| !self.log.has_entries(*shard));
+        if !obsolete.is_empty() {
+            (obsolete.iter()).for_each(|shard| self.epoch_files.remove(*shard));
+            self.inbox.push(Work::Forget(Vec::from_iter(obsolete)));
+        }
         publish_usage(&self.log, &self.disk, &self.metrics, &self.space);
         Ok(())
     }

@@ -41,11 +41,11 @@ impl World {
         for apply in &out.apply {
             match apply {
                 Apply::Groups { groups, .. } => self.oracle.on_apply(id, epoch, groups),
-                Apply::Split { record, .. } => {
+                Apply::Split { record, .. } | Apply::Merge { record, .. } => {
                     self.oracle
                         .on_apply(id, epoch, std::slice::from_ref(record));
                 }
-                Apply::Wipe | Apply::Page { .. } => {}
+                Apply::Wipe | Apply::Page { .. } | Apply::Hurry => {}
             }
         }
         // A transaction's message follows a commit at once, so the oracle must not learn of it later.

@@ -82,6 +82,15 @@ impl World {
                 let parent = disk.state.clone();
                 self.within(child, |world| world.node(n).disk.inherit(parent));
             }
+            Apply::Merge { record, merge } => {
+                let range = KeyRange {
+                    start: self.range().start,
+                    end: merge.range.end.clone(),
+                };
+                self.node(n).disk.take_over(&record, &merge, &range);
+                self.within(merge.seal.shard, |world| world.node(n).disk.give_away());
+            }
+            Apply::Hurry => {}
             Apply::Wipe => {
                 let range = self.range_to_wipe(n);
                 self.node(n).disk.wipe(&range);
@@ -130,7 +139,7 @@ impl World {
                 own.map(|(key, _)| key).max()
             }
             Apply::Page { rows, .. } => rows.last().map(|row| &row.key[..]),
-            Apply::Wipe | Apply::Split { .. } => None,
+            Apply::Wipe | Apply::Split { .. } | Apply::Merge { .. } | Apply::Hurry => None,
         };
         let replaces = matches!(batch, Apply::Wipe | Apply::Page { .. });
         // An empty child gets its log only by a fork or after a wipe, which both reset its range.

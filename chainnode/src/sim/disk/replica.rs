@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{DiskId, Epoch, Seq};
+use catena_proto::internal::merge::MergeRecord;
 use catena_proto::internal::transaction::OpenRecord;
 use catena_proto::message::{SessionState, StateRow};
 use catena_proto::record::{Group, Record};
@@ -100,6 +101,29 @@ impl Disk {
         (self.state.sessions, self.state.progress) = (parent.sessions, parent.progress);
         self.state.transactions = parent.transactions;
         (self.has_applied, self.is_idle) = (true, false);
+    }
+
+    /// Applies a merge record, after which the shard has the keys in `range` (J5).
+    pub(in crate::sim) fn take_over(
+        &mut self,
+        record: &Group,
+        merge: &MergeRecord,
+        range: &KeyRange,
+    ) {
+        self.apply_groups(std::slice::from_ref(record), Seq::ZERO, |_| true);
+        self.state.sessions.clear();
+        self.state.progress.log_time = merge.log_time;
+        for (key, expires) in (self.state.lives.iter_mut()).filter(|(key, _)| range.contains(key)) {
+            *expires = merge.deadline_after(key, *expires);
+        }
+    }
+
+    /// Removes all of the state but the rows, which the left shard has taken over.
+    pub(in crate::sim) fn give_away(&mut self) {
+        self.state.sessions.clear();
+        self.state.transactions.clear();
+        self.state.progress = StateProgress::default();
+        self.is_idle = false;
     }
 
     /// Removes the replica's sessions, open records and progress, and the rows in `range`.

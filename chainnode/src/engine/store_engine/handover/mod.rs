@@ -1,4 +1,4 @@
-//! The handover of expiry entries after a split.
+//! The handover of expiry entries after a split or a merge.
 //!
 //! A shard's expiry index is ordered by deadline, so the entries of the keys that a child takes are
 //! spread all over its parent's index. They move in bounded steps, earliest deadline first, each
@@ -16,7 +16,8 @@ use crate::engine::meta::{self, MetaKey};
 use crate::engine::store::{ChangeList, Reads, Space, Store};
 use crate::engine::{EngineError, ExpiryPosition, rows};
 
-/// Expiry entries that a shard has yet to take from the index of one of its ancestors.
+/// Expiry entries that a shard has yet to take from the index of one of its ancestors, or of a
+/// shard that was merged into it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Handover {
     child: ShardId,
@@ -128,11 +129,12 @@ impl<S: Store> StoreEngine<S> {
                 && let Some(taken) = old.range.overlap(range)
             {
                 kept.range.end = Some(taken.start.clone());
-                after.push(Handover {
+                // A split that undoes a merge leaves those entries where they are.
+                after.extend((old.source != child).then(|| Handover {
                     child,
                     range: taken,
                     ..old.clone()
-                });
+                }));
             }
             if kept.range.is_empty() {
                 changes.meta(&kept.key(), None);
@@ -144,6 +146,34 @@ impl<S: Store> StoreEngine<S> {
             changes.meta(&new.key(), Some(&new.encode()));
         }
         after
+    }
+
+    /// Commits `changes`, and with them starts to move the entries of `range` to `child`.
+    pub(super) fn commit_with_handover(
+        &self,
+        child: ShardId,
+        source: ShardId,
+        range: KeyRange,
+        mut changes: ChangeList,
+    ) -> Result<(), EngineError> {
+        let handover = Handover {
+            child,
+            source,
+            range,
+            cursor: ExpiryPosition::default(),
+        };
+        changes.meta(&handover.key(), Some(&handover.encode()));
+        changes.commit_to(&self.store)?;
+        self.handovers.lock().push(handover);
+        Ok(())
+    }
+
+    /// Takes one step of a handover to or from `shard`. Returns false if there is none.
+    pub(super) fn step_handover_of(&self, shard: ShardId) -> Result<bool, EngineError> {
+        match self.earliest_handover(|handover| handover.involves(shard)) {
+            Some(handover) => self.step_handover(&handover).map(|()| true),
+            None => Ok(false),
+        }
     }
 
     /// Returns the handovers out of a shard's index.
@@ -178,9 +208,7 @@ impl<S: Store> StoreEngine<S> {
         let earliest = || self.earliest_handover(|handover| handover.involves(shard));
         if earliest().is_some() {
             let _writer = self.writer.lock();
-            if let Some(handover) = earliest() {
-                self.step_handover(&handover)?;
-            }
+            self.step_handover_of(shard)?;
         }
         Ok(earliest().is_some())
     }

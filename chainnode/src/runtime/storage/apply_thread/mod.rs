@@ -3,6 +3,7 @@
 //! Queued records are coalesced: a batch holds only the newest change of each key and of each
 //! session slot. Request results are therefore persisted per batch, not per request.
 
+mod merges;
 mod newest_rows;
 mod session_rows;
 mod splits;
@@ -27,8 +28,8 @@ use super::corruption::CorruptRows;
 use super::disk_space::SpaceState;
 use super::prev_values::PrevValues;
 use crate::engine::{
-    Batch, EngineError, Progress, RowChange, SessionRowChange, StoredRow, TransferProgress,
-    index_gc,
+    Batch, EngineError, ExpiryPosition, Progress, RowChange, SessionRowChange, StoredRow,
+    TransferProgress, index_gc,
 };
 use crate::replica::{self, Apply, Input, StateProgress};
 use crate::runtime::base::clock;
@@ -72,7 +73,7 @@ impl ApplyQueue {
     ) -> ApplyWork {
         let bytes = match &apply {
             Apply::Groups { groups, .. } => groups.iter().map(Group::weight).sum(),
-            Apply::Wipe | Apply::Page { .. } | Apply::Split { .. } => 0,
+            _ => 0,
         };
         ApplyWork {
             shard,
@@ -129,8 +130,11 @@ pub(crate) struct ApplyThread {
     /// Bytes of records applied since the last flush.
     pub(crate) unflushed_bytes: usize,
     pub(crate) pending_inputs: PendingInputs,
-    /// Work that waits for disk space, by shard. It is bounded like the queue.
+    /// Work that waits for disk space or for the next step of a merge, by shard. It is bounded like
+    /// the queue.
     pub(crate) waiting: BTreeMap<ShardId, VecDeque<ApplyWork>>,
+    /// The position of each merge that has further steps to take.
+    pub(crate) merge_cursors: BTreeMap<ShardId, ExpiryPosition>,
 }
 
 /// Progress inputs for the replicas, collected so that many small batches wake the driver once.
@@ -160,7 +164,7 @@ impl BatchBuilder {
         const ROWS_MAX: u64 = 32 << 10;
         let records = work.iter().map(|item| match &item.apply {
             Apply::Groups { groups, .. } => groups.iter().map(Group::count).sum(),
-            Apply::Wipe | Apply::Page { .. } | Apply::Split { .. } => 0,
+            _ => 0,
         });
         Self {
             rows: NewestRows::with_capacity(records.sum::<u64>().min(ROWS_MAX) as usize),
@@ -179,7 +183,7 @@ impl ApplyThread {
         let mut flushed_at = clock::now();
         while self.queue.inbox.take(&mut taken, Some(self.idle_timeout())) {
             let mut work: Vec<ApplyWork> = taken.drain(..).flatten().collect();
-            if !work.is_empty() {
+            if !work.is_empty() && self.merge_cursors.is_empty() {
                 self.wait_for_more(&mut work, &mut taken);
             }
             let began = clock::now();
@@ -244,6 +248,9 @@ impl ApplyThread {
 
     /// Returns how long the thread may wait for more work.
     fn idle_timeout(&self) -> Duration {
+        if !self.merge_cursors.is_empty() {
+            return Duration::ZERO;
+        }
         let has_failed = self.space.flush_failed.load(Ordering::Relaxed);
         match self.unflushed_bytes > 0 || has_failed || !self.waiting.is_empty() {
             true => FLUSH_EVERY_TIGHT,

@@ -52,6 +52,12 @@ impl ApplyThread {
                     child,
                     range,
                 } => self.apply_split(shard, record, *child, range)?,
+                Apply::Merge { record, merge } => {
+                    if !self.apply_merge(shard, record, merge)? {
+                        return Ok(());
+                    }
+                }
+                Apply::Hurry => {}
                 Apply::Wipe => {
                     let range = range.as_deref().cloned().unwrap_or_else(KeyRange::all);
                     let range = self.range_to_wipe(range);

@@ -1,0 +1,166 @@
+//! A replica whose rows the left neighbor has taken over (rule J8).
+//!
+//! It is an orphan without rows, so nothing may wipe its keys on its behalf. It keeps its log for
+//! watches and backups, until the node's log has been trimmed past it; the node then forgets it.
+
+use catena_proto::config::ChainConfig;
+use catena_proto::ids::{Epoch, Seq};
+use catena_proto::level::Level;
+use catena_proto::record::ORIGIN_NONE;
+use catena_proto::time::Mono;
+
+use super::Taken;
+use super::right::seal_in;
+use crate::replica::log::descent::Descent;
+use crate::replica::log::positions::Positions;
+use crate::replica::log::window::{LogWindow, Origins};
+use crate::replica::session::sessions::Sessions;
+use crate::replica::split::parent::Splits;
+use crate::replica::{Meta, Outputs, Recovered, Replica, StateProgress};
+
+impl Meta {
+    /// Returns true if another replica has taken over this one's rows for good.
+    pub(crate) fn is_retired(&self) -> bool {
+        self.descent() == Descent::Merged
+    }
+
+    fn retire(&mut self) {
+        self.set_descent(Descent::Merged);
+        (self.synced_for, self.merged, self.inherited) = (None, None, Seq::ZERO);
+        self.forks.clear();
+    }
+}
+
+impl Recovered {
+    /// Returns the progress of the take-over of this replica's rows at a start. `by_left` is the
+    /// progress according to the other replicas, which are ahead after a crash or corruption.
+    pub(in crate::replica) fn take_over_progress(
+        &mut self,
+        by_left: Option<Taken>,
+    ) -> Option<Taken> {
+        let meta = self.meta.as_mut()?;
+        if !meta.is_retired() && by_left != Some(Taken::Finished) {
+            return by_left;
+        }
+        // An older fork is a repetition from before the merge. A newer one undoes the merge.
+        self.fork.take_if(|it| it.child.epoch <= meta.chain.epoch);
+        (self.state, self.sessions, self.transactions) = Default::default();
+        if self.fork.is_none() {
+            return Some(Taken::Finished);
+        }
+        meta.set_descent(Descent::AwaitsFork);
+        (self.log_start, self.log_end, self.damage) = (Seq::ZERO, Seq::ZERO, None);
+        (self.groups, self.origins) = Default::default();
+        None
+    }
+}
+
+impl Replica {
+    /// Returns true if the left neighbor on this node has taken this replica's rows. The log then
+    /// has only committed records, and ends with the seal unless that was trimmed.
+    pub(crate) fn is_merged(&self) -> bool {
+        self.merges.right.taken >= Some(Taken::Committed)
+    }
+
+    /// Returns true if no start needs this replica's log any more.
+    pub(crate) fn is_retired(&self) -> bool {
+        self.merges.right.taken == Some(Taken::Finished)
+    }
+
+    /// Returns true if the node may forget the replica once the log has none of its entries.
+    pub(crate) fn is_obsolete(&self) -> bool {
+        let is_blank = self.meta.newest().is_none()
+            && self.log.last() == Seq::ZERO
+            && *self.state.progress() == StateProgress::default();
+        self.level() >= Level::RELEASE_0_5
+            && self.meta.is_settled()
+            && (is_blank || self.is_retired() || (self.is_void() && !self.is_merged()))
+    }
+
+    pub(in crate::replica) fn on_take(&mut self, now: Mono, taken: Taken, out: &mut Outputs) {
+        if Some(taken) <= self.merges.right.taken || !self.is_orphan() {
+            return;
+        }
+        self.merges.right.taken = Some(taken);
+        if taken == Taken::Finished {
+            self.retire(out);
+            if let Some(chain) = self.merges.right.relisted.take() {
+                self.on_config(now, chain, out);
+            }
+        }
+    }
+
+    /// Marks the replica as retired, and drops all but its log.
+    fn retire(&mut self, out: &mut Outputs) {
+        self.change_meta(out, Meta::retire);
+        self.state.invalidate();
+        self.state.replace(StateProgress::default());
+        self.positions = Positions::unflushed_at(self.log.durable());
+        self.overlay.drop_to(self.log.last());
+        self.log.release(self.log.last(), 0);
+        (self.sessions, self.splits) = (Sessions::default(), Splits::default());
+        self.ancestry.finish_fork();
+    }
+
+    /// Starts with the log of a retired replica. Its records stay on disk.
+    pub(in crate::replica) fn open_retired_log(&mut self, found: Recovered, out: &mut Outputs) {
+        let (start, end) = (found.log_start, found.log_end);
+        let origins = Origins::new(found.origins, start);
+        self.log = LogWindow::new(start, end, origins, found.generation);
+        let recovered = self.newest_config().map_or(Epoch::ZERO, |it| it.recovered);
+        let last = found.groups.last();
+        self.merges.right.seal = last.and_then(|it| seal_in(it, self.id.shard, recovered));
+        if found.damage.is_some() {
+            self.reset_log(Seq::ZERO, ORIGIN_NONE, out);
+            self.repeat_meta(out);
+        }
+        self.retire(out);
+    }
+
+    /// Starts as an orphan whose rows are taken, even if no config on the disk supersedes it.
+    pub(in crate::replica) fn start_taken(&mut self, taken: Taken, out: &mut Outputs) {
+        let merged = self.seal().map(|seal| seal.plan.merged.epoch);
+        let next = self.newest_config().map(|chain| chain.epoch.next());
+        self.on_orphan(merged.or(next).unwrap_or_default(), out);
+        self.merges.right.taken = Some(taken);
+    }
+
+    /// Handles a config that lists a merged shard again, after a recovery or a restore of the
+    /// masters. The replica becomes a placeholder, which gets its rows back by a split (P4). Returns
+    /// the config unless that must wait for the end of the take-over.
+    pub(in crate::replica) fn relist_merged(
+        &mut self,
+        chain: ChainConfig,
+        out: &mut Outputs,
+    ) -> Option<ChainConfig> {
+        if !self.is_merged()
+            || self
+                .newest_config()
+                .is_some_and(|it| it.epoch >= chain.epoch)
+        {
+            return Some(chain);
+        }
+        if !self.is_retired() {
+            let held = self.merges.right.relisted.take();
+            self.merges.right.relisted = held.into_iter().chain([chain]).max_by_key(|it| it.epoch);
+            return None;
+        }
+        // First, so that no start finds a placeholder with a log.
+        self.reset_log(Seq::ZERO, ORIGIN_NONE, out);
+        self.positions = Positions::flushed_at(Seq::ZERO);
+        self.forget_take_over();
+        self.ancestry.set_covered(true);
+        if let Some(mut meta) = self.meta.newest().cloned() {
+            meta.set_descent(Descent::AwaitsFork);
+            meta.data_end.clone_from(&chain.range.end);
+            // The caller writes it with the config.
+            self.meta.stage(meta);
+        }
+        Some(chain)
+    }
+
+    /// Ends being a merged replica, because the shard starts again.
+    pub(in crate::replica) const fn forget_take_over(&mut self) {
+        self.merges.right.taken = None;
+    }
+}

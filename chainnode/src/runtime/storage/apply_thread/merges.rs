@@ -1,0 +1,40 @@
+//! The apply thread's part of a merge (rule J5). It takes one bounded step at a time, so that the
+//! node's other shards continue while the deadlines of many keys move.
+
+use catena_proto::ids::ShardId;
+use catena_proto::internal::merge::MergeRecord;
+use catena_proto::record::Group;
+
+use super::ApplyThread;
+use crate::engine::{EngineError, MergeStep, Progress};
+
+impl ApplyThread {
+    /// Takes the next step of applying the merge record of `left`. Returns true if it was the last.
+    pub(super) fn apply_merge(
+        &mut self,
+        left: ShardId,
+        record: &Group,
+        merge: &MergeRecord,
+    ) -> Result<bool, EngineError> {
+        let progress = Progress {
+            applied: record.last,
+            applied_origin: Some(record.origin),
+            log_time: merge.log_time,
+            ..self.progress.get(&left).cloned().unwrap_or_default()
+        };
+        // Without a cursor, as after a failure, the engine starts at the first key that is left.
+        let from = self.merge_cursors.remove(&left).unwrap_or_default();
+        let step = self.storage.engine.merge(left, &progress, merge, from)?;
+        self.unflushed_bytes += record.weight();
+        if let MergeStep::Continue(next) = step {
+            self.merge_cursors.insert(left, next);
+            return Ok(false);
+        }
+        self.progress.remove(&merge.seal.shard);
+        self.flushed.remove(&merge.seal.shard);
+        self.progress.insert(left, progress);
+        self.queue_applied(left, record.last);
+        self.notify_driver();
+        Ok(true)
+    }
+}
