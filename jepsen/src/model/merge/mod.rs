@@ -1,64 +1,93 @@
-//! An abstract model of the merge of two neighboring shards that have the same members. The product
-//! does not merge shards yet; these are the rules that it will follow.
+//! An abstract model of a merge: the rules J1 to J8 of `docs/internals/merges.md`.
 //!
-//! The replicas of a node share one key space, so the left shard can take over the right one's rows
-//! where they lie. The difficulty is that the two chains commit, fail over and learn configs
-//! independently, while exactly one of them must own the right keys at any time.
+//! It begins when the masters have published the plan. Each replica learns configs by itself, from
+//! the masters or from a peer, and the nodes derive the merged configs. A node that has been removed
+//! follows the merged chain as a learner.
 //!
-//! | Rule | Statement |
-//! |---|---|
-//! | J1 | One delta widens the left config and marks the right one. Until the right shard is retired, neither chain gains a member, and a removal applies to both |
-//! | J2 | The marked head logs a *seal*. A member with the seal in its log serves nothing |
-//! | J3 | Once its own right replica has applied the seal, the left head skips past that position and logs a *merge record*. From then on it accepts the right keys, and has the sessions of both shards |
-//! | J4 | A member applies the merge record only after the seal, and keeps the right log until the engine has flushed both. A learner cannot, so it needs a state transfer |
-//! | J5 | To cancel, the masters unmark the right shard. They narrow the left one only once the right is in sync in that epoch without a seal |
-//! | J6 | A recovery restarts both shards on one node, even if the right one is retired. The right log then ends with a seal if, and only if, the left log has the merge record |
+//! The model relies on [that of a chain](super): a record commits once all members of one epoch have
+//! it, and a commit ends the leases of the chain's older epochs. It simplifies the rest:
 //!
-//! The model relies on [that of a chain](super): a removed member's lease has ended when its chain
-//! adopts the removal, and a record commits once all members have it. There is one key, in the right
-//! shard. It has no TTLs, transactions, watches or backups.
+//! - Each shard has one key. There are no TTLs, transactions, watches, backups or corrupt disks.
+//! - A node syncs both logs when it persists a config or takes part in a commit.
+//! - The split that follows the recovery of a merged shard is one step. A recovery may lose writes
+//!   of the right key, so only the left key is checked after one.
+//! - Restored masters have a backup from before the plan, and their thaw is not forced.
 
+mod masters;
+mod nodes;
+mod properties;
 mod rules;
 mod state;
+mod step;
 
 use super::check::{Limits, Report, search};
 
 pub use self::rules::Rules;
-pub use self::state::{State, Step};
+pub use self::state::State;
+pub use self::step::Step;
 
 mutations! {
-    /// J1: a learner joins the left chain during the merge.
-    JoinDuringMerge = "join-during-merge" in "merge-learner";
-    /// J2: a member serves reads until it has applied the seal.
-    SealedMemberReads = "sealed-member-reads" in "merge";
-    /// J3: the left head merges as soon as the seal is logged.
+    /// J1: the masters remove a member from the left chain while the plan is pending.
+    LeftChainChanges = "left-chain-changes" in "merge-removal";
+    /// J2: the head logs the seal in a later epoch than the plan's.
+    SealInAnyEpoch = "seal-in-any-epoch" in "merge-cancel";
+    /// J2: the head logs a write after the seal.
+    WriteAfterSeal = "write-after-seal" in "merge";
+    /// J2: a member with the seal in its log serves reads.
+    SealedMemberReads = "sealed-member-reads" in "merge-removal";
+    /// J3: the head derives the merged config as soon as it has logged the seal.
     MergeBeforeSealCommits = "merge-before-seal-commits" in "merge";
-    /// J3: the left log does not skip past the right one.
+    /// J3: the merged config keeps the members that the right chain has lost.
+    MergeKeepsRemoved = "merge-keeps-removed" in "merge-removal";
+    /// J3: all merged configs have the same epoch.
+    MergeInOneEpoch = "merge-in-one-epoch" in "merge-removal";
+    /// J4: the left log does not skip past the right one.
     MergeWithoutSkip = "merge-without-skip" in "merge";
-    /// J3: the left shard keeps only its own sessions.
-    MergeDropsSessions = "merge-drops-sessions" in "merge";
-    /// J4: a member applies the merge record before the seal.
+    /// J4: the merge record leaves the sessions open.
+    MergeKeepsSessions = "merge-keeps-sessions" in "merge";
+    /// J5: a member applies the merge record before the right shard's records.
     TakeOverBeforeSeal = "take-over-before-seal" in "merge";
-    /// J4: the right log is deleted before the engine has flushed the merge.
-    RightLogDeletedEarly = "right-log-deleted-early" in "merge-crash";
-    /// J4: a learner applies the merge record from the log.
+    /// J5: a member serves the right key before it has applied the merge record.
+    ServeBeforeTakeOver = "serve-before-take-over" in "merge";
+    /// J5: the right log is dropped before the engine has flushed the merge.
+    RightLogDroppedEarly = "right-log-dropped-early" in "merge-crash";
+    /// J6: a learner applies the merge record from the log.
     LearnerReplaysMerge = "learner-replays-merge" in "merge-learner";
-    /// J5: the masters narrow the left shard before the right one has adopted its epoch.
-    NarrowAtOnce = "narrow-at-once" in "merge-cancel";
-    /// J6: a recovery keeps a seal that the chain has discarded.
-    RecoveryKeepsSeal = "recovery-keeps-seal" in "merge-recovery";
-    /// J6: a recovery leaves the right shard open although the left one has merged.
-    RecoveryLeavesUnsealed = "recovery-leaves-unsealed" in "merge-recovery";
+    /// J7: the masters cancel the plan without the members' reports.
+    CancelWithoutReports = "cancel-without-reports" in "merge-cancel";
+    /// J7: a cancellation does not make the seal void, so a crash can bring it back.
+    CancelKeepsEpoch = "cancel-keeps-epoch" in "merge-lost-seal";
+    /// J7: a member keeps a void seal.
+    VoidSealKept = "void-seal-kept" in "merge-recovery";
+    /// J7: a recovery of the right shard leaves the left chain below the merged configs.
+    RecoveryKeepsLeftEpoch = "recovery-keeps-left-epoch" in "merge-recovery";
+    /// J7: a recovery of the right shard keeps left members that the merged config has lost.
+    RecoveryKeepsRemoved = "recovery-keeps-removed" in "merge-recovery";
+    /// J7: a node derives the merged config after its report to restored masters.
+    MergeAfterReport = "merge-after-report" in "merge-thaw";
+    /// J8: the masters retire the right shard when a node reports a seal.
+    RetireOnSeal = "retire-on-seal" in "merge";
+    /// J8: the masters publish the reported merged config, although the right chain has a newer one.
+    RetireWithReported = "retire-with-reported" in "merge-removal";
 }
 
-/// The bounds of a search. The masters may always remove one member.
+/// The bounds of a search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    requests: u8,
-    has_crash: bool,
+    nodes: usize,
+    writes: u8,
+    removals: u8,
+    crashes: u8,
     has_learner: bool,
-    has_cancel: bool,
-    has_recovery: bool,
+    /// The ways in which a plan can end without a merge.
+    endings: &'static [Ending],
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Ending {
+    Cancel,
+    Recovery,
+    Thaw,
 }
 
 /// A named set of bounds.
@@ -72,31 +101,44 @@ pub struct Scenario {
     pub is_slow: bool,
 }
 
+const ANY_ENDING: &[Ending] = &[Ending::Cancel, Ending::Recovery, Ending::Thaw];
+
 impl Scenario {
     /// All scenarios.
     pub const ALL: &'static [Self] = &[
-        Self::new("merge", 2, [false, false, false, false]),
-        Self::new("merge-crash", 1, [true, false, false, false]),
-        Self::new("merge-learner", 1, [false, true, false, false]),
-        Self::new("merge-cancel", 1, [false, false, true, false]),
-        Self::new("merge-recovery", 2, [false, false, true, true]).slow(),
-        Self::new("merge-all", 1, [true, true, true, true]).slow(),
+        Self::new("merge", [2, 2, 0, 0], &[]),
+        Self::new("merge-removal", [2, 1, 1, 0], &[]),
+        Self::new("merge-crash", [2, 1, 0, 1], &[]),
+        Self::new("merge-learner", [2, 1, 1, 0], &[]).with_learner(),
+        Self::new("merge-cancel", [2, 1, 1, 0], &[Ending::Cancel]),
+        Self::new("merge-lost-seal", [2, 0, 1, 2], &[Ending::Cancel]),
+        Self::new("merge-recovery", [2, 1, 1, 0], &[Ending::Recovery]),
+        Self::new("merge-thaw", [2, 1, 1, 0], &[Ending::Thaw]),
+        (Self::new("merge-two-seals", [2, 1, 1, 1], &[]).with_learner()).slow(),
+        Self::new("merge-three", [3, 0, 2, 0], &[]).slow(),
+        Self::new("merge-all", [2, 0, 1, 1], ANY_ENDING).slow(),
     ];
 
-    const fn new(name: &'static str, requests: u8, events: [bool; 4]) -> Self {
-        let [has_crash, has_learner, has_cancel, has_recovery] = events;
+    const fn new(name: &'static str, counts: [u8; 4], endings: &'static [Ending]) -> Self {
+        let [nodes, writes, removals, crashes] = counts;
         let bounds = Bounds {
-            requests,
-            has_crash,
-            has_learner,
-            has_cancel,
-            has_recovery,
+            nodes: nodes as usize,
+            writes,
+            removals,
+            crashes,
+            has_learner: false,
+            endings,
         };
         Self {
             name,
             bounds,
             is_slow: false,
         }
+    }
+
+    const fn with_learner(mut self) -> Self {
+        self.bounds.has_learner = true;
+        self
     }
 
     const fn slow(mut self) -> Self {

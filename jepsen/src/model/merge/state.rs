@@ -1,16 +1,55 @@
-//! The states and steps of the model of a merge.
+//! The states of the model of a merge.
 
-use std::fmt;
+use super::Bounds;
 
-/// The two shards, as indexes.
+/// The two shards, and their keys, as indexes.
 pub(super) const LEFT: usize = 0;
 pub(super) const RIGHT: usize = 1;
-/// The node that is not a member at first.
-pub(super) const LEARNER: usize = 2;
 
-/// A write of the key.
+/// The right chain's epoch in the plan.
+pub(super) const PLAN_EPOCH: u8 = 7;
+/// The epoch of the first merged config. A right chain in this or a later one makes the seal void.
+pub(super) const MERGED_EPOCH: u8 = 15;
+/// The first epoch above all merged configs.
+pub(super) const EPOCH_AFTER: u8 = 23;
+
+/// A chain's config.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Config {
+    pub(super) epoch: u8,
+    /// One bit for each member. The lowest is the head.
+    pub(super) members: u8,
+    /// True for a config of the left chain that has both keys.
+    pub(super) is_merged: bool,
+}
+
+impl Config {
+    /// Returns the configs of both chains at the time of the plan.
+    pub(super) fn planned(nodes: usize) -> [Self; 2] {
+        [5, PLAN_EPOCH].map(|epoch| Self {
+            epoch,
+            members: (1 << nodes) - 1,
+            is_merged: false,
+        })
+    }
+
+    pub(super) const fn has(self, node: usize) -> bool {
+        self.members & 1 << node != 0
+    }
+
+    pub(super) const fn head(self) -> usize {
+        self.members.trailing_zeros() as usize
+    }
+
+    pub(super) fn nodes(self) -> impl Iterator<Item = usize> {
+        (0..3).filter(move |node| self.has(*node))
+    }
+}
+
+/// A write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Row {
+    pub(super) key: usize,
     pub(super) request: u8,
     pub(super) version: u8,
 }
@@ -18,85 +57,88 @@ pub(super) struct Row {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Record {
     Put(Row),
-    Seal,
-    /// It has the position from which the left log continues, and the requests that the right shard's
-    /// sessions have executed, as bits.
-    Merge {
-        position: u8,
-        executed: u8,
+    /// A head logs at most one seal between two crashes, which `origin` counts.
+    Seal {
+        origin: u8,
     },
+    /// It names its seal, and the position from which the left log continues.
+    Merge {
+        seal: u8,
+        position: u8,
+    },
+}
+
+/// Returns the writes among `records`.
+pub(super) fn puts(records: &[Record]) -> impl Iterator<Item = Row> {
+    records.iter().filter_map(|record| match record {
+        Record::Put(row) => Some(*row),
+        _ => None,
+    })
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Replica {
+    pub(super) config: Config,
+    pub(super) log: Vec<Record>,
+    /// The number of records that it knows to be committed.
+    pub(super) commit: usize,
+    /// True once it has got its predecessor's log, in this epoch and since its start (S2).
+    pub(super) is_linked: bool,
+}
+
+impl Replica {
+    /// Returns the index of its seal or merge record, and the origin of that seal.
+    pub(super) fn end(&self) -> Option<(usize, u8)> {
+        (self.log.iter().enumerate()).find_map(|(index, record)| match *record {
+            Record::Put(_) => None,
+            Record::Seal { origin: seal } | Record::Merge { seal, .. } => Some((index, seal)),
+        })
+    }
+
+    pub(super) fn has_committed_end(&self) -> bool {
+        self.end().is_some_and(|(index, _)| index < self.commit)
+    }
 }
 
 /// The state that both replicas of a node share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Engine {
+    /// The last write of the right log that it has applied.
     pub(super) row: Option<Row>,
-    /// The number of applied records of each shard.
-    pub(super) applied: [usize; 2],
+    pub(super) has_merged: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Node {
-    pub(super) logs: [Vec<Record>; 2],
+    pub(super) replicas: [Replica; 2],
     pub(super) engine: Engine,
-    /// The state that survives a crash. It stays empty in a search without one.
+    /// True once the left replica's metadata lists the merge.
+    pub(super) owns_both: bool,
+    /// True if the left replica has left its chain's history (J6).
+    pub(super) has_diverged: bool,
+    /// True from its report to restored masters until it has their config.
+    pub(super) is_fenced: bool,
+    /// The logs and the engine that survive a crash. Both are empty once no crash can follow.
+    pub(super) synced: [Vec<Record>; 2],
     pub(super) flushed: Engine,
-    pub(super) has_deleted_right_log: bool,
-}
-
-/// The config that a chain acts on, and its commit point.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Chain {
-    pub(super) members: Vec<usize>,
-    /// True if the left config is wide, or the right one is marked.
-    pub(super) is_merging: bool,
-    pub(super) commit: usize,
-}
-
-/// The masters' progress.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Phase {
-    Marked,
-    Unmarked,
-    Narrowed,
-    Retired,
-}
-
-/// One state of the model. It begins when the masters have sent the delta of J1.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct State {
-    pub(super) nodes: [Node; 3],
-    pub(super) chains: [Chain; 2],
-    /// The members of both chains in the masters' config.
-    pub(super) members: Vec<usize>,
-    pub(super) phase: Phase,
-    pub(super) has_removed: bool,
-    pub(super) has_crashed: bool,
-    pub(super) has_recovered: bool,
-    /// The committed writes in their order. Only the properties read it.
-    pub(super) history: Vec<Row>,
 }
 
 impl Node {
-    /// Returns true if the first `count` records of a shard's log include its seal or merge record.
-    pub(super) fn has_ended(&self, shard: usize, count: usize) -> bool {
-        let mut records = self.logs[shard].iter().take(count);
-        records.any(|record| !matches!(record, Record::Put(_)))
+    pub(super) fn sync(&mut self) {
+        self.synced = [LEFT, RIGHT].map(|shard| self.replicas[shard].log.clone());
     }
 
-    pub(super) fn has_logged_end(&self, shard: usize) -> bool {
-        self.has_ended(shard, usize::MAX)
+    /// Returns true if the replica of `shard` has stopped, because a merged config supersedes it.
+    pub(super) fn is_orphan(&self, shard: usize) -> bool {
+        let [left, right] = [LEFT, RIGHT].map(|shard| self.replicas[shard].config);
+        let is_superseded = left.is_merged && left.epoch > right.epoch;
+        shard == RIGHT && (is_superseded || (self.owns_both && right.epoch < MERGED_EPOCH))
     }
 
-    pub(super) fn has_applied_end(&self, shard: usize) -> bool {
-        self.has_ended(shard, self.engine.applied[shard])
-    }
-
-    pub(super) fn puts(&self, shard: usize) -> impl Iterator<Item = Row> {
-        self.logs[shard].iter().filter_map(|record| match record {
-            Record::Put(row) => Some(*row),
-            _ => None,
-        })
+    /// Returns the last write before the seal.
+    pub(super) fn sealed_row(&self) -> Option<Row> {
+        let right = &self.replicas[RIGHT];
+        puts(&right.log[..right.end()?.0]).last()
     }
 
     /// Returns the position of a log's end. The right log has had more writes.
@@ -105,118 +147,88 @@ impl Node {
             Record::Merge { position, .. } => *position,
             _ => at + 1,
         };
-        self.logs[shard].iter().fold([0, 10][shard], advance)
-    }
-
-    /// Returns the requests that a shard's sessions have executed, as bits.
-    pub(super) fn executed(&self, shard: usize) -> u8 {
-        let requests = self.logs[shard].iter().map(|record| match record {
-            Record::Put(row) => 1 << row.request,
-            Record::Merge { executed, .. } => *executed,
-            Record::Seal => 0,
-        });
-        requests.fold(0, |all, bits| all | bits)
+        (self.replicas[shard].log.iter()).fold([0, 10][shard], advance)
     }
 }
 
+/// The masters' progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Phase {
+    Planned,
+    /// The right chain has been reissued, so that the plan can be canceled.
+    Reissued,
+    Canceled,
+    Retired,
+    Recovered,
+    Frozen,
+    Thawed,
+}
+
+/// One state of the model.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct State {
+    pub(super) nodes: Vec<Node>,
+    /// The masters' configs.
+    pub(super) configs: [Config; 2],
+    pub(super) phase: Phase,
+    /// One bit for each node whose report the masters have, for a cancellation or a thaw.
+    pub(super) reports: u8,
+    /// The newest epoch in which each chain has committed. Only its members have leases.
+    pub(super) lease_epochs: [u8; 2],
+    /// The numbers of events that may still happen.
+    pub(super) writes: u8,
+    pub(super) removals: u8,
+    pub(super) crashes: u8,
+    /// The committed writes in their order, each with its shard. Only the properties read it.
+    pub(super) history: Vec<(usize, Row)>,
+}
+
 impl State {
-    pub(super) fn initial() -> Self {
-        let chain = Chain {
-            members: vec![0, 1],
-            is_merging: false,
-            commit: 0,
+    pub(super) fn initial(bounds: Bounds) -> Self {
+        let configs = Config::planned(bounds.nodes);
+        let node = Node {
+            replicas: configs.map(|config| Replica {
+                config,
+                is_linked: true,
+                ..Replica::default()
+            }),
+            ..Node::default()
         };
         Self {
-            nodes: Default::default(),
-            members: chain.members.clone(),
-            chains: [chain.clone(), chain],
-            phase: Phase::Marked,
-            has_removed: false,
-            has_crashed: false,
-            has_recovered: false,
+            nodes: vec![node; bounds.nodes],
+            configs,
+            phase: Phase::Planned,
+            reports: 0,
+            lease_epochs: configs.map(|config| config.epoch),
+            writes: bounds.writes,
+            removals: bounds.removals,
+            crashes: bounds.crashes,
             history: Vec::new(),
         }
     }
 
-    pub(super) fn head(&self, shard: usize) -> &Node {
-        &self.nodes[self.chains[shard].members[0]]
+    pub(super) const fn is_pending(&self) -> bool {
+        matches!(self.phase, Phase::Planned | Phase::Reissued)
     }
 
-    pub(super) fn append(&mut self, shard: usize, record: Record) {
-        self.nodes[self.chains[shard].members[0]].logs[shard].push(record);
+    pub(super) fn replica(&self, node: usize, shard: usize) -> &Replica {
+        &self.nodes[node].replicas[shard]
     }
 
-    /// Returns true if the head of `shard` accepts writes of the key.
-    pub(super) fn accepts_writes(&self, shard: usize) -> bool {
-        self.head(shard).has_logged_end(shard) == (shard == LEFT)
+    /// Returns true for a member that is in sync in its own epoch.
+    pub(super) fn is_in_sync(&self, node: usize, shard: usize) -> bool {
+        let (held, replica) = (&self.nodes[node], self.replica(node, shard));
+        replica.config.has(node)
+            && (replica.is_linked || replica.config.head() == node)
+            && !(held.is_orphan(shard) || (shard == LEFT && held.has_diverged))
     }
-}
 
-/// One step of the model. Shard 0 is the left one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[allow(missing_docs, reason = "`Display` describes each step")]
-pub enum Step {
-    Write { shard: usize, request: u8 },
-    Adopt { shard: usize },
-    Replicate { shard: usize, node: usize },
-    Commit { shard: usize },
-    Apply { shard: usize, node: usize },
-    Seal,
-    Merge,
-    Flush { node: usize },
-    DeleteRightLog { node: usize },
-    Crash { node: usize },
-    Transfer,
-    Join,
-    Remove { node: usize },
-    Unmark,
-    Narrow,
-    Retire,
-    Recover { node: usize },
-}
-
-impl Step {
-    /// Returns true if the nodes take this step by themselves, with every master dead.
-    pub(super) const fn is_fair(self) -> bool {
-        matches!(
-            self,
-            Self::Adopt { .. }
-                | Self::Replicate { .. }
-                | Self::Commit { .. }
-                | Self::Apply { .. }
-                | Self::Seal
-                | Self::Merge
-        )
+    pub(super) fn is_head(&self, node: usize, shard: usize) -> bool {
+        self.replica(node, shard).config.head() == node && self.is_in_sync(node, shard)
     }
-}
 
-impl fmt::Display for Step {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let side = |shard: usize| ["left", "right"][shard];
-        match *self {
-            Self::Write { shard, request } => {
-                write!(f, "request {request} reaches the {} head", side(shard))
-            }
-            Self::Adopt { shard } => write!(f, "the {} chain adopts its config", side(shard)),
-            Self::Replicate { shard, node } => {
-                write!(f, "node {node} receives a {} record", side(shard))
-            }
-            Self::Commit { shard } => write!(f, "a {} record commits", side(shard)),
-            Self::Apply { shard, node } => {
-                write!(f, "node {node} applies a {} record", side(shard))
-            }
-            Self::Seal => write!(f, "the right head logs the seal"),
-            Self::Merge => write!(f, "the left head logs the merge record"),
-            Self::Flush { node } => write!(f, "node {node} flushes its engine"),
-            Self::DeleteRightLog { node } => write!(f, "node {node} deletes its right log"),
-            Self::Crash { node } => write!(f, "node {node} restarts"),
-            Self::Transfer => write!(f, "the learner gets the left head's state"),
-            Self::Join => write!(f, "the masters append the learner to the left chain"),
-            Self::Remove { node } => write!(f, "the masters remove node {node}"),
-            Self::Unmark => write!(f, "the masters unmark the right shard"),
-            Self::Narrow => write!(f, "the masters narrow the left shard"),
-            Self::Retire => write!(f, "the masters retire the right shard"),
-            Self::Recover { node } => write!(f, "an operator recovers both shards on node {node}"),
-        }
+    /// Returns the committed writes of one shard.
+    pub(super) fn committed(&self, shard: usize) -> impl Iterator<Item = Row> {
+        (self.history.iter()).filter_map(move |(by, row)| (*by == shard).then_some(*row))
     }
 }
