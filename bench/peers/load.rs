@@ -82,6 +82,7 @@ impl Scenario {
             // Some systems take seconds for a large write; the slowest must not be left out.
             window: Window::Started,
             error_backoff: Duration::from_millis(1),
+            ttl: Duration::from_secs(10),
         }
     }
 }

@@ -24,8 +24,6 @@ use crate::workload::Workload;
 
 /// The number of concurrent writes during [`preload`].
 pub const PRELOAD_WORKERS: usize = 256;
-/// The TTL of the keys of [`Workload::Expiring`].
-const TTL: Duration = Duration::from_secs(10);
 /// The counter of [`Workload::Orders`].
 const TOTAL: &str = "bench/total";
 /// Redraw interval of the progress bar.
@@ -55,6 +53,8 @@ pub struct Load {
     pub window: Window,
     /// A closed-loop worker's pause after an error, so that it does not spin on a failing cluster.
     pub error_backoff: Duration,
+    /// The TTL of the keys of [`Workload::Expiring`].
+    pub ttl: Duration,
 }
 
 /// The result of [`measure`].
@@ -198,8 +198,8 @@ impl<C: Connection> Worker<C> {
                 Err(error) => Err(error),
             },
             Operation::InsertExpiring(index) => {
-                let result =
-                    Box::pin(connection.put_with_ttl(keys.key(index), value.clone(), TTL)).await;
+                let (key, ttl) = (keys.key(index), self.load.ttl);
+                let result = Box::pin(connection.put_with_ttl(key, value.clone(), ttl)).await;
                 self.inserts.end(index, result.is_ok());
                 result
             }

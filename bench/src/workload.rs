@@ -25,7 +25,7 @@ pub enum Workload {
     YcsbE,
     /// YCSB F: 50% reads, 50% read-modify-writes
     YcsbF,
-    /// Write ascending keys that expire after 10 s
+    /// Write ascending keys that expire
     Expiring,
     /// Write a random key and increment the key bench/total, in one batch
     Orders,

@@ -73,6 +73,9 @@ pub(crate) struct Args {
     /// Size of each value in bytes
     #[arg(long, default_value_t = 100, value_name = "BYTES")]
     pub(super) value_size: usize,
+    /// TTL of the keys of the workload `expiring`
+    #[arg(long, default_value = "10s", value_name = "DURATION", value_parser = crate::cli::arguments::duration)]
+    ttl: Duration,
     /// Number of distinct keys
     #[arg(long, default_value_t = 100_000, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     pub(super) keys: u64,
@@ -163,6 +166,7 @@ impl Args {
             duration: Duration::from_secs(self.seconds),
             window: Window::Completed,
             error_backoff: ERROR_BACKOFF,
+            ttl: self.ttl,
         }
     }
 }
