@@ -14,7 +14,7 @@ mod evidence;
 pub mod gate;
 pub mod limits;
 mod waves;
-mod window;
+pub(crate) mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,6 +1,7 @@
 //! Request statistics over a time window, computed from the cumulative counters in node reports.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use catena_proto::ids::{Incarnation, NodeId, SettingsVersion};
 use catena_proto::stats::RequestStats;
@@ -11,7 +12,7 @@ use crate::control::Observed;
 
 /// An open window: the counters of every reporting node at its start.
 #[derive(Clone, Debug)]
-pub(super) struct Window {
+pub(crate) struct Window {
     began: Mono,
     samples: BTreeMap<NodeId, Sample>,
 }
@@ -27,21 +28,25 @@ struct Sample {
 /// The statistics of a closed window, for the nodes that reported at both ends with the same
 /// incarnation and settings.
 #[derive(Clone, Debug, Default)]
-pub(super) struct WindowStats(BTreeMap<NodeId, RequestStats>);
+pub(crate) struct WindowStats(BTreeMap<NodeId, RequestStats>);
 
 impl Window {
-    pub(super) fn open(observed: &Observed, now: Mono) -> Self {
+    pub(crate) fn open(observed: &Observed, now: Mono) -> Self {
         Self {
             began: now,
             samples: samples(observed, now).collect(),
         }
     }
 
-    pub(super) fn is_over(&self, now: Mono) -> bool {
-        now.since(self.began) >= WINDOW
+    pub(crate) const fn age(&self, now: Mono) -> Duration {
+        now.since(self.began)
     }
 
-    pub(super) fn close(&self, observed: &Observed, now: Mono) -> WindowStats {
+    pub(super) fn is_over(&self, now: Mono) -> bool {
+        self.age(now) >= WINDOW
+    }
+
+    pub(crate) fn close(&self, observed: &Observed, now: Mono) -> WindowStats {
         let seen = samples(observed, now).filter_map(|(node, last)| {
             let first = self.samples.get(&node)?;
             let same = (first.incarnation, first.settings) == (last.incarnation, last.settings);
@@ -67,12 +72,12 @@ fn samples(observed: &Observed, now: Mono) -> impl Iterator<Item = (NodeId, Samp
 }
 
 impl WindowStats {
-    pub(super) fn has(&self, node: NodeId) -> bool {
+    pub(crate) fn has(&self, node: NodeId) -> bool {
         self.0.contains_key(&node)
     }
 
     /// Returns the combined statistics of `nodes`.
-    pub(super) fn of<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> RequestStats {
+    pub(crate) fn of<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> RequestStats {
         let stats = nodes.into_iter().filter_map(|node| self.0.get(node));
         stats.fold(RequestStats::default(), |sum, stats| sum.plus(stats))
     }

@@ -36,6 +36,7 @@ impl MasterState {
             history: _,
             events: _,
             ledger: _,
+            scaling_memory: _,
             #[cfg(feature = "mutants")]
                 mutant: _,
         } = self;

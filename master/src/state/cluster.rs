@@ -275,6 +275,9 @@ impl MasterState {
         if level <= self.created_config().level {
             return Applied::Kept;
         }
+        if self.created_config().level < Level::RELEASE_0_5 && level >= Level::RELEASE_0_5 {
+            self.begin_automatic_merges();
+        }
         let mut items = vec![DeltaItem::Level(level)];
         items.extend(self.split_policy_item(level));
         let delta = self.publish(items);

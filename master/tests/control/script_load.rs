@@ -3,8 +3,8 @@
 //! | command | effect |
 //! |---|---|
 //! | `upgrade`, `keep PATTERN` | raise the level; add a keep-together pattern |
-//! | `scaling [on\|off] [size=MIB] [requests=N\|auto] [excess=PERCENT]` | change the scaling policy |
-//! | `traffic [capacity=N] [demand=N] [batches=PERCENT] [mib=N] [hot=PERCENT] [keys=A..B] [drift=N] [disk=NODE:MIB]` | see [`Traffic`] |
+//! | `scaling [on\|off] [size=MIB] [requests=N\|auto] [excess=PERCENT] [merges=on\|off]` | change the scaling policy |
+//! | `traffic [capacity=N] [demand=N] [batches=PERCENT] [mib=N] [hot=PERCENT] [keys=A..B] [drift=N] [ttl=SECONDS] [split-cost=FACTOR] [disk=NODE:MIB]` | see [`Traffic`] |
 //! | `brief`, `layout` | omit the steps of moves from now on; print the shards |
 
 use catena_master::state::{Change, ScalingChange};
@@ -35,6 +35,7 @@ fn scaling(options: &[&str]) -> Result<ScalingChange, String> {
     for option in options {
         match option.split_once('=').unwrap_or((option, "")) {
             (switch @ ("on" | "off"), "") => change.enabled = Some(switch == "on"),
+            ("merges", switch) => change.merges = Some(switch == "on"),
             ("size", mib) => change.shard_bytes_max = Some(number(mib)? << 20),
             ("requests", "auto") => {
                 change.hot_requests_per_s = Some(HOT_REQUESTS_PER_S_DEFAULT);
@@ -62,6 +63,8 @@ fn traffic(traffic: &mut Traffic, options: &[&str]) -> Result<(), String> {
             ("hot", percent) => traffic.hot_share = number(percent)? as f64 / 100.0,
             ("keys", keys) => traffic.requested = pair(keys, "..").map(|(a, b)| a..b)?,
             ("drift", keys) => traffic.drift = number(keys)?,
+            ("ttl", seconds) => traffic.ttl_s = number(seconds)?,
+            ("split-cost", factor) => traffic.split_cost = number(factor)? as f64,
             ("disk", disk) => {
                 let (node, mib) = pair(disk, ":")?;
                 traffic.disks.insert(NodeId::new(node), mib << 20);

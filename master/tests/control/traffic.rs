@@ -12,6 +12,7 @@ use catena_proto::config::{ChainConfig, ClusterConfig, KeyRange};
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::load::{NodeLoad, REQUEST_SAMPLES_MAX, RequestSpan, SIZE_SAMPLES_MAX, ShardLoad};
 use catena_proto::rng::Rng;
+use catena_proto::stats::{LATENCY_BUCKETS, Latencies, RequestStats};
 
 /// The number of keys. The key with the number 123456 is `user/1/23456`.
 pub(crate) const KEYS: u64 = 1_000_000;
@@ -21,6 +22,10 @@ const HOT_KEY: u64 = 424_242;
 const TOTAL: u64 = KEYS - 1;
 /// The cost of a read, where a write costs each member 1.
 const READ_COST: f64 = 0.4;
+/// The number of clients, whose requests queue when the nodes are saturated.
+const CLIENTS: f64 = 64.0;
+/// The latency of a request that does not queue, in seconds.
+const LATENCY_S: f64 = 0.001;
 
 fn key(no: u64) -> Bytes {
     format!("user/{}/{:05}", no / 100_000, no % 100_000).into()
@@ -61,6 +66,13 @@ pub(crate) struct Traffic {
     pub(crate) drift: u64,
     /// The size of the data, which is spread over all keys.
     pub(crate) bytes: u64,
+    /// If it is not zero, the data is only in the keys that `requested` has passed in this time.
+    pub(crate) ttl_s: u64,
+    /// The power with which the requests crowd at the start of `requested`; 1 for none.
+    pub(crate) skew: i32,
+    /// The factor by which requests cost more once their keys are in several shards, for a reason
+    /// that no sample shows.
+    pub(crate) split_cost: f64,
     /// The largest relative error of a reported rate. That of a size is a quarter of it.
     pub(crate) noise: f64,
     /// The size of each disk that is not huge.
@@ -71,7 +83,9 @@ pub(crate) struct Traffic {
     pub(crate) overdue_lock: Option<(ShardId, ShardId)>,
     pub(crate) rng: Rng,
     /// The numbers of the keys of each range, which are slow to find.
-    ranges: Vec<(KeyRange, Range<u64>)>,
+    ranges: BTreeMap<KeyRange, Range<u64>>,
+    /// The time of each node's last report, and its requests by latency until then.
+    served: BTreeMap<NodeId, (u64, [u64; LATENCY_BUCKETS])>,
 }
 
 impl Default for Traffic {
@@ -86,32 +100,43 @@ impl Default for Traffic {
             requested: 0..KEYS,
             drift: 0,
             bytes: 0,
+            ttl_s: 0,
+            skew: 1,
+            split_cost: 1.0,
             noise: 0.0,
             disks: BTreeMap::new(),
             single_shard_batch_ms: None,
             overdue_lock: None,
             rng: Rng::new(1),
-            ranges: Vec::new(),
+            ranges: BTreeMap::new(),
+            served: BTreeMap::new(),
         }
     }
 }
 
 impl Traffic {
     fn keys_of(&mut self, chain: &ChainConfig) -> Range<u64> {
-        if let Some((_, keys)) = self.ranges.iter().find(|(range, _)| *range == chain.range) {
-            return keys.clone();
-        }
-        let keys = numbers(&chain.range);
-        self.ranges.push((chain.range.clone(), keys.clone()));
-        keys
+        let known = self.ranges.entry(chain.range.clone());
+        known.or_insert_with_key(numbers).clone()
+    }
+
+    fn requested_at(&self, now_ms: u64) -> Range<u64> {
+        let moved = self.drift * now_ms / 1_000;
+        self.requested.start + moved..self.requested.end + moved
+    }
+
+    /// Returns the share of the spread requests that go to the keys below `no`.
+    fn share_below(&self, no: u64, now_ms: u64) -> f64 {
+        let Range { start, end } = self.requested_at(now_ms);
+        let position = (no.clamp(start, end) - start) as f64 / (end - start) as f64;
+        position.powf(1.0 / f64::from(self.skew))
     }
 
     /// Returns the requested keys among `keys`, their share of all requests, and the hot key's.
     fn demand(&self, keys: &Range<u64>, now_ms: u64) -> (Range<u64>, f64, f64) {
-        let moved = self.drift * now_ms / 1_000;
-        let (start, end) = (self.requested.start + moved, self.requested.end + moved);
+        let Range { start, end } = self.requested_at(now_ms);
         let inside = keys.start.max(start)..keys.end.min(end);
-        let spread = inside.end.saturating_sub(inside.start) as f64 / (end - start) as f64;
+        let spread = self.share_below(keys.end, now_ms) - self.share_below(keys.start, now_ms);
         let hot = self.hot_share * f64::from(keys.contains(&HOT_KEY));
         (inside, spread * (1.0 - self.hot_share), hot)
     }
@@ -128,6 +153,7 @@ impl Traffic {
     /// Returns the work that the average request gives each node.
     fn costs(&mut self, config: &ClusterConfig, now_ms: u64) -> BTreeMap<NodeId, f64> {
         let mut costs: BTreeMap<NodeId, f64> = BTreeMap::new();
+        let factor = self.cost_factor(config);
         for chain in config.chains.values() {
             let keys = self.keys_of(chain);
             let (_, spread, hot) = self.demand(&keys, now_ms);
@@ -135,15 +161,61 @@ impl Traffic {
             for (position, member) in chain.members.iter().enumerate() {
                 let write = if position == 0 { self.head_cost } else { 1.0 };
                 let cost = (spread + hot) * ((1.0 - self.read_share) * write + read);
-                *costs.entry(member.node).or_default() += cost;
+                *costs.entry(member.node).or_default() += cost * factor;
             }
         }
         costs
     }
 
-    pub(crate) fn bytes_of(&mut self, chain: &ChainConfig) -> u64 {
+    fn cost_factor(&self, config: &ClusterConfig) -> f64 {
+        if config.chains.len() > 1 {
+            self.split_cost
+        } else {
+            1.0
+        }
+    }
+
+    /// Returns the keys of `chain` that hold data, and their size.
+    fn stored(&mut self, chain: &ChainConfig, now_ms: u64) -> (Range<u64>, u64) {
+        let (newest, count) = match self.ttl_s {
+            0 => (KEYS, KEYS),
+            ttl_s => (self.requested_at(now_ms).start, self.drift * ttl_s),
+        };
         let keys = self.keys_of(chain);
-        self.bytes / KEYS * (keys.end - keys.start)
+        let keys = keys.start.max(newest.saturating_sub(count))..keys.end.min(newest);
+        let bytes = self.bytes / count * keys.end.saturating_sub(keys.start);
+        (keys, bytes)
+    }
+
+    pub(crate) fn bytes_of(&mut self, chain: &ChainConfig, now_ms: u64) -> u64 {
+        self.stored(chain, now_ms).1
+    }
+
+    /// Returns the cumulative statistics of `node`, which has just measured `load`.
+    pub(crate) fn stats(
+        &mut self,
+        config: &ClusterConfig,
+        (node, load): (NodeId, &NodeLoad),
+        now_ms: u64,
+    ) -> RequestStats {
+        if self.capacity == 0.0 {
+            return RequestStats::default();
+        }
+        let throughput = self.throughput(config, now_ms);
+        let latency = Duration::from_secs_f64(match throughput < self.demand {
+            true => CLIENTS / throughput,
+            false => LATENCY_S * self.cost_factor(config),
+        });
+        let rate: u64 = load.shards.iter().map(|shard| shard.writes_per_s).sum();
+        let (at_ms, counts) = (self.served.entry(node)).or_insert((now_ms, [0; LATENCY_BUCKETS]));
+        let requests = rate * (now_ms - std::mem::replace(at_ms, now_ms)) / 1_000;
+        for quarters in 3..=6 {
+            counts[Latencies::bucket(latency * quarters / 4)] += requests / 4;
+        }
+        RequestStats {
+            writes: Latencies::new(*counts),
+            ..RequestStats::default()
+        }
     }
 
     /// Returns the load that `node` reports for its chains in `config`.
@@ -172,7 +244,7 @@ impl Traffic {
         let keys = self.keys_of(chain);
         let (requested, spread, hot) = self.demand(&keys, now_ms);
         let rate = rate * (spread + hot);
-        let (bytes, reads) = (self.bytes_of(chain), rate * self.read_share);
+        let ((stored, bytes), reads) = (self.stored(chain, now_ms), rate * self.read_share);
         let mut load = ShardLoad {
             shard: chain.shard,
             bytes: self.noisy(bytes as f64, self.noise / 4.0),
@@ -189,13 +261,13 @@ impl Traffic {
         load.writes_per_s = self.noisy(rate - reads, self.noise);
         if bytes > 0 {
             let parts = SIZE_SAMPLES_MAX as u64 + 1;
-            let bound = |part| key(keys.start + (keys.end - keys.start) * part / parts);
+            let bound = |part| key(stored.start + (stored.end - stored.start) * part / parts);
             load.size_samples = (1..parts).map(bound).collect();
         }
         for _ in 0..REQUEST_SAMPLES_MAX * usize::from(rate > 0.0) {
             let no = match self.fraction() * (spread + hot) < hot {
                 true => HOT_KEY,
-                false => requested.start + self.rng.below(requested.end - requested.start),
+                false => self.draw(&requested, now_ms),
             };
             load.request_samples.push(key(no));
         }
@@ -211,6 +283,17 @@ impl Traffic {
                 .collect();
         }
         load
+    }
+
+    /// Returns the key of a request among `keys`.
+    fn draw(&mut self, keys: &Range<u64>, now_ms: u64) -> u64 {
+        if self.skew == 1 {
+            return keys.start + self.rng.below(keys.end - keys.start);
+        }
+        let [low, high] = [keys.start, keys.end].map(|no| self.share_below(no, now_ms));
+        let position = (low + (high - low) * self.fraction()).powi(self.skew);
+        let Range { start, end } = self.requested_at(now_ms);
+        (start + (position * (end - start) as f64) as u64).clamp(keys.start, keys.end - 1)
     }
 
     fn fraction(&mut self) -> f64 {

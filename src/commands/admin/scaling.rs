@@ -1,10 +1,10 @@
-//! `catena scaling`: turns automatic splitting on and off, and shows what it finds.
+//! `catena scaling`: turns automatic splits and merges on and off, and shows what they wait for.
 
 use std::str::FromStr;
 
 use catena_proto::split_policy::HOT_REQUESTS_PER_S_DEFAULT;
 use catena_proto::wire;
-use clap::Subcommand;
+use clap::{Subcommand, ValueEnum};
 use serde::Serialize;
 
 use super::cluster;
@@ -15,7 +15,7 @@ use crate::cli::output::{JsonBytes, Output, format_bytes};
 /// Subcommands of `catena scaling`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Show the thresholds, and the shards that are too large or hot
+    /// Show the thresholds, the shards that are too large or hot, and the next merges
     #[command(after_help = "\
 Examples:
   catena scaling status
@@ -23,24 +23,28 @@ Examples:
     Status,
     /// Let the masters split shards that are too large or hot
     #[command(after_help = "\
-Shards are never merged. A split can make the batches of clients before 0.4 fail, and gRPC batches
-without `across_shards`, so a shard that has served such batches in the last 8 days is not split.
-Declare the prefixes of their keys with `catena chain keep-together`.
+A split can make the batches of clients before 0.4 fail, and gRPC batches without `across_shards`,
+so a shard that has served such batches in the last 8 days is not split. Declare the prefixes of
+their keys with `catena chain keep-together`.
 
 A hot shard is split only if a less busy node can take a part of it, and few batches would then
-span shards.
+span shards. If clients are served worse afterwards, the split is undone.
+
+With `--merges on`, the masters also merge neighbors that are small and idle, unless an operator
+chose their boundary.
 
 Examples:
-  catena scaling enable
+  catena scaling enable --merges on
   catena scaling enable --shard-size-max 1GiB --because 'ticket 4711'")]
     Enable(ThresholdArgs),
-    /// Stop splitting shards automatically; earlier splits stay
+    /// Stop splitting and merging shards automatically; earlier splits stay
     #[command(after_help = "Examples:\n  catena scaling disable")]
     Disable(ChangeArgs),
     /// Change the thresholds, which also apply to the advice of `catena status`
     #[command(after_help = "\
 Examples:
   catena scaling set --shard-size-max 16GiB
+  catena scaling set --merges on
   catena scaling set --hot-requests 20000 --hot-excess 30 --dry-run")]
     Set(ThresholdArgs),
 }
@@ -58,8 +62,18 @@ pub(crate) struct ThresholdArgs {
     /// Percentage by which a hot shard's busiest node exceeds the average load [initially: 15]
     #[arg(long, value_name = "PERCENT")]
     hot_excess: Option<u64>,
+    /// Also merge neighbors that are small and idle [initially: on in a cluster from `catena init`]
+    #[arg(long, value_enum, value_name = "SWITCH")]
+    merges: Option<Switch>,
     #[command(flatten)]
     change: ChangeArgs,
+}
+
+/// The value of `--merges`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Switch {
+    On,
+    Off,
 }
 
 /// The value of `--hot-requests`.
@@ -94,6 +108,7 @@ pub(crate) struct ChangeArgs {
 
 /// The JSON form of the policy.
 #[derive(Debug, Serialize)]
+#[allow(clippy::struct_excessive_bools, reason = "independent switches")]
 struct PolicyLine {
     enabled: bool,
     paused: bool,
@@ -102,6 +117,8 @@ struct PolicyLine {
     hot_excess_percent: u64,
     /// True if a shard is hot only while a member is near its capacity.
     hot_by_capacity: bool,
+    /// True if small and idle shards are merged while `enabled` is true.
+    merges: bool,
 }
 
 /// The JSON output of a change.
@@ -118,7 +135,17 @@ pub(super) struct ScalingLine<'a> {
     #[serde(flatten)]
     policy: PolicyLine,
     splits_last_hour: u64,
+    merges_last_hour: u64,
     findings: Vec<FindingLine<'a>>,
+    upcoming_merges: Vec<MergeLine<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+struct MergeLine<'a> {
+    left: u64,
+    right: u64,
+    kind: &'a str,
+    detail: &'a str,
 }
 
 #[derive(Debug, Serialize)]
@@ -146,6 +173,7 @@ impl PolicyLine {
             hot_requests_per_s: policy.hot_requests_per_s,
             hot_excess_percent: policy.hot_excess_percent,
             hot_by_capacity: policy.hot_by_capacity,
+            merges: policy.merges,
         }
     }
 
@@ -160,9 +188,15 @@ impl PolicyLine {
         } else {
             ""
         };
+        let merges = match (self.merges, self.enabled) {
+            (false, _) => "off",
+            (true, false) => "on, once splitting is on",
+            (true, true) => "on",
+        };
         let text = format!(
             "automatic splitting {verb} {state}\n  too large: above {}\n  hot: from {} requests/s, \
-             on a node {near_capacity}{} % above the average load",
+             on a node {near_capacity}{} % above the average load\n  \
+             merges of small and idle shards: {merges}",
             format_bytes(self.shard_bytes_max),
             self.hot_requests_per_s,
             self.hot_excess_percent
@@ -183,10 +217,18 @@ impl<'a> From<&'a wire::ScalingStatus> for ScalingLine<'a> {
             detail: &finding.detail,
             to_do: present(&finding.to_do),
         });
+        let merges = status.upcoming_merges.iter().map(|merge| MergeLine {
+            left: merge.left_shard_id,
+            right: merge.right_shard_id,
+            kind: &merge.kind,
+            detail: &merge.detail,
+        });
         Self {
             policy: PolicyLine::new(status.policy, status.paused),
             splits_last_hour: status.splits_last_hour,
+            merges_last_hour: status.merges_last_hour,
             findings: findings.collect(),
+            upcoming_merges: merges.collect(),
         }
     }
 }
@@ -214,18 +256,26 @@ pub(crate) async fn run(
         Command::Enable(args) => ("scaling enable", args.request(Some(true))),
         Command::Disable(args) => ("scaling disable", args.request(Some(false))),
         Command::Set(args) => {
-            if args.shard_size_max.or(args.hot_excess).is_none() && args.hot_requests.is_none() {
-                let help = "give --shard-size-max, --hot-requests or --hot-excess";
+            if args.shard_size_max.or(args.hot_excess).is_none()
+                && args.hot_requests.is_none()
+                && args.merges.is_none()
+            {
+                let help = "give --shard-size-max, --hot-requests, --hot-excess or --merges";
                 return Err(Failure::usage("scaling set", "no threshold is given", help));
             }
             ("scaling set", args.request(None))
         }
     };
     let (dry_run, enables) = (request.dry_run, request.enabled == Some(true));
+    let asks_for_merges = request.merges == Some(true);
     let masters = cluster::masters(global).await?;
     let response = masters.change_scaling(request, global.timeout).await;
     let response = response.map_err(|error| Failure::write(what, &error))?;
     let policy = PolicyLine::new(response.policy, response.paused);
+    if asks_for_merges && !policy.merges {
+        let why = "the masters have ignored --merges, which needs catena 0.5 or later";
+        return Err(Failure::usage(what, why, "upgrade the cluster, and retry"));
+    }
     if output.is_json() {
         return output.json(&ChangeLine { policy, dry_run });
     }
@@ -247,10 +297,16 @@ async fn status(global: &Global, output: &mut Output) -> Result<(), Failure> {
         return output.json(&line);
     }
     line.policy.print("is", output)?;
-    let splits = format!("  splits in the last hour: {}", status.splits_last_hour);
-    output.line(splits.as_bytes())?;
+    let counts = format!(
+        "  splits in the last hour: {}\n  merges in the last hour: {}",
+        status.splits_last_hour, status.merges_last_hour
+    );
+    output.line(counts.as_bytes())?;
     for finding in status.findings.iter().filter(|it| it.to_do.is_empty()) {
         output.line(format!("\nto be split: {}", finding.detail).as_bytes())?;
+    }
+    for merge in &status.upcoming_merges {
+        output.line(format!("\nto be merged: {}", merge.detail).as_bytes())?;
     }
     print_advice(&status, output)
 }
@@ -278,6 +334,7 @@ impl ThresholdArgs {
             },
             hot_by_capacity: self.hot_requests == Some(HotRequests::Auto),
             hot_excess_percent: self.hot_excess,
+            merges: self.merges.map(|switch| switch == Switch::On),
             ..self.change.request(enabled)
         }
     }

@@ -326,6 +326,7 @@ mod tests {
             hot_requests_per_s: 300,
             hot_excess_percent: 15,
             is_default_rate_chosen: false,
+            merges: false,
         });
         let config = Arc::new(config);
         let range = KeyRange {

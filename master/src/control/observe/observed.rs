@@ -26,6 +26,7 @@ use crate::control::discrepancy::{AbsenceReason, Discrepancy};
 use crate::control::limits::{
     COMMITS_PER_SECOND_MAX, PUSH_RETRY_AFTER, RATE_SPAN_MIN, SILENT_AFTER,
 };
+use crate::control::scaling::ScalingTracker;
 use crate::state::{MasterState, WallMs};
 
 /// The leader's observations of all nodes in its term; bounded by [`NODES_MAX`].
@@ -39,6 +40,7 @@ pub struct Observed {
     pub(crate) backlog: PushBacklog,
     pub(crate) probes: Probes,
     states: NodeStates,
+    scaling: ScalingTracker,
 }
 
 /// The state of a node's stream to this leader.
@@ -257,6 +259,7 @@ impl Observed {
             backlog: PushBacklog::default(),
             probes: Probes::default(),
             states: NodeStates::default(),
+            scaling: ScalingTracker::default(),
         }
     }
 
@@ -468,6 +471,23 @@ impl Observed {
         let ledger = desired.ledger();
         let symptoms = slow::symptoms(found, self, &ledger);
         self.states.advance(&symptoms, &ledger, (now, wall));
+    }
+
+    /// Returns the quiet boundaries and the splits on trial.
+    pub(crate) const fn scaling(&self) -> &ScalingTracker {
+        &self.scaling
+    }
+
+    /// Advances the measurements for automatic merges. Call it after each comparison.
+    pub(crate) fn record_scaling(
+        &mut self,
+        desired: &MasterState,
+        found: &[Discrepancy],
+        times: (Mono, WallMs),
+    ) {
+        let mut scaling = std::mem::take(&mut self.scaling);
+        scaling.record(desired, self, found, times);
+        self.scaling = scaling;
     }
 
     /// Returns the configs that nodes have returned after a restore.

@@ -2,6 +2,7 @@
 
 use catena_proto::config::{ChainConfig, Member};
 use catena_proto::load::{NodeLoad, ShardLoad};
+use catena_proto::time::Mono;
 
 use super::{Observed, ObservedNode};
 
@@ -28,6 +29,14 @@ impl Observed {
             total.reads_per_s = total.reads_per_s.saturating_add(load.reads_per_s);
         }
         Some(total)
+    }
+
+    /// Like [`Self::shard_load`], but only if every member has just reported its part.
+    pub(crate) fn current_shard_load(&self, chain: &ChainConfig, now: Mono) -> Option<ShardLoad> {
+        let is_current =
+            |it: &Member| self.is_reporting(it.node, now) && self.member_load(chain, it).is_some();
+        let is_complete = chain.members.iter().all(is_current);
+        self.shard_load(chain).filter(|_| is_complete)
     }
 
     /// Returns the highest utilization that a member of `chain` has reported, in percent.
@@ -57,7 +66,6 @@ mod tests {
     use catena_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, ShardId};
     use catena_proto::level::ProtocolRange;
     use catena_proto::report::{NodeOpen, ReplicaReport, ReplicaRole, Report};
-    use catena_proto::time::Mono;
 
     use super::*;
 

@@ -44,6 +44,9 @@ impl fmt::Display for Finding {
             Err(Obstacle::SequentialKeys) => {
                 f.write_str(": its requests move through the keys, so one half would get them all")
             }
+            Err(Obstacle::Regression) => {
+                f.write_str(": a recent split of its keys caused a regression, and was undone")
+            }
             Err(Obstacle::NoSamples) => f.write_str(": its head has sent no keys to split it at"),
             Err(Obstacle::SingleShardBatches) => f.write_str(
                 ": it serves batches of clients that cannot span shards, which a split could make \
@@ -91,6 +94,10 @@ impl Finding {
             Err(Obstacle::SpanningBatches(_)) => {
                 "give the keys of each batch a common prefix, and a shared key a copy under each prefix".to_owned()
             }
+            Err(Obstacle::Regression) => format!(
+                "the event `split-regression` has the measurements, and the wait before the next \
+                 attempt; if the load has changed, run {manual}"
+            ),
             Err(Obstacle::NoSamples) => format!("if this lasts, run {manual}"),
             Err(Obstacle::SingleShardBatches) => format!(
                 "upgrade those clients, set `across_shards` in their gRPC batches, or declare their \

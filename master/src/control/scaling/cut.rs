@@ -26,6 +26,8 @@ const ALTERNATIVES_MAX: usize = 16;
 /// previous sample. Every client sees the bounds of shards, so they reveal no more of a user's key
 /// than an accurate split needs.
 const EXTRA_KEY_BYTES: usize = 2;
+/// The number of the newest requests that show which part of a shard no longer grows.
+const NEWEST_REQUESTS: usize = 32;
 
 /// The reason why a shard cannot be split.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,6 +47,8 @@ pub enum Obstacle {
     /// Even the best key, which is this one, would make so many batches span shards that the split
     /// would cost more than it gains.
     SpanningBatches(Bytes),
+    /// A recent split of these keys for their load has caused a regression.
+    Regression,
 }
 
 impl Obstacle {
@@ -58,6 +62,7 @@ impl Obstacle {
             Self::NoSamples => "no-samples",
             Self::SingleShardBatches => "single-shard-batches",
             Self::SpanningBatches(_) => "spanning-batches",
+            Self::Regression => "regression",
         }
     }
 }
@@ -83,6 +88,37 @@ pub(super) fn by_size(
     let nearest = samples.nearest_cut(1).ok_or_else(|| samples.obstacle())?;
     let cuts = samples.ranked_cuts(nearest, sorted.len().div_ceil(4));
     Ok(cuts[0].key.clone())
+}
+
+/// Returns a key that leaves `share` of the data, which is more than half, on a side that gets no
+/// requests. Behind time-ordered keys, a half would stay half empty for as long as it exists.
+pub(super) fn behind_requests(
+    sorted: &[Bytes],
+    requests: &RequestSamples,
+    share: f64,
+    range: &KeyRange,
+    groups: &KeepTogether,
+) -> Option<Bytes> {
+    // The samples divide the data into one more part than there are samples.
+    let parts = (share * (sorted.len() + 1) as f64) as usize;
+    let older = requests.by_age().len().checked_sub(NEWEST_REQUESTS)?;
+    if parts <= sorted.len().div_ceil(2) || parts > sorted.len() {
+        return None;
+    }
+    let sides = [(parts - 1, true), (sorted.len() - parts, false)];
+    sides.into_iter().find_map(|(target, is_lower)| {
+        let samples = Samples {
+            sorted,
+            targets: &[target],
+            requests,
+            range,
+            groups,
+        };
+        let cut = samples.nearest_cut(1)?;
+        let mut newest = requests.by_age().iter().skip(older);
+        let is_behind = newest.all(|key| (*key >= cut.key) == is_lower);
+        (is_behind && cut.cost == 0.0 && cut.imbalance == 0.0).then_some(cut.key)
+    })
 }
 
 /// Returns the key that leaves `share` of the requests on one of its sides, or as close to that as
@@ -390,6 +426,20 @@ mod tests {
             Ok("k/251".into()),
             "a quarter stays on each side"
         );
+    }
+
+    #[test]
+    fn the_side_that_no_longer_grows_is_left_nearly_full() {
+        let sizes = Vec::from_iter((1..16).map(|no| Bytes::from(format!("k/{no:02}"))));
+        let cut = |keys: [&'static str; 2], share| {
+            let requests = (0..100).map(|no| (keys[no % 2].into(), None)).collect();
+            let (range, groups) = (KeyRange::all(), KeepTogether::default());
+            behind_requests(&sizes, &requests, share, &range, &groups)
+        };
+        assert_eq!(cut(["k/16", "k/17"], 0.85), Some("k/13".into()));
+        assert_eq!(cut(["k/00", "k/01"], 0.85), Some("k/03".into()));
+        assert_eq!(cut(["k/00", "k/17"], 0.85), None);
+        assert_eq!(cut(["k/16", "k/17"], 0.4), None);
     }
 
     #[test]

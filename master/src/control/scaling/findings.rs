@@ -31,6 +31,9 @@ const SHARE_MIN: f64 = 0.1;
 /// The utilization from which a node is near its capacity. Queues grow quickly above it, and a split
 /// and its move take a minute.
 const NEAR_CAPACITY_PERCENT: u32 = 70;
+/// The share of the largest size that a split leaves in a part that no longer grows. The rest
+/// allows for the error of the samples.
+const FILL_SHARE: f64 = 0.9;
 
 /// A shard that exceeds a threshold of the scaling policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,7 +80,12 @@ pub(super) fn too_large(desired: &MasterState, observed: &Observed) -> Vec<Findi
         let history = loads.shard(*shard).filter(|it| it.is_measured())?;
         let (range, bytes) = (&config.chains.get(shard)?.range, weight.bytes as u64);
         let (requests, groups) = (&history.request_samples, desired.keep_together());
-        let cut = cut::by_size(&history.size_samples, requests, range, groups);
+        let (sizes, share) = (
+            &history.size_samples,
+            FILL_SHARE * bytes_max as f64 / weight.bytes,
+        );
+        let cut = cut::behind_requests(sizes, requests, share, range, groups)
+            .map_or_else(|| cut::by_size(sizes, requests, range, groups), Ok);
         let finding = Finding {
             shard: *shard,
             reason: SplitReason::TooLarge { bytes, bytes_max },
@@ -129,7 +137,7 @@ pub(super) fn hot(
 ) -> Vec<Finding> {
     let mut busy = busiest(desired, observed, model);
     busy.retain(|(chain, _)| needs_relief(desired, observed, chain));
-    // A repair or a recent split distorts the load, and a split cannot be undone.
+    // A repair or a recent split distorts the load.
     if busy.is_empty() || !model.is_stable() || model.has_estimates() {
         return Vec::new();
     }
@@ -137,6 +145,7 @@ pub(super) fn hot(
     let total: f64 = (nodes.iter().map(|it| model.balance().work_as_member(*it))).sum();
     let mut planner = Planner {
         desired,
+        observed,
         model,
         balance: model.balance().clone(),
         average: total / nodes.len().max(1) as f64,
@@ -177,6 +186,7 @@ pub(super) fn hot_keys(
 /// would gain little, and would scatter the chains.
 struct Planner<'a> {
     desired: &'a MasterState,
+    observed: &'a Observed,
     model: &'a LoadModel<'a>,
     /// The balance after the splits and moves planned so far.
     balance: Balance,
@@ -210,7 +220,10 @@ impl Planner<'_> {
         );
         let requests = &history.request_samples;
         let cut = cut::by_requests(requests, rate, share, &chain.range, groups);
-        let cut = unless_marked(cut, self.desired, chain.shard);
+        let cut = unless_marked(cut, self.desired, chain.shard).and_then(|key| {
+            let is_barred = self.observed.scaling().is_barred(self.desired, &key);
+            (!is_barred).then_some(key).ok_or(Obstacle::Regression)
+        });
         if let Ok(key) = &cut {
             let (weight, after) = self.move_of_a_half(chain, history, key)?;
             self.balance.shift(weight, &members, &after);

@@ -1,24 +1,32 @@
-//! The scaling controller: splits shards that are too large or hot, if it is turned on.
+//! The scaling controller: splits shards that are too large or hot, undoes a split that causes a
+//! regression, and merges neighbors that are small and idle.
 //!
-//! It only splits, and placement moves the halves. Shards are never merged, so every doubt is
-//! resolved against a split. While the controller is off, the same findings become advice.
+//! It only changes boundaries, and placement moves the shards. Every doubt is resolved against a
+//! change. While the controller is off, its findings about splits become advice.
 
 mod advice;
 pub(super) mod batch_marks;
 mod cut;
 mod findings;
+pub(super) mod merge;
+pub(super) mod quiet;
 mod spanning;
+mod tracker;
+mod trial;
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::ShardId;
+use catena_proto::level::Level;
 use catena_proto::time::Mono;
 
 pub use self::cut::Obstacle;
 pub use self::findings::Finding;
 pub(super) use self::findings::needs_relief;
+pub(crate) use self::merge::automatic_merges;
+pub(crate) use self::tracker::ScalingTracker;
 use super::discrepancy::{Discrepancy, SplitReason};
 use super::limits::{
     HOT_SPLIT_AFTER, LARGE_SPLIT_AFTER, NODES_ARRIVE_WITHIN, REBALANCE_AFTER, SPLIT_BUDGETS,
@@ -31,7 +39,7 @@ use super::placement::load::LoadModel;
 use super::round::Round;
 use super::split::check_split;
 use crate::state::ledger::is_within;
-use crate::state::{Change, MasterState, WallMs};
+use crate::state::{Change, MasterState, ScalingStep, WallMs};
 
 /// Returns the shards that are too large or hot, whether or not the controller is on.
 #[must_use]
@@ -100,11 +108,17 @@ pub(super) fn compare(
     splits.collect()
 }
 
-/// Splits the shards whose discrepancies have lasted long enough, within the budget.
+/// Splits the shards whose discrepancies have lasted long enough, within the budget, and starts the
+/// merges that are due.
 pub(super) fn run(round: &mut Round<'_>) {
+    split(round);
+    merge::run(round);
+}
+
+fn split(round: &mut Round<'_>) {
     let mut allowed = budget(round).unwrap_or(0);
     for discrepancy in round.found {
-        let Discrepancy::SplitDue { shard, key, .. } = discrepancy else {
+        let Discrepancy::SplitDue { shard, key, reason } = discrepancy else {
             continue;
         };
         let Some((chain, _)) = round.shard(*shard) else {
@@ -115,10 +129,15 @@ pub(super) fn run(round: &mut Round<'_>) {
         }
         allowed -= 1;
         round.mark_changed(*shard);
-        let change = Change::SplitShard {
-            shard: *shard,
-            epoch: chain.epoch,
-            key: key.clone(),
+        let (shard, epoch, key) = (*shard, chain.epoch, key.clone());
+        let change = match round.config.level >= Level::RELEASE_0_5 {
+            true => Change::Scale(ScalingStep::Split {
+                shard,
+                epoch,
+                key,
+                is_hot: matches!(reason, SplitReason::Hot { .. }),
+            }),
+            false => Change::SplitShard { shard, epoch, key },
         };
         round.propose(discrepancy.to_string(), change);
     }
@@ -146,7 +165,7 @@ pub(super) fn budget(round: &Round<'_>) -> Result<usize, String> {
 
 /// Returns the reason why a due split cannot start yet, apart from the budget.
 pub(super) fn delay(round: &Round<'_>, due: &Discrepancy) -> Option<String> {
-    let Discrepancy::SplitDue { shard, reason, .. } = due else {
+    let Discrepancy::SplitDue { shard, key, reason } = due else {
         return None;
     };
     let mut wait = LARGE_SPLIT_AFTER;
@@ -162,6 +181,10 @@ pub(super) fn delay(round: &Round<'_>, due: &Discrepancy) -> Option<String> {
         }
         if is_within(round.ledger.registered_at, NODES_ARRIVE_WITHIN, round.wall) {
             return Some("a node has just registered, and more may follow".to_owned());
+        }
+        let mut trials = round.observed.scaling().trials.open.iter();
+        if trials.any(|trial| trial.regression.is_some() && trial.range.contains(key)) {
+            return Some("an earlier split of these keys may have caused a regression".to_owned());
         }
         // A small excess may be noise.
         wait = match excess_percent < 2 * round.desired.scaling().hot_excess_percent {

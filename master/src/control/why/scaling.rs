@@ -1,12 +1,18 @@
-//! Explains the scaling controller: the shards that it will split, and why it leaves others alone.
+//! Explains the scaling controller: the shards that it will split or merge, and why it leaves
+//! others alone.
 
 use catena_proto::ids::ShardId;
 
 use super::{Explanation, with_age};
 use crate::control::discrepancy::{Discrepancy, Size};
 use crate::control::round::Round;
-use crate::control::scaling::{budget, delay, needs_relief, scaling_findings, spanning_percent};
+use crate::control::scaling::{
+    budget, delay, merge, needs_relief, quiet, scaling_findings, spanning_percent,
+};
 use crate::state::SCALING;
+
+/// The maximum number of upcoming merges that are listed.
+const MERGES_MAX: usize = 8;
 
 pub(super) fn explain(round: &Round<'_>) -> Explanation {
     let policy = round.desired.scaling();
@@ -27,7 +33,7 @@ pub(super) fn explain(round: &Round<'_>) -> Explanation {
         ..Explanation::default()
     };
     if round.desired.is_paused(SCALING) {
-        let line = format!("the {SCALING} controller is paused: no shard is split");
+        let line = format!("the {SCALING} controller is paused: no shard is split or merged");
         explanation.blocked_by.push(line);
         let line = format!("`catena controller resume {SCALING}`");
         explanation.to_do.push(line);
@@ -36,6 +42,9 @@ pub(super) fn explain(round: &Round<'_>) -> Explanation {
     add_placement(round, &mut explanation);
     if explanation.waits_for.is_empty() && explanation.blocked_by.is_empty() {
         add_busiest(round, &mut explanation);
+    }
+    if policy.enabled {
+        add_merge_policy(round, &mut explanation);
     }
     explanation
 }
@@ -72,6 +81,78 @@ pub(super) fn add_findings(
             Explanation::add(&mut explanation.budgets, used_up);
         }
     }
+}
+
+/// Adds the splits on trial and the upcoming merges, of the shards that `is_about` accepts.
+pub(super) fn add_merges(
+    round: &Round<'_>,
+    is_about: impl Fn(ShardId) -> bool,
+    explanation: &mut Explanation,
+) {
+    let tracker = round.observed.scaling();
+    for trial in tracker.trials.open.iter().filter(|it| is_about(it.shard)) {
+        let subject = format!("the split that made shard {}", trial.shard);
+        explanation.waits_for.push(match &trial.regression {
+            Some(how) => format!("{subject} is undone if this lasts: {how}"),
+            None => format!("{subject} is being checked for a regression"),
+        });
+    }
+    let candidates = tracker.quiet.candidates.iter();
+    let candidates = candidates.filter(|it| is_about(it.left) || is_about(it.right));
+    for candidate in candidates.take(MERGES_MAX) {
+        let delay = || merge::delay(round, candidate, round.desired.merge_requests().count());
+        let why = candidate
+            .remaining()
+            .is_zero()
+            .then(|| merge::hold(round).or_else(delay));
+        explanation.waits_for.push(match why.flatten() {
+            Some(why) => format!("a merge: {candidate}, but {why}"),
+            None => format!("a merge: {candidate}"),
+        });
+    }
+}
+
+/// Adds the rule for merges, those in progress, and the reasons for which other boundaries stay.
+fn add_merge_policy(round: &Round<'_>, explanation: &mut Explanation) {
+    for discrepancy in round.found {
+        if matches!(discrepancy, Discrepancy::Merging { .. }) {
+            explanation.waits_for.push(with_age(round, discrepancy));
+        }
+    }
+    add_merges(round, |_| true, explanation);
+    let policy = round.desired.scaling();
+    let records = round.desired.shards();
+    let automatic = records
+        .filter(|(_, it)| it.has_automatic_boundary())
+        .count();
+    if !policy.merges {
+        if automatic > 0 {
+            let line = "to merge shards that are small and idle, `catena scaling set --merges on`";
+            explanation.to_do.push(line.to_owned());
+        }
+        return;
+    }
+    let mut state = format!(
+        "; neighbors are merged if they hold at most {} together, and each has had at most {} \
+         requests/s for {} min, or one is empty",
+        Size(quiet::small_bytes_max(policy)),
+        quiet::idle_requests_per_s_max(policy),
+        quiet::IDLE_MERGE_AFTER.as_secs() / 60
+    );
+    let kept = round.observed.scaling().quiet.kept;
+    let chosen = round.config.chains.len().saturating_sub(automatic + 1);
+    let counts = [
+        (chosen, "chosen by an operator or of unknown origin"),
+        (kept.large, "with too much data"),
+        (kept.busy, "with too many requests"),
+        (kept.unmeasured, "without current measurements"),
+    ];
+    let counts = counts.iter().filter(|(count, _)| *count > 0);
+    let counts = Vec::from_iter(counts.map(|(count, why)| format!("{count} {why}")));
+    if !counts.is_empty() {
+        state = format!("{state}; boundaries that stay: {}", counts.join(", "));
+    }
+    explanation.state += &state;
 }
 
 /// Adds the splits and moves in progress and the next step of placement, which come before any

@@ -11,15 +11,25 @@ use crate::runtime::clock;
 use crate::state::{MasterState, SCALING, ScalingPolicy};
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
+/// The maximum number of upcoming merges in a response.
+const MERGES_MAX: usize = 16;
 
 pub(super) fn view(state: &MasterState, observed: &Observed, now: Mono) -> wire::ScalingStatus {
     let findings = control::scaling_findings(state, observed, now);
+    let candidates = observed.scaling().quiet.candidates.iter();
+    let merges = candidates.take(MERGES_MAX).map(|it| wire::UpcomingMerge {
+        left_shard_id: it.left.get(),
+        right_shard_id: it.right.get(),
+        kind: it.reason.kind().to_owned(),
+        detail: it.to_string(),
+    });
     wire::ScalingStatus {
         policy: Some(policy(state.scaling())),
         paused: state.is_paused(SCALING),
         findings: findings.iter().map(|it| finding(state, it)).collect(),
         splits_last_hour: control::automatic_splits(state, HOUR, clock::wall()) as u64,
-        ..Default::default()
+        merges_last_hour: control::automatic_merges(state, HOUR, clock::wall()) as u64,
+        upcoming_merges: merges.collect(),
     }
 }
 
@@ -47,9 +57,12 @@ fn finding(state: &MasterState, finding: &Finding) -> wire::ScalingFinding {
                 | Obstacle::KeepTogether(key)
                 | Obstacle::SpanningBatches(key),
             ) => key.clone(),
-            Err(Obstacle::SequentialKeys | Obstacle::NoSamples | Obstacle::SingleShardBatches) => {
-                Bytes::new()
-            }
+            Err(
+                Obstacle::SequentialKeys
+                | Obstacle::NoSamples
+                | Obstacle::SingleShardBatches
+                | Obstacle::Regression,
+            ) => Bytes::new(),
         },
         spanning_percent: finding.spanning_percent,
         detail: finding.to_string(),

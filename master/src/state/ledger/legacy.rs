@@ -1,10 +1,37 @@
-//! The migration from the state of catena 0.4 and earlier, which has no ledger: its facts exist only
-//! as the texts of events. Nothing else may parse an event.
+//! The migration from the state of catena 0.4 and earlier, which has no ledger: its facts exist
+//! only as the texts of events. Nothing else may parse an event.
 
 use catena_proto::ids::{NodeId, ShardId};
 
 use super::{Fact, Ledger};
-use crate::state::Event;
+use crate::state::{Controller, Event, Origin};
+
+/// The cause of the creation of a cluster that gets automatic merges once it reaches level 5. Such
+/// a cluster starts at level 4, where only a cause is stored alike by the masters of catena 0.4.
+pub(crate) const CREATED_WITH_MERGES: &str =
+    "the masters were started with --bootstrap, for automatic splits and merges";
+
+/// Returns true if the first of `events` has the cause [`CREATED_WITH_MERGES`].
+pub(in crate::state) fn was_created_with_merges<'a>(
+    mut events: impl Iterator<Item = &'a Event>,
+) -> bool {
+    (events.next()).is_some_and(|event| event.cause == CREATED_WITH_MERGES)
+}
+
+/// Returns the shards that the scaling controller has split off, each with the reason.
+pub(in crate::state) fn automatic_splits<'a>(
+    events: impl Iterator<Item = &'a Event>,
+) -> Vec<(ShardId, Origin)> {
+    let splits = events.filter(|it| it.action == "split" && it.by == Controller::Scaling);
+    // A cause has the form `shard 1 is hot (…) (shard 2 takes the keys from …)`.
+    let parsed = splits.filter_map(|event| {
+        let (reason, rest) = event.cause.split_once(" (shard ")?;
+        let child = ShardId::new(rest.split(' ').next()?.parse().ok()?);
+        let is_hot = reason.contains(" is hot ");
+        Some((child, if is_hot { Origin::Load } else { Origin::Size }))
+    });
+    parsed.collect()
+}
 
 /// Returns the ledger that the commands behind `events` would have written.
 pub(super) fn from_events<'a>(events: impl Iterator<Item = &'a Event>) -> Ledger {

@@ -1,4 +1,4 @@
-//! The policy of automatic splitting: its switch and its thresholds.
+//! The policy of automatic splits and merges: its switches and its thresholds.
 //!
 //! The switch is separate from the controller's pause. A split can make an older client's batch
 //! fail, so neither an upgrade nor `catena controller resume` may turn splitting on.
@@ -126,6 +126,9 @@ impl MasterState {
         change: &ScalingChange,
     ) -> Result<Applied, Refused> {
         self.check_scaling_level()?;
+        if change.merges.is_some() {
+            self.check_automatic_merges_level()?;
+        }
         let held = self.scaling;
         // Older masters must reach the same state, and cannot tell this rate from the default.
         let may_choose = self.created_config().level >= Level::RELEASE_0_5;
@@ -156,9 +159,14 @@ impl MasterState {
         };
         self.scaling = next;
         let applied = self.publish_split_policy();
+        let merges = match (held.merges, next.merges) {
+            (_, true) => "; merges on",
+            (true, false) => "; merges off",
+            (false, false) => "",
+        };
         let annotated = command.with_cause(&format!(
             "{} (largest shard {bytes} bytes; hot from {requests} requests/s and {excess} % above \
-             average)",
+             average{merges})",
             command.cause
         ));
         self.log(&annotated, action, SCALING);

@@ -24,6 +24,7 @@ impl World {
     pub(super) fn add_load(&mut self, node: NodeId, report: &mut Report) {
         let config = self.state.config().expect("created");
         report.load = self.traffic.report(config, node, self.now);
+        report.figures = self.traffic.stats(config, (node, &report.load), self.now);
         self.delay_transfers(node, &mut report.replicas);
     }
 
@@ -66,7 +67,7 @@ impl World {
                 chain.shard,
                 printable(&chain.range.start),
                 members.join(","),
-                self.traffic.bytes_of(chain) >> 20
+                self.traffic.bytes_of(chain, self.now) >> 20
             );
         }
         let throughput = self.throughput();
