@@ -40,7 +40,16 @@ const DIRECTORIES: [(&str, usize); 6] = [
 ];
 /// Variants that no fixture has, as `Enum::Variant`. A master of 0.4 cannot read a new one, so it is
 /// proposed only at a later level and has a line in `catena_proto::level::LEVELS`.
-const ADDED_LATER: &[&str] = &["Change::PenalizeNode"];
+const ADDED_LATER: &[&str] = &[
+    "Change::PenalizeNode",
+    "Change::MergeShards",
+    "Change::WithdrawMerge",
+    "Change::PlanMerge",
+    "Change::CancelMerge",
+    "Change::CompleteMerge",
+    "Change::AdoptMerges",
+    "Change::Scale",
+];
 
 /// Returns the state that the release had when it closed the directory.
 fn recorded_state(name: &str) -> Value {

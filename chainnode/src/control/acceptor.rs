@@ -205,11 +205,20 @@ pub fn respond(
 }
 
 /// Replaces a chain of `config` with a replica's own config, if that is newer. A chain that
-/// `config` lacks is the child of a split, and may overlap its parent afterwards.
+/// `config` lacks is the child of a split, and may overlap its parent afterwards, unless `config`
+/// has retired its shard.
 pub fn take_newer_chain(config: &mut ClusterConfig, chain: &ChainConfig) {
     match config.chains.get(&chain.shard) {
         Some(held) if held.epoch >= chain.epoch => return,
         Some(_) => {}
+        None if config.retired.contains_key(&chain.shard) => {
+            // Only a recovery that has listed the shard again gives it a newer config than its
+            // heir.
+            if config.chains.values().any(|heir| heir.supersedes(chain)) {
+                return;
+            }
+            config.retired.remove(&chain.shard);
+        }
         None => {
             // Every shard that starts between a parent and its child is younger than the child.
             let older = config.chains.values().filter(|it| it.shard < chain.shard);

@@ -113,7 +113,7 @@ pub const NODES_ARRIVE_WITHIN: Duration = Duration::from_secs(10);
 /// nodes.
 pub const SPLITS_PER_MINUTE_MIN: usize = 4;
 /// The windows of the budget of automatic splits, each with its multiple of the limit per minute.
-/// Shards are never merged, so a wandering hot spot must not use the limit of every minute.
+/// Merges are slow to follow, so a wandering hot spot must not use the limit of every minute.
 pub const SPLIT_BUDGETS: [(Duration, usize); 2] = [
     (Duration::from_secs(60), 1),
     (Duration::from_secs(60 * 60), 10),
@@ -169,6 +169,19 @@ pub const DELETIONS_PER_FRAME_MAX: usize = 16;
 /// The time after which a pending split raises an alarm. A split takes milliseconds, or as long as
 /// the exclusion of a member, which may have to wait for an earlier one.
 pub const SPLIT_ALARM_AFTER: Duration = Duration::from_secs(20);
+/// The time after which the plan of a merge is interrupted. A merge takes milliseconds, and the
+/// right head waits twice for its open transactions within this time.
+pub(crate) const MERGE_SEALED_WITHIN: Duration = Duration::from_secs(5);
+/// The wait after the first canceled plan of a merge, in which the chains can change. It doubles
+/// with each further one.
+pub(crate) const MERGE_RETRY_AFTER: Duration = Duration::from_secs(1);
+/// The number of canceled plans after which a merge is given up.
+pub(crate) const MERGE_PLANS_MAX: u32 = 5;
+/// The time after which a merge is given up that can neither be planned nor move a member. Until
+/// then, its shards are not split or rebalanced.
+pub(crate) const MERGE_WAIT_MAX: Duration = Duration::from_secs(5 * 60);
+/// The time after which a merge is given up although its members keep moving.
+pub(crate) const MERGE_ALIGNED_WITHIN: Duration = Duration::from_secs(24 * 60 * 60);
 /// The time for which the head of a new shard must lack data after it has committed the split,
 /// before it is removed. It spans two reports, since one may fall between the commit and the fork.
 pub const UNFORKED_EXCLUDED_AFTER: Duration = Duration::from_secs(3);

@@ -3,7 +3,7 @@
 //! Everything here is pure, and time is an argument. [`Observed`] records what nodes report,
 //! [`compare`] lists the discrepancies, and [`act`] turns them into commands within budgets. Three
 //! controllers act, and each can be paused: `membership` keeps chains at their desired length,
-//! `placement` drains nodes and balances load, and `scaling` splits shards.
+//! `placement` drains nodes and balances load, and `scaling` splits and merges shards.
 //!
 //! Safety comes before liveness. Rules M1 to M3 are checked again when a command is applied, and a
 //! doubtful case raises a hold for operators instead of excluding a node.
@@ -14,6 +14,7 @@ mod discrepancy;
 mod forecast;
 pub mod limits;
 mod membership;
+mod merge;
 mod observe;
 mod placement;
 mod reconcile;
@@ -24,9 +25,10 @@ mod split;
 mod upgrade;
 mod why;
 
+pub(crate) use self::discrepancy::Size;
 pub use self::discrepancy::{
-    AbsenceReason, BalanceStep, Discrepancy, DropReason, Measure, RebalanceStep, SlowComponent,
-    SplitReason,
+    AbsenceReason, BalanceStep, Discrepancy, DropReason, Measure, MergeStage, RebalanceStep,
+    SlowComponent, SplitReason,
 };
 pub use self::forecast::{Forecast, forecast};
 pub use self::membership::MEMBERSHIP;
@@ -34,6 +36,7 @@ pub use self::membership::deletion::{deletions, lacks_replica};
 pub use self::membership::evidence::removal_evidence;
 pub(crate) use self::membership::recovery;
 pub use self::membership::register::registrations;
+pub(crate) use self::merge::{Pair, merging_member};
 pub use self::observe::probes::ProbeOutcome;
 pub use self::observe::{
     DiscrepancyAges, HeldConfigs, Observed, ObservedNode, PushRefusal, ReceivedReport, Subscription,
@@ -43,7 +46,7 @@ pub use self::reconcile::{act, compare};
 pub use self::restore::nodes_to_query;
 pub use self::round::Action;
 pub use self::scaling::{Finding, Obstacle, automatic_splits, scaling_findings};
-pub(crate) use self::scaling::{cheaper_cut, spanning_percent};
+pub(crate) use self::scaling::{automatic_merges, cheaper_cut, spanning_percent};
 pub use self::split::check_split;
 pub use self::upgrade::{raise_level, raise_level_without_nodes};
 pub(crate) use self::why::blocked_chains;

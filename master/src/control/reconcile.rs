@@ -5,6 +5,7 @@ use catena_proto::time::Mono;
 
 use super::discrepancy::Discrepancy;
 use super::membership::{self, MEMBERSHIP};
+use super::merge;
 use super::observe::{DiscrepancyAges, Observed, slow};
 use super::placement::load::LoadModel;
 use super::placement::{self, PLACEMENT};
@@ -24,6 +25,7 @@ pub fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> Vec<Dis
         return restore::compare(config, observed, now);
     }
     let mut found = membership::compare(desired, config, observed, now);
+    merge::compare(desired, observed, now, &mut found);
     found.extend(slow::compare(config, observed, now));
     if let Some(model) = LoadModel::of(desired, observed, now) {
         found.extend(placement::compare(&model));
@@ -56,9 +58,11 @@ pub fn act(
         return round.into_actions();
     }
     membership::sync::run(&mut round);
+    let interrupted = merge::run(&mut round);
     if !desired.is_paused(MEMBERSHIP) {
         membership::run(&mut round);
     }
+    merge::interrupt(&mut round, interrupted);
     membership::raise_alarms(&mut round);
     round.propose_alarms();
     if !desired.is_paused(PLACEMENT) {

@@ -205,12 +205,13 @@ impl<'a> Round<'a> {
     }
 
     /// Proposes a reconfiguration at the chain's current epoch, unless the shard has one in this
-    /// round.
+    /// round, or its pending merge forbids it (J1).
     pub(super) fn reconfigure(&mut self, shard: ShardId, cause: String, step: ChainStep) {
         let Some(chain) = self.config.chains.get(&shard) else {
             return;
         };
-        if self.changed.insert(shard) {
+        let is_allowed = self.desired.check_merge_allows(shard, Some(&step)).is_ok();
+        if is_allowed && self.changed.insert(shard) {
             let change = Change::ReconfigureChain {
                 shard,
                 expected_epoch: chain.epoch,

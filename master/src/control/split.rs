@@ -3,6 +3,7 @@
 //! The child of a pending split has no data on a member until that member commits the parent's
 //! split record. This is not a failure for as long as the parent can commit.
 
+use catena_proto::config::{ChainConfig, ConfigPosition};
 use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::time::Mono;
 
@@ -14,7 +15,7 @@ use super::round::Round;
 use crate::state::{MasterState, PendingSplit};
 
 /// Checks that `shard` may be split now: the state allows it, and every member reports that it is
-/// in sync with the current config in effect.
+/// in sync with the current config in effect, and has finished earlier splits and merges.
 ///
 /// # Errors
 /// A message for operators with the precondition and the remedy.
@@ -31,29 +32,42 @@ pub fn check_split(
     else {
         return Ok(());
     };
-    for member in &chain.members {
+    let unready = unready_member(observed, chain, Some(config.position), now);
+    unready.map_or(Ok(()), |(node, obstacle)| {
+        Err(format!(
+            "P1 forbids it for now: node {node} of shard {shard} {obstacle}; see `catena why \
+             chain/{shard}`, and retry"
+        ))
+    })
+}
+
+/// Returns a member whose report forbids a change of the chain's range, with text that follows
+/// "node 3". With a `position`, every member must have that config in effect.
+pub(super) fn unready_member(
+    observed: &Observed,
+    chain: &ChainConfig,
+    position: Option<ConfigPosition>,
+    now: Mono,
+) -> Option<(NodeId, &'static str)> {
+    chain.members.iter().find_map(|member| {
         let seen = observed.node(member.node);
         let seen = seen.filter(|seen| seen.is_reporting(now) && seen.disk == member.disk);
-        let replica = seen.and_then(|seen| seen.replica(shard));
-        let obstacle = match seen {
-            None => "does not report",
-            Some(seen) if seen.is_leaving() => "is shutting down",
-            Some(seen) if seen.is_full() => "has a full disk",
-            Some(seen) if seen.effective < config.position => {
+        let replica = seen.and_then(|seen| seen.replica(chain.shard));
+        let replica = replica.filter(|it| it.epoch == chain.epoch && it.in_sync);
+        let obstacle = match (seen, replica) {
+            (None, _) => "does not report",
+            (Some(seen), _) if seen.is_leaving() => "is shutting down",
+            (Some(seen), _) if seen.is_full() => "has a full disk",
+            (Some(seen), _) if Some(seen.effective) < position => {
                 "does not have the current config in effect"
             }
-            _ if replica.is_none_or(|it| it.epoch != chain.epoch || !it.in_sync) => {
-                "is not in sync"
-            }
-            _ => continue,
+            (_, None) => "is not in sync",
+            (_, Some(it)) if it.is_merging => "has not flushed its last merge yet",
+            (_, Some(it)) if it.data_range.is_some() => "has not completed its last split yet",
+            _ => return None,
         };
-        return Err(format!(
-            "P1 forbids it for now: node {} of shard {shard} {obstacle}; see `catena why \
-             chain/{shard}`, and retry",
-            member.node
-        ));
-    }
-    Ok(())
+        Some((member.node, obstacle))
+    })
 }
 
 /// Returns the pending split whose child is `shard`.

@@ -11,7 +11,7 @@ use catena_proto::time::Mono;
 use super::push_order::Priority;
 use super::{Leader, Mutant, Sent, Transport};
 use crate::control;
-use crate::leader::push_tracker::{DuePush, catch_up_delta, full_delta};
+use crate::leader::push_tracker::{DuePush, catch_up_delta, repeated_delta};
 use crate::state::{MasterState, WallMs};
 
 /// A subscription without other frames gets a heartbeat in the first step after this time.
@@ -44,7 +44,7 @@ impl Leader {
                     catch_up_delta(state, held)
                         .map_or(MasterFrame::ReadSnapshot(newest), MasterFrame::Push)
                 }),
-                DuePush::Anew(held) => &MasterFrame::Push(full_delta(config, held)),
+                DuePush::Anew(held) => &MasterFrame::Push(repeated_delta(state, config, held)),
             };
             // `ReadSnapshot` ends the subscription. It waits for the first report, or a node that
             // never catches up would never be seen to be stale.

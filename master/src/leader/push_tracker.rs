@@ -162,6 +162,10 @@ pub fn is_large_config(config: &ClusterConfig) -> bool {
 #[must_use]
 pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
     let chains = config.chains.values().cloned().map(DeltaItem::Chain);
+    let retired = config.retired.iter();
+    let retired = retired.map(|(shard, it)| DeltaItem::Retired(*shard, Some(it.clone())));
+    let merges = config.merges.iter();
+    let merges = merges.map(|(right, plan)| DeltaItem::Merge(*right, Some(plan.clone())));
     let nodes = config.nodes.values().cloned().map(DeltaItem::Node);
     let parents = config.parents.iter();
     let parents = parents.map(|(&child, &parent)| DeltaItem::Parent { child, parent });
@@ -182,7 +186,9 @@ pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
         base,
         to: config.position,
         items: nodes
+            .chain(retired)
             .chain(chains)
+            .chain(merges)
             .chain(parents)
             .chain(learners)
             .chain(rest)
@@ -191,6 +197,25 @@ pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
             .chain(forced_thaw.map(DeltaItem::ForcedThaw))
             .collect(),
     }
+}
+
+/// Like [`full_delta`], preceded by the plans and shards that the config has dropped since `base`.
+/// A node that kept them could exceed the limit on retired shards.
+pub(super) fn repeated_delta(
+    state: &MasterState,
+    config: &ClusterConfig,
+    base: ConfigPosition,
+) -> Delta {
+    let mut delta = full_delta(config, base);
+    let missed = state.delta_since(base).into_iter().flat_map(|it| it.items);
+    let is_removal = |item: &DeltaItem| {
+        matches!(
+            item,
+            DeltaItem::Merge(_, None) | DeltaItem::Retired(_, None)
+        )
+    };
+    delta.items.splice(..0, missed.filter(is_removal));
+    delta
 }
 
 #[cfg(test)]

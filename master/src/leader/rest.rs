@@ -122,7 +122,8 @@ pub(super) fn is_routine(seen: &ObservedNode, report: &Report, now: Mono) -> boo
     let replica = |replica: &ReplicaReport| {
         let place = (replica.shard, replica.epoch, replica.joined_epoch);
         let sync = (replica.synced, replica.in_sync, replica.copying);
-        (place, replica.standing, sync, replica.fenced)
+        let flags = (replica.fenced, replica.is_merging);
+        (place, replica.standing, sync, flags)
     };
     let alarms = last.alarms.iter().map(|(name, _)| name);
     node(last) == node(report)

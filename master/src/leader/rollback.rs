@@ -60,7 +60,10 @@ impl Rollback {
         let mut verdict = Verdict::Current;
         // The config's map is too slow for a lookup per replica.
         let chains = config.chains.values();
-        let epochs = chains.map(|chain| (chain.shard, chain.epoch)).collect();
+        let mut epochs: BTreeMap<_, _> = chains.map(|chain| (chain.shard, chain.epoch)).collect();
+        // J3: nodes derive the merged configs of a pending merge themselves.
+        let merged = (config.merges.keys()).filter_map(|right| input.state.merged_chain(*right));
+        epochs.extend(merged.map(|chain| (chain.shard, chain.epoch)));
         for (node, seen) in observed.nodes().filter(|(_, seen)| seen.is_connected()) {
             let Some(evidence) = evidence(config, &epochs, node, seen) else {
                 continue;

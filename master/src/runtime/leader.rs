@@ -19,7 +19,7 @@ use tonic::Status;
 use super::audit::Operator;
 use super::context::MasterContext;
 use super::inbox::LeaderEvent;
-use super::plan::{ChangeRequest, HasPosition, PendingRequest, Plan, chains, nodes, split};
+use super::plan::{ChangeRequest, HasPosition, PendingRequest, Plan, chains, merge, nodes, split};
 use super::relay::leader::Relays;
 use super::subscriptions::push_limiter;
 use super::subscriptions::streams::{self, Streams};
@@ -367,6 +367,13 @@ impl TermState {
                 let dry_run = body.dry_run;
                 self.respond(request, plan, dry_run)
                     .map(ChangeRequest::Node)
+            }
+            ChangeRequest::Merge(request) => {
+                let body = &request.request;
+                let plan = merge::plan(&state, self.leader.observed(), body, now, at);
+                let dry_run = body.dry_run;
+                self.respond(request, plan, dry_run)
+                    .map(ChangeRequest::Merge)
             }
             ChangeRequest::Split(request) => {
                 let (body, observed) = (&request.request, self.leader.observed());

@@ -10,10 +10,12 @@ use std::time::Duration;
 use catena_proto::access::{AccessChange, AccessTable};
 use catena_proto::config::{ChainConfig, ConfigPosition, Delta, MasterInfo, NodeInfo, Settings};
 use catena_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, SettingsVersion, ShardId};
+use catena_proto::internal::merge::RetiredShard;
 use catena_proto::level::Level;
 use serde::{Deserialize, Serialize};
 
 use super::rollout::RolloutStep;
+use super::shards::boundary::ScalingStep;
 use super::shards::placement::DesiredNodeState;
 use super::shards::scaling::ScalingChange;
 
@@ -36,8 +38,8 @@ pub enum Controller {
     Rollout,
     /// An operator, through the admin API.
     Operator,
-    /// The system itself: node registration, cluster creation, graceful shutdown of a node, and the
-    /// leader's bookkeeping.
+    /// The system itself: node registration, cluster creation, graceful shutdown of a node, the
+    /// steps of a merge, and the leader's bookkeeping.
     System,
     /// The scaling controller. It acts only at level 3.
     Scaling,
@@ -347,6 +349,51 @@ pub enum Change {
         /// The node, which was too slow as a member, or made no progress as a learner.
         node: NodeId,
     },
+    /// Requests that a shard take over the keys of its right neighbor. The control loop then aligns
+    /// their members and plans the merge. Refused below level 5.
+    MergeShards {
+        /// The shard that continues.
+        left: ShardId,
+        /// The shard that ends.
+        right: ShardId,
+    },
+    /// Withdraws the request to merge a shard. A pending plan still ends by J7 or J8.
+    WithdrawMerge {
+        /// Either shard of the merge.
+        shard: ShardId,
+    },
+    /// Publishes the plan of a requested merge (J1). Every member must have reported that it is in
+    /// sync in both epochs, with no unfinished split or merge.
+    PlanMerge {
+        /// The shard that continues.
+        left: ShardId,
+        /// Its expected epoch.
+        left_epoch: Epoch,
+        /// The shard that ends.
+        right: ShardId,
+        /// Its expected epoch.
+        right_epoch: Epoch,
+    },
+    /// Ends a plan without a merge, and moves the right chain above its epochs (J7). The request
+    /// stays unless it was withdrawn.
+    CancelMerge {
+        /// The shard that would have ended.
+        right: ShardId,
+        /// Its epoch, in which every member has reported that it is in sync and has no seal.
+        epoch: Epoch,
+    },
+    /// Publishes the merged config of a plan, and retires the right shard (J8).
+    CompleteMerge {
+        /// The shard that ends.
+        right: ShardId,
+        /// The epoch of the merged config that a node has reported.
+        reported: Epoch,
+    },
+    /// Retires the shards of merges that nodes know of and a restored state does not. Only a
+    /// cluster that has reached level 5 has any, so this raises the state to that level.
+    AdoptMerges(Vec<(ShardId, RetiredShard)>),
+    /// A split, a merge or a verdict of the scaling controller. Refused below level 5.
+    Scale(ScalingStep),
 }
 
 /// One reconfiguration of a chain (M1).

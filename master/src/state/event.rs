@@ -38,9 +38,10 @@ pub struct Event {
     ///   `reissue`, `recover`, `add-learner`, `drop-learner`, `want-member`, `unwant-member`,
     ///   `move-member`, `keep-member`, `order`, `order-over`;
     /// - splits: `split`, `split-done`, `add-keep-together`, `remove-keep-together`;
+    /// - merges: `want-merge`, `withdraw-merge`, `plan-merge`, `cancel-merge`, `merge`;
     /// - settings: `set`, `rollout`, `rollout-wave`, `rollout-pause`, `rollout-resume`,
     ///   `rollout-done`, `rollout-back`, `rollout-abort`;
-    /// - scaling: `enable`, `disable`, `set-thresholds`;
+    /// - scaling: `enable`, `disable`, `set-thresholds`, `split-regression`;
     /// - restore: `restore`, `adopt`, `adopt-access`, `stop-waiting`, `thaw`;
     /// - access: `add-user`, `change-user`, `remove-user`, `add-role`, `change-role`,
     ///   `remove-role`, `revoke-key`, `unrevoke-key`;

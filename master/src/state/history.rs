@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use catena_proto::config::{ConfigPosition, Delta, DeltaItem};
-use catena_proto::ids::ConfigVersion;
+use catena_proto::config::{ChainConfig, ConfigPosition, Delta, DeltaItem};
+use catena_proto::ids::{ConfigVersion, ShardId};
 use catena_proto::shared_map::SharedMap;
 use serde::{Deserialize, Serialize};
 
@@ -127,10 +127,13 @@ impl History {
 /// redundant. They must be added newest first.
 #[derive(Default)]
 struct Merged<'a> {
+    retired: BTreeMap<u64, &'a DeltaItem>,
     chains: BTreeMap<u64, &'a DeltaItem>,
     parents: BTreeMap<u64, &'a DeltaItem>,
     learners: BTreeMap<u64, &'a DeltaItem>,
+    merges: BTreeMap<u64, &'a DeltaItem>,
     nodes: BTreeMap<u64, &'a DeltaItem>,
+    forgotten: BTreeMap<u64, &'a DeltaItem>,
     settings: Option<&'a DeltaItem>,
     masters: Option<&'a DeltaItem>,
     candidate: Option<&'a DeltaItem>,
@@ -141,7 +144,23 @@ struct Merged<'a> {
 
 impl<'a> Merged<'a> {
     fn add(&mut self, item: &'a DeltaItem) {
+        let has_ended = |shard: &ShardId| {
+            self.retired.contains_key(&shard.get()) || self.forgotten.contains_key(&shard.get())
+        };
         match item {
+            DeltaItem::Chain(ChainConfig { shard, .. })
+            | DeltaItem::Learners(shard, _)
+            | DeltaItem::Merge(shard, _)
+            | DeltaItem::Retired(shard, _)
+                if has_ended(shard) =>
+            {
+                return;
+            }
+            // A recovery has listed the shard again since.
+            DeltaItem::Retired(shard, None) if self.chains.contains_key(&shard.get()) => return,
+            DeltaItem::Retired(shard, None) => self.forgotten.entry(shard.get()).or_insert(item),
+            DeltaItem::Retired(shard, Some(_)) => self.retired.entry(shard.get()).or_insert(item),
+            DeltaItem::Merge(right, _) => self.merges.entry(right.get()).or_insert(item),
             DeltaItem::Chain(chain) => self.chains.entry(chain.shard.get()).or_insert(item),
             DeltaItem::Parent { child, .. } => self.parents.entry(child.get()).or_insert(item),
             DeltaItem::Learners(shard, _) => self.learners.entry(shard.get()).or_insert(item),
@@ -156,8 +175,19 @@ impl<'a> Merged<'a> {
         };
     }
 
-    const fn maps(&self) -> [&BTreeMap<u64, &'a DeltaItem>; 4] {
-        [&self.chains, &self.parents, &self.learners, &self.nodes]
+    /// Returns the maps in the order in which their items apply. A shard that is forgotten passes
+    /// its children on to its parent, and makes room for a retired one, which does so for a wider
+    /// chain.
+    const fn maps(&self) -> [&BTreeMap<u64, &'a DeltaItem>; 7] {
+        [
+            &self.parents,
+            &self.forgotten,
+            &self.retired,
+            &self.chains,
+            &self.learners,
+            &self.merges,
+            &self.nodes,
+        ]
     }
 
     /// Returns the items of the kinds that a config has only once.
@@ -174,7 +204,7 @@ impl<'a> Merged<'a> {
         self.maps().map(BTreeMap::len).iter().sum::<usize>() + self.singletons().count()
     }
 
-    /// Returns the items with chains first and settings after them.
+    /// Returns the items with chains before settings.
     fn into_items(self) -> Vec<DeltaItem> {
         let keyed = self.maps().into_iter().flat_map(BTreeMap::values).copied();
         keyed.chain(self.singletons()).cloned().collect()

@@ -8,7 +8,7 @@ use catena_proto::config::{ChainConfig, ClusterConfig, Learner};
 use catena_proto::ids::{NodeId, ShardId};
 
 use super::restore::first_gap;
-use super::{Change, MasterState, ShardRecord};
+use super::{Change, MasterState, Mutant, ShardRecord, first_key};
 
 /// The largest number of chains for which every command is followed by a complete check.
 const CHAINS_SMALL: usize = 256;
@@ -52,9 +52,25 @@ impl MasterState {
         for (shard, record) in &self.shards {
             check_record(config, &config.chains[shard], record);
             self.check_pending_split(*shard);
+            self.check_merge_request(*shard);
         }
+        assert!(
+            self.frozen.is_some()
+                || config
+                    .merges
+                    .keys()
+                    .all(|it| self.wanted_merge(*it).is_some()),
+            "J1: every plan has a request"
+        );
+        assert!(
+            config
+                .retired
+                .keys()
+                .all(|it| !config.chains.contains_key(it)),
+            "J8: a retired shard has no chain"
+        );
         for (child, parent) in &config.parents {
-            let start = |shard| config.chains.get(shard).map(|chain| &chain.range.start);
+            let start = |shard: &ShardId| first_key(config, *shard);
             assert!(
                 parent < child && start(parent).is_some() && start(parent) < start(child),
                 "P1: shard {child} has a higher ID and start key than its parent {parent}"
@@ -120,10 +136,41 @@ impl MasterState {
             );
             check_record(config, chain, record);
             self.check_pending_split(shard);
+            self.check_merge_request(shard);
         }
         for learner in config.learners_of(shard) {
             check_learner(config, learner);
         }
+    }
+
+    fn check_merge_request(&self, shard: ShardId) {
+        let Some((config, request)) = self.config.as_ref().zip(self.merge_request(shard)) else {
+            return;
+        };
+        let (left, right) = (
+            &config.chains[&request.left],
+            &config.chains[&request.right],
+        );
+        assert_eq!(self.check_merge(left.shard, right.shard), Ok(()));
+        for side in [left.shard, right.shard] {
+            assert_eq!(
+                self.merge_request(side),
+                Some(request),
+                "both sides have it"
+            );
+        }
+        let Some(plan) = config.merges.get(&right.shard) else {
+            return assert!(!request.is_withdrawn, "it ends with its plan: {request:?}");
+        };
+        let is_frozen = left.members == plan.merged.members
+            && left.epoch < plan.merged.epoch
+            && config.learners_of(left.shard).is_empty();
+        assert!(
+            (is_frozen || self.has_mutant(Mutant::LeftNotFrozen))
+                && config.learners_of(right.shard).is_empty()
+                && plan.merged_under(right).is_some(),
+            "J1: both chains stay within the plan: {plan:?}, {left:?}, {right:?}"
+        );
     }
 
     fn check_pending_split(&self, shard: ShardId) {
@@ -204,6 +251,10 @@ fn touched(change: &Change) -> Touched<'_> {
         | Change::UnwantMember { shard, .. }
         | Change::MoveMember { shard, .. }
         | Change::SplitShard { shard, .. }
+        | Change::MergeShards { right: shard, .. }
+        | Change::WithdrawMerge { shard }
+        | Change::PlanMerge { right: shard, .. }
+        | Change::CancelMerge { right: shard, .. }
         | Change::MarkSingleShardBatches { shard, .. }
         | Change::OrderChain { shard, .. } => Touched::Shard(shard),
         Change::Note { .. }
@@ -229,6 +280,9 @@ fn touched(change: &Change) -> Touched<'_> {
         | Change::Adopt { .. }
         | Change::AdoptSplits { .. }
         | Change::AdoptForcedThaw(_)
+        | Change::AdoptMerges(_)
+        | Change::Scale(_)
+        | Change::CompleteMerge { .. }
         | Change::Freeze { .. }
         | Change::Thaw { .. } => Touched::All,
     }

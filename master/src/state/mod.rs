@@ -11,8 +11,9 @@
 //! - [`reconfigure`]: the rules for a chain's next config;
 //! - [`placement`]: drains, moves and chain orders;
 //! - `split`, [`keep_together`]: shard splits, and the key prefixes that they do not divide;
+//! - `merge`, `retired`: shard merges, and the shards that they have ended;
 //! - `settings`, [`rollout`]: settings versions and their rollout;
-//! - `scaling`: the policy of automatic splitting;
+//! - `scaling`, `boundary`: the policy of automatic splits and merges, and what they remember;
 //! - `restore`: freezing and thawing a restored state;
 //! - `backed_up`: the state that a restore of keys carries;
 //! - `access`: users, roles and revoked certificates;
@@ -46,9 +47,13 @@ pub mod rollout;
 mod settings;
 mod shards;
 
+pub use self::shards::boundary::ScalingStep;
+pub(crate) use self::shards::boundary::{Boundary, Origin, ScalingMemory};
 pub use self::shards::keep_together::KeepTogether;
+pub(crate) use self::shards::merge::MergeRequest;
 pub use self::shards::placement::{DesiredNodeState, next_to_rejoin};
 pub use self::shards::reconfigure::{StepContext, next_chain_config};
+pub(crate) use self::shards::retired::first_key;
 pub use self::shards::scaling::{SCALING, ScalingChange, ScalingPolicy};
 pub use self::shards::shard::ShardRecord;
 pub use self::shards::split::PendingSplit;
@@ -100,11 +105,13 @@ pub struct MasterState {
     access: access::SharedTable,
     #[serde(default, skip_serializing_if = "KeepTogether::is_default")]
     keep_together: KeepTogether,
-    /// The highest shard ID that masters may have issued before the last restore.
+    /// The highest shard ID that masters may have issued before the last restore, or have retired.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     shard_ids_skipped_to: Option<ShardId>,
     #[serde(default, skip_serializing_if = "ScalingPolicy::is_default")]
     scaling: ScalingPolicy,
+    #[serde(default, skip_serializing_if = "ScalingMemory::is_empty")]
+    scaling_memory: ScalingMemory,
     /// The past failures and removals; `None` below level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     ledger: Option<ledger::Ledger>,
@@ -167,6 +174,8 @@ impl MasterState {
         self.open_ledger();
         let before = self.position();
         let outcome = self.change(command);
+        // The command may have raised the level.
+        self.open_ledger();
         let applied = outcome.unwrap_or_else(Applied::Refused);
         match &applied {
             Applied::Changed(delta) => {
@@ -263,6 +272,19 @@ impl MasterState {
             Change::SplitShard { shard, epoch, key } => {
                 self.split_shard(command, *shard, *epoch, key)
             }
+            Change::MergeShards { left, right } => self.merge_shards(command, *left, *right),
+            Change::WithdrawMerge { shard } => Ok(self.withdraw_merge(command, *shard)),
+            Change::PlanMerge {
+                left,
+                left_epoch,
+                right,
+                right_epoch,
+            } => self.plan_merge(command, (*left, *left_epoch), (*right, *right_epoch)),
+            Change::CancelMerge { right, epoch } => self.cancel_merge(command, *right, *epoch),
+            Change::CompleteMerge { right, reported } => {
+                self.complete_merge(command, *right, *reported)
+            }
+            Change::AdoptMerges(retired) => self.adopt_merges(command, retired),
             Change::AddKeepTogether { pattern } => self.add_keep_together(command, pattern),
             Change::RemoveKeepTogether { pattern } => self.remove_keep_together(command, pattern),
             Change::ForgetNode { node } => self.forget_node(command, *node),
@@ -275,6 +297,7 @@ impl MasterState {
                 self.switch_controller(command, name, *paused)
             }
             Change::SetScaling(change) => self.set_scaling(command, change),
+            Change::Scale(step) => self.step_scaling(command, step),
             Change::MarkSingleShardBatches { shard, at } => {
                 self.record_mut(*shard)?.single_shard_batch_at = *at;
                 Ok(Applied::Kept)
@@ -416,7 +439,7 @@ impl MasterState {
 
     fn chain(&self, shard: ShardId) -> Result<&ChainConfig, Refused> {
         let chain = self.created_config().chains.get(&shard);
-        chain.ok_or(Refused::NoShard(shard))
+        chain.ok_or_else(|| self.no_shard(shard))
     }
 
     /// Applies `items` to the cluster config as its next version, and returns the delta.

@@ -52,5 +52,9 @@ catena_proto::named! {
         BlockedChainBudgeted = "blocked-chain-budgeted",
         /// A learner that makes no progress is never replaced.
         StuckLearnerStays = "stuck-learner-stays",
+        /// J7: a plan is canceled once its epoch has ended, whatever the members report.
+        MergeCanceledEarly = "merge-canceled-early",
+        /// J1: the left chain of a pending merge is reconfigured like any other.
+        LeftNotFrozen = "left-not-frozen",
     }
 }

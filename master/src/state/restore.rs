@@ -20,7 +20,9 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{Applied, Command, Controller, Refused, WallMs};
 use super::history::History;
-use super::{Change, CreationPlan, MasterState, Mutant, PendingSplit, ShardRecord};
+use super::{
+    ChainStep, Change, CreationPlan, MasterState, Mutant, PendingSplit, ShardRecord, first_key,
+};
 
 /// The number of epochs that each chain skips at a thaw. It exceeds what the old masters could have
 /// issued after the last config that the chain's members received.
@@ -76,7 +78,7 @@ impl MasterState {
     }
 
     /// Freezes the state, moves it to a new generation, and drops what may be outdated: learners,
-    /// sync status, moves, the delta history and a rollout in progress.
+    /// sync status, moves, merge requests, the delta history and a rollout in progress.
     fn begin_restore(&mut self, command: &Command) {
         let Some(config) = self.config.as_mut().map(Arc::make_mut) else {
             return;
@@ -162,6 +164,7 @@ impl MasterState {
                 | Change::Adopt { .. }
                 | Change::AdoptSplits { .. }
                 | Change::AdoptForcedThaw(_)
+                | Change::AdoptMerges(_)
                 | Change::Thaw { .. }
                 | Change::StopWaiting
                 | Change::AdoptAccess(_)
@@ -193,10 +196,12 @@ impl MasterState {
         nodes: &[NodeInfo],
         parents: &[(ShardId, ShardId)],
     ) -> Result<Applied, Refused> {
-        // P9: an operator's recovery adopts the splits that a forced thaw has lost.
+        // P9: an operator's recovery adopts the splits that a forced thaw has lost, and undoes the
+        // merges that its node has missed. The right shard of a merge need not have a parent.
+        let level = self.created_config().level;
         let is_recovery = command.by == Controller::Operator
-            && !parents.is_empty()
-            && self.created_config().level >= Level::RELEASE_0_4;
+            && ((!parents.is_empty() && level >= Level::RELEASE_0_4)
+                || (chains.len() > 1 && level >= Level::RELEASE_0_5));
         if self.frozen.is_none() && !is_recovery {
             return Err(Refused::Invalid(
                 "only a restored state can adopt configs from nodes".to_owned(),
@@ -217,6 +222,9 @@ impl MasterState {
         if chains.is_empty() && nodes.is_empty() && splits.is_empty() {
             return Ok(Applied::Kept);
         }
+        for chain in &chains {
+            self.check_adoption_voids_merge(chain)?;
+        }
         let annotated = command.with_cause(&format!(
             "{} ({} chains, {} nodes)",
             command.cause,
@@ -226,7 +234,7 @@ impl MasterState {
         let new_shards: Vec<_> = chains.iter().map(|chain| chain.shard).collect();
         // A split proves that the cluster has reached level 3 since the backup.
         let level = Some(Level::RELEASE_0_3).filter(|it| *it > held.level && !splits.is_empty());
-        let items: Vec<DeltaItem> = nodes
+        let mut items: Vec<DeltaItem> = nodes
             .into_iter()
             .map(DeltaItem::Node)
             .chain(chains.into_iter().map(DeltaItem::Chain))
@@ -244,7 +252,7 @@ impl MasterState {
         }
         let whole = trial.check();
         whole.map_err(|error| Refused::Invalid(error.to_string()))?;
-        let start = |shard| trial.chains.get(shard).map(|chain| &chain.range.start);
+        let start = |shard: &ShardId| first_key(&trial, *shard);
         let fits = |(child, parent)| {
             parent < child && start(parent).is_some() && start(parent) < start(child)
         };
@@ -252,6 +260,9 @@ impl MasterState {
             return Err(Refused::Invalid(
                 "a child must have a higher ID and start key than its parent".to_owned(),
             ));
+        }
+        for shard in &new_shards {
+            items.extend(self.void_merge(command, *shard));
         }
         let delta = self.publish(items);
         for shard in new_shards {
@@ -264,6 +275,17 @@ impl MasterState {
         }
         self.log(&annotated, "adopt", "cluster");
         Ok(Applied::Changed(delta))
+    }
+
+    /// J7: checks that a chain which a recovery adopts would end the shard's pending merge.
+    fn check_adoption_voids_merge(&self, chain: &ChainConfig) -> Result<(), Refused> {
+        let node = chain.head().map(|head| head.node);
+        let pending = self.pending_merge(chain.shard);
+        let voids = pending.is_some_and(|(_, plan)| chain.epoch >= plan.epoch_after());
+        let step = node
+            .filter(|_| voids)
+            .map(|node| ChainStep::Recover { node });
+        self.check_merge_allows(chain.shard, step.as_ref())
     }
 
     pub(super) fn adopt_forced_thaw(&mut self, command: &Command, epoch: Epoch) -> Applied {
@@ -320,10 +342,14 @@ impl MasterState {
             false => WallMs::default(),
         };
         let reuses = self.has_mutant(Mutant::EpochsReused);
+        // J7: a merged config, which only an absent node may hold, continues from the higher epoch
+        // of two chains. Both must skip past it.
+        let highest = held.chains.values().map(|chain| chain.epoch).max();
+        let floor = highest.filter(|_| held.level >= Level::RELEASE_0_5);
         let beyond = |chain: &ChainConfig| ChainConfig {
             epoch: match reuses {
                 true => chain.epoch.next(),
-                false => epoch_after_restore(chain.epoch, moment),
+                false => epoch_after_restore(floor.unwrap_or(chain.epoch), moment),
             },
             ..chain.clone()
         };
@@ -334,6 +360,7 @@ impl MasterState {
         let forced = chains.iter().map(|chain| chain.epoch).min();
         let forced = forced.filter(|_| is_forced && held.level >= Level::RELEASE_0_4);
         let items = (chains.into_iter().map(DeltaItem::Chain))
+            .chain(held.merges.keys().map(|it| DeltaItem::Merge(*it, None)))
             .chain([DeltaItem::Settings(settings)])
             .chain(forced.map(DeltaItem::ForcedThaw))
             .collect();

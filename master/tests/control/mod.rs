@@ -5,11 +5,13 @@
 //! diff.
 #![allow(clippy::disallowed_methods, reason = "a test reads its files")]
 
+mod automatic_merges;
 mod growth;
 mod node;
 mod outbox;
 mod properties;
 mod restore;
+mod restore_merges;
 mod restore_splits;
 mod rules;
 mod script;

@@ -163,7 +163,12 @@ impl Node {
     ) -> bool {
         let mut digest: Vec<String> = replicas
             .iter()
-            .map(|r| format!("{} {} {:?} {}", r.shard, r.epoch, r.standing, r.in_sync))
+            .map(|r| {
+                format!(
+                    "{:?}",
+                    (r.shard, r.epoch, r.standing, r.in_sync, r.is_merging)
+                )
+            })
             .collect();
         let link = |l: &LinkReport| format!("{} {} {}", l.fellow, l.alive, l.is_lost(LINK_SILENCE));
         digest.extend(links.iter().map(link));

@@ -258,6 +258,42 @@ proptest! {
     }
 }
 
+proptest! {
+    #![proptest_config(ProptestConfig { cases: catena_testkit::require::sample(18), ..ProptestConfig::default() })]
+
+    /// The faults hit while the chains are aligned, or while the head waits for a transaction.
+    #[test]
+    fn merges_end_and_the_chains_heal(
+        are_alike: bool,
+        before_seal in prop::collection::vec(fault(4), 0..3),
+        later in prop::collection::vec(fault(4), 1..6),
+    ) {
+        let [left, right] = [1, 2].map(ShardId::new);
+        let shards = if are_alike { 1 } else { 2 };
+        let mut world = World::at_level(&[1, 2, 3, 4], 3, shards, Level::NEWEST);
+        if are_alike {
+            world.split(left, "m");
+            world.run(1_000);
+        }
+        world.lag(NodeId::new(1), 1);
+        world.propose(Change::MergeShards { left, right });
+        world.run(100);
+        before_seal.iter().for_each(|fault| inject(&mut world, fault));
+        world.lag(NodeId::new(1), 0);
+        later.iter().for_each(|fault| inject(&mut world, fault));
+        world.run(5_000);
+        heal(&mut world);
+        world.run(45_000);
+        let faults = || before_seal.iter().chain(&later);
+        // M3: a chain may have lost every in-sync member.
+        let has_lost_disks = faults().filter(|it| matches!(it, Fault::Start(_, true))).count() > 1;
+        let is_healed = world.state.shards().all(|(_, it)| it.in_sync().len() >= 3);
+        let has_ended = world.state.wanted_merge(left).is_none();
+        let is_ok = has_lost_disks || (is_healed && has_ended);
+        assert!(is_ok, "{}{}", world.transcript, world.status());
+    }
+}
+
 /// An arbitrary, possibly inconsistent observation of one node.
 #[derive(Clone, Debug)]
 struct Observation {

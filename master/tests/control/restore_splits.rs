@@ -38,7 +38,7 @@ fn with_replica(before: &ClusterConfig, after: &ClusterConfig, shard: u64) -> Cl
 }
 
 /// Lets a node return `config`, through the wire format, and runs the loop.
-fn returns(restored: &mut Restored, node: u64, config: &ClusterConfig) {
+pub(crate) fn returns(restored: &mut Restored, node: u64, config: &ClusterConfig) {
     let frame = wire::NodeFrame::from(NodeFrame::Held(Box::new(config.clone())));
     let Ok(NodeFrame::Held(parsed)) = NodeFrame::try_from(frame) else {
         panic!("the masters reject {config:?}");
@@ -49,7 +49,7 @@ fn returns(restored: &mut Restored, node: u64, config: &ClusterConfig) {
 }
 
 /// Lists the shards by ID, each with its range, its parent, and `…` while its split is pending.
-fn layout(state: &MasterState) -> Vec<String> {
+pub(crate) fn layout(state: &MasterState) -> Vec<String> {
     let config = state.config().expect("created");
     let shards = config.chains.values().map(|chain| {
         let (shard, range) = (chain.shard, &chain.range);

@@ -8,7 +8,7 @@ use catena_master::control::{MEMBERSHIP, Observed, PLACEMENT, limits};
 use catena_master::state::{
     ChainStep, Change, Command, Controller, Evidence, MasterState, Removal, SCALING, WallMs,
 };
-use catena_proto::config::ChainConfig;
+use catena_proto::config::{ChainConfig, ClusterConfig};
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::report::{Deletion, RANGE_CEDED, ReplicaReport, Report};
 use catena_proto::time::Mono;
@@ -115,8 +115,8 @@ impl Rules {
         for (at, other, shard) in &self.exclusions {
             let recent = u128::from(wall.0.abs_diff(at.0)) < limits::EXCLUSION_INTERVAL.as_millis();
             let config = state.config().expect("created");
-            let chain = &config.chains[shard];
-            let in_sync = state.shard(*shard).expect("a record").in_sync();
+            let chain = heir(config, *shard);
+            let in_sync = state.shard(chain.shard).expect("a record").in_sync();
             let is_healed = chain.members.len() >= state.replicas_wanted()
                 && chain.members.iter().all(|m| in_sync.contains(&m.node));
             assert!(
@@ -148,6 +148,12 @@ impl Rules {
             "budget: {out} nodes are already out of service, and node {node} would be excluded too"
         );
     }
+}
+
+/// Returns the chain of `shard`, or the one that has its first key since its merge.
+fn heir(config: &ClusterConfig, shard: ShardId) -> &ChainConfig {
+    let merged = || config.chain_of(&config.retired[&shard].start);
+    config.chains.get(&shard).or_else(merged).expect("no gap")
 }
 
 /// Returns the current report of `node`.
@@ -302,7 +308,11 @@ fn assert_justified(
         // S2: a head that lost its data has no predecessor to repair from.
         let is_head = chain.members.first().is_some_and(|m| m.node == node);
         // P5: nor is a member repaired that has ceded keys in a split.
-        let is_final = |r: &ReplicaReport| is_head || r.why == RANGE_CEDED;
+        // J6: nor one whose peers are merging.
+        let mut peers =
+            (chain.members.iter()).filter_map(|m| observed.node(m.node)?.replica(shard));
+        let is_merging = peers.any(|r| r.is_merging);
+        let is_final = |r: &ReplicaReport| is_head || r.why == RANGE_CEDED || is_merging;
         let lost = seen
             .replica(shard)
             .is_some_and(|r| !r.synced && is_final(r));
@@ -396,13 +406,17 @@ pub(crate) fn may_delete(
     Deletion { shard, epoch }: Deletion,
 ) {
     let config = state.config().expect("created");
-    let chain = &config.chains[&shard];
+    let chain = heir(config, shard);
+    // J8: the replica of a retired shard is in no chain, and stays in its last epoch.
+    let is_retired = chain.shard != shard;
+    let (shard, epoch) = (chain.shard, if is_retired { chain.epoch } else { epoch });
     let mut learners = config.learners_of(shard).iter();
     let is_outside = chain.position(node).is_none() && learners.all(|l| l.node != node);
     let in_sync = chain.members.iter().filter(|member| {
         let seen = observed.node(member.node).filter(|s| s.is_reporting(now));
         let replica = seen.and_then(|seen| seen.replica(shard));
-        replica.is_some_and(|replica| replica.epoch == epoch && replica.in_sync)
+        replica
+            .is_some_and(|replica| replica.epoch == epoch && replica.in_sync && !replica.is_merging)
     });
     let needed = chain.members.len().max(state.replicas_wanted());
     assert!(

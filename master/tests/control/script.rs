@@ -22,6 +22,7 @@
 //! | `want S N`, `unwant S N`, `move S FROM TO`, `order S N…` | change a chain |
 //! | `drain N`, `decommission N`, `undrain N`, `forget N` | change a node |
 //! | `split S KEY`, `cede S N`, `recover S N` | split a shard; make a member cede; recover |
+//! | `merge LEFT RIGHT`, `withdraw S` | request a merge; withdraw the request |
 //! | `why TARGET`, `status` | print |
 //!
 //! `script_load` has the commands about data, requests and automatic splitting.
@@ -189,6 +190,13 @@ fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
             node: node(n)?,
         }),
         ["split", s, key] => world.split(ShardId::new(number(s)?), key),
+        ["merge", left, right] => world.propose(Change::MergeShards {
+            left: ShardId::new(number(left)?),
+            right: ShardId::new(number(right)?),
+        }),
+        ["withdraw", s] => world.propose(Change::WithdrawMerge {
+            shard: ShardId::new(number(s)?),
+        }),
         ["cede", s, n] => world.cede(ShardId::new(number(s)?), node(n)?),
         ["recover", s, n] => world.recover(ShardId::new(number(s)?), node(n)?),
         ["level", "newest"] => world.propose(Change::RaiseLevel {

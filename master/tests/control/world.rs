@@ -3,6 +3,7 @@
 
 mod describe;
 mod load;
+mod merges;
 mod network;
 mod slowness;
 mod splits;
@@ -70,6 +71,7 @@ pub(crate) struct World {
     slow_links: BTreeMap<NodeId, u64>,
     rules: Rules,
     forks: splits::Forks,
+    merges: merges::Merges,
     rate: u64,
     printed: u64,
     /// Pushes that the nodes have not handled yet.
@@ -127,6 +129,7 @@ impl World {
             slow_links: BTreeMap::new(),
             rules: Rules::default(),
             forks: splits::Forks::default(),
+            merges: merges::Merges::default(),
             rate: 0,
             printed: 0,
             pushed: BTreeMap::new(),
@@ -369,6 +372,7 @@ impl World {
             self.push(*id);
         }
         self.fork();
+        self.merge();
         for id in &ids {
             self.report(*id);
         }
@@ -459,7 +463,8 @@ impl World {
         }
         node.update_sync(now);
         node.copied_bytes += u64::from(node.copying && !node.is_stuck);
-        let replicas = self.nodes[&id].replicas(commit, |chain| self.works(chain));
+        let mut replicas = self.nodes[&id].replicas(commit, |chain| self.works(chain));
+        self.add_merges(id, &mut replicas);
         let node = self.node(id);
         node.stored.extend(replicas.iter().map(|r| r.shard));
         if !node.is_report_due(now, &replicas, &links, health, !forwarded.is_empty()) {

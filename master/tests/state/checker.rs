@@ -58,6 +58,7 @@ impl CheckedState {
         }
         assert_events_are_logged(&before, &self.state, &command);
         crate::state::split::assert_split_rules(&before, &self.state);
+        crate::state::merge::assert_merge_rules(&before, &self.state, &command);
         for (shard, record) in self.state.shards() {
             let after = chain(&self.state, *shard).expect("a record has a chain");
             if let Some(held) = chain(&before, *shard) {
@@ -168,6 +169,10 @@ fn assert_chain_rules(
     if let Change::Adopt { .. } | Change::AdoptSplits { .. } | Change::Thaw { .. } = &command.change
     {
         assert!(after.epoch > held.epoch, "C1: epochs never go back");
+        return;
+    }
+    if after.epoch > held.epoch.next() {
+        // Only the end of a merge skips epochs, which `assert_merge_rules` checks.
         return;
     }
     assert_eq!(after.epoch, held.epoch.next(), "C1");

@@ -4,7 +4,9 @@
 
 mod access;
 mod checker;
+mod format;
 mod keep_together;
+mod merge;
 mod properties;
 mod replays;
 mod scenarios;

@@ -9,8 +9,7 @@ use catena_master::state::{
     Applied, ChainStep, Change, Controller, DesiredNodeState, Event, Evidence, Refused, Removal,
 };
 use catena_proto::config::{
-    ChainConfig, ChainPhase, ConfigPosition, Delta, DeltaItem, Learner, MasterInfo, Member,
-    NodeInfo, Settings,
+    ChainConfig, ChainPhase, ConfigPosition, MasterInfo, Member, NodeInfo, Settings,
 };
 use catena_proto::ids::{
     ClusterId, ConfigVersion, DiskId, Epoch, Generation, Incarnation, MasterId, NodeId,
@@ -21,7 +20,8 @@ use catena_proto::level::Level;
 
 use crate::state::access;
 use crate::state::checker::{CheckedState, chain};
-use crate::state::split;
+use crate::state::format::{format_delta, list};
+use crate::state::{merge, split};
 
 /// A script interpreter over a checked state.
 pub(crate) struct Script {
@@ -188,6 +188,9 @@ impl Script {
                     .map(|word| number(word).map(NodeId::new))
                     .collect::<Result<_, String>>()?,
             },
+            "merge" | "withdraw" | "plan" | "cancel" | "complete" => {
+                merge::change(&self.checker.state, verb, words)?
+            }
             "split" | "keep" | "unkeep" => split::change(&self.checker.state, verb, words)?,
             "forget" => Change::ForgetNode {
                 node: NodeId::new(number(first)?),
@@ -491,84 +494,12 @@ pub(crate) fn format_refusal(reason: &Refused) -> String {
     }
 }
 
-fn format_delta(delta: &Delta) -> String {
-    let items: Vec<String> = delta.items.iter().map(format_item).collect();
-    format!(
-        "version {} to {}: {}",
-        delta.base.version,
-        delta.to.version,
-        if items.is_empty() {
-            "nothing".to_owned()
-        } else {
-            items.join("; ")
-        }
-    )
-}
-
-fn format_item(item: &DeltaItem) -> String {
-    match item {
-        DeltaItem::Chain(ChainConfig {
-            shard,
-            epoch,
-            phase,
-            members,
-            ..
-        }) => {
-            let members: Vec<String> = members
-                .iter()
-                .map(|m| format!("{}/{}@{}", m.node, m.disk.get(), m.joined_epoch))
-                .collect();
-            let phase = match phase {
-                ChainPhase::Creating => "creating ",
-                ChainPhase::Serving => "",
-            };
-            format!("shard {shard} epoch {epoch} {phase}{}", members.join(" "))
-        }
-        DeltaItem::Node(info) => {
-            format!(
-                "node {} at {} disk {}",
-                info.node,
-                info.addr,
-                info.disk.get()
-            )
-        }
-        DeltaItem::NodeForgotten(node) => format!("node {node} forgotten"),
-        DeltaItem::Learners(shard, learners) => {
-            let nodes: Vec<NodeId> = learners.iter().map(|l: &Learner| l.node).collect();
-            format!("shard {shard} learners [{}]", list(&nodes))
-        }
-        DeltaItem::Settings(settings) => format!("settings, lease {} ms", settings.lease_ms),
-        DeltaItem::Masters(masters) => {
-            let words: Vec<String> = masters
-                .iter()
-                .map(|m| format!("{} at {}", m.master, m.addr))
-                .collect();
-            format!("masters {}", words.join(", "))
-        }
-        DeltaItem::Level(level) => format!("level {level}"),
-        DeltaItem::SplitPolicy(_) => "split policy".to_owned(),
-        DeltaItem::ForcedThaw(epoch) => format!("forced thaw at epoch {epoch}"),
-        DeltaItem::Parent { child, parent } => format!("shard {child} from {parent}"),
-        DeltaItem::Candidate(None) => "nothing rolled out".into(),
-        DeltaItem::Candidate(Some(candidate)) => {
-            let nodes: Vec<NodeId> = candidate.nodes.iter().copied().collect();
-            let lease = candidate.settings.lease_ms;
-            format!("lease {lease} ms for [{}]", list(&nodes))
-        }
-    }
-}
-
 fn values(words: &[&str]) -> Result<BTreeMap<String, u64>, String> {
     let pairs = words.iter().map(|word| {
         let (name, value) = word.split_once('=').ok_or("NAME=VALUE")?;
         Ok((name.to_owned(), number(value)?))
     });
     pairs.collect()
-}
-
-fn list(nodes: &[NodeId]) -> String {
-    let words: Vec<String> = nodes.iter().map(ToString::to_string).collect();
-    words.join(" ")
 }
 
 fn pair(text: &str) -> Result<(ShardId, NodeId), String> {

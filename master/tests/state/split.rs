@@ -50,7 +50,9 @@ pub(crate) fn assert_split_rules(before: &MasterState, after: &MasterState) {
     };
     let in_sync = |shard| after.shard(shard).expect("a record").in_sync();
     for (child, parent) in is.parents.iter().filter(|_| after.frozen().is_none()) {
-        let (upper, lower) = (&is.chains[child], &is.chains[parent]);
+        let Some((upper, lower)) = is.chains.get(child).zip(is.chains.get(parent)) else {
+            continue;
+        };
         if !was.chains.contains_key(child) {
             assert!(was.chains.keys().all(|it| it < child), "the ID is new");
             assert_eq!(before.pending_split(*parent), None, "one split at a time");

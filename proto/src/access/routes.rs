@@ -137,6 +137,7 @@ routes! {
     "/catena.v1.Recovery/FindCommits" Admin;
     "/catena.v1.Recovery/DeliverCommits" Admin;
     "/catena.v1.Shards/SplitShard" Admin;
+    "/catena.v1.Shards/MergeShards" Admin;
     "/catena.v1.Shards/ListKeepTogether" Monitor;
     "/catena.v1.Shards/ChangeKeepTogether" Admin;
     "/catena.v1.Turns/Take" Data;

@@ -68,6 +68,13 @@ impl fmt::Display for Discrepancy {
             Self::Splitting { parent, child } => {
                 write!(f, "shard {child} is being split off from shard {parent}")
             }
+            Self::Merging {
+                left, right, why, ..
+            } => write!(f, "shard {right} is being merged into shard {left}: {why}"),
+            Self::MissedMerge { shard, node } => write!(
+                f,
+                "node {node} lost its replica of shard {shard} during a merge, and must rejoin (J6)"
+            ),
             Self::Short {
                 shard,
                 members,

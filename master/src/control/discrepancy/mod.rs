@@ -1,6 +1,7 @@
 //! The differences between the desired and the observed state.
 
 mod display;
+mod merge;
 mod rebalance;
 mod split;
 
@@ -10,8 +11,9 @@ use bytes::Bytes;
 use catena_proto::config::ConfigPosition;
 use catena_proto::ids::{DiskId, Epoch, NodeId, ShardId};
 
+pub use self::merge::MergeStage;
 pub use self::rebalance::{BalanceStep, Measure, RebalanceStep};
-pub(super) use self::split::Size;
+pub(crate) use self::split::Size;
 pub use self::split::SplitReason;
 
 /// The reason why a node seems dead to the leader.
@@ -161,6 +163,25 @@ pub enum Discrepancy {
         parent: ShardId,
         /// The new shard.
         child: ShardId,
+    },
+    /// A merge is requested and not complete (J1).
+    Merging {
+        /// The shard that continues.
+        left: ShardId,
+        /// The shard that ends.
+        right: ShardId,
+        /// The progress.
+        stage: MergeStage,
+        /// The next step, or the condition that it waits for.
+        why: String,
+    },
+    /// A member has lost its data while its peers are in the middle of a merge. They cannot repair
+    /// it before they have committed that, for which they need it (J6).
+    MissedMerge {
+        /// The shard.
+        shard: ShardId,
+        /// The member.
+        node: NodeId,
     },
     /// A member is much slower than its peers, and every peer that measures it agrees.
     Slow {
@@ -376,6 +397,8 @@ impl Discrepancy {
             Self::HeadUnsynced { .. } => "head-unsynced",
             Self::Ceded { .. } => "ceded",
             Self::Splitting { .. } => "splitting",
+            Self::Merging { .. } => "merging",
+            Self::MissedMerge { .. } => "missed-merge",
             Self::DiskFull { .. } => "disk-full",
             Self::Short { .. } => "short",
             Self::Slow { .. } => "slow",
@@ -422,6 +445,8 @@ impl Discrepancy {
             | Self::HeadUnsynced { shard, .. }
             | Self::Ceded { shard, .. }
             | Self::Splitting { child: shard, .. }
+            | Self::Merging { right: shard, .. }
+            | Self::MissedMerge { shard, .. }
             | Self::Short { shard, .. }
             | Self::SharedZone { shard, .. }
             | Self::MoveStuck { shard, .. }
@@ -447,6 +472,7 @@ impl Discrepancy {
             | Self::SplitDue { .. }
             | Self::Uneven { .. }
             | Self::Splitting { .. }
+            | Self::Merging { .. }
             | Self::NotCommitting { .. }
             | Self::Blocked { .. } => None,
             Self::MoveStuck { to, .. } => Some(*to),
@@ -464,6 +490,7 @@ impl Discrepancy {
             | Self::WrongDisk { node, .. }
             | Self::HeadUnsynced { node, .. }
             | Self::Ceded { node, .. }
+            | Self::MissedMerge { node, .. }
             | Self::CaughtUp { node, .. }
             | Self::UselessLearner { node, .. }
             | Self::RedundantReplica { node, .. }

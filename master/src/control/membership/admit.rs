@@ -8,6 +8,7 @@ use super::candidates::{awaits_return, choose, is_free, may_append};
 use super::learners;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::limits::SPARE_AFTER;
+use crate::control::merge;
 use crate::control::round::Round;
 use crate::state::{ChainStep, Change};
 
@@ -61,7 +62,11 @@ fn wanted(round: &mut Round<'_>, budget: &mut TransferBudget) {
         .flat_map(|(shard, record)| record.wanted().iter().map(|node| (*shard, *node)))
         .collect();
     for (shard, node) in wanted {
-        let cause = format!("an operator requested node {node} as a member of shard {shard}");
+        let by = match round.desired.wanted_merge(shard) {
+            Some(_) => "a merge or an operator",
+            None => "an operator",
+        };
+        let cause = format!("{by} requested node {node} as a member of shard {shard}");
         follow(round, budget, shard, node, cause);
     }
 }
@@ -100,6 +105,7 @@ fn follow(
     };
     if !budget.has_learner(shard)
         && round.desired.pending_split(shard).is_none()
+        && !merge::bars_learners(round, chain)
         && is_free(round, chain, node)
         && budget.allows_learner(node)
         && round.is_healthy(node)
@@ -130,7 +136,9 @@ fn fill(round: &mut Round<'_>, need: Need, budget: &mut TransferBudget) {
         } else {
             Need::Repair
         };
-        let is_busy = budget.has_learner(shard) || round.desired.pending_split(shard).is_some();
+        let is_busy = budget.has_learner(shard)
+            || round.desired.pending_split(shard).is_some()
+            || merge::bars_learners(round, chain);
         if this != need || round.is_changed(shard) || is_busy {
             continue;
         }

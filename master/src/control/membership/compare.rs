@@ -20,7 +20,7 @@ use crate::control::observe::probes::Port;
 use crate::control::observe::reachability::Reachability;
 use crate::control::observe::{Observed, ObservedNode, Subscription};
 use crate::control::round::in_service;
-use crate::control::split;
+use crate::control::{merge, split};
 use crate::state::{MasterState, Mutant, PendingSplit, ShardRecord};
 
 /// Returns the discrepancies of nodes, then of links, then of each chain.
@@ -178,7 +178,11 @@ impl Comparison<'_> {
             };
             let replica = seen.replica(shard);
             found.extend(self.replica(chain, member, seen, replica));
-            if let Some(replica) = replica {
+            // J3: a replica that the merged config has stopped has lost nothing. The report of that
+            // config may come later.
+            let has_ended =
+                |it: &ReplicaReport| it.is_merging && it.standing == ReplicaRole::Outside;
+            if let Some(replica) = replica.filter(|it| !has_ended(it)) {
                 found.extend(self.sync(chain, record, member, (seen, replica)));
                 found.extend(self.beyond_repair(chain, record, member, (seen, replica)));
             }
@@ -196,7 +200,8 @@ impl Comparison<'_> {
     }
 
     /// Detects a member that has lost its data and blocks the in-sync members: a head, which has no
-    /// predecessor to repair from (S2), or a member that has ceded keys in a split (P5).
+    /// predecessor to repair from (S2), or a member that has ceded keys in a split (P5), or whose
+    /// peers are in the middle of a merge (J6).
     fn beyond_repair(
         &self,
         chain: &ChainConfig,
@@ -218,7 +223,11 @@ impl Comparison<'_> {
         if is_head && !split::is_before_fork(self.desired, self.observed, shard, node) {
             return Some(Discrepancy::HeadUnsynced { shard, node });
         }
-        (replica.why == RANGE_CEDED).then_some(Discrepancy::Ceded { shard, node })
+        if replica.why == RANGE_CEDED {
+            return Some(Discrepancy::Ceded { shard, node });
+        }
+        let merging = merge::merging_member(self.observed, chain, self.now);
+        merging.map(|_| Discrepancy::MissedMerge { shard, node })
     }
 
     /// Compares the reported sync status with the recorded one. A report counts only for its epoch,

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use catena_proto::config::{ChainConfig, ChainPhase, Member};
+use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, Member};
 use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::level::Level;
 use catena_proto::report::{
@@ -36,6 +36,10 @@ pub(crate) enum KeepReason {
     Fenced,
     #[error("a split of the chain is pending")]
     Splitting,
+    #[error("a merge of the chain is not finished")]
+    Merging,
+    #[error("a merge has taken its rows, and its log is trimmed with the node's")]
+    Retired,
     #[error("the chain has fewer members than desired")]
     Short,
     #[error("node {0} is not in sync in the newest epoch")]
@@ -55,7 +59,7 @@ pub(crate) fn check(
     (node, replica): (NodeId, &ReplicaReport),
     now: Mono,
 ) -> Result<(), KeepReason> {
-    check_chain(desired, observed, (node, replica), now)?;
+    check_chains(desired, observed, (node, replica), now)?;
     WeakDescendants::of(desired, observed, now).check(observed, node, replica.shard)
 }
 
@@ -69,7 +73,7 @@ impl WeakDescendants {
         let Some(config) = desired.config() else {
             return Self(weak);
         };
-        for child in config.parents.keys() {
+        for child in (config.parents.keys()).filter(|it| config.chains.contains_key(it)) {
             let in_sync = desired
                 .shard(*child)
                 .into_iter()
@@ -97,23 +101,46 @@ impl WeakDescendants {
     }
 }
 
-/// Checks that the chain of a removed replica can do without it.
-fn check_chain(
+/// Checks that the chains with the keys of a removed replica can do without it.
+fn check_chains(
     desired: &MasterState,
     observed: &Observed,
     (node, replica): (NodeId, &ReplicaReport),
     now: Mono,
 ) -> Result<(), KeepReason> {
-    let shard = replica.shard;
-    let (config, record) = desired
-        .config()
-        .zip(desired.shard(shard))
+    let config = desired.config().ok_or(KeepReason::Orphan)?;
+    let check = |chain| check_chain(desired, observed, (config, chain), (node, replica), now);
+    if let Some(chain) = config.chains.get(&replica.shard) {
+        return match chain.epoch == replica.epoch {
+            true => check(chain),
+            false => Err(KeepReason::Behind),
+        };
+    }
+    // J8: the node left the shard before its merge, and later splits may have spread its keys.
+    let retired = config
+        .retired
+        .get(&replica.shard)
         .ok_or(KeepReason::Orphan)?;
-    let chain = config
-        .chains
-        .get(&shard)
-        .filter(|c| c.epoch == replica.epoch);
-    let chain = chain.ok_or(KeepReason::Behind)?;
+    let rows = replica.data_range.as_ref();
+    if replica.last == Seq::ZERO || (rows.is_none() && replica.is_merging) {
+        return Err(KeepReason::Retired);
+    }
+    let mut heirs = config.chains.values().filter(|chain| {
+        chain.range.contains(&retired.start)
+            || rows.is_some_and(|it| it.contains(&chain.range.start))
+    });
+    heirs.try_for_each(check)
+}
+
+fn check_chain(
+    desired: &MasterState,
+    observed: &Observed,
+    (config, chain): (&ClusterConfig, &ChainConfig),
+    (node, replica): (NodeId, &ReplicaReport),
+    now: Mono,
+) -> Result<(), KeepReason> {
+    let shard = chain.shard;
+    let record = desired.shard(shard).ok_or(KeepReason::Orphan)?;
     let is_joining = chain.position(node).is_some()
         || config.learners_of(shard).iter().any(|l| l.node == node)
         || record.wanted().contains(&node)
@@ -162,6 +189,9 @@ fn check_member(
     let replica = seen.replica(chain.shard);
     let replica = replica.filter(|replica| replica.epoch == chain.epoch && replica.in_sync);
     let replica = replica.ok_or(KeepReason::NotInSync(node))?;
+    if replica.is_merging {
+        return Err(KeepReason::Merging);
+    }
     let mut alarms = seen.last.iter().flat_map(|last| &last.report.alarms);
     let is_harmless = |name| is_disk_alarm(name) || is_security_alarm(name) || name == BACKUP_GAP;
     if alarms.any(|(name, _)| !is_harmless(name)) {
@@ -206,7 +236,7 @@ pub(crate) fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> 
             continue;
         }
         let redundant = removed(observed, node)
-            .filter(|replica| check_chain(desired, observed, (node, replica), now).is_ok())
+            .filter(|replica| check_chains(desired, observed, (node, replica), now).is_ok())
             .filter(|replica| weak.check(observed, node, replica.shard).is_ok());
         found.extend(redundant.map(|replica| Discrepancy::RedundantReplica {
             shard: replica.shard,

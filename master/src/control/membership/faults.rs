@@ -29,7 +29,7 @@ use crate::state::Mutant;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FaultKind {
     /// The replica can never serve again: its disk was replaced (C4), it is a head without data
-    /// (S2), or it has ceded keys (P5).
+    /// (S2), it has ceded keys (P5), or it has missed a merge (J6).
     Unrecoverable,
     /// Neither the leader nor a peer hears the node.
     Absent,
@@ -118,6 +118,7 @@ impl Faults {
         for discrepancy in round.found {
             let (Discrepancy::WrongDisk { shard, node, .. }
             | Discrepancy::Ceded { shard, node }
+            | Discrepancy::MissedMerge { shard, node }
             | Discrepancy::HeadUnsynced { shard, node }) = *discrepancy
             else {
                 continue;

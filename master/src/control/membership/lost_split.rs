@@ -1,7 +1,8 @@
 //! The recovery of a shard whose nodes have completed splits that restored masters have lost (P9).
 //!
 //! Their replicas of the shard end at the first split key, and the other rows are in replicas of
-//! shards that the masters do not know. Shards cannot be merged, so the recovery adopts the splits.
+//! shards that the masters do not know. The same holds for a node that has missed a merge. A merge
+//! needs a working chain, so the recovery adopts the splits, and lists retired shards again.
 
 use std::cmp::Reverse;
 
@@ -33,12 +34,21 @@ impl Recovery<'_> {
         (level >= Level::RELEASE_0_4 && self.chain.range.contains(end)).then_some(end)
     }
 
+    /// Returns true if a retired shard began at `key`.
+    pub(super) fn is_merged_at(&self, key: &Bytes) -> bool {
+        let mut retired = (self.desired.config().into_iter()).flat_map(|it| it.retired.values());
+        retired.any(|retired| retired.start == *key)
+    }
+
     /// Returns the shards that a recovery on `node` must adopt, in the order of their keys.
     pub(crate) fn lost_shards(&self, node: NodeId) -> Vec<LostShard> {
         let mut orphans: Vec<(&KeyRange, Seq, NodeId, ShardId)> = Vec::new();
+        // The right shard of a merge may be older than the left one.
+        let has_merges = (self.desired.config()).is_some_and(|it| it.level >= Level::RELEASE_0_5);
         for (node, _) in self.observed.nodes() {
             let unknown = self.replicas(node).filter(|replica| {
-                self.desired.shard(replica.shard).is_none() && replica.shard > self.chain.shard
+                self.desired.shard(replica.shard).is_none()
+                    && (has_merges || replica.shard > self.chain.shard)
             });
             orphans.extend(unknown.filter_map(|replica| {
                 Some((
@@ -71,7 +81,7 @@ impl Recovery<'_> {
         lost
     }
 
-    /// Returns the change that narrows the chain and adds `lost`, all in the chain's next epoch.
+    /// Returns the change that narrows the chain and adds `lost`, all in the epoch of a recovery.
     pub(crate) fn adopt(&self, lost: &[LostShard]) -> Change {
         let own = (self.chain.shard, &self.chain.range.start);
         let mut starts = vec![own];
@@ -81,7 +91,7 @@ impl Recovery<'_> {
             let end = starts.get(no + 1).map(|(_, next)| *next);
             chains.push(ChainConfig {
                 shard,
-                epoch: self.chain.epoch.next(),
+                epoch: self.desired.recovery_epoch(self.chain),
                 range: KeyRange {
                     start: start.clone(),
                     end: end.or(self.chain.range.end.as_ref()).cloned(),
@@ -90,7 +100,9 @@ impl Recovery<'_> {
             });
             // The shards between a parent and its child are younger than the child.
             let parent = starts[..no].iter().rfind(|(older, _)| *older < shard);
-            parents.extend(parent.map(|(parent, _)| (shard, *parent)));
+            // A retired shard has kept its parent, if it had one.
+            let is_new = (self.desired.config()).is_none_or(|it| !it.retired.contains_key(&shard));
+            parents.extend(parent.filter(|_| is_new).map(|(it, _)| (shard, *it)));
         }
         Change::AdoptSplits { chains, parents }
     }

@@ -211,7 +211,9 @@ impl Recovery<'_> {
         let holders = nodes.filter_map(|(node, _)| Some((node, self.data(node)?)));
         holders.max_by_key(|(node, last)| {
             // Only a node that has completed a lost split has the later writes of its upper half.
-            let has_forked = self.lost_split_key(*node).is_some();
+            // One whose rows end where a shard was merged has missed that merge instead.
+            let has_forked =
+                (self.lost_split_key(*node)).is_some_and(|key| !self.is_merged_at(key));
             (self.is_member(*node), has_forked, *last, Reverse(*node))
         })
     }

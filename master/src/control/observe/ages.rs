@@ -8,7 +8,7 @@ use catena_proto::ids::{Epoch, NodeId, ShardId};
 use catena_proto::time::Mono;
 
 use super::Observed;
-use crate::control::discrepancy::{Discrepancy, DropReason};
+use crate::control::discrepancy::{Discrepancy, DropReason, MergeStage};
 
 /// The identity of a discrepancy across comparisons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,6 +26,7 @@ enum Detail {
     Peer(NodeId),
     Shard(ShardId),
     Reason(DropReason),
+    Merge(MergeStage),
 }
 
 /// A config position or a chain epoch that a stale node has reached, or must reach.
@@ -52,6 +53,7 @@ impl Discrepancy {
             Self::LinkBroken { high, .. } => Detail::Peer(*high),
             Self::UselessLearner { why, .. } => Detail::Reason(*why),
             Self::SplitDue { shard, .. } => Detail::Shard(*shard),
+            Self::Merging { stage, .. } => Detail::Merge(*stage),
             _ => Detail::None,
         };
         Key {

@@ -1,9 +1,11 @@
 //! The configs that nodes return to restored masters, merged into the newest of each item.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition, NodeInfo};
 use catena_proto::ids::{DiskId, Epoch, Generation, NodeId, SettingsVersion, ShardId};
+use catena_proto::internal::merge::RetiredShard;
+use catena_proto::level::Level;
 use catena_proto::time::Mono;
 
 /// The configs that nodes have returned to this leader, merged.
@@ -16,6 +18,11 @@ pub struct HeldConfigs {
     pub(crate) chains: BTreeMap<ShardId, ChainConfig>,
     /// The parent of each shard that a split created.
     pub(crate) parents: BTreeMap<ShardId, ShardId>,
+    /// The shards that any of the configs lists as retired. A recovery may have undone that since.
+    pub(crate) retired: BTreeMap<ShardId, RetiredShard>,
+    /// The right shards of the merges that any of the configs lists as pending.
+    pub(crate) planned: BTreeSet<ShardId>,
+    pub(crate) level: Level,
     /// Every node that any of the configs lists, with its entry from the newest one.
     pub(crate) nodes: BTreeMap<NodeId, NodeInfo>,
     pub(crate) newest: ConfigPosition,
@@ -39,6 +46,11 @@ impl HeldConfigs {
         let parents = config.parents.iter();
         self.parents
             .extend(parents.map(|(child, parent)| (*child, *parent)));
+        let retired = config.retired.iter();
+        self.retired
+            .extend(retired.map(|(shard, it)| (*shard, it.clone())));
+        self.planned.extend(config.merges.keys());
+        self.level = self.level.max(config.level);
         let newer = config.position >= self.newest;
         for info in config.nodes.values() {
             if newer || !self.nodes.contains_key(&info.node) {

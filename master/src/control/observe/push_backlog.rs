@@ -49,7 +49,13 @@ impl PushBacklog {
                     self.chains.insert(chain.shard, at);
                     chain.shard
                 }
-                DeltaItem::Learners(shard, _) | DeltaItem::Parent { child: shard, .. } => *shard,
+                DeltaItem::Retired(shard, _) => {
+                    self.chains.remove(shard);
+                    *shard
+                }
+                DeltaItem::Learners(shard, _)
+                | DeltaItem::Merge(shard, _)
+                | DeltaItem::Parent { child: shard, .. } => *shard,
                 // No other node needs the address of a new one before they share a chain.
                 DeltaItem::Node(info) if !before.nodes.contains_key(&info.node) => {
                     self.nodes.insert(info.node, at);

@@ -25,7 +25,7 @@ use crate::state::{MasterState, ShardRecord};
 pub(super) const TARGETS_MAX: usize = 8;
 /// The minimum length of a chain that is reordered automatically. Such a chain keeps two members
 /// while one rejoins.
-pub(super) const REORDER_LEN_MIN: usize = 3;
+pub(crate) const REORDER_LEN_MIN: usize = 3;
 
 /// The counts of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -75,8 +75,8 @@ impl<'a> LoadModel<'a> {
             let wanted = !record.moves().is_empty()
                 || !record.order().is_empty()
                 || chain.members.iter().any(|m| desired.is_draining(m.node))
-                // A split is no repair, unless it has lost a member.
-                || (record.pending_split().is_some()
+                // A split or a merge is no repair, unless it has lost a member.
+                || ((record.pending_split().is_some() || record.has_merge_request())
                     && chain.members.len() >= desired.replicas_wanted());
             let is_full_length = chain.phase == ChainPhase::Serving
                 && chain.members.len() >= desired.replicas_wanted()

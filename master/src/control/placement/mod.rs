@@ -246,7 +246,7 @@ fn begin(round: &mut Round<'_>) {
 
 /// Returns true if every node that the step adds, or removes and adds again, is healthy, and no
 /// members that it may make neighbors have a broken link.
-fn can_complete(round: &Round<'_>, step: &RebalanceStep) -> bool {
+pub(super) fn can_complete(round: &Round<'_>, step: &RebalanceStep) -> bool {
     let Some(chain) = round.config.chains.get(&step.shard()) else {
         return false;
     };

@@ -2,7 +2,8 @@
 //! overlaps.
 //!
 //! A node may know only one half of a split. The other half usually arrives with another member's
-//! config. If it does not, the missing half follows from the known one.
+//! config. If it does not, the missing half follows from the known one. A node may also
+//! know a chain that a merge has ended, which a newer config of another shard then supersedes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,14 +11,18 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, ClusterConfig, KeyRange};
 use catena_proto::ids::ShardId;
+use catena_proto::internal::merge::{RETIRED_MAX, RetiredShard};
+use catena_proto::level::Level;
 
 use crate::control::observe::HeldConfigs;
-use crate::state::SHARD_IDS_SKIPPED;
+use crate::state::{SHARD_IDS_SKIPPED, first_key};
 
 /// The chains with which restored masters would thaw.
 pub(super) struct Layout {
     pub(super) chains: BTreeMap<ShardId, ChainConfig>,
-    /// The parent of each chain that a split created, if the state does not have it yet.
+    /// The shards that merges have ended, if the state does not list them as retired yet.
+    pub(super) retired: BTreeMap<ShardId, RetiredShard>,
+    /// The parent of each shard that a split created, if the state does not have it yet.
     pub(super) parents: BTreeMap<ShardId, ShardId>,
     /// True if a chain was narrowed or added because no node has returned that half of a split.
     pub(super) is_inferred: bool,
@@ -34,7 +39,9 @@ impl Layout {
                 *known = chain;
             }
         }
-        let highest = newest.keys().next_back().map_or(0, |shard| shard.get());
+        let ids = newest.keys().chain(config.retired.keys());
+        let highest = (ids.chain(held.retired.keys()).max()).map_or(0, |shard| shard.get());
+        let retired = remove_merged(&mut newest, config, held);
         let is_new = |chain: &ChainConfig| !config.chains.contains_key(&chain.shard);
         let mut by_key: Vec<&ChainConfig> = newest.into_values().collect();
         by_key.sort_by_key(|it| (it.range.start.clone(), is_new(it), Reverse(it.epoch)));
@@ -78,12 +85,17 @@ impl Layout {
             chains.insert(chain.shard, chain);
         }
         parents.retain(|child, parent| {
-            let start = |shard: &ShardId| chains.get(shard).map(|chain| &chain.range.start);
+            let start = |shard: &ShardId| {
+                let live = chains.get(shard).map(|chain| &chain.range.start);
+                let ended = || Some(&retired.get(shard)?.start);
+                live.or_else(ended).or_else(|| first_key(config, *shard))
+            };
             let fits = start(parent).is_some() && start(parent) < start(child) && *parent < *child;
             fits && !config.parents.contains_key(child)
         });
         Self {
             chains,
+            retired,
             parents,
             is_inferred,
             renamed,
@@ -103,4 +115,50 @@ impl Layout {
             }
         }
     }
+}
+
+/// Removes the chains that merges have ended (J8). Returns the retired shards that the state lacks:
+/// those whose chains it still has, and the newest others for which it has room.
+fn remove_merged(
+    newest: &mut BTreeMap<ShardId, &ChainConfig>,
+    config: &ClusterConfig,
+    held: &HeldConfigs,
+) -> BTreeMap<ShardId, RetiredShard> {
+    if config.level.max(held.level) < Level::RELEASE_0_5 {
+        return BTreeMap::new();
+    }
+    let mut by_key: Vec<&ChainConfig> = newest.values().copied().collect();
+    by_key.sort_by_key(|it| (&it.range.start, Reverse(it.epoch)));
+    let (mut ended, mut covering) = (held.retired.clone(), Vec::<&ChainConfig>::new());
+    for chain in by_key {
+        let shard = chain.shard;
+        covering.retain(|other| other.range.contains(&chain.range.start));
+        let was_merged = ended.contains_key(&shard)
+            || held.planned.contains(&shard)
+            || config.retired.contains_key(&shard);
+        // An inferred child, which has a higher ID, stays even if the real one turns up.
+        let has_keys = |other: &&&ChainConfig| {
+            other.supersedes(chain)
+                && (was_merged || other.range.start < chain.range.start || other.shard > shard)
+        };
+        // Any other chain that is superseded and unknown is the child of a lost split (P9).
+        let heir = covering.iter().find(has_keys);
+        if let Some(heir) = heir.filter(|_| was_merged || config.chains.contains_key(&shard)) {
+            newest.remove(&shard);
+            ended.entry(shard).or_insert_with(|| RetiredShard {
+                start: chain.range.start.clone(),
+                into: heir.shard,
+                recovered: chain.recovered,
+                version: held.newest.version,
+            });
+        }
+        covering.push(chain);
+    }
+    ended.retain(|shard, _| !newest.contains_key(shard) && !config.retired.contains_key(shard));
+    let is_listed = |shard: &ShardId| config.chains.contains_key(shard);
+    let mut ended = Vec::from_iter(ended);
+    ended.sort_by_key(|(shard, it)| Reverse((is_listed(shard), it.version)));
+    let listed = ended.iter().filter(|(shard, _)| is_listed(shard)).count();
+    ended.truncate(listed.max(RETIRED_MAX.saturating_sub(config.retired.len())));
+    ended.into_iter().collect()
 }

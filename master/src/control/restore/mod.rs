@@ -54,7 +54,8 @@ pub fn nodes_to_query(observed: &Observed, now: Mono) -> Vec<NodeId> {
             let replicas = seen.last.iter().flat_map(|last| &last.report.replicas);
             let mut news = replicas.filter(|replica| {
                 let chain = held_configs.chains.get(&replica.shard);
-                chain.is_none_or(|chain| chain.epoch < replica.epoch)
+                let is_retired = held_configs.retired.contains_key(&replica.shard);
+                chain.map_or(!is_retired, |chain| chain.epoch < replica.epoch)
             });
             held_configs.by.get(node) != Some(&seen.disk) || news.next().is_some()
         })
@@ -93,11 +94,11 @@ pub(super) fn act(round: &mut Round<'_>, frozen: Frozen) {
     layout.remove_absent_heads(held_configs);
     let all_responded = missing.is_empty() && !awaits_others && !layout.chains.is_empty();
     let is_final = all_responded || frozen == Frozen::UntilNow || skips_wait;
-    // A split cannot be undone, so it is adopted only once no response can contradict it. Its
-    // missing half is inferred only once every running node has had time to return that.
+    // A split or a merge is adopted only once no response can contradict it. The missing half of a
+    // split is inferred only once every running node has had time to return that.
     let is_settled = match layout.is_inferred {
         true => is_final && !is_young,
-        false => is_final || layout.parents.is_empty(),
+        false => is_final || (layout.parents.is_empty() && layout.retired.is_empty()),
     };
     if adopt(round, is_settled.then_some(&layout)) {
         return;
@@ -138,10 +139,18 @@ pub(super) fn act(round: &mut Round<'_>, frozen: Frozen) {
     }
 }
 
-/// Proposes to adopt the unknown nodes, an unknown forced thaw, and the chains of `layout` that are
-/// newer than the state's. Returns false if there are none.
+/// Proposes to adopt the unknown nodes, an unknown forced thaw, and the merges and chains of
+/// `layout` that are newer than the state's. Returns false if there are none.
 fn adopt(round: &mut Round<'_>, layout: Option<&Layout>) -> bool {
     let (config, before) = (round.config, round.action_count());
+    let cause = || "nodes hold configs that are newer than the backup".to_owned();
+    // The retired shards go first, and make room for the chains that have their keys.
+    if let Some(layout) = layout.filter(|it| !it.retired.is_empty()) {
+        let retired = layout.retired.iter().take(ADOPTED_PER_COMMAND_MAX);
+        let retired = retired.map(|(shard, it)| (*shard, it.clone())).collect();
+        round.propose(cause(), Change::AdoptMerges(retired));
+        return true;
+    }
     let unknown = |info: &&NodeInfo| !config.nodes.contains_key(&info.node);
     let nodes = round.observed.held_configs().nodes.values().filter(unknown);
     let nodes: Vec<NodeInfo> = nodes.take(ADOPTED_PER_COMMAND_MAX).cloned().collect();
@@ -154,8 +163,12 @@ fn adopt(round: &mut Round<'_>, layout: Option<&Layout>) -> bool {
     let chains = layout.into_iter().flat_map(|it| it.chains.values());
     let chains = chains.filter(newer).take(ADOPTED_PER_COMMAND_MAX);
     let mut chains: Vec<ChainConfig> = chains.cloned().collect();
-    let parents: Vec<_> = chains.iter().filter_map(parent_of).collect();
-    let cause = || "nodes hold configs that are newer than the backup".to_owned();
+    let mut parents: Vec<_> = chains.iter().filter_map(parent_of).collect();
+    // The parent of a retired shard may be any chain, so it waits for the last command.
+    if chains.len() < ADOPTED_PER_COMMAND_MAX {
+        let all = layout.into_iter().flat_map(|it| it.parents.clone());
+        parents.extend(all.filter(|(child, _)| config.retired.contains_key(child)));
+    }
     if !parents.is_empty() {
         let chains = std::mem::take(&mut chains);
         round.propose(cause(), Change::AdoptSplits { chains, parents });

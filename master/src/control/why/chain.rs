@@ -7,7 +7,7 @@ use super::{
     Explanation, add_open_alarms, add_paused_controllers, drop_overrides, full_disk, with_age,
 };
 use crate::control::alarms::Subject;
-use crate::control::discrepancy::Discrepancy;
+use crate::control::discrepancy::{Discrepancy, MergeStage};
 use crate::control::limits::SPARE_AFTER;
 use crate::control::membership::MEMBERSHIP;
 use crate::control::membership::blocked::diagnose;
@@ -17,7 +17,7 @@ use crate::control::membership::candidates::{
 };
 use crate::control::membership::recovery::{Recovery, RemainingData};
 use crate::control::round::Round;
-use crate::control::split;
+use crate::control::{merge, split};
 use crate::state::ShardRecord;
 
 pub(super) fn explain(
@@ -48,6 +48,21 @@ pub(super) fn explain(
             split::describe_wait(round.desired, pending)
         ));
     }
+    for found in round.found {
+        if let Discrepancy::Merging {
+            left, right, stage, ..
+        } = *found
+            && (left == shard || right == shard)
+        {
+            explanation.waits_for.push(with_age(round, found));
+            let line = format!("to give the merge up: `catena chain merge {shard} --cancel`");
+            (explanation.to_do).extend((stage == MergeStage::Waiting).then_some(line));
+        }
+    }
+    if let Some(node) = merge::merging_member(round.observed, chain, round.now) {
+        let line = format!("node {node} has not finished a merge: no node joins until then");
+        explanation.waits_for.push(line);
+    }
     full_disk::chain(round, budget, chain, record, &mut explanation);
     let is_blocked = round.found.contains(&Discrepancy::Blocked { shard });
     for discrepancy in round.found.iter().filter(|d| d.shard() == Some(shard)) {
@@ -71,7 +86,9 @@ pub(super) fn explain(
                 let is_paused = round.desired.is_paused(MEMBERSHIP);
                 explanation.to_do.extend(remedy.filter(|_| !is_paused));
             }
-            Discrepancy::RedundantReplica { .. } | Discrepancy::Splitting { .. } => {}
+            Discrepancy::RedundantReplica { .. }
+            | Discrepancy::Splitting { .. }
+            | Discrepancy::Merging { .. } => {}
             other => explanation.waits_for.push(with_age(round, other)),
         }
     }
@@ -118,6 +135,14 @@ fn recovery(
     for node in record.in_sync() {
         let line = format!("start node {node}, which was in sync: no data is lost then");
         explanation.to_do.push(line);
+    }
+    let pending = round.desired.pending_merge(chain.shard);
+    if let Some((right, _)) = pending.filter(|(right, _)| *right != chain.shard) {
+        let line = format!(
+            "repair shard {right} first, which is being merged into this one: see `catena why \
+             chain/{right}`"
+        );
+        return explanation.to_do.push(line);
     }
     let recovery = Recovery {
         desired: round.desired,

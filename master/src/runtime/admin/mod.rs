@@ -129,7 +129,17 @@ impl wire::admin_server::Admin for AdminService {
         let reply = tokio::time::timeout(LEADER_RESPONSE_TIMEOUT, replied).await;
         let reply = reply.map_err(|_| gone())?;
         let why = reply.map_err(|_| self.context.not_leader())?;
-        let why = why.ok_or_else(|| redirect::no_such(format!("there is no {target}")))?;
+        let state = self.context.state();
+        let why = why.ok_or_else(|| match target {
+            Target::Chain(shard)
+                if state
+                    .config()
+                    .is_some_and(|it| it.retired.contains_key(&shard)) =>
+            {
+                redirect::no_such(state.no_shard(shard).to_string())
+            }
+            _ => redirect::no_such(format!("there is no {target}")),
+        })?;
         Ok(Response::new(wire::WhyResponse {
             thing: target.to_string(),
             state: why.state,

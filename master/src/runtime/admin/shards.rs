@@ -1,4 +1,5 @@
-//! The gRPC service `Shards` of a master: splits, and the prefixes that splits keep together.
+//! The gRPC service `Shards` of a master: splits, merges, and the prefixes that splits keep
+//! together.
 
 use bytes::Bytes;
 use catena_proto::range::printable;
@@ -29,6 +30,15 @@ impl wire::shards_server::Shards for AdminService {
             split::correct_child(response.get_mut(), &context.state());
         }
         Ok(response)
+    }
+
+    async fn merge_shards(
+        &self,
+        request: Request<wire::MergeShardsRequest>,
+    ) -> Result<Response<wire::MergeShardsResponse>, Status> {
+        let context = &self.context;
+        context.check_cluster_bytes(&request.get_ref().cluster_id)?;
+        self.submit(request, ChangeRequest::Merge).await
     }
 
     async fn list_keep_together(

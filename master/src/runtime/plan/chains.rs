@@ -10,7 +10,7 @@ use catena_proto::time::Mono;
 use catena_proto::wire;
 use tonic::Status;
 
-use super::{HasPosition, Plan, PlannedChanges, moves};
+use super::{HasPosition, Plan, PlannedChanges, find_chain, moves};
 use crate::control::recovery::{Recovery, RemainingData};
 use crate::control::{self, Observed};
 use crate::runtime::audit::OPERATOR_CAUSE;
@@ -33,14 +33,12 @@ pub(crate) fn plan(
 ) -> Result<Plan<wire::ChangeChainResponse>, Status> {
     use wire::change_chain_request::Change as Wanted;
     let shard = ShardId::new(request.shard_id);
-    let config = state
-        .config()
-        .ok_or_else(|| change_refused("the cluster is not created yet: start its nodes"))?;
-    let before = config.chains.get(&shard).ok_or_else(|| {
-        no_such(format!(
-            "there is no shard {shard}: see `catena chain list`"
-        ))
-    })?;
+    if state.config().is_none() {
+        return Err(change_refused(
+            "the cluster is not created yet: start its nodes",
+        ));
+    }
+    let before = find_chain(state, shard)?;
     let expected = Epoch::new(request.expected_epoch);
     if expected != Epoch::ZERO && expected != before.epoch {
         let reason = format!(
@@ -193,7 +191,7 @@ fn recovery(
     let (mut changes, mut expected_epoch) = (Vec::new(), chain.epoch);
     if !lost_shards.is_empty() {
         changes.push(recovery.adopt(&lost_shards));
-        expected_epoch = expected_epoch.next();
+        expected_epoch = state.recovery_epoch(chain);
     }
     let children = lost_shards
         .iter()
@@ -239,8 +237,15 @@ fn recovery(
             Some(holder) => format!("continues with the data of node {holder}"),
             None => format!("starts EMPTY on node {node}"),
         };
+        let reason = match state
+            .config()
+            .is_some_and(|it| it.retired.contains_key(&child.shard))
+        {
+            true => "the node has missed a merge",
+            false => "the restored masters had lost a split",
+        };
         format!(
-            "the restored masters had lost a split: shard {} takes the keys from `{}`, and {data}",
+            "{reason}: shard {} takes the keys from `{}`, and {data}",
             child.shard,
             printable(&child.start)
         )

@@ -4,12 +4,12 @@ use bytes::Bytes;
 use catena_proto::config::{ChainConfig, ConfigPosition};
 use catena_proto::ids::{Epoch, ShardId};
 use catena_proto::range::printable;
-use catena_proto::redirect::{change_refused, no_such};
+use catena_proto::redirect::change_refused;
 use catena_proto::time::Mono;
 use catena_proto::wire;
 use tonic::Status;
 
-use super::{HasPosition, Plan};
+use super::{HasPosition, Plan, find_chain};
 use crate::control::{self, Observed};
 use crate::runtime::audit::OPERATOR_CAUSE;
 use crate::state::keep_together::shorten_cut;
@@ -34,11 +34,7 @@ pub(crate) fn plan(
 ) -> Result<Plan<wire::SplitShardResponse>, Status> {
     let shard = ShardId::new(request.shard_id);
     let chain = |state: &MasterState, shard| state.config()?.chains.get(&shard).cloned();
-    let before = chain(state, shard).ok_or_else(|| {
-        no_such(format!(
-            "there is no shard {shard}: see `catena chain list`"
-        ))
-    })?;
+    let before = find_chain(state, shard)?.clone();
     let key = choose_key(state, &before, request)?;
     let cheaper = control::cheaper_cut(state, observed, &before, &request.size_samples, &key);
     let key = cheaper.unwrap_or(key);

@@ -89,6 +89,7 @@ impl LeaderView {
             }
             view
         });
+        let merges = merges(found);
         let chains = config.chains.iter().map(|(shard, chain)| {
             let record = state.shard(*shard);
             let in_sync = record.map(|r| r.in_sync().iter().map(|n| n.get()).collect());
@@ -103,6 +104,15 @@ impl LeaderView {
                 splitting_from_shard_id: (state.pending_split(*shard))
                     .filter(|split| split.child == *shard)
                     .map_or(0, |split| split.parent.get()),
+                merging_with_shard_id: (state.wanted_merge(*shard)).map_or(0, |(left, right)| {
+                    if left == *shard { right } else { left }.get()
+                }),
+                merge_why: match merges.get(shard) {
+                    Some(why) => (*why).to_owned(),
+                    None => control::merging_member(observed, chain, now)
+                        .map(|node| format!("node {node} has not flushed the merge yet"))
+                        .unwrap_or_default(),
+                },
                 replicas_wanted: u32::try_from(state.replicas_wanted()).unwrap_or(u32::MAX),
                 moves: record.map_or_else(Vec::new, |r| {
                     let moves = r.moves().iter();
@@ -246,6 +256,17 @@ fn learners(
     .collect()
 }
 
+/// Returns what the merge of each shard waits for.
+fn merges(found: &[Discrepancy]) -> BTreeMap<ShardId, &str> {
+    let sides = found.iter().filter_map(|found| match found {
+        Discrepancy::Merging {
+            left, right, why, ..
+        } => Some([(*left, &**why), (*right, &**why)]),
+        _ => None,
+    });
+    sides.flatten().collect()
+}
+
 /// Returns the most severe discrepancy of each chain.
 fn most_severe(found: &[Discrepancy]) -> BTreeMap<ShardId, &Discrepancy> {
     let rank = |d: &Discrepancy| match d {
@@ -253,6 +274,7 @@ fn most_severe(found: &[Discrepancy]) -> BTreeMap<ShardId, &Discrepancy> {
         Discrepancy::LastInSyncStale { .. } => 1,
         Discrepancy::ReplicaStale { .. } => 2,
         Discrepancy::WrongDisk { .. } => 3,
+        Discrepancy::Merging { .. } => 5,
         _ => 4,
     };
     let mut most_severe: BTreeMap<ShardId, &Discrepancy> = BTreeMap::new();

@@ -5,7 +5,7 @@
 //! because of a time in it. Those times come from the wall clocks of different masters; after a jump
 //! in either direction, an entry looks old rather than recent.
 
-mod legacy;
+pub(crate) mod legacy;
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -61,6 +61,7 @@ pub(super) enum Fact {
     Reissued(ShardId),
     MoveRequested(ShardId),
     Split,
+    Merged { left: ShardId, right: ShardId },
 }
 
 /// The failures of one node.
@@ -176,7 +177,25 @@ impl Ledger {
                 }
             }
             Fact::Split => {}
+            Fact::Merged { left, right } => self.record_merge(left, right),
         }
+    }
+
+    /// Moves the departures from a retired shard to the one that has its keys. A member that fails
+    /// during a merge is removed from the right chain only.
+    fn record_merge(&mut self, left: ShardId, right: ShardId) {
+        let Some(ended) = self.shards.remove(&right) else {
+            return;
+        };
+        let departures = &mut entry(&mut self.shards, left).departures;
+        for departure in ended.departures {
+            departures.retain(|it| it.node != departure.node || it.at > departure.at);
+            if departures.iter().all(|it| it.node != departure.node) {
+                departures.push(departure);
+            }
+        }
+        departures.sort_by_key(|departure| departure.at);
+        departures.drain(..departures.len().saturating_sub(CHAIN_MEMBERS_MAX));
     }
 
     fn record_removal(&mut self, by: &Controller, at: WallMs, shard: ShardId, node: NodeId) {

@@ -29,7 +29,7 @@ impl MasterState {
     ) -> Result<Applied, Refused> {
         let chain = self.chain_at(shard, expected)?;
         let next = reconfigure::begin_serving(chain, self.record(shard)?.in_sync())?;
-        let delta = self.replace_chain(next, None)?;
+        let delta = self.replace_chain(next, Vec::new())?;
         self.log(command, "serve", &format!("shard {shard}"));
         Ok(delta)
     }
@@ -102,6 +102,7 @@ impl MasterState {
         step: &ChainStep,
     ) -> Result<Applied, Refused> {
         let chain = self.chain_at(shard, expected)?;
+        self.check_merge_allows(shard, Some(step))?;
         if let ChainStep::Append { node, .. } = step {
             self.check_not_splitting(shard)?;
             self.check_unwanted(command, shard, *node)?;
@@ -129,7 +130,7 @@ impl MasterState {
             nodes: &config.nodes,
             learners: config.learners_of(shard),
         };
-        let next = match step {
+        let mut next = match step {
             // From level 3 on, an entry with the node's former disk does not block recovery: the
             // shard then starts empty. Masters of 0.2 refuse this, and all masters must decide
             // alike.
@@ -140,13 +141,17 @@ impl MasterState {
             }
             _ => reconfigure::next_chain_config(chain, step, &context)?,
         };
-        let learners = match step {
-            ChainStep::Append { node, .. } | ChainStep::Recover { node } => {
-                Some(self.learners_without(shard, *node))
-            }
-            _ => None,
-        };
-        let applied = self.replace_chain(next, learners)?;
+        let mut items = Vec::new();
+        if let ChainStep::Append { node, .. } | ChainStep::Recover { node } = step {
+            items.push(self.learners_without(shard, *node));
+        }
+        if let ChainStep::Recover { .. } = step {
+            let epoch = self.recovery_epoch(chain);
+            (next.epoch, next.recovered) = (epoch, epoch);
+            next.members[0].joined_epoch = epoch;
+            items.extend(self.void_merge(command, shard));
+        }
+        let applied = self.replace_chain(next, items)?;
         match step {
             ChainStep::Remove(removals) => {
                 for removal in removals {
@@ -194,6 +199,7 @@ impl MasterState {
             return Err(reconfigure::full(chain));
         }
         self.check_not_splitting(shard)?;
+        self.check_merge_allows(shard, None)?;
         self.check_unwanted(command, shard, node)?;
         self.check_not_draining(node)?;
         let disk = info.disk;
@@ -288,22 +294,21 @@ impl MasterState {
         Ok(())
     }
 
-    /// C1: publishes the next config of a chain. Members whose membership period continues stay in
-    /// sync.
+    /// C1: publishes the next config of a chain, followed by `rest`. Members whose membership
+    /// period continues stay in sync.
     fn replace_chain(
         &mut self,
         next: ChainConfig,
-        learners: Option<DeltaItem>,
+        rest: Vec<DeltaItem>,
     ) -> Result<Applied, Refused> {
         let held = self.chain(next.shard)?.clone();
-        assert_eq!(
-            next.epoch,
-            held.epoch.next(),
-            "C1: each change of a chain raises its epoch by one"
+        assert!(
+            next.epoch == held.epoch.next() || next.epoch == self.recovery_epoch(&held),
+            "C1: each change of a chain raises its epoch by one, unless it voids a merge (J7)"
         );
         self.record_mut(next.shard)?.carry_over(&held, &next);
         let shard = next.shard;
-        let items = std::iter::once(DeltaItem::Chain(next)).chain(learners);
+        let items = std::iter::once(DeltaItem::Chain(next)).chain(rest);
         let delta = self.publish(items.collect());
         self.clear_completed_placement(shard);
         Ok(Applied::Changed(delta))
@@ -331,13 +336,14 @@ impl MasterState {
     }
 
     pub(in crate::state) fn record(&self, shard: ShardId) -> Result<&ShardRecord, Refused> {
-        self.shards.get(&shard).ok_or(Refused::NoShard(shard))
+        self.shards.get(&shard).ok_or_else(|| self.no_shard(shard))
     }
 
     pub(in crate::state) fn record_mut(
         &mut self,
         shard: ShardId,
     ) -> Result<&mut ShardRecord, Refused> {
+        self.record(shard)?;
         self.shards.get_mut(&shard).ok_or(Refused::NoShard(shard))
     }
 

@@ -1,9 +1,12 @@
-//! The shards: their records, chain changes, placement and splits.
+//! The shards: their records, chain changes, placement, splits and merges.
 
+pub(super) mod boundary;
 pub mod chains;
 pub mod keep_together;
+pub(super) mod merge;
 pub mod placement;
 pub mod reconfigure;
+pub(super) mod retired;
 pub(super) mod scaling;
 pub mod shard;
 pub(super) mod split;

@@ -6,7 +6,7 @@ use catena_proto::config::ChainConfig;
 use catena_proto::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::state::{PendingSplit, WallMs};
+use crate::state::{Boundary, MergeRequest, PendingSplit, WallMs};
 
 /// The masters' record of a shard. Its chain and learners are in the cluster config.
 ///
@@ -42,9 +42,15 @@ pub struct ShardRecord {
     /// member may have ceded the child's keys (P5).
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(in crate::state) ceded: BTreeSet<NodeId>,
+    /// The requested merge of which the shard is one side. The other side's record has it too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in crate::state) merge: Option<MergeRequest>,
     /// The time of a recent batch that a split could make fail. Only at level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::state) single_shard_batch_at: Option<WallMs>,
+    /// The origin of the shard's first key, if the scaling controller chose it. Only at level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in crate::state) boundary: Option<Boundary>,
 }
 
 impl ShardRecord {
@@ -54,9 +60,19 @@ impl ShardRecord {
         self.single_shard_batch_at
     }
 
+    /// Returns true if the scaling controller chose the shard's first key.
+    pub(crate) const fn has_automatic_boundary(&self) -> bool {
+        self.boundary.is_some()
+    }
+
     /// Returns the pending split of which the shard is one half.
     pub(crate) const fn pending_split(&self) -> Option<PendingSplit> {
         self.split
+    }
+
+    /// Returns true if the shard is to be merged with a neighbor.
+    pub(crate) const fn has_merge_request(&self) -> bool {
+        self.merge.is_some()
     }
 
     /// Returns the members that are in sync in their current membership period (M2).
@@ -87,6 +103,16 @@ impl ShardRecord {
     #[must_use]
     pub fn order(&self) -> &[NodeId] {
         &self.order
+    }
+
+    /// Takes over what still applies from the record of a shard that is merged into this one.
+    pub(in crate::state) fn absorb(&mut self, right: &Self) {
+        self.in_sync.retain(|node| right.in_sync.contains(node));
+        self.unwanted.extend(&right.unwanted);
+        self.wanted.extend(&right.wanted);
+        self.wanted.retain(|node| !self.unwanted.contains(node));
+        self.moves.retain(|_, to| !self.unwanted.contains(to));
+        self.single_shard_batch_at = self.single_shard_batch_at.max(right.single_shard_batch_at);
     }
 
     /// Keeps the sync status of the members whose membership period continues from `held` to

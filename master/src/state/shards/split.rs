@@ -71,6 +71,8 @@ impl MasterState {
     #[must_use]
     pub fn next_shard_id(&self) -> ShardId {
         let highest = self.shards.last().map(|(shard, _)| *shard);
+        let retired = self.config.as_ref().and_then(|it| it.retired.last());
+        let highest = highest.max(retired.map(|(shard, _)| *shard));
         let highest = highest.max(self.shard_ids_skipped_to);
         ShardId::new(highest.map_or(0, ShardId::get).saturating_add(1))
     }
@@ -85,28 +87,36 @@ impl MasterState {
         self.check_not_frozen()?;
         self.check_supports_splits()?;
         self.check_not_splitting(shard)?;
+        self.check_no_merge_wanted(shard)?;
         if config.chains.len() >= SHARDS_MAX {
             return Err(Refused::Invalid(format!(
                 "the cluster already has the maximum of {SHARDS_MAX} shards: add capacity with \
                  larger nodes"
             )));
         }
+        self.unsettled(chain, record).map_or(Ok(()), |obstacle| {
+            let why =
+                format!("shard {shard} {obstacle}: see `catena why chain/{shard}`, and retry");
+            Err(rule("P1", why))
+        })
+    }
+
+    /// Returns what keeps the range of a chain from changing, as text that follows "shard 1".
+    pub(super) fn unsettled(&self, chain: &ChainConfig, record: &ShardRecord) -> Option<String> {
         let unsynced = outside(chain, &record.in_sync);
-        let obstacle = if chain.phase == ChainPhase::Creating {
+        Some(if chain.phase == ChainPhase::Creating {
             "is being created".to_owned()
         } else if !unsynced.is_empty() {
             format!("has members that are not in sync ({})", named(&unsynced))
-        } else if !config.learners_of(shard).is_empty() {
+        } else if !self.created_config().learners_of(chain.shard).is_empty() {
             "has a learner".to_owned()
         } else if !record.moves.is_empty() {
             "is moving a member".to_owned()
         } else if !record.order.is_empty() {
             "is being reordered".to_owned()
         } else {
-            return Ok(());
-        };
-        let why = format!("shard {shard} {obstacle}: see `catena why chain/{shard}`, and retry");
-        Err(rule("P1", why))
+            return None;
+        })
     }
 
     pub(in crate::state) fn split_shard(
@@ -234,6 +244,13 @@ impl MasterState {
             return false;
         };
         parent.members.iter().all(|it| child.members.contains(it))
+    }
+
+    /// Ends the pending split of a shard that a restored state finds to be retired.
+    pub(super) fn drop_split(&mut self, shard: ShardId) {
+        if let Some(split) = self.pending_split(shard) {
+            self.set_split(split, None);
+        }
     }
 
     fn set_split(&mut self, halves: PendingSplit, split: Option<PendingSplit>) {

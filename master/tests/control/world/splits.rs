@@ -22,7 +22,7 @@ pub(super) struct Forks {
     ceded: BTreeSet<(ShardId, NodeId)>,
 }
 
-fn is_synced(node: &Node, shard: ShardId) -> bool {
+pub(super) fn is_synced(node: &Node, shard: ShardId) -> bool {
     let chain = node.chains.get(&shard);
     let member = chain.and_then(|chain| chain.member(node.id, node.disk));
     member.is_some_and(|it| node.synced.contains(&(shard, it.joined_epoch)))
@@ -69,7 +69,7 @@ impl World {
     }
 
     /// Returns true if every member runs in the chain's epoch, is synced, and reaches its neighbors.
-    fn can_commit(&self, chain: &ChainConfig) -> bool {
+    pub(super) fn can_commit(&self, chain: &ChainConfig) -> bool {
         let is_ready = |id: NodeId| {
             let node = &self.nodes[&id];
             let is_current = node.chains.get(&chain.shard) == Some(chain);
@@ -91,7 +91,8 @@ impl World {
 
     fn fork_on(&mut self, id: NodeId, PendingSplit { parent, child }: PendingSplit, first: Epoch) {
         let now = self.now;
-        if !self.nodes[&id].chains.contains_key(&child) {
+        let chains = &self.nodes[&id].chains;
+        if !(chains.contains_key(&child) && chains.contains_key(&parent)) {
             return;
         }
         for half in [parent, child] {

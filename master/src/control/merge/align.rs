@@ -1,0 +1,230 @@
+//! The changes that give two chains the same members in the same order, as rule J1 requires.
+//!
+//! One chain takes on the members of the other, by ordinary moves and one reordering. Each step
+//! brings them closer, so no state is needed: it does no harm if another chain is chosen next time.
+
+use std::collections::BTreeSet;
+
+use catena_proto::config::{ChainConfig, ClusterConfig};
+use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::limits::CHAIN_MEMBERS_MAX;
+use catena_proto::time::Mono;
+
+use crate::control::balance::member_nodes;
+use crate::control::discrepancy::RebalanceStep;
+use crate::control::membership::MEMBERSHIP;
+use crate::control::membership::exclusion_budget::join_ids;
+use crate::control::observe::Observed;
+use crate::control::observe::node_state::NodeState;
+use crate::control::placement::load::REORDER_LEN_MIN;
+use crate::control::placement::{PLACEMENT, can_complete};
+use crate::control::round::Round;
+use crate::state::{Change, Controller, MasterState};
+
+/// Two neighbors, with what the leader knows of their nodes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Pair<'a> {
+    pub(super) desired: &'a MasterState,
+    config: &'a ClusterConfig,
+    pub(super) observed: &'a Observed,
+    pub(crate) left: &'a ChainConfig,
+    pub(crate) right: &'a ChainConfig,
+    pub(super) now: Mono,
+}
+
+/// The way in which two chains become alike.
+#[derive(Debug)]
+pub(crate) struct Alignment<'a> {
+    /// The chain that changes.
+    pub(crate) moving: &'a ChainConfig,
+    /// The chain whose members it takes on.
+    pub(crate) target: &'a ChainConfig,
+    /// The nodes that need a copy of its data.
+    pub(crate) joining: Vec<NodeId>,
+    pub(super) step: Step,
+}
+
+/// The next change of the moving chain.
+#[derive(Debug)]
+pub(super) enum Step {
+    Move { from: NodeId, to: NodeId },
+    Add(NodeId),
+    Order(Vec<NodeId>),
+}
+
+impl<'a> Pair<'a> {
+    pub(crate) fn of(
+        desired: &'a MasterState,
+        observed: &'a Observed,
+        (left, right): (ShardId, ShardId),
+        now: Mono,
+    ) -> Option<Self> {
+        let config = desired.config()?;
+        Some(Self {
+            desired,
+            config,
+            observed,
+            left: config.chains.get(&left)?,
+            right: config.chains.get(&right)?,
+            now,
+        })
+    }
+
+    /// Describes a paused controller without which no chain can be aligned.
+    pub(crate) fn paused_controller(desired: &MasterState) -> Option<String> {
+        let mut needed = [MEMBERSHIP, PLACEMENT].into_iter();
+        let name = needed.find(|name| desired.is_paused(name))?;
+        Some(format!(
+            "the {name} controller is paused: run `catena controller resume {name}`"
+        ))
+    }
+
+    /// Returns the size of a shard, if it has been measured.
+    pub(crate) fn bytes(&self, chain: &ChainConfig) -> Option<u64> {
+        self.observed.shard_load(chain).map(|load| load.bytes)
+    }
+
+    /// Returns a shard that is changing or must change for other reasons, with a description.
+    pub(in crate::control) fn obstacle(&self) -> Option<(ShardId, String)> {
+        [self.left.shard, self.right.shard]
+            .into_iter()
+            .find_map(|shard| {
+                let obstacle = self.desired.merge_obstacle(shard)?;
+                Some((shard, format!("shard {shard} {obstacle}")))
+            })
+    }
+
+    /// Returns the cheapest way to make the chains alike, or `None` if they are. The merged shard
+    /// gets the greater number of members and of zones, if the other chain can move.
+    ///
+    /// # Errors
+    /// The reason why neither chain can take on the members of the other now.
+    pub(crate) fn alignment(&self) -> Result<Option<Alignment<'a>>, String> {
+        if member_nodes(self.left) == member_nodes(self.right) {
+            return Ok(None);
+        }
+        let mut ways = [(self.right, self.left), (self.left, self.right)];
+        for (chain, _) in ways {
+            if chain.members.len() < self.desired.replicas_wanted() {
+                return Err(format!(
+                    "shard {} has yet to replace a lost member",
+                    chain.shard
+                ));
+            }
+        }
+        // The history has a size also while a new epoch has no report yet.
+        let history = self.observed.load_history();
+        let bytes =
+            |chain: &ChainConfig| history.shard(chain.shard).map(|it| it.weight.bytes as u64);
+        ways.sort_by_key(|(moving, _)| (moving.members.len(), self.zones(moving), bytes(moving)));
+        let [first, second] = ways.map(|(moving, target)| self.align(moving, target));
+        first.or_else(|why| second.map_err(|_| why)).map(Some)
+    }
+
+    fn zones(&self, chain: &ChainConfig) -> usize {
+        let nodes = (chain.members.iter()).filter_map(|it| self.config.nodes.get(&it.node));
+        let zones: BTreeSet<&str> = nodes.map(|info| info.zone.as_str()).collect();
+        zones.len()
+    }
+
+    fn align(
+        &self,
+        moving: &'a ChainConfig,
+        target: &'a ChainConfig,
+    ) -> Result<Alignment<'a>, String> {
+        let (shard, order) = (moving.shard, member_nodes(target));
+        if moving.members.len() > order.len() {
+            return Err(format!("shard {shard} has more members than its neighbor"));
+        }
+        let mut joining = order.clone();
+        joining.retain(|node| moving.position(*node).is_none());
+        for node in &joining {
+            if let Some(why) = self.unfitness(moving, *node) {
+                return Err(format!("shard {shard} needs node {node}, which {why}"));
+            }
+        }
+        let leaving = member_nodes(moving)
+            .into_iter()
+            .find(|it| !order.contains(it));
+        let is_automatic = (self.desired.merge_request(shard))
+            .is_some_and(|request| request.by != Controller::Operator);
+        let step = match (leaving, joining.first().copied()) {
+            (Some(_), Some(_)) if moving.members.len() == CHAIN_MEMBERS_MAX => {
+                return Err(format!("shard {shard} has too many members to move one"));
+            }
+            (Some(from), Some(to)) => Step::Move { from, to },
+            (None, Some(node)) => Step::Add(node),
+            (_, None) => Step::Order(order),
+        };
+        let alignment = Alignment {
+            moving,
+            target,
+            joining,
+            step,
+        };
+        match is_automatic && alignment.leaves_one_copy() {
+            true => Err(format!(
+                "a reordering would leave shard {shard} with one copy"
+            )),
+            false => Ok(alignment),
+        }
+    }
+
+    /// Returns the reason why `node` cannot join `chain`, as text that follows "node 3".
+    fn unfitness(&self, chain: &ChainConfig, node: NodeId) -> Option<String> {
+        let shard = chain.shard;
+        let seen = self
+            .observed
+            .node(node)
+            .filter(|it| it.is_reporting(self.now));
+        let state = self.observed.states().get(node).state;
+        Some(if self.desired.shard(shard)?.unwanted().contains(&node) {
+            format!("an operator removed from it: run `catena chain add-member {shard} {node}`")
+        } else if self.desired.is_draining(node) {
+            "is draining".to_owned()
+        } else if seen.is_none_or(|seen| seen.is_leaving()) {
+            "does not report, or is shutting down".to_owned()
+        } else if seen.is_some_and(|seen| seen.is_short_of_space()) {
+            "is low on disk space".to_owned()
+        } else if state != NodeState::Healthy {
+            format!("is {state}")
+        } else {
+            return None;
+        })
+    }
+}
+
+impl Alignment<'_> {
+    /// Returns true if the moving chain has only two members, and must be reordered in the end.
+    pub(crate) fn leaves_one_copy(&self) -> bool {
+        let (mut members, order) = (member_nodes(self.moving), member_nodes(self.target));
+        members.retain(|node| order.contains(node));
+        members.extend(&self.joining);
+        order.len() < REORDER_LEN_MIN && members != order
+    }
+}
+
+impl Step {
+    pub(super) fn describe(&self, shard: ShardId) -> String {
+        match self {
+            Self::Move { from, to } => {
+                format!("node {to} must replace node {from} in shard {shard}")
+            }
+            Self::Add(node) => format!("node {node} must join shard {shard}"),
+            Self::Order(order) => {
+                let order = join_ids(order.iter().copied());
+                format!("shard {shard} must get the order {order}")
+            }
+        }
+    }
+
+    /// Returns the request for this step, unless a node or a link would keep it from completing.
+    pub(super) fn change(self, round: &Round<'_>, shard: ShardId) -> Option<Change> {
+        let step = match self {
+            Self::Add(node) => return Some(Change::WantMember { shard, node }),
+            Self::Move { from, to } => RebalanceStep::Move { shard, from, to },
+            Self::Order(order) => RebalanceStep::Order { shard, order },
+        };
+        can_complete(round, &step).then(|| step.change())
+    }
+}

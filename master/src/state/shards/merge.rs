@@ -1,0 +1,359 @@
+//! Rules J1, J7 and J8: the request to merge two neighbors, the plan, and the end of both.
+//!
+//! The masters do not decide a merge: the right chain does, by committing a seal. Once the plan is
+//! published, they therefore keep both chains within what it has reserved, until the reports show
+//! which way it went. See `docs/internals/merges.md`.
+
+use catena_proto::config::{ChainConfig, ChainPhase, DeltaItem};
+use catena_proto::ids::{Epoch, ShardId};
+use catena_proto::internal::merge::{MergePlan, RetiredShard};
+use catena_proto::level::Level;
+use serde::{Deserialize, Serialize};
+
+use super::reconfigure::rule;
+use crate::state::command::{Applied, ChainStep, Command, Controller, Refused, WallMs};
+use crate::state::ledger::Fact;
+use crate::state::{MasterState, Mutant};
+
+/// A merge that was asked for, and is neither complete nor given up.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MergeRequest {
+    /// The shard that continues.
+    pub(crate) left: ShardId,
+    /// The shard that ends.
+    pub(crate) right: ShardId,
+    /// The originator of the request.
+    pub(crate) by: Controller,
+    /// The time of the request, or of the last cancellation of its plan.
+    pub(crate) at: WallMs,
+    /// The number of its plans that were canceled.
+    pub(crate) cancellations: u32,
+    /// True if it was withdrawn while its plan was pending. It then ends with that plan.
+    pub(crate) is_withdrawn: bool,
+}
+
+impl MasterState {
+    /// Returns the left and the right shard of the merge that `shard` is part of, from the request
+    /// until the merge is complete or given up.
+    #[must_use]
+    pub fn wanted_merge(&self, shard: ShardId) -> Option<(ShardId, ShardId)> {
+        self.merge_request(shard).map(|it| (it.left, it.right))
+    }
+
+    pub(crate) fn merge_request(&self, shard: ShardId) -> Option<&MergeRequest> {
+        self.shards.get(&shard)?.merge.as_ref()
+    }
+
+    /// Returns all requests, each once.
+    pub(crate) fn merge_requests(&self) -> impl Iterator<Item = &MergeRequest> {
+        let records = self.shards.iter();
+        records.filter_map(|(shard, record)| record.merge.as_ref().filter(|it| it.right == *shard))
+    }
+
+    /// Returns the right shard and the plan of the pending merge that `shard` is part of.
+    pub(crate) fn pending_merge(&self, shard: ShardId) -> Option<(ShardId, &MergePlan)> {
+        let right = self.merge_request(shard)?.right;
+        Some((right, self.config.as_ref()?.merges.get(&right)?))
+    }
+
+    /// Returns the newest config that nodes may have derived for the left chain of a pending merge.
+    pub(crate) fn merged_chain(&self, right: ShardId) -> Option<ChainConfig> {
+        let config = self.config.as_ref()?;
+        (config.merges.get(&right)?).merged_under(config.chains.get(&right)?)
+    }
+
+    /// Checks that a merge of two shards may be requested. Their members need not be alike yet.
+    ///
+    /// # Errors
+    /// Names the precondition and the remedy.
+    pub fn check_merge(&self, left: ShardId, right: ShardId) -> Result<(), Refused> {
+        self.record(left)?;
+        let chains = [self.chain(left)?, self.chain(right)?];
+        self.check_not_frozen()?;
+        let level = self.created_config().level;
+        if level < Level::RELEASE_0_5 {
+            return Err(Refused::Invalid(format!(
+                "merges need protocol level 5, and the cluster is at level {level}: run catena 0.5 \
+                 or later on every master and registered node, and do not pause the rollout \
+                 controller"
+            )));
+        }
+        if chains[0].range.end.as_ref() != Some(&chains[1].range.start) {
+            return Err(Refused::Invalid(format!(
+                "shards {left} and {right} are not neighbors: `catena chain list` shows the shards \
+                 in the order of their keys"
+            )));
+        }
+        for chain in chains {
+            let shard = chain.shard;
+            if chain.phase == ChainPhase::Creating {
+                let why = format!("shard {shard} is being created: wait until it serves");
+                return Err(rule("J1", why));
+            }
+            self.check_not_splitting(shard)?;
+            if self.wanted_merge(shard) != Some((left, right)) {
+                self.check_no_merge_wanted(shard)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses to change the range of a shard that is to be merged.
+    pub(in crate::state) fn check_no_merge_wanted(&self, shard: ShardId) -> Result<(), Refused> {
+        self.wanted_merge(shard).map_or(Ok(()), |(left, right)| {
+            let why = format!(
+                "shard {right} is being merged into shard {left}: wait for that, or run `catena \
+                 chain merge {shard} --cancel`"
+            );
+            Err(rule("J1", why))
+        })
+    }
+
+    /// J1: checks that a pending merge allows `step` in the chain of `shard`, or a learner if
+    /// `step` is `None`.
+    pub(crate) fn check_merge_allows(
+        &self,
+        shard: ShardId,
+        step: Option<&ChainStep>,
+    ) -> Result<(), Refused> {
+        let Some((right, plan)) = self.pending_merge(shard) else {
+            return Ok(());
+        };
+        let left = plan.left();
+        let remedy = match step {
+            _ if shard == left && self.has_mutant(Mutant::LeftNotFrozen) => return Ok(()),
+            Some(ChainStep::Recover { .. }) if shard == right => return Ok(()),
+            Some(ChainStep::Recover { .. }) => format!("recover shard {right} first"),
+            Some(ChainStep::Reissue)
+                if shard == right && self.chain(right)?.epoch == plan.right_epoch =>
+            {
+                return Ok(());
+            }
+            Some(ChainStep::Remove(removals)) if shard == right => {
+                let (of_left, of_right) = (self.record(left)?, self.record(right)?);
+                let mut in_both = of_left.in_sync.intersection(&of_right.in_sync);
+                if in_both.any(|node| removals.iter().all(|it| it.node != *node)) {
+                    return Ok(());
+                }
+                "a member that is in sync in both must stay".to_owned()
+            }
+            _ => format!("retry in a few seconds, or see `catena why chain/{right}`"),
+        };
+        let why = format!("shard {right} is being merged into shard {left}: {remedy}");
+        Err(rule("J1", why))
+    }
+
+    /// Returns what keeps a chain from being part of a plan, as text that follows "shard 1".
+    pub(crate) fn merge_obstacle(&self, shard: ShardId) -> Option<String> {
+        let (chain, record) = (self.chain(shard).ok()?, self.shards.get(&shard)?);
+        let mut members = chain.members.iter().map(|member| member.node);
+        self.unsettled(chain, record).or_else(|| {
+            let node = members.find(|it| self.is_draining(*it) || record.unwanted.contains(it));
+            let leaving = node.map(|node| format!("has yet to replace node {node}"));
+            let joining = || Some(format!("has yet to add node {}", record.wanted.first()?));
+            leaving.or_else(joining)
+        })
+    }
+
+    pub(in crate::state) fn merge_shards(
+        &mut self,
+        command: &Command,
+        left: ShardId,
+        right: ShardId,
+    ) -> Result<Applied, Refused> {
+        self.check_merge(left, right)?;
+        let is_covered = |held: &MergeRequest| {
+            !held.is_withdrawn && (held.by == command.by || held.by == Controller::Operator)
+        };
+        if !self.merge_request(right).is_some_and(is_covered) {
+            self.set_merge_request(MergeRequest {
+                left,
+                right,
+                by: command.by.clone(),
+                at: command.at,
+                cancellations: 0,
+                is_withdrawn: false,
+            });
+            self.log_merge(command, "want-merge", (left, right));
+        }
+        Ok(Applied::Kept)
+    }
+
+    pub(in crate::state) fn withdraw_merge(
+        &mut self,
+        command: &Command,
+        shard: ShardId,
+    ) -> Applied {
+        let request = self.merge_request(shard).filter(|it| !it.is_withdrawn);
+        if let Some(mut request) = request.cloned() {
+            self.log_merge(command, "withdraw-merge", (request.left, request.right));
+            request.is_withdrawn = true;
+            self.set_merge_request(request);
+        }
+        Applied::Kept
+    }
+
+    /// J1: publishes the plan. No epoch changes.
+    pub(in crate::state) fn plan_merge(
+        &mut self,
+        command: &Command,
+        (left, left_epoch): (ShardId, Epoch),
+        (right, right_epoch): (ShardId, Epoch),
+    ) -> Result<Applied, Refused> {
+        let chains = [
+            self.chain_at(left, left_epoch)?,
+            self.chain_at(right, right_epoch)?,
+        ];
+        if self.wanted_merge(right) != Some((left, right)) {
+            let why = format!("no merge of shards {left} and {right} is requested");
+            return Err(rule("J1", why));
+        }
+        if self.pending_merge(right).is_some() {
+            return Ok(Applied::Kept);
+        }
+        for shard in [left, right] {
+            if let Some(obstacle) = self.merge_obstacle(shard) {
+                return Err(rule("J1", format!("shard {shard} {obstacle}")));
+            }
+        }
+        let [ours, theirs] = chains.map(|it| it.members.iter().map(|it| (it.node, it.disk)));
+        if !ours.eq(theirs) {
+            let why = format!("shards {left} and {right} differ in their members or their order");
+            return Err(rule("J1", why));
+        }
+        let plan = MergePlan::new(chains[0], chains[1]);
+        let delta = self.publish(vec![DeltaItem::Merge(right, Some(plan))]);
+        self.log_merge(command, "plan-merge", (left, right));
+        Ok(Applied::Changed(delta))
+    }
+
+    /// J7: ends a plan whose seal can no longer be logged, and which no member has.
+    pub(in crate::state) fn cancel_merge(
+        &mut self,
+        command: &Command,
+        right: ShardId,
+        epoch: Epoch,
+    ) -> Result<Applied, Refused> {
+        let mut chain = self.chain_at(right, epoch)?.clone();
+        let plan = self.created_config().merges.get(&right);
+        let Some((plan, mut request)) = plan.zip(self.merge_request(right).cloned()) else {
+            return Ok(Applied::Kept);
+        };
+        if epoch <= plan.right_epoch {
+            let why = format!("shard {right} may still log its seal in epoch {epoch}");
+            return Err(rule("J7", why));
+        }
+        // A member reports before the truncation of its seal is durable, so a crash can bring the
+        // seal back. From this epoch on it is void (the model's mutation `cancel-keeps-epoch`).
+        chain.epoch = plan.epoch_after();
+        let delta = self.publish(vec![DeltaItem::Merge(right, None), DeltaItem::Chain(chain)]);
+        self.log_merge(command, "cancel-merge", (request.left, right));
+        request.at = command.at;
+        request.cancellations = request.cancellations.saturating_add(1);
+        self.set_merge_request(request);
+        Ok(Applied::Changed(delta))
+    }
+
+    /// J8: publishes the merged config and retires the right shard.
+    pub(in crate::state) fn complete_merge(
+        &mut self,
+        command: &Command,
+        right: ShardId,
+        reported: Epoch,
+    ) -> Result<Applied, Refused> {
+        let config = self.created_config();
+        let Some(plan) = config.merges.get(&right) else {
+            return Ok(Applied::Kept);
+        };
+        let (left, held) = (plan.left(), self.chain(plan.left())?.clone());
+        let is_derived = |merged: &ChainConfig| {
+            (plan.merged.epoch..=merged.epoch).contains(&reported) && held.epoch < merged.epoch
+        };
+        let Some(merged) = self.merged_chain(right).filter(is_derived) else {
+            let why = format!("epoch {reported} of shard {left} is not one of its merge");
+            return Err(rule("J8", why));
+        };
+        let retired = RetiredShard {
+            start: plan.start.clone(),
+            into: left,
+            recovered: self.chain(right)?.recovered,
+            version: config.position.version.next(),
+        };
+        let ended = self.record(right)?.clone();
+        let record = self.record_mut(left)?;
+        record.carry_over(&held, &merged);
+        record.absorb(&ended);
+        let delta = self.publish_retirements(&[(right, retired)], vec![DeltaItem::Chain(merged)]);
+        self.clear_completed_placement(left);
+        self.log_merge(command, "merge", (left, right));
+        self.record_fact(command, Fact::Merged { left, right });
+        Ok(Applied::Changed(delta))
+    }
+
+    /// Returns the epoch of a recovery of `shard`. It lies above all merged configs of a pending
+    /// merge, which makes the seal void (J7).
+    pub(crate) fn recovery_epoch(&self, chain: &ChainConfig) -> Epoch {
+        let plan = (self.config.as_ref()).and_then(|config| config.merges.get(&chain.shard));
+        plan.map_or(chain.epoch.next(), MergePlan::epoch_after)
+    }
+
+    /// J7: gives up the merge of a shard that is being recovered. Returns the items that end its
+    /// plan, and that move the left chain above the merged configs which nodes may hold.
+    pub(in crate::state) fn void_merge(
+        &mut self,
+        command: &Command,
+        shard: ShardId,
+    ) -> Vec<DeltaItem> {
+        let Some((left, right)) = self.wanted_merge(shard) else {
+            return Vec::new();
+        };
+        let mut items = Vec::new();
+        if let Some(((_, plan), chain)) = self.pending_merge(shard).zip(self.chain(left).ok()) {
+            items.push(DeltaItem::Merge(right, None));
+            // Only a mutant recovers the left shard.
+            if shard == right {
+                let (held, mut next) = (chain.clone(), chain.clone());
+                next.epoch = plan.epoch_after().max(held.epoch.next());
+                // A merged config may have acknowledged writes without the members that the right
+                // chain has lost (the model's mutation `recovery-keeps-removed`).
+                if let Some(merged) = self.merged_chain(right) {
+                    next.members = merged.members;
+                }
+                if let Some(record) = self.shards.get_mut(&left) {
+                    record.carry_over(&held, &next);
+                }
+                items.push(DeltaItem::Chain(next));
+            }
+        }
+        self.drop_merge_request(shard);
+        let annotated = command.with_cause(&format!("shard {shard} is recovered"));
+        self.log_merge(&annotated, "withdraw-merge", (left, right));
+        items
+    }
+
+    /// Stores a request in both records. One that is withdrawn and has no pending plan ends.
+    fn set_merge_request(&mut self, request: MergeRequest) {
+        let is_pending = self.created_config().merges.contains_key(&request.right);
+        let stays = !request.is_withdrawn || is_pending;
+        for shard in [request.left, request.right] {
+            if let Some(record) = self.shards.get_mut(&shard) {
+                record.merge = stays.then(|| request.clone());
+            }
+        }
+    }
+
+    pub(super) fn drop_merge_request(&mut self, shard: ShardId) {
+        let sides = self.wanted_merge(shard).map(<[ShardId; 2]>::from);
+        for side in sides.into_iter().flatten() {
+            if let Some(record) = self.shards.get_mut(&side) {
+                record.merge = None;
+            }
+        }
+    }
+
+    fn log_merge(&mut self, command: &Command, action: &str, (left, right): (ShardId, ShardId)) {
+        let cause = format!("{} (shard {right} into shard {left})", command.cause);
+        let subject = format!("shard {left}");
+        self.log(&command.with_cause(&cause), action, &subject);
+    }
+}
