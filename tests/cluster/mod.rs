@@ -14,6 +14,7 @@ mod deployment;
 mod dev;
 mod gateway;
 mod locks;
+mod merges;
 mod metrics;
 mod splits;
 mod stock_grpc;

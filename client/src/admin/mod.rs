@@ -6,6 +6,7 @@
 //! | Change chains, nodes, masters or settings | [`ClusterView::masters_client`], then [`Masters`] |
 //! | Wait until a change has taken effect | [`ClusterMonitor::wait_for_chain`] and its siblings |
 //! | Split a shard | [`Masters::split_shard`], [`ClusterMonitor::wait_for_split`] |
+//! | Merge two shards | [`Masters::merge_shards`], [`ClusterMonitor::wait_for_merge`] |
 //! | Manage users and roles | [`Masters::change_access`], [`generate_token`] |
 //! | Load rows from a backup with their versions | [`restore`] |
 //! | Query or compact a single process | [`status_at`], [`compact_at`] |

@@ -1,4 +1,4 @@
-//! Splitting shards, and the key prefixes that automatic splits keep together.
+//! Splitting and merging shards, and the key prefixes that automatic splits keep together.
 
 use std::time::Duration;
 
@@ -17,9 +17,14 @@ const SHARDS: Api<ShardsClient<Channel>> = Api {
     unsupported: Some("the masters do not support splits, which need catena 0.3 or later"),
 };
 
+const MERGES: Api<ShardsClient<Channel>> = Api {
+    client: ShardsClient::new,
+    unsupported: Some("the masters do not support merges, which need catena 0.5 or later"),
+};
+
 impl Masters {
     /// Splits a shard in two, and returns once the masters have committed the split. With
-    /// `dry_run`, only returns the two chains. A split cannot be undone.
+    /// `dry_run`, only returns the two chains.
     ///
     /// ```no_run
     /// use std::time::Duration;
@@ -53,6 +58,44 @@ impl Masters {
         };
         let pending = self.call_leader_on(SHARDS, timeout, !request.dry_run, async |mut shards| {
             shards.split_shard(request.clone()).await
+        });
+        Ok(pending.await?.0.into_inner())
+    }
+
+    /// Requests that a shard be merged with a neighbor, or with `cancel` withdraws that request,
+    /// and returns once the masters have recorded it. With `dry_run`, only returns the effects.
+    ///
+    /// ```no_run
+    /// use std::time::Duration;
+    /// use catena_client::admin::ClusterMonitor;
+    /// use catena_proto::wire::MergeShardsRequest;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let timeout = Duration::from_secs(5);
+    /// let monitor = ClusterMonitor::new(["127.0.0.1:7401"], timeout);
+    /// let request = MergeShardsRequest {
+    ///     shard_id: 1,
+    ///     neighbor_shard_id: 2,
+    ///     ..Default::default()
+    /// };
+    /// monitor.poll().await?.masters_client().merge_shards(request, timeout).await?;
+    /// monitor.wait_for_merge(1, 2, |it| println!("{}", it.message)).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Masters::change_chain`].
+    pub async fn merge_shards(
+        &self,
+        request: wire::MergeShardsRequest,
+        timeout: Duration,
+    ) -> Result<wire::MergeShardsResponse, Error> {
+        let request = wire::MergeShardsRequest {
+            cluster_id: self.cluster.clone(),
+            ..request
+        };
+        let pending = self.call_leader_on(MERGES, timeout, !request.dry_run, async |mut shards| {
+            shards.merge_shards(request.clone()).await
         });
         Ok(pending.await?.0.into_inner())
     }

@@ -106,6 +106,14 @@ impl ClusterView {
         (2 * supporters > self.masters.len()).then_some(leader)
     }
 
+    /// Returns the shard that has the first key of `shard`, if a recent merge has ended that one.
+    #[must_use]
+    pub fn heir_of(&self, shard: u64) -> Option<u64> {
+        let retired = self.config.retired.iter().find(|it| it.shard_id == shard)?;
+        let before = (self.config.chains.iter()).filter(|it| it.start_key <= retired.start_key);
+        before.max_by_key(|it| &it.start_key).map(|it| it.shard_id)
+    }
+
     /// Returns a client for the masters that tries the leader first and unresponsive masters last.
     #[must_use]
     pub fn masters_client(&self) -> Masters {

@@ -1,6 +1,6 @@
 //! Summaries of chains: members, learners, and the rules that classify a chain's health.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use catena_proto::report::DISK_FULL;
 use catena_proto::wire;
@@ -14,7 +14,7 @@ const BLOCKED_AFTER_MS: u64 = 5_000;
 /// Summarizes every chain in its newest known epoch, ordered by shard.
 ///
 /// A chain's config also spreads along the chain, so a replica can know a newer epoch than the
-/// newest cluster config does (rule C3).
+/// newest cluster config does (rule C3). It can also know a chain that a merge has ended.
 pub(super) fn summarize_all(view: &ClusterView) -> Vec<ChainSummary> {
     let statuses = view.nodes.values().filter_map(|n| n.status.as_ref().ok());
     let on_replicas = statuses
@@ -27,7 +27,22 @@ pub(super) fn summarize_all(view: &ClusterView) -> Vec<ChainSummary> {
             *known = chain;
         }
     }
-    newest.values().map(|it| summarize(it, view)).collect()
+    let mut settled: BTreeSet<u64> = view.config.chains.iter().map(|it| it.shard_id).collect();
+    for merge in &view.config.merges {
+        settled.remove(&merge.right_shard_id);
+    }
+    let is_live = |chain: &&&wire::ChainConfig| {
+        settled.contains(&chain.shard_id) || !newest.values().any(|it| supersedes(it, chain))
+    };
+    let live = newest.values().filter(is_live);
+    live.map(|it| summarize(it, view)).collect()
+}
+
+/// Returns true if `heir` has taken over the first key of `chain` (rules J3 and P9).
+fn supersedes(heir: &wire::ChainConfig, chain: &wire::ChainConfig) -> bool {
+    heir.epoch > chain.epoch
+        && heir.start_key <= chain.start_key
+        && (heir.end_key.as_ref()).is_none_or(|end| *end > chain.start_key)
 }
 
 fn summarize(chain: &wire::ChainConfig, view: &ClusterView) -> ChainSummary {

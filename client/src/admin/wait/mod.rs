@@ -8,6 +8,7 @@
 
 mod chain;
 mod masters;
+mod merge;
 mod node;
 mod rollout;
 mod split;

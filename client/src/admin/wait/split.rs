@@ -45,7 +45,8 @@ fn check(
     }
 }
 
-fn serving(chains: &[ChainSummary], shard: u64) -> Result<ChainSummary, String> {
+/// Returns the chain of `shard` if all its members serve, or else the step that is pending.
+pub(super) fn serving(chains: &[ChainSummary], shard: u64) -> Result<ChainSummary, String> {
     let chain = chains.iter().find(|chain| chain.shard == shard);
     let chain = chain.ok_or_else(|| format!("no process knows shard {shard} yet"))?;
     let waiting = chain.members.iter().find(|member| {

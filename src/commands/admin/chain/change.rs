@@ -4,8 +4,8 @@ use catena_client::admin::{ChainGoal, ChainSummary, ClusterView, Progress};
 use catena_proto::wire;
 use serde::Serialize;
 
+use super::find_chain;
 use super::in_doubt::{InDoubt, PartLine};
-use super::no_such_chain;
 use crate::cli::Global;
 use crate::cli::change_flags::{ChangeFlags, confirm_data_loss, wait_with_timeout};
 use crate::cli::exit::{Exit, Failure};
@@ -334,9 +334,7 @@ fn check_ids_exist(
     nodes: &[u64],
     view: &ClusterView,
 ) -> Result<ChainSummary, Failure> {
-    let mut chains = view.status().chains.into_iter();
-    let chain = chains.find(|chain| chain.shard == shard);
-    let chain = chain.ok_or_else(|| no_such_chain(what))?;
+    let chain = find_chain(what, view, shard)?;
     if let Some(node) = nodes.iter().find(|node| !view.nodes.contains_key(*node)) {
         return Err(Failure::new(
             Exit::NotFound,

@@ -1,12 +1,14 @@
-//! `catena chain`: shows chains, changes their membership manually, and splits them.
+//! `catena chain`: shows chains, changes their membership manually, and splits and merges them.
 
 mod change;
 mod in_doubt;
 mod keep_together;
+mod merge;
+mod part;
 mod raise;
 mod split;
 
-use catena_client::admin::{LearnerSummary, MemberSummary};
+use catena_client::admin::{ChainSummary, ClusterView, LearnerSummary, MemberSummary};
 use clap::Subcommand;
 
 use super::cluster;
@@ -65,8 +67,8 @@ Examples:
     #[command(after_help = "\
 The shard keeps the keys below the split key. A new shard on the same nodes takes the rest, and the
 placement controller may move it later. Reads and writes continue. A batch with keys on both sides
-then costs two commits, and fails if its client is older than 0.4. A split cannot be
-undone, so one within a namespace that etcd clients use is refused.
+then costs two commits, and fails if its client is older than 0.4. A split within a namespace that
+etcd clients use is refused. `catena chain merge` undoes a split.
 
 Examples:
   catena chain split 1 --dry-run            # show both ranges and their sizes
@@ -74,6 +76,19 @@ Examples:
   catena chain split 1 --at user/m
   catena chain split 1 --hex --at 80")]
     Split(split::Args),
+    /// Merge a shard with its neighbor
+    #[command(after_help = "\
+The left shard takes over the keys of the right one, whose ID is never used again. If their members
+differ, the masters first move and reorder one chain, normally that of the smaller shard. The merge
+itself copies no data. Reads and writes continue, and clients open new sessions. Fails with status 1
+if the masters give the merge up.
+
+Examples:
+  catena chain merge 1 --dry-run            # show the merged shard, and what would be copied
+  catena chain merge 1                      # merge shard 1 with its right neighbor
+  catena chain merge 3 1                    # merge shards 3 and 1, whichever is the left one
+  catena chain merge 1 --cancel             # give up a merge that has not committed yet")]
+    Merge(merge::Args),
     /// Declare key prefixes that no automatic split divides
     #[command(subcommand, after_help = keep_together::HELP)]
     KeepTogether(keep_together::Command),
@@ -119,6 +134,7 @@ pub(crate) async fn run(
         Command::Move(args) => args.run(global, output).await,
         Command::Reorder(args) => args.run(global, output).await,
         Command::Split(args) => args.run(global, output).await,
+        Command::Merge(args) => args.run(global, output).await,
         Command::KeepTogether(command) => keep_together::run(command, global, output).await,
     }
 }
@@ -134,10 +150,8 @@ async fn list(global: &Global, output: &mut Output) -> Result<(), Failure> {
 }
 
 async fn show(shard: u64, global: &Global, output: &mut Output) -> Result<(), Failure> {
-    let chains = cluster::poll(global).await?.status().chains;
-    let Some(chain) = chains.iter().find(|chain| chain.shard == shard) else {
-        return Err(no_such_chain(&format!("chain show {shard}")));
-    };
+    let view = cluster::poll(global).await?;
+    let chain = &find_chain(&format!("chain show {shard}"), &view, shard)?;
     if output.is_json() {
         return output.json(&json::ChainLine::from(chain));
     }
@@ -151,14 +165,17 @@ async fn show(shard: u64, global: &Global, output: &mut Output) -> Result<(), Fa
     output.table(&headers, members.chain(learners).collect())
 }
 
-fn no_such_chain(what: &str) -> Failure {
-    Failure::new(
-        Exit::NotFound,
-        "not_found",
-        what,
-        "no such chain",
-        "`catena chain list` shows the chains",
-    )
+/// Returns the chain of a shard that the command line names.
+fn find_chain(what: &str, view: &ClusterView, shard: u64) -> Result<ChainSummary, Failure> {
+    let mut chains = view.status().chains.into_iter();
+    chains.find(|chain| chain.shard == shard).ok_or_else(|| {
+        let why = match view.heir_of(shard) {
+            Some(heir) => format!("shard {shard} was merged into shard {heir}"),
+            None => "no such chain".to_owned(),
+        };
+        let help = "`catena chain list` shows the chains";
+        Failure::new(Exit::NotFound, "not_found", what, why, help)
+    })
 }
 
 fn member_row(member: &MemberSummary) -> Vec<String> {

@@ -3,7 +3,7 @@
 use catena_client::{KeyRange, Options, Seq};
 use serde::Serialize;
 
-use super::no_such_chain;
+use super::find_chain;
 use crate::cli::Global;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, warn};
@@ -21,9 +21,7 @@ struct RaiseLine {
 /// Runs `catena chain raise-versions`.
 pub(super) async fn run(shard: u64, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let what = format!("chain raise-versions {shard}");
-    let chains = cluster::poll(global).await?.status().chains;
-    let chain = chains.into_iter().find(|chain| chain.shard == shard);
-    let chain = chain.ok_or_else(|| no_such_chain(&what))?;
+    let chain = find_chain(&what, &cluster::poll(global).await?, shard)?;
     let replicas = chain
         .members
         .iter()

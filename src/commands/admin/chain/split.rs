@@ -8,11 +8,12 @@ use catena_proto::wire;
 use serde::Serialize;
 
 use super::change::ChainFlags;
-use super::no_such_chain;
+use super::find_chain;
+use super::part::{self, Part};
 use crate::cli::Global;
 use crate::cli::change_flags::wait_with_timeout;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::output::{JsonBytes, Output, format_bytes, note};
+use crate::cli::output::{JsonBytes, Output, note};
 use crate::commands::admin::cluster;
 use crate::commands::admin::progress::Spinner;
 use crate::commands::data::Encoding;
@@ -39,8 +40,8 @@ struct SplitLine {
     change: &'static str,
     dry_run: bool,
     key: JsonBytes,
-    parent: Half,
-    child: Half,
+    parent: Part,
+    child: Part,
     /// True if the sizes are exact; they are estimates otherwise.
     exact: bool,
     /// The estimated share of the requests that span both halves; null if there were too few.
@@ -51,36 +52,6 @@ struct SplitLine {
     in_force: bool,
 }
 
-#[derive(Debug, Serialize)]
-struct Half {
-    shard: u64,
-    start: JsonBytes,
-    end: Option<JsonBytes>,
-    epoch: u64,
-    members: Vec<u64>,
-    /// Null if no member could be measured.
-    bytes: Option<u64>,
-}
-
-impl Half {
-    fn of(chain: &wire::ChainConfig, bytes: Option<u64>) -> Self {
-        Self {
-            shard: chain.shard_id,
-            start: JsonBytes::from(&chain.start_key[..]),
-            end: chain.end_key.as_deref().map(JsonBytes::from),
-            epoch: chain.epoch,
-            members: chain.members.iter().map(|it| it.node_id).collect(),
-            bytes,
-        }
-    }
-
-    /// Takes the membership of the serving chain, which lacks a member that failed meanwhile.
-    fn update(&mut self, chain: &ChainSummary) {
-        self.epoch = chain.epoch;
-        self.members = chain.members.iter().map(|it| it.node).collect();
-    }
-}
-
 impl Args {
     /// Runs `catena chain split`.
     pub(crate) async fn run(self, global: &Global, output: &mut Output) -> Result<(), Failure> {
@@ -89,9 +60,7 @@ impl Args {
         let at = self.at.as_deref().map(|it| self.encoding.bytes("key", it));
         let at = at.transpose()?;
         let view = cluster::poll(global).await?;
-        let mut chains = view.status().chains.into_iter();
-        let chain = chains.find(|chain| chain.shard == shard);
-        let chain = chain.ok_or_else(|| no_such_chain(&what))?;
+        let chain = find_chain(&what, &view, shard)?;
         let profile = measure(&what, &view, &chain, global).await;
         let mut request = wire::SplitShardRequest {
             shard_id: shard,
@@ -126,8 +95,8 @@ impl Args {
             change: "split",
             dry_run: flags.dry_run,
             key: JsonBytes::from(&key[..]),
-            parent: Half::of(&parent, below),
-            child: Half::of(&child, above.map(|(it, low)| it.bytes.saturating_sub(low))),
+            parent: Part::of(&parent, below),
+            child: Part::of(&child, above.map(|(it, low)| it.bytes.saturating_sub(low))),
             exact: profile.is_some_and(|it| {
                 it.exact && (it.bytes == 0 || it.samples.iter().any(|sample| sample.key == key))
             }),
@@ -154,7 +123,7 @@ impl Args {
         }
         match output.is_json() {
             true => output.json(&line),
-            false => show(&line, [&parent, &child], self.encoding, output),
+            false => show(&line, key, self.encoding, output),
         }
     }
 }
@@ -192,7 +161,7 @@ async fn measure(
         failure = match pending.await {
             Ok((measured, profile)) if measured.range.end == chain.end => return Ok(profile),
             Ok(_) => {
-                let why = "the shard's range has just changed, by another split";
+                let why = "the shard's range has just changed, by a split or a merge";
                 let help = "check `catena chain list`, and retry";
                 Failure::new(Exit::Failed, "refused", what, why, help)
             }
@@ -210,7 +179,7 @@ fn too_few_keys(what: &str) -> Failure {
 
 fn show(
     line: &SplitLine,
-    chains: [&wire::ChainConfig; 2],
+    key: &[u8],
     encoding: Encoding,
     output: &mut Output,
 ) -> Result<(), Failure> {
@@ -219,27 +188,9 @@ fn show(
         (false, true) => "was split",
         (false, false) => "is being split",
     };
-    let key = encoding.show(&chains[1].start_key);
+    let key = encoding.show(key);
     output.line(format!("shard {} {verb} at {key}", line.shard).as_bytes())?;
-    let about = if line.exact { "" } else { "about " };
-    let row = |(half, chain): (&Half, &wire::ChainConfig)| {
-        let end = chain.end_key.as_deref().map(|end| encoding.show(end));
-        let members: Vec<String> = half.members.iter().map(u64::to_string).collect();
-        let size = half.bytes.map(|it| format!("{about}{}", format_bytes(it)));
-        vec![
-            half.shard.to_string(),
-            format!(
-                "[{}, {})",
-                encoding.show(&chain.start_key),
-                end.as_deref().unwrap_or("end")
-            ),
-            size.unwrap_or_else(|| "-".into()),
-            members.join(" > "),
-        ]
-    };
-    let halves = [&line.parent, &line.child].into_iter().zip(chains);
-    let headers = ["shard", "keys", "size", "members, head first"];
-    output.table(&headers, halves.map(row).collect())?;
+    part::print(&[&line.parent, &line.child], line.exact, encoding, output)?;
     if let Some(percent) = line.spanning_percent {
         let text = format!("about {percent} % of the recent requests have keys in both halves");
         output.line(text.as_bytes())?;
