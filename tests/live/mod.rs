@@ -49,6 +49,12 @@ fn live_with_masters(masters: u32, size: &str, more: &[&str]) -> (String, Value)
     (stderr, summary)
 }
 
+fn assert_split_and_merged(summary: &Value) {
+    for kind in ["split", "merge"] {
+        assert!(summary["faults"][kind].as_u64() > Some(0), "{summary:#}");
+    }
+}
+
 /// Returns the history without one successful `incr` and its invocation. The counter then has an
 /// increment that no client requested, as if a retry had been applied twice.
 fn with_one_increment_too_many(history: &Path) -> String {
@@ -77,15 +83,15 @@ fn with_one_increment_too_many(history: &Path) -> String {
 
 #[test]
 #[ignore = "slow"]
-fn a_run_through_kills_partitions_and_splits_is_linearizable_and_a_doubled_write_would_not_be() {
+fn a_run_through_faults_splits_and_merges_is_linearizable_and_a_doubled_write_would_not_be() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = |name: &str| dir.path().join(name).display().to_string();
     let (history, report) = (path("history.jsonl"), path("report.html"));
     let (stderr, summary) = live(&[
         "--seed",
-        "3",
+        "2",
         "--faults",
-        "kill,partition,split",
+        "kill,partition,split,merge",
         "--workload",
         "register,counter,append,watch",
         "--history",
@@ -97,7 +103,7 @@ fn a_run_through_kills_partitions_and_splits_is_linearizable_and_a_doubled_write
         require::skip("namespaces", why);
     }
     assert!(summary["faults"]["kill"].as_u64().is_some(), "{summary:#}");
-    assert!(summary["faults"]["split"].as_u64() > Some(0), "{summary:#}");
+    assert_split_and_merged(&summary);
     let page = std::fs::read_to_string(&report).expect("the report file exists");
     assert!(page.contains("All checks passed") && page.ends_with("</html>\n"));
 
@@ -283,17 +289,17 @@ fn redis_clients_and_paused_lock_holders_stay_correct_through_failovers() {
 
 #[test]
 #[ignore = "slow"]
-fn etcd_clients_stay_correct_through_kills_and_splits() {
+fn etcd_clients_stay_correct_through_kills_splits_and_merges() {
     if require::skips_long_check() {
         return;
     }
     let dir = tempfile::tempdir().expect("a directory");
     let history = dir.path().join("history.jsonl").display().to_string();
-    let flags = "--seed 3 --faults kill,split --workload etcd --history".split(' ');
+    let flags = "--seed 10 --faults kill,split,merge --workload etcd --history".split(' ');
     let flags: Vec<&str> = flags.chain([history.as_str()]).collect();
     let (stderr, summary) = live_with("--seconds 15 --nodes 3", &flags);
     assert!(stderr.contains("kill: node"), "{stderr}");
-    assert!(summary["faults"]["split"].as_u64() > Some(0), "{summary:#}");
+    assert_split_and_merged(&summary);
 
     // A kind of call that always failed, or a listener that never served, would be correct too.
     let text = std::fs::read_to_string(&history).expect("the history file exists");
@@ -360,16 +366,17 @@ fn each_mutant_of_the_etcd_listener_is_caught() {
 
 #[test]
 #[ignore = "slow"]
-fn transactions_across_shards_stay_strictly_serializable_through_kills_and_splits() {
+fn transactions_across_shards_stay_strictly_serializable_through_kills_splits_and_merges() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = |name: &str| dir.path().join(name).display().to_string();
     let (history, exported) = (path("history.jsonl"), path("history.edn"));
-    let flags = "--seed 3 --faults kill,split --workload list-append,cross-shard-bank,phantoms";
+    let flags =
+        "--seed 10 --faults kill,split,merge --workload list-append,cross-shard-bank,phantoms";
     let files = ["--history", &history, "--elle-history", &exported];
     let flags: Vec<&str> = flags.split(' ').chain(files).collect();
     let (stderr, summary) = live_with("--seconds 15 --nodes 3", &flags);
     assert!(stderr.contains("kill: node"), "{stderr}");
-    assert!(summary["faults"]["split"].as_u64() > Some(0), "{summary:#}");
+    assert_split_and_merged(&summary);
     assert_eq!(summary["verdicts"].as_array().map(Vec::len), Some(3));
 
     // A kind of request that always failed would be serializable too.
@@ -480,7 +487,7 @@ fn a_workload_and_a_fault_that_do_not_exist_are_refused_by_name() {
 
 #[test]
 #[ignore = "slow"]
-fn every_copy_that_succeeds_during_drains_splits_and_store_faults_matches_the_history() {
+fn every_copy_that_succeeds_during_drains_splits_merges_and_store_faults_matches_the_history() {
     if require::skips_long_check() {
         return;
     }

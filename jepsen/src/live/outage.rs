@@ -52,6 +52,10 @@ impl Outage {
                 | Kind::Churn
                 | Kind::Split
                 | Kind::SplitKill
+                | Kind::Merge
+                | Kind::MergeKill
+                | Kind::MergeStop
+                | Kind::MergePartition
                 | Kind::Pattern
                 | Kind::HostStop
                 | Kind::HostDiskHangs

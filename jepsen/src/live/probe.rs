@@ -148,6 +148,10 @@ impl ClusterStatus {
             config.position.map(|p| (p.generation, p.version))
         };
         let newest = self.nodes.values().max_by_key(|node| position(node))?;
+        if let Some(plan) = newest.config.iter().flat_map(|it| &it.merges).next() {
+            let shard = plan.right_shard_id;
+            return Some(format!("the merge of shard {shard} is still pending"));
+        }
         for chain in newest.config.iter().flat_map(|config| &config.chains) {
             let shard = chain.shard_id;
             if chain.members.len() < replicas {

@@ -1,11 +1,12 @@
-//! The workload's own faults, which run beside the scheduled ones: drains, splits between its lanes,
-//! refused connections, and a backup store that fails or is slow.
+//! The workload's own faults, which run beside the scheduled ones: drains, splits and merges
+//! between its lanes, refused connections, and a backup store that fails or is slow.
 
 #![allow(
     clippy::disallowed_methods,
     reason = "runtime: waits for faults to end"
 )]
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use catena_proto::rng::Rng;
@@ -28,6 +29,8 @@ const PAUSE_MS_MAX: u64 = 16_000;
 const DRAIN_TIMEOUT: &str = "30s";
 /// Time that an undrain may be refused. It outlasts the longest outage of the masters.
 const UNDRAIN_TIMEOUT: Duration = Duration::from_secs(120);
+/// Number of merges in a run. Near one, the check of a snapshot is weaker, so they must end.
+const MERGES_MAX: usize = 12;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// A fault that has taken place: its kind and description.
@@ -43,12 +46,17 @@ impl Copies<'_> {
         let has_spare = self.nodes().count() > session.plan.replicas;
         let can_drain = has_masters && has_spare;
         let drain = async |rng: &mut Rng| self.drain(rng).await;
-        let split = async |rng: &mut Rng| self.split(rng).await;
+        let turn = AtomicUsize::new(0);
+        let reshard = async |rng: &mut Rng| {
+            let turn = turn.fetch_add(1, Ordering::Relaxed);
+            self.reshard(turn % 2 == 1 && turn / 2 < MERGES_MAX, rng)
+                .await
+        };
         let refuse = async |rng: &mut Rng| self.refuse(session, rng).await;
         let store = async |rng: &mut Rng| self.break_store(session, rng).await;
         let kinds = [
             (can_drain, "drains: they need masters and a spare node"),
-            (has_masters, "splits: there are no masters"),
+            (has_masters, "splits and merges: there are no masters"),
             (
                 self.testbed.sandbox().is_isolated(),
                 "refused connections: no network namespaces",
@@ -63,7 +71,7 @@ impl Copies<'_> {
         }
         tokio::join!(
             self.repeat(session, 0, kinds[0].0, drain),
-            self.repeat(session, 1, kinds[1].0, split),
+            self.repeat(session, 1, kinds[1].0, reshard),
             self.repeat(session, 2, kinds[2].0, refuse),
             self.repeat(session, 3, kinds[3].0, store),
         );
@@ -134,29 +142,31 @@ impl Copies<'_> {
             .map(|()| ("drain", format!("node {node} was drained")))
     }
 
-    async fn split(&self, rng: &mut Rng) -> Injected {
-        let key = lane_start(1 + rng.index(LANES - 1));
+    /// Splits a shard between two lanes, or merges two that meet there.
+    async fn reshard(&self, is_merge: bool, rng: &mut Rng) -> Injected {
         let health = ChainHealth::new(self.testbed).await;
-        let chain = health.chain_of(key.as_bytes());
-        let shard = chain.filter(|chain| chain.start != key)?.shard.to_string();
+        let shard_of = |lane| Some(health.chain_of(lane_start(lane).as_bytes())?.shard);
+        let is_boundary = |lane: &usize| shard_of(*lane) != shard_of(lane - 1);
+        let lanes = (1..LANES).filter(|lane| is_boundary(lane) == is_merge);
+        let lane = rng.pick(&lanes.collect::<Vec<_>>())?;
+        let (key, shard) = (lane_start(lane), shard_of(lane - 1)?.to_string());
+        let (kind, text, mut command) = if is_merge {
+            let text = format!("shard {shard} was merged with the one from {key}");
+            (Kind::Merge, text, vec!["chain", "merge", &shard])
+        } else {
+            let text = format!("shard {shard} was split at {key}");
+            (
+                Kind::Split,
+                text,
+                vec!["chain", "split", &shard, "--at", &key],
+            )
+        };
+        command.extend(["--wait-timeout", DRAIN_TIMEOUT]);
         let number = usize::MAX;
-        self.disturbances
-            .lock()
-            .begin(number, Kind::Split, now_ms());
-        let split = [
-            "chain",
-            "split",
-            &shard,
-            "--at",
-            &key,
-            "--wait-timeout",
-            DRAIN_TIMEOUT,
-        ];
-        let split = self.operate(&split).await;
+        self.disturbances.lock().begin(number, kind, now_ms());
+        let done = self.operate(&command).await;
         self.disturbances.lock().end(number, now_ms());
-        split
-            .ok()
-            .map(|()| ("split", format!("shard {shard} was split at {key}")))
+        done.ok().map(|()| (kind.name(), text))
     }
 
     /// Refuses the connections of clients to the members of one chain, so that some shards can be

@@ -7,7 +7,7 @@
 //! | `writer` | performs and records the writes |
 //! | `methods` | the ways to copy them |
 //! | `program` | runs the program under test |
-//! | `faults` | drains, splits, refused connections and faults of the backup store |
+//! | `faults` | drains, splits, merges, refused connections and faults of the backup store |
 //! | `results` | the checks of the summary (pure) |
 
 #![allow(
@@ -252,16 +252,16 @@ impl<'a> Copies<'a> {
         } else {
             Span::new(began_ms, now_ms())
         };
-        let is_near = |kind| self.disturbances.lock().any_near(&[kind], span);
+        let is_near = |kinds: &[Kind]| self.disturbances.lock().any_near(kinds, span);
         let mut results = self.results.lock();
         let attempts = results.attempts.entry(method).or_default();
         let checked = match copy {
             Ok(mut rows) => {
                 // A restore reads its time on the nodes' clocks.
-                let is_untimed = method.is_restore() && is_near(Kind::Clock);
-                // Its shards are not those of the target. Around a split, a node may still report
-                // the keys of both halves under one id.
-                if method.is_restore() || is_near(Kind::Split) {
+                let is_untimed = method.is_restore() && is_near(&[Kind::Clock]);
+                // Its shards are not those of the target. Around a split or a merge, the snapshots
+                // of both halves may have one id.
+                if method.is_restore() || is_near(&[Kind::Split]) || is_near(&Kind::MERGES) {
                     rows.iter_mut().for_each(|row| row.snapshot = None);
                 }
                 attempts.succeeded += 1;

@@ -43,6 +43,28 @@ impl Chain {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::live) struct ChainHealth {
     pub(super) chains: Vec<Chain>,
+    /// The shards that the masters plan to merge into their left neighbors.
+    pub(super) merging: Vec<u64>,
+}
+
+/// Returns the chains of `config` after the merges that the nodes have made since, which they do
+/// without the masters.
+fn after_merges<'a>(
+    config: &'a wire::ClusterConfig,
+    statuses: &'a [wire::NodeStatusResponse],
+) -> Vec<&'a wire::ChainConfig> {
+    let mut chains: Vec<_> = config.chains.iter().collect();
+    for plan in &config.merges {
+        let Some(first) = &plan.merged else { continue };
+        let replicas = statuses.iter().flat_map(|status| &status.replicas);
+        let held = replicas.filter_map(|replica| replica.chain.as_ref());
+        let merged = held.filter(|it| it.shard_id == first.shard_id && it.epoch >= first.epoch);
+        if let Some(merged) = merged.max_by_key(|chain| chain.epoch) {
+            chains.retain(|it| ![first.shard_id, plan.right_shard_id].contains(&it.shard_id));
+            chains.push(merged);
+        }
+    }
+    chains
 }
 
 impl ChainHealth {
@@ -88,7 +110,11 @@ impl ChainHealth {
             }
         };
         Self {
-            chains: newest.chains.iter().map(chain).collect(),
+            chains: after_merges(newest, statuses)
+                .into_iter()
+                .map(chain)
+                .collect(),
+            merging: newest.merges.iter().map(|it| it.right_shard_id).collect(),
         }
     }
 
@@ -110,8 +136,8 @@ impl ChainHealth {
     /// move then had more than it keeps.
     pub(super) fn is_as_long_as(&self, before: &Self) -> bool {
         before.chains.iter().all(|before| {
-            let mut now = self.chains.iter().filter(|now| now.shard == before.shard);
-            now.any(|now| now.members.len() >= before.members.len().min(REPLICAS))
+            let now = self.chain_of(&before.start);
+            now.is_some_and(|now| now.members.len() >= before.members.len().min(REPLICAS))
         })
     }
 
@@ -119,6 +145,11 @@ impl ChainHealth {
     pub(in crate::live) fn chain_of(&self, key: &[u8]) -> Option<&Chain> {
         let before = self.chains.iter().filter(|chain| chain.start <= key);
         before.max_by_key(|chain| &chain.start)
+    }
+
+    /// Returns true if there are chains, and none is that of `shard`.
+    pub(super) fn lacks(&self, shard: u64) -> bool {
+        !self.chains.is_empty() && self.chains.iter().all(|chain| chain.shard != shard)
     }
 
     /// Returns true if `node` is a member of the shard's chain.
@@ -180,6 +211,35 @@ mod tests {
             }],
             ..Default::default()
         }
+    }
+
+    #[test]
+    fn a_merge_counts_once_a_node_has_its_config() {
+        let planned = |node, epoch| {
+            let mut status = status(node, epoch, true);
+            let config = status.config.as_mut().expect("a config");
+            let chain = |shard_id, epoch, start: &'static str| wire::ChainConfig {
+                shard_id,
+                epoch,
+                start_key: start.into(),
+                ..config.chains[0].clone()
+            };
+            let chains = vec![chain(1, 4, ""), chain(2, 4, "m")];
+            config.merges = vec![wire::PendingMerge {
+                right_shard_id: 2,
+                merged: Some(chain(1, 12, "")),
+                ..Default::default()
+            }];
+            config.chains = chains;
+            status
+        };
+        let before = ChainHealth::of(&[1, 2, 3].map(|node| planned(node, 4)));
+        assert!(before.merging == [2] && !before.lacks(2) && !before.all_serve());
+        let during = ChainHealth::of(&[planned(1, 12), planned(2, 4), planned(3, 4)]);
+        assert!(during.lacks(2) && !during.all_serve());
+        let after = ChainHealth::of(&[1, 2, 3].map(|node| planned(node, 12)));
+        assert!(after.all_serve() && after.is_as_long_as(&before));
+        assert!(!ChainHealth::default().lacks(2));
     }
 
     #[test]

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use super::chain_health::ChainHealth;
 use super::heal_bound::{Activity, HealCheck};
+use super::merge::Merge;
 use super::{Fault, Kind, Planned, disk, split};
 use crate::live::disks::FaultyDisk;
 use crate::live::testbed::{Member, NetFaultHandle, Testbed};
@@ -169,22 +170,62 @@ impl<T: Fn(FaultEvent)> Execution<'_, T> {
             self.text = format!("{}; {required}", self.text);
         }
         self.report(Phase::Begins);
-        let until = Instant::now() + lasts;
-        match self.begin(until).await {
-            Ok(active) => {
-                if let Some(check) = check
-                    && let Some(finding) = check.run(|| *self.stopping.borrow()).await
-                {
-                    self.report(Phase::Finding(finding));
-                }
-                self.pause_until(until).await;
-                if let Err(why) = self.end(active).await {
-                    self.report(Phase::LeftOut(why));
-                }
-            }
-            Err(why) => self.report(Phase::LeftOut(why)),
+        if let Err(why) = Box::pin(self.inject(check, Instant::now() + lasts)).await {
+            self.report(Phase::LeftOut(why));
         }
         self.report(Phase::Ends);
+    }
+
+    /// Begins the fault, and heals it at `until`.
+    async fn inject(&mut self, check: Option<HealCheck<'_>>, until: Instant) -> Result<(), String> {
+        let mut merge = None;
+        if Kind::MERGES.contains(&self.fault.kind) {
+            merge = Some(Merge::begin(self.context, self.fault, || self.is_past(until)).await?);
+        }
+        let alone = self.activity.alone();
+        let active = self.begin(until).await?;
+        if let Some(check) = check
+            && let Some(finding) = check.run(|| *self.stopping.borrow()).await
+        {
+            self.report(Phase::Finding(finding));
+        }
+        self.pause_until(until).await;
+        let Some(merge) = merge else {
+            return self.end(active).await;
+        };
+        if matches!(self.fault.victims.first(), Some(Member::Master(_))) {
+            let is_disturbed = || alone != Some(self.activity.begun());
+            if !self.until(|now| merge.serves(now) || is_disturbed()).await {
+                self.report_stall("the keys of a merge are not served without masters")
+                    .await;
+            }
+        }
+        self.end(active).await?;
+        self.complete(merge).await
+    }
+
+    /// Waits for the end of a merge whose victims are healed.
+    async fn complete(&self, merge: Merge) -> Result<(), String> {
+        let alone = self.activity.alone();
+        if !self.until(|now| merge.is_complete(now)).await {
+            if alone == Some(self.activity.begun()) {
+                self.report_stall("the merge is not complete").await;
+            }
+            return Err(format!("the merge took more than {RECOVERY_TIMEOUT:?}"));
+        }
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
+        merge.end(self.context, || self.is_past(deadline)).await
+    }
+
+    async fn report_stall(&self, what: &str) {
+        let now = ChainHealth::new(self.context.lab).await;
+        let finding = format!("{what} after {RECOVERY_TIMEOUT:?}: {now:?}");
+        self.report(Phase::Finding(finding));
+    }
+
+    /// Returns true after `deadline`, or if the run is stopping.
+    fn is_past(&self, deadline: Instant) -> bool {
+        Instant::now() > deadline || *self.stopping.borrow()
     }
 
     /// Sleeps until `at`, or until the run is stopping.
@@ -199,9 +240,12 @@ impl<T: Fn(FaultEvent)> Execution<'_, T> {
     async fn begin(&mut self, until: Instant) -> Result<Active, String> {
         let (testbed, victims) = (self.context.lab, &self.fault.victims);
         match self.fault.kind {
-            Kind::Kill | Kind::MastersDead => testbed.kill_all(victims).await,
+            Kind::Merge => {}
+            Kind::Kill | Kind::MergeKill | Kind::MastersDead => testbed.kill_all(victims).await,
             Kind::PowerCut => disk::cut_power(self.context, victims).await,
-            Kind::Stop | Kind::HostStop => victims.iter().for_each(|victim| testbed.stop(*victim)),
+            Kind::Stop | Kind::MergeStop | Kind::HostStop => {
+                victims.iter().for_each(|victim| testbed.stop(*victim));
+            }
             Kind::HostDiskHangs | Kind::MasterDiskHangs | Kind::MasterDiskSlow => {
                 disk::impair_all(self.context, self.fault)?;
             }
@@ -209,6 +253,7 @@ impl<T: Fn(FaultEvent)> Execution<'_, T> {
             Kind::Churn => return self.remove().await.map(Active::Removed),
             Kind::StoreGone => return self.move_store().map(Active::StoreMoved),
             Kind::Partition
+            | Kind::MergePartition
             | Kind::OneWay
             | Kind::Loss
             | Kind::Delay
@@ -219,7 +264,7 @@ impl<T: Fn(FaultEvent)> Execution<'_, T> {
             }
             Kind::Clock => self.set_clocks(self.fault.ahead_s)?,
             Kind::Split | Kind::SplitKill => {
-                let is_late = || Instant::now() > until || *self.stopping.borrow();
+                let is_late = || self.is_past(until);
                 Box::pin(split::begin(self.context, self.fault, is_late)).await?;
             }
             Kind::DiskFull
@@ -247,7 +292,7 @@ impl<T: Fn(FaultEvent)> Execution<'_, T> {
             Active::Nothing => {}
         }
         match self.fault.kind {
-            Kind::Stop | Kind::HostStop => {
+            Kind::Stop | Kind::MergeStop | Kind::HostStop => {
                 victims.iter().for_each(|victim| testbed.resume(*victim))
             }
             kind if kind.hits_master_disks() => disk::heal_all(self.context, victims),
@@ -305,7 +350,7 @@ impl<T: Fn(FaultEvent)> Execution<'_, T> {
     async fn restart_each(&self, until: Instant) {
         let before = ChainHealth::new(self.context.lab).await;
         for victim in &self.fault.victims {
-            if Instant::now() > until || *self.stopping.borrow() {
+            if self.is_past(until) {
                 return;
             }
             let begun = self.activity.begun();
@@ -335,17 +380,6 @@ impl<T: Fn(FaultEvent)> Execution<'_, T> {
         }
     }
 
-    async fn change(&self, shard_id: u64, change: Change) -> Result<(), String> {
-        let request = wire::ChangeChainRequest {
-            shard_id,
-            change: Some(change),
-            ..Default::default()
-        };
-        let masters = self.context.lab.masters(self.context.cluster);
-        let changed = masters.change_chain(request, MASTERS_TIMEOUT).await;
-        changed.map(|_| ()).map_err(error_text)
-    }
-
     /// Removes the victim from its chains, except where the masters refuse. Returns the affected
     /// shards.
     async fn remove(&self) -> Result<Vec<u64>, String> {
@@ -357,7 +391,7 @@ impl<T: Fn(FaultEvent)> Execution<'_, T> {
         let chains = chains.filter(|chain| chain.members.len() > 1 && chain.members.contains(node));
         let (mut removed, mut refused) = (Vec::new(), String::from("the node is in no chain"));
         for chain in chains {
-            match self.change(chain.shard, Change::RemoveNodeId(*node)).await {
+            match change_chain(self.context, chain.shard, Change::RemoveNodeId(*node)).await {
                 Ok(()) => removed.push(chain.shard),
                 Err(why) => refused = why,
             }
@@ -374,13 +408,14 @@ impl<T: Fn(FaultEvent)> Execution<'_, T> {
         };
         for shard in shards {
             let deadline = Instant::now() + RECOVERY_TIMEOUT;
-            while let Err(why) = self.change(shard, Change::AddNodeId(*node)).await {
+            while let Err(why) = change_chain(self.context, shard, Change::AddNodeId(*node)).await {
                 // The response may have been lost, or the control loop may have added the node
-                // first.
-                if ChainHealth::new(self.context.lab).await.has(shard, *node) {
+                // first, or the shard may have been merged.
+                let health = ChainHealth::new(self.context.lab).await;
+                if health.has(shard, *node) || health.lacks(shard) {
                     break;
                 }
-                if Instant::now() > deadline || *self.stopping.borrow() {
+                if self.is_past(deadline) {
                     return Err(format!("cannot add node {node} back: {why}"));
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -402,6 +437,34 @@ impl<T: Fn(FaultEvent)> Execution<'_, T> {
         let moved = std::fs::remove_file(store).and_then(|()| std::fs::rename(moved_to, store));
         moved.map_err(error_text)
     }
+}
+
+/// Repeats `attempt` until it succeeds or `is_late`.
+pub(super) async fn retry<T>(
+    is_late: impl Fn() -> bool,
+    mut attempt: impl AsyncFnMut() -> Result<T, String>,
+) -> Result<T, String> {
+    loop {
+        match attempt().await {
+            Err(_) if !is_late() => tokio::time::sleep(POLL_INTERVAL).await,
+            result => return result,
+        }
+    }
+}
+
+pub(super) async fn change_chain(
+    context: &FaultContext<'_>,
+    shard_id: u64,
+    change: Change,
+) -> Result<(), String> {
+    let request = wire::ChangeChainRequest {
+        shard_id,
+        change: Some(change),
+        ..Default::default()
+    };
+    let masters = context.lab.masters(context.cluster);
+    let changed = masters.change_chain(request, MASTERS_TIMEOUT).await;
+    changed.map(|_| ()).map_err(error_text)
 }
 
 /// Starts the members that are not running. Fails on the first that cannot be started.

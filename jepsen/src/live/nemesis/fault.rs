@@ -89,12 +89,17 @@ impl Fault {
             Kind::HostStop | Kind::HostDiskHangs => fault.victims.extend([node, master?]),
             Kind::MasterDiskHangs | Kind::MasterDiskSlow => fault.victims.push(master?),
             Kind::StoreGone => {}
-            Kind::Split => return master.map(|_| fault),
-            Kind::SplitKill => match victim {
+            Kind::Split | Kind::Merge => return master.map(|_| fault),
+            Kind::MergeStop => fault.victims.push(master.and(Some(node))?),
+            Kind::SplitKill | Kind::MergeKill => match victim {
                 Member::Master(_) => fault.victims.extend(topology.masters()),
                 Member::Node(_) => fault.victims.extend(master.and(Some(node))),
             },
-            Kind::Partition => {
+            Kind::Partition | Kind::MergePartition => {
+                let victim = match kind {
+                    Kind::Partition => victim,
+                    _ => master.and(Some(node))?,
+                };
                 let links = links(victim, topology, rng);
                 let both = links.iter().flat_map(|peer| Link::both(victim, *peer));
                 fault.net_faults = both.map(NetFault::Cut).collect();

@@ -38,6 +38,12 @@ impl Activity {
         self.begun.load(Ordering::Relaxed)
     }
 
+    /// Returns that number if only one fault is active. While it stays the same, that one is alone.
+    pub(super) fn alone(&self) -> Option<usize> {
+        let begun = self.begun();
+        (begun == self.ended.load(Ordering::Relaxed) + 1).then_some(begun)
+    }
+
     pub(super) fn begin(&self, kind: Kind) -> Option<ActiveFault<'_>> {
         if matches!(kind, Kind::Clock | Kind::StoreGone) {
             return None;
@@ -71,7 +77,8 @@ impl Goal<'_> {
             }
             // A blocked chain serves reads until its leases expire, so its links count too.
             Self::Around(pattern, shards) => shards.iter().all(|shard| {
-                chains().any(|it| it.shard == *shard && it.serves() && pattern.links(&it.members))
+                let works = |it: &Chain| it.serves() && pattern.links(&it.members);
+                health.lacks(*shard) || chains().any(|it| it.shard == *shard && works(it))
             }),
         }
     }
@@ -98,9 +105,8 @@ impl<'a> HealCheck<'a> {
         let masters = testbed
             .members()
             .filter(|member| matches!(member, Member::Master(_)));
-        let begun = activity.begun();
-        let is_alone = begun == activity.ended.load(Ordering::Relaxed) + 1;
-        if !is_alone || masters.count() < MASTERS_MIN {
+        let begun = activity.alone()?;
+        if masters.count() < MASTERS_MIN {
             return None;
         }
         let stops_node = matches!(

@@ -86,9 +86,21 @@ kinds! {
     MasterDiskHangs "master-disk-hangs" Disks "a master's disk hangs without returning errors"
     MasterDiskSlow "master-disk-slow" Disks "every fsync on a master's disk is slow"
     Pattern "pattern" Hosts "connections fail by direction and port: one link, one port, a zone, or any subset"
+    Merge "merge" Nothing "two shards are merged near the keys that a workload is using"
+    MergeKill "merge-kill" Nothing "two shards are merged, and a node or all masters are killed meanwhile"
+    MergeStop "merge-stop" Nothing "two shards are merged, and a node is paused meanwhile"
+    MergePartition "merge-partition" Hosts "two shards are merged, and a node is partitioned meanwhile"
 }
 
 impl Kind {
+    /// The kinds that merge two shards.
+    pub(in crate::live) const MERGES: [Self; 4] = [
+        Self::Merge,
+        Self::MergeKill,
+        Self::MergeStop,
+        Self::MergePartition,
+    ];
+
     /// Returns true if the fault adds a shard.
     pub(super) const fn is_split(self) -> bool {
         matches!(self, Self::Split | Self::SplitKill)

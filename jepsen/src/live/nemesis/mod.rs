@@ -9,6 +9,7 @@
 //! | `executor` | starts and heals the scheduled faults |
 //! | `disk` | the executor's disk and data directory faults |
 //! | `split` | the executor's shard splits |
+//! | `merge` | the executor's shard merges |
 //! | `heal_bound` | checks that the chains heal in time from a single fault |
 //! | `chain_health` | checks whether every chain can tolerate the loss of a node |
 
@@ -18,6 +19,7 @@ mod executor;
 mod fault;
 mod heal_bound;
 mod kind;
+mod merge;
 pub(crate) mod pattern;
 mod plan;
 mod split;

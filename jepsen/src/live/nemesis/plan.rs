@@ -74,6 +74,10 @@ impl Planned {
                 | Kind::MasterDiskSlow
                 | Kind::Split
                 | Kind::SplitKill
+                | Kind::Merge
+                | Kind::MergeKill
+                | Kind::MergeStop
+                | Kind::MergePartition
         )
     }
 }
@@ -91,6 +95,7 @@ const fn lasts_ms(kind: Kind) -> (u64, u64) {
         Kind::Clock | Kind::StoreGone => (2_000, 15_000),
         Kind::DiskLies | Kind::OldDisk | Kind::Churn => (2_000, 8_000),
         Kind::Split | Kind::SplitKill => (3_000, 8_000),
+        Kind::Merge | Kind::MergeKill | Kind::MergeStop | Kind::MergePartition => (4_000, 9_000),
         Kind::BitFlip | Kind::Emptied => (200, 3_000),
         _ => (300, 8_000),
     }

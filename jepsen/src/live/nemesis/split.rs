@@ -2,10 +2,7 @@
 //!
 //! The key comes from the cluster itself: the last rows of a workload are those that it uses now.
 
-#![allow(
-    clippy::disallowed_methods,
-    reason = "runtime: retries until the masters accept"
-)]
+#![allow(clippy::disallowed_methods, reason = "runtime: delays the kill")]
 
 use std::time::Duration;
 
@@ -16,7 +13,7 @@ use catena_proto::rng::Rng;
 use catena_proto::wire;
 
 use super::chain_health::ChainHealth;
-use super::executor::{MASTERS_TIMEOUT, POLL_INTERVAL, error_text};
+use super::executor::{MASTERS_TIMEOUT, error_text, retry};
 use super::{Fault, FaultContext};
 use crate::live::load::{Workload, etcd};
 use crate::live::testbed::{Member, Testbed};
@@ -35,34 +32,29 @@ pub(super) async fn begin(
     fault: &Fault,
     is_late: impl Fn() -> bool,
 ) -> Result<(), String> {
-    let (mut rng, mut cut) = (Rng::new(fault.seed), None);
-    while let Err(why) = attempt(context, &mut cut, &mut rng).await {
-        if is_late() {
-            return Err(why);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    let mut rng = Rng::new(fault.seed);
+    // Every attempt uses the same key, so that at most one takes effect.
+    let key = retry(&is_late, async || draw(context, &mut rng).await).await?;
+    retry(&is_late, async || request(context, &key).await).await?;
     tokio::time::sleep(Duration::from_micros(rng.below(KILL_DELAY_US_MAX))).await;
     context.lab.kill_all(&fault.victims).await;
     Ok(())
 }
 
-/// Requests a split at `cut`. Every attempt uses the same key, so that at most one takes effect.
-async fn attempt(
-    context: &FaultContext<'_>,
-    cut: &mut Option<Bytes>,
-    rng: &mut Rng,
-) -> Result<(), String> {
+/// Returns a workload's cut at which no shard starts.
+async fn draw(context: &FaultContext<'_>, rng: &mut Rng) -> Result<Bytes, String> {
     let health = ChainHealth::new(context.lab).await;
-    if cut.is_none() {
-        let mut cuts = cuts(context.lab, rng).await.map_err(error_text)?;
-        cuts.retain(|key| health.chain_of(key).is_some_and(|chain| chain.start != key));
-        *cut = cuts.get(rng.index(cuts.len().max(1))).cloned();
-    }
-    let key = cut.clone().ok_or("no workload has a key to split at")?;
-    let chain = health.chain_of(&key).ok_or("no node reports any chain")?;
+    let mut cuts = cuts(context.lab, rng).await.map_err(error_text)?;
+    cuts.retain(|key| health.chain_of(key).is_some_and(|chain| chain.start != key));
+    let cut = cuts.get(rng.index(cuts.len().max(1))).cloned();
+    cut.ok_or_else(|| "no workload has a key to split at".into())
+}
+
+/// Requests a split at `key`, unless a shard starts there.
+pub(super) async fn request(context: &FaultContext<'_>, key: &Bytes) -> Result<(), String> {
+    let health = ChainHealth::new(context.lab).await;
+    let chain = health.chain_of(key).ok_or("no node reports any chain")?;
     if chain.start == key {
-        // The response to an earlier attempt was lost.
         return Ok(());
     }
     let request = wire::SplitShardRequest {
@@ -74,11 +66,11 @@ async fn attempt(
     let split = masters.split_shard(request, MASTERS_TIMEOUT).await;
     split
         .map(drop)
-        .map_err(|why| format!("at {}: {why}", printable(&key)))
+        .map_err(|why| format!("at {}: {why}", printable(key)))
 }
 
 /// Returns a possible cut for each workload that has keys.
-async fn cuts(testbed: &Testbed, rng: &mut Rng) -> Result<Vec<Bytes>, Error> {
+pub(super) async fn cuts(testbed: &Testbed, rng: &mut Rng) -> Result<Vec<Bytes>, Error> {
     let nodes = testbed.members().filter(|m| matches!(m, Member::Node(_)));
     let endpoints = nodes.map(|node| testbed.address(node).grpc.to_string());
     let options = Options {

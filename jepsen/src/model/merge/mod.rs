@@ -1,11 +1,11 @@
 //! An abstract model of a merge: the rules J1 to J8 of `docs/internals/merges.md`.
 //!
 //! It begins when the masters have published the plan. Each replica learns configs by itself, from
-//! the masters or from a peer, and the nodes derive the merged configs. A node that has been removed
-//! follows the merged chain as a learner.
+//! the masters or from a peer, and the nodes derive the merged configs. A node that has been
+//! removed follows the merged chain as a learner.
 //!
-//! The model relies on [that of a chain](super): a record commits once all members of one epoch have
-//! it, and a commit ends the leases of the chain's older epochs. It simplifies the rest:
+//! The model relies on [that of a chain](super): a record commits once all members of one epoch
+//! have it, and a commit ends the leases of the chain's older epochs. It simplifies the rest:
 //!
 //! - Each shard has one key. There are no TTLs, transactions, watches, backups or corrupt disks.
 //! - A node syncs both logs when it persists a config or takes part in a commit.
@@ -67,7 +67,7 @@ mutations! {
     MergeAfterReport = "merge-after-report" in "merge-thaw";
     /// J8: the masters retire the right shard when a node reports a seal.
     RetireOnSeal = "retire-on-seal" in "merge";
-    /// J8: the masters publish the reported merged config, although the right chain has a newer one.
+    /// J8: the masters publish the reported merged config instead of the newest.
     RetireWithReported = "retire-with-reported" in "merge-removal";
 }
 

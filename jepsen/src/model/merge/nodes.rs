@@ -7,7 +7,7 @@ use super::state::{
 };
 
 impl Rules {
-    /// J2, J5: returns true if the replica of `shard` has `key`, and no merge keeps it from serving.
+    /// J2, J5: returns true if the replica of `shard` has `key`, and no merge pauses it.
     pub(super) fn is_open(self, node: &Node, shard: usize, key: usize) -> bool {
         let replica = &node.replicas[shard];
         if shard == RIGHT {

@@ -54,8 +54,8 @@ fn follows_masters(state: &State) -> bool {
         || held(state, LEFT).all(|it| it.epoch <= masters.epoch && (may_be_merged || !it.is_merged))
 }
 
-/// Returns true if each member of a chain's newest config has that chain's committed writes, and each
-/// replica that has applied the merge record has those of the right shard.
+/// Returns true if each member of a chain's newest config has that chain's committed writes, and
+/// each replica that has applied the merge record has those of the right shard.
 fn keeps_writes(state: &State) -> bool {
     let has_log = |shard: usize| {
         let newest = held(state, shard).map(|config| config.epoch).max();
