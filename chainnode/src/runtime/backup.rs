@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use catena_backup::Metadata;
 use catena_backup::ship::{LogReadError, OpenRecords, ReplicaState, RowPage, Shipper, Source};
-use catena_proto::config::KeyRange;
+use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
 use catena_proto::record::Group;
 use catena_proto::report::{BACKUP_GAP, BACKUP_STALE};
@@ -60,21 +60,20 @@ pub(crate) fn read_state_file(storage: &Storage) -> Option<Vec<u8>> {
 }
 
 fn replica_state(replica: &Replica, forced_thaw: Epoch, is_current: bool) -> Option<ReplicaState> {
-    let (view, chain) = (replica.read_view(), replica.chain()?);
+    let (view, chain) = (replica.read_view(), replica.last_chain()?);
     // Like a recovery, a forced thaw may give other records the positions that the backup has.
     let thawed = Some(forced_thaw).filter(|thaw| chain.epoch >= *thaw);
     let recovered = chain.recovered.max(thawed.unwrap_or_default());
     // Every copy thus has all that the recovery has kept, and a restore waits for none of it (T13).
-    replica
-        .has_applied_before(recovered)
-        .then_some(ReplicaState {
-            recovered,
-            range: replica.data_range()?,
-            log_start: replica.retained_after(),
-            commit: view.commit,
-            applied: view.applied,
-            is_current,
-        })
+    // A merged replica has no state, and takes no copy.
+    (replica.is_merged() || replica.has_applied_before(recovered)).then_some(ReplicaState {
+        recovered,
+        range: replica.data_range()?,
+        log_start: replica.retained_after(),
+        commit: view.commit,
+        applied: view.applied,
+        is_current,
+    })
 }
 
 impl BackupSource {
@@ -148,7 +147,21 @@ impl Source for BackupSource {
             self.topology.config().forced_thaw,
         );
         let replica = shard.replica.read();
-        replica_state(&replica, thaw, false).filter(|_| replica.has_former_history(thaw))
+        let commit = replica.former_commit(thaw)?;
+        let state = replica_state(&replica, thaw, false)?;
+        Some(ReplicaState {
+            commit,
+            applied: if replica.is_merged() {
+                commit
+            } else {
+                state.applied
+            },
+            ..state
+        })
+    }
+
+    fn chain(&self, shard: ShardId) -> Option<ChainConfig> {
+        self.topology.shard(shard)?.replica.read().chain().cloned()
     }
 
     fn operations(&self) -> Vec<RecordedOperation> {

@@ -3,7 +3,7 @@
 
 use catena_proto::ids::{Epoch, LogTime, Seq};
 
-use crate::names::{CopyId, CopyName, PartName, SegmentName};
+use crate::names::{CopyId, CopyName, PartName, Position, Seal, SegmentName};
 use crate::objects::{Idle, ShardCheckpoint};
 use crate::store::Listed;
 
@@ -26,7 +26,43 @@ pub(crate) struct LogRun {
     pub(crate) beyond: Option<SegmentName>,
 }
 
+impl LogRun {
+    /// Returns the seals that the merge records follow.
+    pub(crate) fn seals(&self) -> impl Iterator<Item = Seal> {
+        self.segments.iter().filter_map(|it| it.name.merged)
+    }
+}
+
 impl Catalog {
+    /// Drops all that comes after `last`.
+    pub(crate) fn truncate(&mut self, last: Position) {
+        let kept = (self.segments).partition_point(|it| it.name.position() <= last);
+        self.segments.truncate(kept);
+        (self.copies).retain(|copy| (copy.id.recovered, copy.ceiling) <= last);
+        self.checkpoints.retain(|entry| position_of(entry) <= last);
+    }
+
+    /// Returns the positions at which each object or checkpoint entry starts and ends.
+    pub(crate) fn extents(&self) -> impl Iterator<Item = (Position, Position)> {
+        let copies = self.copies.iter();
+        let copies = copies.map(|it| (it.id.recovered, it.id.floor, it.ceiling));
+        let segments = self.segments.iter().map(|it| it.name);
+        let objects = copies.chain(segments.map(|it| (it.recovered, it.after, it.last)));
+        let objects = objects.map(|(epoch, first, last)| ((epoch, first), (epoch, last)));
+        objects.chain(self.checkpoints.iter().map(position_of).map(|at| (at, at)))
+    }
+
+    /// Follows the log from a copy on, up to a gap or to a merge whose right shard is not intact.
+    pub(crate) fn run_of(&self, copy: CopyName, is_intact: impl Fn(Seal) -> bool) -> LogRun {
+        let mut run = self.run_from(copy.id.recovered, copy.id.floor);
+        let is_broken = |it: &Listed<SegmentName>| it.name.merged.is_some_and(|it| !is_intact(it));
+        if let Some(at) = run.segments.iter().position(is_broken) {
+            run.end = run.segments[at].name.after;
+            run.segments.truncate(at);
+        }
+        run
+    }
+
     /// Follows the log from `start` as far as it has no gap.
     pub(crate) fn run_from(&self, recovered: Epoch, start: Seq) -> LogRun {
         let is_later =
@@ -105,24 +141,16 @@ impl Catalog {
         self.copies.iter().rev().copied().filter(is_early_enough)
     }
 
-    /// Returns the inclusive spans of time that can be restored, in ascending order.
-    pub(crate) fn windows(&self) -> Vec<(u64, u64)> {
+    /// Returns the inclusive spans of time that can be restored, in ascending order. `is_intact`
+    /// tests whether a merged shard can be restored up to its seal.
+    pub(crate) fn windows(&self, is_intact: impl Fn(Seal) -> bool) -> Vec<(u64, u64)> {
         let span = |copy: &CopyName| {
-            let run = self.run_from(copy.id.recovered, copy.id.floor);
+            let run = self.run_of(*copy, &is_intact);
             let logged = run.segments.last().map_or(0, |it| it.name.complete_ms);
             let to = logged.max(self.confirmed_ms(copy.id.recovered, run.end));
             (run.end >= copy.ceiling && copy.finished_ms <= to).then_some((copy.finished_ms, to))
         };
-        let mut spans: Vec<_> = self.copies.iter().filter_map(span).collect();
-        spans.sort_unstable();
-        spans.dedup_by(|later, earlier| {
-            let overlaps = later.0 <= earlier.1;
-            if overlaps {
-                earlier.1 = earlier.1.max(later.1);
-            }
-            overlaps
-        });
-        spans
+        unite(self.copies.iter().filter_map(span).collect())
     }
 
     /// Returns the checkpoint entry with the most progress. The others may name expired objects.
@@ -149,6 +177,23 @@ impl Catalog {
 pub(crate) fn log_time_before(later: LogTime, later_ms: u64, to_ms: Option<u64>) -> LogTime {
     let passed_ms = to_ms.map_or(0, |to_ms| later_ms.saturating_sub(to_ms));
     LogTime::new(later.get().saturating_sub(passed_ms))
+}
+
+pub(crate) const fn position_of(entry: &ShardCheckpoint) -> Position {
+    (Epoch::new(entry.recovered), Seq::new(entry.position))
+}
+
+/// Returns the times that are in any of `spans`, as ascending spans.
+pub(crate) fn unite(mut spans: Vec<(u64, u64)>) -> Vec<(u64, u64)> {
+    spans.sort_unstable();
+    spans.dedup_by(|later, earlier| {
+        let is_joined = later.0 <= earlier.1.saturating_add(1);
+        if is_joined {
+            earlier.1 = earlier.1.max(later.1);
+        }
+        is_joined
+    });
+    spans
 }
 
 /// Returns the times that are in both lists of ascending spans.
@@ -250,6 +295,7 @@ mod tests {
             after: Seq::new(after),
             complete_ms: 10 * last,
             child: None,
+            merged: None,
         };
         Listed { name, bytes: 1 }
     }
@@ -263,12 +309,12 @@ mod tests {
                 .into(),
             checkpoints: Vec::new(),
         };
-        assert_eq!(catalog.windows(), [(5, 90), (125, 150)]);
+        assert_eq!(catalog.windows(|_| true), [(5, 90), (125, 150)]);
         let run = catalog.run_from(Epoch::ZERO, Seq::new(5));
         assert_eq!(run.beyond, Some(segment(12, 15).name));
         assert_eq!(catalog.bases_for(Some(100)).next(), Some(copy(4, 45)));
         assert_eq!(
-            intersect(&catalog.windows(), &[(80, 130)]),
+            intersect(&catalog.windows(|_| true), &[(80, 130)]),
             [(80, 90), (125, 130)]
         );
     }

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use catena_proto::access::AccessTable;
 use catena_proto::config::{ClusterConfig, NodeInfo};
+use catena_proto::ids::ShardId;
 
 use crate::names::ConfigName;
-use crate::objects::Config;
+use crate::objects::{Config, FORMAT, FORMAT_MERGES};
 use crate::store::{BackupError, ClusterStore};
 
 /// A cluster's config and access table.
@@ -44,6 +45,15 @@ impl Metadata {
         }
     }
 
+    /// Returns the oldest format that can hold the config object.
+    pub(crate) fn format(&self) -> u8 {
+        if self.config.retired.is_empty() {
+            FORMAT
+        } else {
+            FORMAT_MERGES
+        }
+    }
+
     /// Returns the newer config and the newer access table of the two.
     pub(crate) fn newest(&self, other: &Self) -> Self {
         let config = match self.config.position >= other.config.position {
@@ -74,6 +84,7 @@ impl Metadata {
             && ours.forced_thaw == theirs.forced_thaw
             && disks(ours).eq(disks(theirs))
             && shards(ours) == shards(theirs)
+            && newest_shard(ours) == newest_shard(theirs)
     }
 
     /// Returns true if one of `nodes` is registered with the same data directory. A cluster that was
@@ -84,6 +95,25 @@ impl Metadata {
             ours.is_some_and(|ours| ours.disk == theirs.disk)
         })
     }
+}
+
+fn newest_shard(config: &ClusterConfig) -> Option<ShardId> {
+    let ids = config.chains.keys().chain(config.retired.keys());
+    ids.max().copied()
+}
+
+/// Returns a test for the shards that a merge or a forced thaw has ended, also long ago. IDs are
+/// given out in order, and a config keeps the highest.
+pub(crate) fn has_ended(config: &ClusterConfig) -> impl Fn(ShardId) -> bool + Send + Sync {
+    let newest = newest_shard(config);
+    move |shard| Some(shard) <= newest && !config.chains.contains_key(&shard)
+}
+
+/// Returns a test for the shards that have ended so long ago that the config no longer lists them.
+/// Replicas drop their dependencies on those.
+pub fn is_forgotten(config: &ClusterConfig) -> impl Fn(ShardId) -> bool + Send + Sync {
+    let has_ended = has_ended(config);
+    move |shard| has_ended(shard) && !config.retired.contains_key(&shard)
 }
 
 fn disks(config: &ClusterConfig) -> impl Iterator<Item = catena_proto::ids::DiskId> {

@@ -20,7 +20,7 @@ pub(crate) trait ShardObject: fmt::Display + Sized {
     fn parse(name: &str) -> Option<Self>;
 
     fn directory(shard: ShardId) -> String {
-        format!("shard-{shard}/{}", Self::DIRECTORY)
+        format!("{}/{}", shard_directory(shard), Self::DIRECTORY)
     }
 
     fn path(&self, shard: ShardId) -> String {
@@ -42,6 +42,34 @@ pub(crate) fn list_offset(recovered: Epoch, seq: Seq) -> String {
     format!("{:013}-{:016}", recovered.get(), seq.get())
 }
 
+/// Returns the directory of a shard's objects.
+pub(crate) fn shard_directory(shard: ShardId) -> String {
+    format!("shard-{shard}")
+}
+
+/// Parses the result of [`shard_directory`].
+pub(crate) fn parse_shard_directory(name: &str) -> Option<ShardId> {
+    let shard = ShardId::new(name.strip_prefix("shard-")?.parse().ok()?);
+    Some(shard).filter(|shard| shard_directory(*shard) == name)
+}
+
+/// A position in a log, after the epoch of the recovery that it belongs to.
+pub(crate) type Position = (Epoch, Seq);
+
+/// The last record of a shard that a merge has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Seal {
+    pub(crate) seq: Seq,
+    pub(crate) shard: ShardId,
+    pub(crate) recovered: Epoch,
+}
+
+impl Seal {
+    pub(crate) const fn position(self) -> Position {
+        (self.recovered, self.seq)
+    }
+}
+
 /// A log segment: the committed records in (`after`, `last`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentName {
@@ -53,13 +81,24 @@ pub(crate) struct SegmentName {
     pub(crate) complete_ms: u64,
     /// The shard that a split record creates. Such a record is a segment of its own.
     pub(crate) child: Option<ShardId>,
+    /// The seal that a merge record follows. Such a record is a segment of its own too.
+    pub(crate) merged: Option<Seal>,
+}
+
+impl SegmentName {
+    pub(crate) const fn position(self) -> Position {
+        (self.recovered, self.last)
+    }
 }
 
 impl fmt::Display for SegmentName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let start = list_offset(self.recovered, self.last);
         write!(f, "{start}-{}-{}", self.after, self.complete_ms)?;
-        self.child.map_or(Ok(()), |child| write!(f, "-{child}"))
+        self.child.map_or(Ok(()), |child| write!(f, "-{child}"))?;
+        self.merged.map_or(Ok(()), |seal| {
+            write!(f, "-{}-{}-{}", seal.shard, seal.recovered, seal.seq)
+        })
     }
 }
 
@@ -73,10 +112,20 @@ impl ShardObject for SegmentName {
             after: Seq::new(after),
             complete_ms,
             child,
+            merged: None,
+        };
+        let merge = |[numbers @ .., shard, recovered, seq]: [u64; 7]| Self {
+            merged: Some(Seal {
+                seq: Seq::new(seq),
+                shard: ShardId::new(shard),
+                recovered: Epoch::new(recovered),
+            }),
+            ..build(numbers, None)
         };
         let split = |[numbers @ .., child]: [u64; 5]| build(numbers, Some(ShardId::new(child)));
         let parsed = parse(name, |numbers| build(numbers, None)).or_else(|| parse(name, split));
-        parsed.filter(|segment| segment.after < segment.last)
+        let parsed = parsed.or_else(|| parse(name, merge));
+        parsed.filter(|it| it.after < it.last && it.merged.is_none_or(|seal| seal.seq < it.last))
     }
 }
 
@@ -219,6 +268,9 @@ mod tests {
         assert_eq!(path, format!("shard-7/log/{segment}"));
         let split = SegmentName::parse("0000000000002-0000000000000091-90-1700000000123-8");
         assert_eq!(split.and_then(|it| it.child), Some(ShardId::new(8)));
+        let merge = SegmentName::parse("0000000000002-0000000000000093-92-1700000000123-8-3-92");
+        let seal = merge.and_then(|it| it.merged).expect("a merge record");
+        assert_eq!((seal.shard.get(), seal.recovered.get()), (8, 3));
         let copy = CopyName::parse("0000000000002-0000000000000041-5-50-6-700").expect("a copy");
         assert_eq!((copy.ceiling.get(), copy.finished_ms), (50, 6));
         let part = PartName::parse("0000000000002-0000000000000041-5-3-44-9").expect("a part");

@@ -14,6 +14,8 @@ const MAGIC: &[u8; 7] = b"CATBKUP";
 pub(crate) const FORMAT: u8 = 3;
 /// The format of a manifest with transactions, which an older release would ignore.
 const FORMAT_TRANSACTIONS: u8 = 4;
+/// The format of a segment with a seal or a merge record, and of a config with retired shards.
+pub(crate) const FORMAT_MERGES: u8 = 5;
 /// The magic bytes, the format version and the checksum.
 const HEADER_BYTES: usize = MAGIC.len() + 1 + 4;
 /// The size above which an object is not downloaded. The manifest of a 4 TiB shard comes close.
@@ -43,9 +45,9 @@ pub(crate) fn open<M: Message + Default>(path: &str, bytes: &Bytes) -> Result<M,
         return Err("it does not start like a backup object".into());
     }
     let format = bytes[MAGIC.len()];
-    if !(FORMAT..=FORMAT_TRANSACTIONS).contains(&format) {
+    if !(FORMAT..=FORMAT_MERGES).contains(&format) {
         return Err(format!(
-            "it has format {format}, and this release reads formats {FORMAT} to {FORMAT_TRANSACTIONS}"
+            "it has format {format}, and this release reads formats {FORMAT} to {FORMAT_MERGES}"
         ));
     }
     let payload = bytes.slice(HEADER_BYTES..);
@@ -72,6 +74,9 @@ pub(crate) struct Segment {
     /// A Unix time before which none of the records was acknowledged; 0 from catena 0.3.
     #[prost(uint64, tag = "5")]
     pub(crate) pending_until_ms: u64,
+    /// For a merge record, the name of the right shard's segment with the seal, if there is one.
+    #[prost(string, tag = "6")]
+    pub(crate) seal: String,
 }
 
 /// A group of records, encoded as in a node's log.
@@ -286,6 +291,12 @@ pub(crate) struct ShardCheckpoint {
     /// The latest Unix time to which the shard can be restored; 0 if there is none.
     #[prost(uint64, optional, tag = "10")]
     pub(crate) restorable_ms: Option<u64>,
+    /// The epoch of the chain's config; 0 below level 5, and once the shard has been merged.
+    #[prost(uint64, tag = "11")]
+    pub(crate) epoch: u64,
+    /// The end of that config's keys. It shows a merge that no config object has yet.
+    #[prost(bytes = "vec", optional, tag = "12")]
+    pub(crate) end: Option<Vec<u8>>,
 }
 
 impl ShardCheckpoint {

@@ -1,6 +1,7 @@
 //! Access to committed records in their logged form, for backups. Every member has the same ones
 //! (L1, L2).
 
+use catena_proto::config::ChainConfig;
 use catena_proto::ids::{Epoch, Seq};
 use catena_proto::record::Group;
 
@@ -27,24 +28,46 @@ impl Replica {
         is_recovery || is_since(applied) || self.sync.is_in_sync()
     }
 
-    /// Returns true if the replica is outside its chain, and its committed records belong to the
-    /// chain's history: it has missed no recovery (M3), has a record from after `forced_thaw`, and
-    /// is not being deleted or replaced.
-    pub(crate) fn has_former_history(&self, forced_thaw: Epoch) -> bool {
+    /// Returns the position up to which a backup may read the log of a replica that does not serve:
+    /// one outside its chain, or stopped by a merge. A seal counts only once the merge record is
+    /// committed, because it can become void until then (J7).
+    pub(crate) fn former_commit(&self, forced_thaw: Epoch) -> Option<Seq> {
+        if self.is_merged() {
+            return Some(self.commit());
+        }
+        // A paused replica has applied neither a seal nor a merge record.
+        let (is_stopped, commit) = if self.is_paused_by_merge() {
+            (self.is_synced(), self.commit().min(self.applied()))
+        } else {
+            (false, self.commit())
+        };
+        let is_former = is_stopped || self.role().is_none();
+        (is_former && self.has_history_since(forced_thaw)).then_some(commit)
+    }
+
+    /// Returns true if the committed records belong to the chain's history: the replica has missed
+    /// no recovery (M3), has a record from after `forced_thaw`, and is not being deleted or
+    /// replaced.
+    fn has_history_since(&self, forced_thaw: Epoch) -> bool {
         let written = self
             .log
             .origins
             .at(self.commit())
             .map(|origin| origin.epoch);
         let descent = self.meta.newest().map(|meta| meta.descent());
-        let recovered = self.chain().map(|chain| Descent::Recovery(chain.recovered));
-        self.role().is_none()
-            && descent.is_some()
+        let recovered = (self.last_chain()).map(|chain| Descent::Recovery(chain.recovered));
+        descent.is_some()
             && descent == recovered
             && written.unwrap_or_default() >= forced_thaw
             && !self.is_fenced()
             && !self.state.is_invalid()
             && self.has_complete_state()
+    }
+
+    /// Returns the config in force, or the last one of a shard that has ended.
+    pub(crate) fn last_chain(&self) -> Option<&ChainConfig> {
+        let ended = || self.newest_config().filter(|_| self.is_orphan());
+        self.chain().or_else(ended)
     }
 
     /// Returns the records after the commit point, which are all in memory.

@@ -2,10 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+use catena_proto::config::KeyRange;
 use catena_proto::ids::{Epoch, Seq, ShardId};
 use catena_proto::internal::transaction::{Dependencies, LogPosition};
 
 use super::cut::Cut;
+use super::family::Family;
+use crate::metadata::has_ended;
 
 /// The forced thaws that a restore knows. Each starts a new history of every shard, like a recovery.
 #[derive(Clone, Copy)]
@@ -43,15 +47,20 @@ impl End {
 }
 
 /// The ends of all shards.
-pub(super) struct Ends {
+pub(super) struct Ends<'a> {
     /// For each shard, the ends of the plans that stop within its log or before it.
     by_shard: BTreeMap<ShardId, Vec<End>>,
+    /// For each other shard of the backup, the last recovery that lies before the restore, if any.
+    /// The restore has either all of a recovery's log, through a merge, or none of it.
+    bypassed: BTreeMap<ShardId, Option<Epoch>>,
+    /// Tests for the shards that the config knows to have ended.
+    has_ended: Box<dyn Fn(ShardId) -> bool + Send + Sync + 'a>,
     thaws: Thaws,
 }
 
-impl Ends {
+impl<'a> Ends<'a> {
     /// Nothing of the `omitted` shards is restored, so they hold no other shard back.
-    pub(super) fn new(cuts: &[Cut], omitted: &[ShardId], thaws: Thaws) -> Self {
+    pub(super) fn new(family: &'a Family, cuts: &[Cut], omitted: &[ShardId], thaws: Thaws) -> Self {
         let mut by_shard = BTreeMap::from_iter(omitted.iter().map(|shard| (*shard, Vec::new())));
         for cut in cuts {
             let (copy, seq) = (cut.plan.copy, cut.plan.position);
@@ -67,23 +76,34 @@ impl Ends {
                         seq,
                         follows_recovery: owner == owners.of_copy(copy),
                     };
-                    let ends = by_shard.entry(owner).or_default();
-                    ends.extend(has_ended.then_some(end));
+                    if has_ended {
+                        by_shard.entry(owner).or_default().push(end);
+                    }
                 }
             }
         }
-        Self { by_shard, thaws }
+        Self {
+            bypassed: bypassed(family, cuts, |shard| !by_shard.contains_key(&shard)),
+            by_shard,
+            has_ended: Box::new(has_ended(&family.config)),
+            thaws,
+        }
     }
 
     /// Returns true if the restore lacks the record at `position`, and the cluster did not.
     pub(super) fn excludes(&self, position: LogPosition) -> bool {
         let recovered = self.thaws.history_of(position);
         let excludes = |end: &End| end.excludes(recovered, position.seq);
-        match self.by_shard.get(&position.shard) {
-            Some(ends) => ends.iter().any(excludes),
-            // The child of a split that the backup has not reached, or that a thaw has undone.
-            None => recovered >= self.thaws.before,
+        if let Some(ends) = self.by_shard.get(&position.shard) {
+            return ends.iter().any(excludes);
         }
+        let is_past = match self.bypassed.get(&position.shard) {
+            Some(past) => Some(recovered) <= *past,
+            // Otherwise the child of a split that the backup has not reached.
+            None => (self.has_ended)(position.shard),
+        };
+        // A thaw may have undone the split that created the shard.
+        !is_past && recovered >= self.thaws.before
     }
 
     /// Returns a shard in which `named` has an excluded position.
@@ -91,6 +111,36 @@ impl Ends {
         let excluded = named.positions().find(|position| self.excludes(*position));
         excluded.map(|position| position.shard)
     }
+}
+
+/// Returns [`Ends::bypassed`] for the shards that are `wanted`. The positions of a key only rise
+/// across splits and merges, so the cut with a shard's first key shows on which side it lies.
+fn bypassed(
+    family: &Family,
+    cuts: &[Cut],
+    wanted: impl Fn(ShardId) -> bool,
+) -> BTreeMap<ShardId, Option<Epoch>> {
+    const ALL: Epoch = Epoch::new(u64::MAX);
+    let holders = cuts.iter().filter(|cut| cut.serves(&KeyRange::all()));
+    let holders = BTreeMap::from_iter(holders.map(|cut| (&cut.plan.range.start, &cut.plan)));
+    let members = family.members.iter().filter(|(shard, _)| wanted(**shard));
+    let members = members.filter_map(|(shard, member)| {
+        let start = member.start.as_ref()?;
+        let holder = holders.range::<&Bytes, _>(..=start).next_back();
+        let holder = holder.filter(|(_, plan)| plan.range.contains(start));
+        // If its keys are omitted, it holds nothing back either.
+        let Some((_, plan)) = holder else {
+            return Some((*shard, Some(ALL)));
+        };
+        if member.endings.is_empty() {
+            let split = family.creation(member).map(|(_, split)| split.position());
+            let (_, last) = member.last().max(split)?;
+            return Some((*shard, (last < plan.position).then_some(ALL)));
+        }
+        let earlier = (member.endings.iter()).filter(|it| it.segment.last <= plan.position);
+        Some((*shard, earlier.map(|it| it.seal.recovered).max()))
+    });
+    members.collect()
 }
 
 #[cfg(test)]
@@ -108,6 +158,8 @@ mod tests {
             };
             let ends = Ends {
                 by_shard: BTreeMap::from([(ShardId::new(1), vec![end])]),
+                bypassed: BTreeMap::new(),
+                has_ended: Box::new(|_| false),
                 thaws: Thaws {
                     before: recovered,
                     newest: Epoch::new(500),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::internal::transaction::{LogPosition, TransactionRecord};
@@ -33,14 +34,14 @@ pub(super) struct FullCopy {
     pub(super) open: BTreeMap<Seq, TransactionRecord>,
     /// The positions that the resolves and forgets up to there name.
     pub(super) dependencies: Vec<LogPosition>,
-    end: Option<Vec<u8>>,
+    /// The end of the shard's keys at some position between the floor and the ceiling.
+    pub(super) end: Option<Bytes>,
 }
 
 impl FullCopy {
-    /// Returns true if the copy reaches the end of `range`, the keys of its shard or a descendant.
-    pub(super) fn covers(&self, range: &KeyRange) -> bool {
-        let reaches = |end: &[u8]| range.end.as_deref().is_some_and(|needed| needed <= end);
-        self.end.as_deref().is_none_or(reaches)
+    /// Returns true if the copy has `key`, which is not before its shard's first one.
+    pub(super) fn covers(&self, key: &[u8]) -> bool {
+        self.end.as_deref().is_none_or(|end| key < end)
     }
 }
 
@@ -52,6 +53,8 @@ pub(super) struct LogSegment {
     pub(super) read_ms: u64,
     pub(super) pending_until_ms: u64,
     pub(super) groups: Vec<Group>,
+    /// For a merge record, the right shard's segment with the seal.
+    pub(super) seal: Option<SegmentName>,
 }
 
 impl Backup {
@@ -89,7 +92,13 @@ impl Backup {
         if groups.iter().find_map(Group::split).map(|it| it.shard) != name.child {
             return Err(self.store.corrupt(&path, "its split differs from its name"));
         }
+        let merged = groups.iter().find_map(Group::merge);
+        if merged.map(|it| (it.seal.shard, it.seal.seq)) != name.merged.map(|it| (it.shard, it.seq))
+        {
+            return Err(self.store.corrupt(&path, "its merge differs from its name"));
+        }
         Ok(LogSegment {
+            seal: SegmentName::parse(&stored.seal),
             name,
             previous: SegmentName::parse(&stored.previous),
             writer: NodeId::new(stored.node),
@@ -161,7 +170,7 @@ impl Backup {
                 previous: CopyName::parse(&manifest.previous),
                 open,
                 dependencies: manifest.dependencies.into_iter().map(Into::into).collect(),
-                end: manifest.end,
+                end: manifest.end.map(Bytes::from),
             }),
             _ => Err(self.store.corrupt(&path, "its list of parts is invalid")),
         }

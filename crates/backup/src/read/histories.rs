@@ -1,161 +1,146 @@
-//! Finds the shards of a backup and the splits that connect them.
-//!
-//! The config object may lag behind the logs, since nodes complete a split without the masters. A
-//! shard therefore also counts if a split record or a checkpoint mentions it, unless a forced thaw
-//! lies between that mention and the config.
+//! Puts together the history of a shard from its own listing and those of its ancestors.
 
-use std::collections::BTreeMap;
-use std::ops::Range;
-use std::sync::Arc;
+use catena_proto::ids::ShardId;
 
-use bytes::Bytes;
-use catena_proto::config::{ClusterConfig, KeyRange};
-use catena_proto::ids::{Epoch, ShardId};
-use catena_proto::record::Group;
-use futures::future::try_join_all;
-use futures::stream::BoxStream;
-use futures::{StreamExt, stream};
-
-use super::{Backup, unless_unavailable};
-use crate::catalog::Catalog;
-use crate::lineage::History;
+use super::family::{Family, Member};
+use super::unless_unavailable;
+use crate::catalog::{Catalog, position_of};
+use crate::lineage::{END, History};
+use crate::names::{Position, SegmentName};
+use crate::objects::ShardCheckpoint;
 use crate::store::BackupError;
 
-/// The shards that are listed at once.
-const LISTINGS_AT_ONCE: usize = 16;
+/// The copies with which a history needs no further ancestor. A shard can have thousands, and a
+/// restore uses an older copy only if the newer ones are unusable.
+const COPIES_ENOUGH: usize = 4;
 
-/// The end of the recovery epochs of the newest config.
-pub(super) const NO_LATER_THAW: Epoch = Epoch::new(u64::MAX);
-
-/// The state of a walk over all shards.
-struct Histories<'a> {
-    backup: &'a Backup,
-    config: &'a ClusterConfig,
-    /// The recovery epochs whose splits apply to `config`.
-    epochs: Range<Epoch>,
-    /// The shards that have not been returned yet, by their first key.
-    remaining: BTreeMap<Bytes, ShardId>,
-    /// The listings of some of the remaining shards.
-    listed: BTreeMap<ShardId, Catalog>,
-    /// The latest history, after those of its ancestors. In key order, a shard's descendants follow
-    /// it directly, so no other listing has to stay in memory.
-    path: Vec<Arc<History>>,
-}
-
-impl Backup {
-    /// Streams the histories of all shards, in key order. Their ranges cover the key space without
-    /// overlap.
-    pub(super) fn histories<'a>(
-        &'a self,
-        config: &'a ClusterConfig,
-    ) -> BoxStream<'a, Result<Arc<History>, BackupError>> {
-        self.histories_until(config, NO_LATER_THAW)
-    }
-
-    /// Like [`Self::histories`], for a config from before the forced thaw at epoch `until`.
-    pub(super) fn histories_until<'a>(
-        &'a self,
-        config: &'a ClusterConfig,
-        until: Epoch,
-    ) -> BoxStream<'a, Result<Arc<History>, BackupError>> {
-        let epochs = config.forced_thaw..until;
-        let entries = self.checkpoints.values().flatten();
-        let reported = entries.flat_map(|it| &it.shards);
-        let reported = reported.filter(|entry| epochs.contains(&Epoch::new(entry.recovered)));
-        let reported = reported.map(|it| (Bytes::from(it.start.clone()), ShardId::new(it.shard)));
-        let configured = config.chains.values();
-        let configured = configured.map(|it| (it.range.start.clone(), it.shard));
-        let walk = Histories {
-            backup: self,
-            config,
-            remaining: reported.chain(configured).collect(),
-            epochs: epochs.clone(),
-            listed: BTreeMap::new(),
-            path: Vec::new(),
-        };
-        let step = |mut walk: Histories<'a>| async move {
-            Ok(walk.next().await?.map(|history| (history, walk)))
-        };
-        stream::try_unfold(walk, step).boxed()
-    }
-}
-
-impl Histories<'_> {
-    /// Lists the next shard.
-    async fn next(&mut self) -> Result<Option<Arc<History>>, BackupError> {
-        let Some((start, shard)) = self.remaining.pop_first() else {
-            return Ok(None);
-        };
-        let own = self.catalog(shard).await?;
-        self.add_children(shard, &start, &own).await?;
-        let end = self.remaining.keys().next().cloned();
-        let mut history = History::new(shard, KeyRange { start, end }, own);
-        self.path
-            .truncate(self.parent_of(shard).map_or(0, |at| at + 1));
-        if let Some(parent) = self.path.last() {
-            let mut copies = Vec::new();
-            for copy in parent.catalog.copies.iter().copied() {
-                // Without the split record, only a copy's manifest shows whether it came first.
-                if parent.split_of(shard).is_none() {
-                    let manifest = self.backup.manifest(parent.owners.of_copy(copy), copy);
-                    let manifest = unless_unavailable(manifest.await)?;
-                    if !manifest.is_ok_and(|it| it.covers(&history.range)) {
-                        continue;
-                    }
-                }
-                copies.push(copy);
-            }
-            history.inherit(parent, copies);
-        }
-        self.path.push(Arc::new(history));
-        Ok(self.path.last().cloned())
-    }
-
-    /// Returns the listing of `shard`. Lists the next shards along with it.
-    async fn catalog(&mut self, shard: ShardId) -> Result<Catalog, BackupError> {
-        if !self.listed.contains_key(&shard) {
-            let next = self.remaining.values().take(LISTINGS_AT_ONCE - 1).copied();
-            let next = next.filter(|next| !self.listed.contains_key(next));
-            let shards: Vec<_> = [shard].into_iter().chain(next).collect();
-            let listings =
-                try_join_all(shards.iter().map(|shard| self.backup.catalog(*shard))).await?;
-            self.listed.extend(shards.into_iter().zip(listings));
-        }
-        Ok(self.listed.remove(&shard).unwrap_or_default())
-    }
-
-    /// Adds the shards that only the split records in `own` mention. If such a record is
-    /// unreadable, the shard keeps the child's keys, and no restore gets past the record.
-    async fn add_children(
-        &mut self,
+impl Family {
+    /// Returns the history of `shard`, as far back as a restore to `to_ms` may need it.
+    pub(super) async fn history(
+        &self,
         shard: ShardId,
-        start: &Bytes,
-        own: &Catalog,
-    ) -> Result<(), BackupError> {
-        for name in own.segments.iter().map(|it| it.name) {
-            let is_new = |child| !self.remaining.values().any(|known| *known == child);
-            if name.child.is_some_and(is_new)
-                && self.epochs.contains(&name.recovered)
-                && let Ok(segment) = unless_unavailable(self.backup.segment(shard, name).await)?
-                && let Some(child) = segment.groups.iter().find_map(Group::split)
-                && child.range.start > start
-            {
-                self.remaining
-                    .entry(child.range.start)
-                    .or_insert(child.shard);
-            }
+        to_ms: Option<u64>,
+    ) -> Result<History, BackupError> {
+        let (mut descendants, mut oldest, mut last, mut copies) = (Vec::new(), shard, END, 0);
+        while let Some(member) = self.members.get(&oldest) {
+            let usable = member.copies.iter().filter(|copy| {
+                (copy.id.recovered, copy.ceiling) < last
+                    && to_ms.is_none_or(|to_ms| copy.finished_ms <= to_ms)
+            });
+            copies += usable.count();
+            let parent = self.parent(oldest).filter(|_| copies < COPIES_ENOUGH);
+            let Some((parent, split)) = parent else {
+                break;
+            };
+            let split = split.map(SegmentName::position);
+            descendants.push((oldest, split));
+            last = split
+                .or(member.extent.map(|it| it.0))
+                .unwrap_or(END)
+                .min(last);
+            oldest = parent;
         }
-        Ok(())
+        let mut history = History::new(oldest, self.own(oldest).await?);
+        for (child, split) in descendants.into_iter().rev() {
+            if split.is_none() {
+                self.keep_copies_of(child, &mut history).await?;
+            }
+            let parent = history;
+            history = History::new(child, self.own(child).await?);
+            history.inherit(parent, split);
+        }
+        Ok(history)
     }
 
-    /// Returns the index in `path` of the shard from which `shard` was split off.
-    fn parent_of(&self, shard: ShardId) -> Option<usize> {
-        let find =
-            |is_parent: &dyn Fn(&History) -> bool| self.path.iter().rposition(|it| is_parent(it));
-        let is_original =
-            self.config.chains.contains_key(&shard) && !self.config.parents.contains_key(&shard);
-        // A child gets the highest ID, so its parent is the nearest older shard before it.
-        find(&|it| it.split_of(shard).is_some())
-            .or_else(|| find(&|it| !is_original && it.owners.shard < shard))
+    /// Returns a shard's own objects. A merge record counts as a checkpoint at the shard's seal.
+    pub(super) async fn own(&self, shard: ShardId) -> Result<Catalog, BackupError> {
+        let member = self.members.get(&shard);
+        let mut own = match member.and_then(|it| it.catalog.clone()) {
+            Some(own) => own,
+            None => self.backup.catalog(shard).await?,
+        };
+        for ending in member.iter().flat_map(|it| &it.endings) {
+            let (recovered, seq) = ending.seal.position();
+            let entries = own.checkpoints.iter();
+            let entries = entries.filter(|it| position_of(it).0 == recovered);
+            let copy = entries.map(|it| it.copy.clone()).max();
+            own.checkpoints.push(ShardCheckpoint {
+                shard: shard.get(),
+                recovered: recovered.get(),
+                position: seq.get(),
+                complete_ms: ending.segment.complete_ms,
+                segment: ending.sealed.map(|it| it.to_string()).unwrap_or_default(),
+                copy: copy.unwrap_or_default(),
+                ..ShardCheckpoint::default()
+            });
+        }
+        Ok(own)
+    }
+
+    /// Returns the record that created a shard, with the shard that has it. A later one has only
+    /// undone a merge.
+    pub(super) fn creation(&self, member: &Member) -> Option<(ShardId, SegmentName)> {
+        let first = member.extent.map_or(END, |(first, _)| first);
+        let splits = member.splits.iter().copied();
+        let splits = splits.filter(|(_, split)| split.position() <= first);
+        splits.min_by_key(|(_, split)| (!self.epochs.contains(&split.recovered), *split))
+    }
+
+    /// Returns the shard from which `shard` was split off, and the split record if it is known.
+    pub(super) fn parent(&self, shard: ShardId) -> Option<(ShardId, Option<SegmentName>)> {
+        let member = self.members.get(&shard)?;
+        if let Some((parent, split)) = self.creation(member) {
+            return Some((parent, Some(split)));
+        }
+        if let Some(parent) = self.config.parents.get(&shard) {
+            return (*parent < shard).then_some((*parent, None));
+        }
+        // A child gets the highest ID, so its parent is the nearest older shard before it. One that
+        // has ended could pass off its last state as the child's.
+        let start = member.start.as_ref()?;
+        let is_original = self.config.chains.contains_key(&shard);
+        let leaves = if is_original {
+            Vec::new()
+        } else {
+            self.leaves(None)
+        };
+        let mut older = leaves.iter().filter(|(other, _)| *other < shard);
+        let parent = older.rfind(|(_, keys)| keys.start < start)?;
+        Some((parent.0, None))
+    }
+
+    /// Drops the copies of `parent` that come after the split of `child`, whose record is unknown.
+    async fn keep_copies_of(
+        &self,
+        child: ShardId,
+        parent: &mut History,
+    ) -> Result<(), BackupError> {
+        let member = self.members.get(&child);
+        let Some(start) = member.and_then(|it| it.start.as_ref()) else {
+            parent.catalog.copies.clear();
+            return Ok(());
+        };
+        let first = member.and_then(|it| it.extent).map_or(END, |it| it.0);
+        // The parent's keys may have been fewer before it took over the child's.
+        let endings = self.members.values().flat_map(|it| &it.endings);
+        let merges = endings.filter(|it| {
+            it.range.as_ref().is_some_and(|keys| keys.contains(start))
+                && it.segment.position() < first
+                && parent.owners.of_segment(it.segment) == it.left
+        });
+        let merged: Option<Position> = merges.map(|it| it.segment.position()).max();
+        let mut kept = Vec::new();
+        for copy in parent.catalog.copies.iter().copied() {
+            if (copy.id.recovered, copy.ceiling) >= first {
+                continue;
+            }
+            let covers = Some((copy.id.recovered, copy.id.floor)) < merged || {
+                let manifest = self.backup.manifest(parent.owners.of_copy(copy), copy);
+                unless_unavailable(manifest.await)?.is_ok_and(|it| it.covers(start))
+            };
+            kept.extend(covers.then_some(copy));
+        }
+        parent.catalog.copies = kept;
+        Ok(())
     }
 }

@@ -1,15 +1,19 @@
-//! The transaction records in a prefix of one shard's log, in bounded memory. No I/O.
+//! The transaction records, splits and merges in a prefix of one shard's log. Its memory does not
+//! grow with the number of transactions. No I/O.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use catena_proto::ids::Seq;
+use catena_proto::ids::{LogTime, Seq};
+use catena_proto::internal::merge::MergeRecord;
 use catena_proto::internal::transaction::{
     Decision, Dependencies, LogPosition, Prepare, TransactionRecord,
 };
-use catena_proto::record::RecordView;
+use catena_proto::record::{Group, RecordView};
 
-use super::fetch::FullCopy;
+use super::fetch::{FullCopy, LogSegment};
+use crate::lineage::Owners;
+use crate::names::{Seal, SegmentName};
 
 /// The records in a new span. Older spans double in size, so their number is logarithmic.
 const SPAN_RECORDS: u64 = 256;
@@ -23,6 +27,18 @@ pub(super) struct Span {
     records: u64,
 }
 
+/// A merge record in a shard's log.
+#[derive(Clone, Debug)]
+pub(super) struct Merge {
+    pub(super) at: Seq,
+    pub(super) seal: Seal,
+    pub(super) record: MergeRecord,
+    /// The log time before the record.
+    pub(super) log_time: LogTime,
+    /// Every write that was acknowledged before this Unix time precedes the record.
+    pub(super) complete_ms: u64,
+}
+
 /// The result of following a log from a full copy on.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ledger {
@@ -34,6 +50,12 @@ pub(super) struct Ledger {
     pub(super) spans: Vec<Span>,
     /// True if the copy or the log has any record of a transaction.
     pub(super) has_records: bool,
+    /// The merge records, oldest first.
+    pub(super) merges: Vec<Merge>,
+    /// The end of the copy's keys.
+    copy_end: Option<Bytes>,
+    /// The split records, each with the first key of its child.
+    splits: Vec<(SegmentName, Bytes)>,
 }
 
 impl Ledger {
@@ -46,12 +68,58 @@ impl Ledger {
             has_records: !copy.open.is_empty() || !copy.dependencies.is_empty(),
             open: copy.open.clone(),
             named_by_copy,
-            spans: Vec::new(),
+            copy_end: copy.end.clone(),
+            ..Self::default()
         }
     }
 
-    /// Adds the next record. The error describes a malformed one.
-    pub(super) fn push(&mut self, view: &RecordView<'_>) -> Result<(), String> {
+    /// Returns the end of the keys after the record at `position`, in the history of `owners`.
+    pub(super) fn end_at(&self, position: Seq, owners: &Owners) -> Option<Bytes> {
+        let merge = self.merges.iter().rfind(|merge| merge.at <= position);
+        let (after, end) = merge.map_or((Seq::ZERO, &self.copy_end), |merge| {
+            (merge.at, &merge.record.range.end)
+        });
+        let narrows = |(split, _): &&(SegmentName, Bytes)| {
+            let next = owners.of_record((split.recovered, split.last.next()));
+            split.last > after && split.last <= position && split.child != Some(next)
+        };
+        let starts = self.splits.iter().filter(narrows).map(|(_, start)| start);
+        starts.chain(end).min().cloned()
+    }
+
+    /// Returns the positions that the copy and the log name.
+    pub(super) fn named(&self) -> impl Iterator<Item = LogPosition> {
+        let logged = self.spans.iter().flat_map(|span| span.named.positions());
+        self.named_by_copy.positions().chain(logged)
+    }
+
+    /// Adds the next record, which is in `segment`. Returns the log time after it. The error
+    /// describes a malformed one.
+    pub(super) fn push(
+        &mut self,
+        view: &RecordView<'_>,
+        segment: &LogSegment,
+    ) -> Result<LogTime, String> {
+        // A split or a merge record ends its segment.
+        let (name, group) = (segment.name, segment.groups.last());
+        let group = group.filter(|_| view.seq == name.last);
+        if let Some(child) = group.and_then(Group::split) {
+            self.splits.push((name, child.range.start));
+        } else if let Some((record, seal)) = group.and_then(Group::merge).zip(name.merged) {
+            let log_time = record.log_time;
+            self.merges.push(Merge {
+                at: view.seq,
+                seal,
+                record,
+                log_time: view.header.at,
+                complete_ms: name.complete_ms,
+            });
+            return Ok(log_time);
+        }
+        self.push_transaction(view).map(|()| view.header.at)
+    }
+
+    fn push_transaction(&mut self, view: &RecordView<'_>) -> Result<(), String> {
         let Some(record) = decode(view)? else {
             return Ok(());
         };

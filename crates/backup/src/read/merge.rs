@@ -1,4 +1,5 @@
-//! Computes the final rows of a shard by merging its full copy with its log, sorted by key.
+//! Computes the final rows of a shard by merging its full copy with its log, sorted by key. After
+//! a shard merge, there are several of each.
 
 #![allow(
     clippy::disallowed_methods,
@@ -19,6 +20,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::sort::{Change, Sorted, Sorter, Window};
+use super::sources::Source;
 use super::{Backup, ShardPlan};
 use crate::names::SegmentName;
 use crate::store::{BackupError, Listed};
@@ -82,6 +84,26 @@ impl Backup {
     }
 }
 
+/// A source, and the segments of its log.
+type Input<'a> = (Source<'a>, Vec<Listed<SegmentName>>);
+
+/// The sorted changes that have not been applied yet.
+struct Changes {
+    next: Option<Change>,
+    rest: Sorted,
+}
+
+impl Changes {
+    /// Returns the next change if it is one of `key`.
+    fn next_of(&mut self, key: &Bytes) -> Result<Option<Change>, BackupError> {
+        let change = self.next.take_if(|change| change.key == key);
+        if change.is_some() {
+            self.next = self.rest.next().transpose().map_err(temporary)?;
+        }
+        Ok(change)
+    }
+}
+
 struct Merge {
     backup: Backup,
     plan: ShardPlan,
@@ -104,19 +126,22 @@ fn stopped() -> BackupError {
 
 impl Merge {
     fn run(mut self) -> Result<(), BackupError> {
-        let plan = &self.plan;
-        let segments = self
-            .backup
-            .list_log(plan, plan.copy.id.floor, plan.position);
-        let (segments, mut range) = (self.runtime.block_on(segments)?, plan.range.clone());
+        let plan = self.plan.clone();
+        let (mut inputs, mut range) = (Vec::new(), plan.range.clone());
+        let sources = plan.sources_of(range.clone());
+        for source in sources.map_err(|at| plan.deleted_after(at.prev()))? {
+            let (floor, end) = (source.plan.copy.id.floor, source.plan.position);
+            let segments = self.backup.list_log(source.plan, floor, end);
+            inputs.push((source, self.runtime.block_on(segments)?));
+        }
         let mut sorter = Sorter::new(SORT_BUFFER_BYTES);
         let filled =
-            self.read_changes(&segments, &range, &mut |change| sorter.push(change).is_ok())?;
+            self.read_changes(&inputs, &range, &mut |change| sorter.push(change).is_ok())?;
         if let Some(changes) = filled
             .then_some(sorter)
             .and_then(|sorter| sorter.finish().ok())
         {
-            return self.merge(&range, changes);
+            return self.merge(&inputs, &range, changes);
         }
         let downloaded = &self.backup.downloaded;
         downloaded
@@ -124,44 +149,67 @@ impl Merge {
             .store(true, Ordering::Relaxed);
         loop {
             let mut window = Window::new(WINDOW_BYTES);
-            self.read_changes(&segments, &range, &mut |change| {
+            self.read_changes(&inputs, &range, &mut |change| {
                 window.push(change);
                 true
             })?;
             let (changes, end) = window.finish();
             let Some(end) = end else {
-                return self.merge(&range, changes);
+                return self.merge(&inputs, &range, changes);
             };
             let covered = KeyRange {
                 start: std::mem::replace(&mut range.start, end.clone()),
                 end: Some(end),
             };
-            self.merge(&covered, changes)?;
+            self.merge(&inputs, &covered, changes)?;
         }
     }
 
     /// Sends the rows of `range`, given the changes of its keys.
-    fn merge(&mut self, range: &KeyRange, mut changes: Sorted) -> Result<(), BackupError> {
-        let mut next = changes.next().transpose().map_err(temporary)?;
-        let (backup, shard) = (
-            self.backup.clone(),
-            self.plan.owners.of_copy(self.plan.copy),
-        );
-        let skipped = backup.parts_before(shard, &self.plan.parts, &range.start);
+    fn merge(
+        &mut self,
+        inputs: &[Input<'_>],
+        range: &KeyRange,
+        mut rest: Sorted,
+    ) -> Result<(), BackupError> {
+        let next = rest.next().transpose().map_err(temporary)?;
+        let mut changes = Changes { next, rest };
+        for (source, _) in inputs {
+            if let Some(keys) = source.copied_keys().overlap(range) {
+                self.merge_copy(source, &keys, &mut changes)?;
+            }
+        }
+        self.flush()
+    }
+
+    /// Emits the rows of `range`, all of which start from the copy of `source`.
+    fn merge_copy(
+        &mut self,
+        source: &Source<'_>,
+        range: &KeyRange,
+        changes: &mut Changes,
+    ) -> Result<(), BackupError> {
+        let (backup, plan) = (self.backup.clone(), source.plan);
+        let shard = plan.owners.of_copy(plan.copy);
+        let skipped = backup.parts_before(shard, &plan.parts, &range.start);
         let skipped = self.runtime.block_on(skipped)?;
-        let mut parts = backup.parts(shard, self.plan.parts[skipped..].to_vec());
+        let mut parts = backup.parts(shard, plan.parts[skipped..].to_vec());
         while let Some(part) = self.runtime.block_on(parts.next()) {
             let (name, part) = part?;
             if self.out.is_closed() {
                 return Err(stopped());
             }
-            let now = self.plan.log_time.max(LogTime::new(part.log_time));
+            // A part from before a merge has another clock.
+            let now = match self.plan.merges.last() {
+                Some(merge) if merge.at > name.applied => self.plan.log_time,
+                _ => self.plan.log_time.max(LogTime::new(part.log_time)),
+            };
             let mut rows = part.rows.into_iter().map(StateRow::from).peekable();
             // Keys after a part's last row belong to the next part.
-            while rows.peek().is_some() || (part.is_last && next.is_some()) {
+            while rows.peek().is_some() || (part.is_last && changes.next.is_some()) {
                 let keys = [
                     rows.peek().map(|it| &it.key),
-                    next.as_ref().map(|it| &it.key),
+                    changes.next.as_ref().map(|it| &it.key),
                 ];
                 let key = keys
                     .into_iter()
@@ -170,49 +218,70 @@ impl Merge {
                     .cloned()
                     .unwrap_or_default();
                 if range.end.as_ref().is_some_and(|end| key >= end) {
-                    return self.flush();
+                    return Ok(());
                 }
                 let row = rows.next_if(|row| row.key == key);
-                let mut row = row.filter(|_| key >= range.start);
-                while let Some(change) = next.take_if(|change| change.key == key) {
+                let (mut row, mut at) = (row.filter(|_| key >= range.start), name.applied);
+                while let Some(change) = changes.next_of(&key)? {
                     if change.seq > name.applied.get() {
+                        at = Seq::new(change.seq);
                         row = self.apply(row, change)?;
                     }
-                    next = changes.next().transpose().map_err(temporary)?;
                 }
-                row.map_or(Ok(()), |row| self.emit(row, now))?;
+                if let Some(mut row) = row {
+                    row.expires = row.expires.map(|it| source.deadline(&key, at, it));
+                    self.emit(row, now)?;
+                }
             }
         }
-        self.flush()
+        Ok(())
     }
 
     /// Passes the changes of the keys in `range` to `accept`. Returns false as soon as that does.
     fn read_changes(
         &self,
-        listed: &[Listed<SegmentName>],
+        inputs: &[Input<'_>],
         range: &KeyRange,
         accept: &mut dyn FnMut(Change) -> bool,
     ) -> Result<bool, BackupError> {
-        let (end, mut position) = (self.plan.position, self.plan.copy.id.floor);
         let decided = self.plan.decided.iter();
         for (prepared, effect) in decided.filter(|(_, effect)| range.contains(&effect.key)) {
             // The key is still locked at the end, so this is its last change, and in no part.
             let last = Change {
-                seq: end.next().get(),
+                seq: self.plan.position.next().get(),
                 ..change(*prepared, effect.clone())
             };
             if !accept(last) {
                 return Ok(false);
             }
         }
-        let mut segments = self.backup.segments(&self.plan.owners, listed);
+        for input in inputs {
+            if !self.read_log(input, range, accept)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Like [`Self::read_changes`], for the log of one source.
+    fn read_log(
+        &self,
+        (source, listed): &Input<'_>,
+        range: &KeyRange,
+        accept: &mut dyn FnMut(Change) -> bool,
+    ) -> Result<bool, BackupError> {
+        let plan = source.plan;
+        let (end, mut position) = (plan.position, plan.copy.id.floor);
+        let mut segments = self.backup.segments(&plan.owners, listed);
         while position < end {
             let Some(segment) = self.runtime.block_on(segments.next()) else {
-                return Err(self.plan.deleted_after(position));
+                return Err(plan.deleted_after(position));
             };
             if self.out.is_closed() {
                 return Err(stopped());
             }
+            // A merge record is a segment of its own, so the keys are the same for all records.
+            let keys = source.keys_at(position).overlap(range);
             for record in segment?.groups.iter().flat_map(|group| group.views()) {
                 if record.seq > end {
                     // The end is inside a skip, which has no effects.
@@ -222,7 +291,7 @@ impl Merge {
                     position = record.seq;
                     let mut effects = record
                         .effects()
-                        .filter(|effect| range.contains(&effect.key));
+                        .filter(|effect| keys.as_ref().is_some_and(|it| it.contains(&effect.key)));
                     if !effects.all(|effect| accept(change(position, effect))) {
                         return Ok(false);
                     }

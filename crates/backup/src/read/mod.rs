@@ -6,14 +6,18 @@
 
 mod cut;
 mod ends;
+mod family;
 mod fetch;
 mod histories;
 mod ledger;
 mod merge;
+mod needs;
+mod pieces;
 mod plan;
 mod rights;
 mod shard_plan;
 mod sort;
+mod sources;
 mod summary;
 mod transactions;
 mod verify;
@@ -89,10 +93,11 @@ impl Backup {
         Self::read(store.reader(cluster)).await
     }
 
-    async fn read(store: ClusterStore) -> Result<Self, BackupError> {
+    pub(crate) async fn read(store: ClusterStore) -> Result<Self, BackupError> {
         let parse = |name: &str| name.parse().ok().map(NodeId::new);
-        let read = async |node: NodeId| {
-            let checkpoint = unless_unavailable(store.get(&checkpoint_path(node)).await);
+        let source = &store;
+        let read = |node: NodeId| async move {
+            let checkpoint = unless_unavailable(source.get(&checkpoint_path(node)).await);
             checkpoint.map(|checkpoint| (node, checkpoint))
         };
         let listed = store.list(CHECKPOINTS, None, parse).await?;

@@ -1,24 +1,22 @@
 //! Plans a restore: the state of each shard, and the settings, users and split policy.
 
-use std::future::ready;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use catena_proto::access::{AccessTable, Name};
 use catena_proto::config::{ClusterConfig, KeyRange};
-use catena_proto::ids::{Epoch, Seq, ShardId};
+use catena_proto::ids::{Seq, ShardId};
 use catena_proto::internal::VERSION_MARGIN;
 use catena_proto::settings::Settings;
 use catena_proto::split_policy::SplitPolicy;
-use futures::TryStreamExt;
 
 use super::cut::Cut;
 use super::ends::Thaws;
-use super::histories::NO_LATER_THAW;
-use super::shard_plan::{Planned, Request, ShardPlan};
+use super::family::{CACHED_SEGMENTS_MAX, Family, NO_LATER_THAW};
+use super::pieces::{Findings, Piece, Planner};
+use super::shard_plan::ShardPlan;
 use super::{Backup, dedup, rights};
 use crate::Metadata;
-use crate::internal::SHARDS_AT_ONCE;
-use crate::lineage::History;
 use crate::store::BackupError;
 
 /// A checked plan of a restore.
@@ -79,51 +77,53 @@ impl Backup {
             Some(to_ms) => self.metadata_at(to_ms, &mut problems).await?,
             None => newest.clone(),
         };
-        // Today's shards cover every time since the latest forced thaw, because a child's history
-        // begins with its parent's. The thaw may have undone splits.
+        // Today's shards lead to those of every time since the latest forced thaw, which may have
+        // undone splits and merges.
         let (layout, until) = if metadata.config.forced_thaw < newest.config.forced_thaw {
             (Arc::clone(&metadata.config), newest.config.forced_thaw)
         } else {
             (Arc::clone(&newest.config), NO_LATER_THAW)
         };
-        let mut plan = Plan::without_shards(metadata, newest.clone(), knows_revocations);
-        plan.problems = problems;
-        let request = &Request::new(to_ms, Some(range), layout.forced_thaw);
-        let plan_shard = |history: Arc<History>| async move {
-            let planned = self.plan_shard(&history, request).await?;
-            Ok((history.owners.shard, history.own.position_max(), planned))
-        };
-        let is_reached = |history: &Arc<History>| {
-            ready(Ok(range
-                .end
-                .as_ref()
-                .is_none_or(|end| history.range.start < end)))
-        };
-        let mut shards = (self
-            .histories_until(&layout, until)
-            .try_take_while(is_reached))
-        .try_filter(|history| ready(history.range.overlap(range).is_some()))
-        .map_ok(plan_shard)
-        .try_buffered(SHARDS_AT_ONCE);
-        let mut cuts = Vec::new();
-        while let Some((shard, position_max, planned)) = shards.try_next().await? {
-            plan.position_max = plan.position_max.max(position_max);
-            plan.problems.extend(planned.problems);
-            plan.bypassed.extend(planned.bypassed);
-            match planned.plan {
-                Some((shard, ledger)) => cuts.push(Cut::new(shard, ledger, true)),
-                None => plan.omitted.push(shard),
-            }
-        }
-        // Shards that end in one log count as one, also if they do so only after the lowering.
-        cuts.dedup_by(|next, cut| cut.absorb(next));
         let thaws = Thaws {
             before: layout.forced_thaw,
             newest: newest.config.forced_thaw,
         };
-        let others = self.plan_outside(to_ms, range, &layout, until);
-        Box::pin(self.complete_transactions(&mut plan, cuts, range, thaws, others)).await?;
+        let then = Arc::clone(&metadata.config);
+        let mut plan = Plan::without_shards(metadata, newest, knows_revocations);
+        let family = self.family(&layout, until, CACHED_SEGMENTS_MAX).await?;
+        let (planner, leaves) = (Planner::new(&family, range), family.leaves(to_ms));
+        plan.position_max = family.position_max(&leaves, range);
+        let pieces = leaves.into_iter().map(|(shard, keys)| Piece {
+            shard,
+            keys,
+            to_ms,
+            tried: Vec::new(),
+        });
+        let mut found = Findings {
+            deferred: Some(Vec::new()),
+            problems,
+            ..Findings::default()
+        };
+        Box::pin(planner.plan_pieces(pieces.collect(), &mut found)).await?;
+        // Shards that end in one log count as one, also if they do so only after the lowering.
+        sort(&mut found.cuts);
+        (found.cuts)
+            .dedup_by(|next, cut| next.serves(range) && cut.serves(range) && cut.absorb(next));
+        Box::pin(planner.complete_transactions(&mut found, thaws)).await?;
+        sort(&mut found.cuts);
+        let doubt = planner.doubt_forgotten(&found.cuts, &then);
+        found.problems.extend(doubt);
+        for Cut { plan: shard, .. } in found.cuts {
+            let requested = shard.range.overlap(range);
+            (plan.shards).extend(requested.map(|range| ShardPlan { range, ..shard }));
+        }
         plan.shards.dedup_by(|next, shard| shard.absorb(next));
+        let omitted = found
+            .omitted
+            .iter()
+            .filter(|(_, is_requested)| *is_requested);
+        plan.omitted = omitted.map(|(shard, _)| *shard).collect();
+        (plan.problems, plan.bypassed) = (found.problems, found.bypassed);
         dedup(&mut plan.problems);
         dedup(&mut plan.bypassed);
         let margins = plan.position_max.get().div_ceil(VERSION_MARGIN) + 1;
@@ -131,31 +131,7 @@ impl Backup {
         Ok(plan)
     }
 
-    /// Plans the logs of the shards that have no key of `range`.
-    async fn plan_outside(
-        &self,
-        to_ms: Option<u64>,
-        range: &KeyRange,
-        layout: &ClusterConfig,
-        until: Epoch,
-    ) -> Result<Vec<(ShardId, Planned)>, BackupError> {
-        if *range == KeyRange::all() {
-            return Ok(Vec::new());
-        }
-        let request = &Request::new(to_ms, None, layout.forced_thaw);
-        let plan_shard = |history: Arc<History>| async move {
-            let planned = self.plan_shard(&history, request).await?;
-            Ok((history.owners.shard, planned))
-        };
-        self.histories_until(layout, until)
-            .try_filter(|history| ready(history.range.overlap(range).is_none()))
-            .map_ok(plan_shard)
-            .try_buffered(SHARDS_AT_ONCE)
-            .try_collect()
-            .await
-    }
-
-    async fn metadata_at(
+    pub(super) async fn metadata_at(
         &self,
         to_ms: u64,
         problems: &mut Vec<BackupError>,
@@ -178,6 +154,26 @@ impl Backup {
         }
         let closest_first = earlier.iter().rev().chain(later).copied();
         self.first_intact(closest_first, problems).await
+    }
+}
+
+fn sort(cuts: &mut [Cut]) {
+    cuts.sort_by(|a, b| a.plan.range.start.cmp(&b.plan.range.start));
+}
+
+impl Family {
+    /// Returns the highest position of the shards that have keys of `range`, or may have had some.
+    fn position_max(&self, leaves: &[(ShardId, KeyRange)], range: &KeyRange) -> Seq {
+        let outside = leaves
+            .iter()
+            .filter(|(_, keys)| keys.overlap(range).is_none());
+        let outside = BTreeSet::from_iter(outside.map(|(shard, _)| shard));
+        let members = self
+            .members
+            .iter()
+            .filter(|(shard, _)| !outside.contains(shard));
+        let positions = members.map(|(_, member)| member.position_max);
+        positions.max().unwrap_or_default()
     }
 }
 

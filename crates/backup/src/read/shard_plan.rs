@@ -11,11 +11,11 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 
 use super::fetch::{FullCopy, LogSegment};
-use super::ledger::Ledger;
+use super::ledger::{Ledger, Merge};
 use super::{Backup, unless_unavailable};
 use crate::catalog::{Catalog, LogRun, log_time_before};
 use crate::lineage::{History, Owners};
-use crate::names::{CopyName, PartName, SegmentName, ShardObject};
+use crate::names::{CopyName, PartName, Position, Seal, SegmentName, ShardObject};
 use crate::store::BackupError;
 
 /// The state to which one shard will be restored.
@@ -38,6 +38,10 @@ pub struct ShardPlan {
     /// The effects of the decided transactions that are unresolved at `position`, each with the
     /// position of its prepare.
     pub(super) decided: Arc<[(Seq, Effect)]>,
+    /// The merge records after the copy's floor and up to `position`, oldest first.
+    pub(super) merges: Arc<[Merge]>,
+    /// The plans of their right shards, and of the shards that those have taken over.
+    pub(super) merged: Arc<BTreeMap<Seal, Arc<ShardPlan>>>,
 }
 
 impl ShardPlan {
@@ -69,17 +73,22 @@ impl ShardPlan {
     }
 }
 
-/// The time and the keys that a restore asks for.
+/// The state of one shard that a restore asks for.
+#[derive(Clone, Copy)]
 pub(super) struct Request<'a> {
-    to_ms: Option<u64>,
-    /// `None` if only the logs are needed.
-    range: Option<&'a KeyRange>,
+    pub(super) to_ms: Option<u64>,
+    /// The position that completes the request, whatever its time.
+    pub(super) last: Option<Position>,
+    /// The keys of the whole restore; `None` if only the log is needed.
+    pub(super) range: Option<&'a KeyRange>,
     /// The latest forced thaw before that time. Older objects do not show what it lost.
-    forced_thaw: Epoch,
-    /// The objects already read, by copy and its owner, so that the halves of a split need not read
-    /// them again.
-    checked: Mutex<BTreeMap<(ShardId, CopyName), SharedCheck>>,
+    pub(super) forced_thaw: Epoch,
 }
+
+/// The objects already read, so that the halves of a split need not read them again: by owner, by
+/// copy, and by whether its parts were read.
+#[derive(Default)]
+pub(super) struct Checks(Mutex<BTreeMap<(ShardId, CopyName, bool), SharedCheck>>);
 
 /// A shard holds the lock while it reads, so that the other half of a split waits for the result.
 type SharedCheck = Arc<tokio::sync::Mutex<Checked>>;
@@ -87,19 +96,8 @@ type SharedCheck = Arc<tokio::sync::Mutex<Checked>>;
 #[derive(Default)]
 struct Checked {
     copy: Option<Result<FullCopy, Vec<BackupError>>>,
-    /// A scan that passed the requested time, with the segment in which it did and its owner.
-    scan: Option<(Scan, SegmentName, ShardId)>,
-}
-
-impl<'a> Request<'a> {
-    pub(super) fn new(to_ms: Option<u64>, range: Option<&'a KeyRange>, forced_thaw: Epoch) -> Self {
-        Self {
-            to_ms,
-            range,
-            forced_thaw,
-            checked: Mutex::default(),
-        }
-    }
+    /// A scan that passed a time, with that time, the segment in which it did and its owner.
+    scan: Option<(Scan, Option<u64>, SegmentName, ShardId)>,
 }
 
 /// The result of planning one shard.
@@ -149,8 +147,8 @@ impl Scan {
                 self.has_passed_target = true;
                 return Ok(());
             }
-            self.ledger.push(&record)?;
-            (plan.position, plan.log_time) = (record.seq, record.header.at);
+            plan.log_time = self.ledger.push(&record, segment)?;
+            plan.position = record.seq;
         }
         plan.complete_ms = segment.name.complete_ms;
         Ok(())
@@ -158,28 +156,27 @@ impl Scan {
 }
 
 impl Backup {
-    /// Tries the copies from the newest one that is old enough, until one is intact.
+    /// Tries the copies from the newest one that is old enough, until one is intact. The plan is
+    /// for `keys`, of which the shard may lack some at that time.
     pub(super) async fn plan_shard(
         &self,
         history: &History,
-        request: &Request<'_>,
+        keys: &KeyRange,
+        request: Request<'_>,
+        checks: &Checks,
     ) -> Result<Planned, BackupError> {
         let (catalog, to_ms) = (&history.catalog, request.to_ms);
-        let range = request.range.and_then(|range| history.range.overlap(range));
-        let range = range.unwrap_or_else(|| history.range.clone());
         let (mut planned, mut newest) = (Planned::default(), None);
         for copy in catalog.bases_for(to_ms) {
-            let key @ (owner, _) = (history.owners.of_copy(copy), copy);
-            let checked = Arc::clone(request.checked.lock().entry(key).or_default());
+            let key @ (owner, ..) = (history.owners.of_copy(copy), copy, request.range.is_some());
+            let checked = Arc::clone(checks.0.lock().entry(key).or_default());
             let mut checked = checked.lock().await;
             let manifest = match checked.copy.take() {
                 Some(manifest) => manifest,
                 None => self.check_copy(owner, copy, request.range).await?,
             };
             let manifest = match checked.copy.insert(manifest) {
-                Ok(manifest) if manifest.covers(&history.range) => manifest,
-                // The backup has lost every trace of the shard that took the other keys.
-                Ok(_) => continue,
+                Ok(manifest) => manifest,
                 Err(found) => {
                     newest = newest.or(Some((copy.id.recovered, copy.ceiling)));
                     planned.problems.extend_from_slice(found);
@@ -189,7 +186,7 @@ impl Backup {
             let start = Scan {
                 plan: ShardPlan {
                     shard: history.owners.shard,
-                    range: range.clone(),
+                    range: keys.clone(),
                     owners: history.owners.clone(),
                     position: copy.id.floor,
                     complete_ms: 0,
@@ -197,6 +194,8 @@ impl Backup {
                     parts: manifest.parts.as_slice().into(),
                     log_time: LogTime::ZERO,
                     decided: Arc::default(),
+                    merges: Arc::default(),
+                    merged: Arc::default(),
                 },
                 ledger: Ledger::new(manifest),
                 has_passed_target: false,
@@ -208,7 +207,7 @@ impl Backup {
             let ledger = std::mem::take(&mut scan.ledger);
             let is_usable = scan.has_passed_target || scan.plan.position >= copy.ceiling;
             let has_passed_target = scan.has_passed_target;
-            let (plan, mut problems) = self.finish_scan(catalog, &run, scan, to_ms).await?;
+            let (plan, mut problems) = self.finish_scan(catalog, &run, scan, request).await?;
             if copy.id.recovered < request.forced_thaw {
                 problems = vec![BackupError::NotCovered(format!(
                     "shard {} has no full copy from after the forced `master thaw`",
@@ -251,7 +250,8 @@ impl Backup {
         checked: &mut Checked,
     ) -> Result<Scan, BackupError> {
         let owners = &scan.plan.owners.clone();
-        if let Some((earlier, last, owner)) = &checked.scan
+        if let Some((earlier, passed_ms, last, owner)) = &checked.scan
+            && *passed_ms == to_ms
             && owners.of_segment(*last) == *owner
             && run.segments.iter().any(|segment| segment.name == *last)
         {
@@ -277,7 +277,7 @@ impl Backup {
                     if let Err(why) = scan.advance(&segment, to_ms) {
                         scan.broken = Some(self.store.corrupt(&segment.name.path(owner), why));
                     } else if scan.has_passed_target {
-                        checked.scan = Some((scan.clone(), segment.name, owner));
+                        checked.scan = Some((scan.clone(), to_ms, segment.name, owner));
                     }
                 }
                 Err(why) => scan.broken = Some(why),
@@ -293,14 +293,15 @@ impl Backup {
         catalog: &Catalog,
         run: &LogRun,
         scan: Scan,
-        to_ms: Option<u64>,
+        Request { to_ms, last, .. }: Request<'_>,
     ) -> Result<(ShardPlan, Vec<BackupError>), BackupError> {
         let (mut plan, mut problems) = (scan.plan.clone(), Vec::new());
         let (recovered, position) = (plan.copy.id.recovered, plan.position);
         plan.complete_ms = plan
             .complete_ms
             .max(catalog.confirmed_ms(recovered, position));
-        let is_short = to_ms.is_none_or(|to| plan.complete_ms < to);
+        let is_short =
+            to_ms.is_none_or(|to| plan.complete_ms < to) && last != Some((recovered, position));
         if !scan.has_passed_target {
             plan.log_time = plan
                 .log_time

@@ -1,19 +1,17 @@
 //! The contents of a backup, from its listings alone.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
+use catena_proto::config::KeyRange;
 use catena_proto::ids::{Seq, ShardId};
-use futures::TryStreamExt;
+use futures::{StreamExt, TryStreamExt, stream};
 
+use super::family::{CACHED_SEGMENTS_MAX, Family, NO_LATER_THAW, REQUESTS_AT_ONCE};
 use super::{Backup, unless_unavailable};
-use crate::catalog::intersect;
+use crate::catalog::{Catalog, intersect, unite};
 use crate::lineage::History;
-use crate::names::{CopyName, PartName};
+use crate::names::{CopyName, PartName, Seal};
 use crate::store::BackupError;
-
-/// The shards whose parts are listed at once.
-const SHARDS_AT_ONCE: usize = 16;
 
 /// The contents of a cluster's backup. Times are Unix milliseconds.
 #[derive(Clone, Debug)]
@@ -29,13 +27,14 @@ pub struct Summary {
 pub struct ShardSummary {
     /// The shard.
     pub shard: ShardId,
-    /// The spans of time to which the shard's keys can be restored, also from before its split.
+    /// The spans of time to which the shard's keys can be restored, also from before its split and
+    /// its merges.
     pub windows: Vec<(u64, u64)>,
     /// The full copies, oldest first.
     pub copies: Vec<CopySummary>,
-    /// The number of log segments.
+    /// The number of log segments, also of the shards whose keys it has taken over.
     pub log_segments: usize,
-    /// The size of the log segments, in bytes.
+    /// The size of those segments and of the copies of those shards, in bytes.
     pub log_bytes: u64,
 }
 
@@ -57,13 +56,8 @@ impl Backup {
         let Ok(metadata) = unless_unavailable(self.newest_metadata(&mut Vec::new()).await)? else {
             return Ok(true);
         };
-        let mut histories = self.histories(&metadata.config);
-        while let Some(history) = histories.try_next().await? {
-            if history.own.position_max() > Seq::ZERO {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+        let family = self.family(&metadata.config, NO_LATER_THAW, 0).await?;
+        Ok((family.members.values()).any(|member| member.position_max > Seq::ZERO))
     }
 
     /// Lists the backup without reading its data.
@@ -80,51 +74,118 @@ impl Backup {
         };
         // Every restore needs the newest config object, for the revocations.
         summary.windows.retain(|_| problems.is_empty());
-        let inspect = |history: Arc<History>| async move {
-            let incomplete = self.incomplete_copies(&history).await?;
-            Ok((history, incomplete))
+        let family = self.family(&metadata.config, NO_LATER_THAW, CACHED_SEGMENTS_MAX);
+        let family = family.await?;
+        let jobs = family.members.iter();
+        let jobs =
+            Vec::from_iter(jobs.map(|(shard, it)| self.incomplete_copies(*shard, &it.copies)));
+        let incomplete = stream::iter(jobs).buffered(REQUESTS_AT_ONCE).try_concat();
+        let mut usable = Usable {
+            family: &family,
+            incomplete: incomplete.await?.into_iter().collect(),
+            intact: BTreeSet::new(),
         };
-        let histories = self.histories(&metadata.config).map_ok(inspect);
-        let mut histories = histories.try_buffered(SHARDS_AT_ONCE);
-        let mut incomplete = BTreeSet::new();
-        while let Some((history, own)) = histories.try_next().await? {
-            let (shard, catalog) = (history.owners.shard, &history.own);
-            incomplete.extend(own.into_iter().map(|copy| (shard, copy)));
-            let mut usable = history.catalog.clone();
-            usable
-                .copies
-                .retain(|copy| !incomplete.contains(&(history.owners.of_copy(*copy), *copy)));
-            let windows = usable.windows();
-            summary.windows = intersect(&summary.windows, &windows);
-            let copies = catalog.copies.iter().map(|copy| CopySummary {
+        usable.find_intact_seals().await?;
+        let (leaves, mut ended) = (
+            family.leaves(None),
+            family.members.iter().collect::<BTreeMap<_, _>>(),
+        );
+        for (shard, _) in &leaves {
+            ended.remove(shard);
+            let own = family.own(*shard).await?;
+            let copies = own.copies.iter().map(|copy| CopySummary {
                 finished_ms: copy.finished_ms,
                 bytes: copy.bytes,
             });
             summary.shards.push(ShardSummary {
-                shard,
-                windows,
+                shard: *shard,
+                windows: usable.windows(*shard, 0, &leaves).await?,
                 copies: copies.collect(),
-                log_segments: catalog.segments.len(),
-                log_bytes: catalog.segments.iter().map(|it| it.bytes).sum(),
+                log_segments: own.segments.len(),
+                log_bytes: own.segments.iter().map(|it| it.bytes).sum(),
             });
+        }
+        for (shard, member) in ended {
+            let created_ms = family.creation(member).map_or(0, |(_, it)| it.complete_ms);
+            let windows = usable.windows(*shard, created_ms, &leaves).await?;
+            let start = member.start.clone().unwrap_or_default();
+            let heir = leaves.iter().rposition(|(_, keys)| keys.start <= start);
+            if let Some(heir) = heir.map(|at| &mut summary.shards[at]) {
+                let own = family.own(*shard).await?;
+                heir.windows = intersect(&heir.windows, &windows);
+                heir.log_segments += own.segments.len();
+                heir.log_bytes += own.segments.iter().map(|it| it.bytes).sum::<u64>();
+                heir.log_bytes += own.copies.iter().map(|it| it.bytes).sum::<u64>();
+            }
+        }
+        for shard in &summary.shards {
+            summary.windows = intersect(&summary.windows, &shard.windows);
         }
         summary.shards.sort_by_key(|it| it.shard);
         Ok(summary)
     }
 
-    /// Returns the shard's own copies whose parts are smaller than their names say.
-    async fn incomplete_copies(&self, history: &History) -> Result<Vec<CopyName>, BackupError> {
+    /// Returns those of a shard's `copies` whose parts are smaller than their names say.
+    async fn incomplete_copies(
+        &self,
+        shard: ShardId,
+        copies: &[CopyName],
+    ) -> Result<Vec<(ShardId, CopyName)>, BackupError> {
         let mut sizes = BTreeMap::new();
-        for part in self
-            .store
-            .list_shard::<PartName>(history.owners.shard, None)
-            .await?
-        {
+        for part in self.store.list_shard::<PartName>(shard, None).await? {
             *sizes.entry(part.name.copy).or_insert(0) += part.bytes;
         }
-        let copies = history.own.copies.iter().copied();
-        Ok(copies
-            .filter(|copy| sizes.get(&copy.id) < Some(&copy.bytes))
-            .collect())
+        let incomplete = (copies.iter()).filter(|copy| sizes.get(&copy.id) < Some(&copy.bytes));
+        Ok(incomplete.map(|copy| (shard, *copy)).collect())
+    }
+}
+
+/// The objects from which a restore could start, as far as listings show.
+struct Usable<'a> {
+    family: &'a Family,
+    incomplete: BTreeSet<(ShardId, CopyName)>,
+    /// The seals up to which their shards can be restored.
+    intact: BTreeSet<Seal>,
+}
+
+impl Usable<'_> {
+    async fn catalog(&self, shard: ShardId, to_ms: Option<u64>) -> Result<Catalog, BackupError> {
+        let History {
+            owners,
+            mut catalog,
+            ..
+        } = self.family.history(shard, to_ms).await?;
+        (catalog.copies).retain(|it| !self.incomplete.contains(&(owners.of_copy(*it), *it)));
+        Ok(catalog)
+    }
+
+    async fn find_intact_seals(&mut self) -> Result<(), BackupError> {
+        let endings = self.family.members.values().flat_map(|it| &it.endings);
+        // In this order, a seal follows those that its own history needs.
+        for seal in BTreeSet::from_iter(endings.map(|it| it.seal)) {
+            let catalog = self.catalog(seal.shard, None).await?;
+            let reaches = |copy: &CopyName| {
+                let run = catalog.run_of(*copy, |it| self.intact.contains(&it));
+                copy.id.recovered == seal.recovered && run.end == seal.seq
+            };
+            if catalog.copies.iter().rev().any(reaches) {
+                self.intact.insert(seal);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the times from `from_ms` on that a shard allows: those to which it can be restored,
+    /// and those at which it did not exist.
+    async fn windows(
+        &self,
+        shard: ShardId,
+        from_ms: u64,
+        leaves: &[(ShardId, KeyRange)],
+    ) -> Result<Vec<(u64, u64)>, BackupError> {
+        let catalog = self.catalog(shard, Some(from_ms)).await?;
+        let mut spans = catalog.windows(|seal| self.intact.contains(&seal));
+        spans.extend(self.family.absences(shard, leaves).await?);
+        Ok(unite(spans))
     }
 }

@@ -1,16 +1,16 @@
 //! Reads every retained object of a backup, and names those that are missing or corrupt.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use catena_proto::config::KeyRange;
 use catena_proto::ids::ShardId;
 use futures::{StreamExt, TryStreamExt, stream};
 
+use super::family::{CACHED_SEGMENTS_MAX, Family, NO_LATER_THAW};
 use super::{Backup, METADATA_AT_ONCE, dedup, unless_unavailable};
 use crate::catalog::Catalog;
 use crate::internal::SHARDS_AT_ONCE;
-use crate::lineage::{History, Owners};
+use crate::lineage::Owners;
 use crate::names::{CopyName, SegmentName, ShardObject};
 use crate::store::BackupError;
 
@@ -25,24 +25,49 @@ impl Backup {
         self.check_configs(&mut problems).await?;
         let checkpoints = self.checkpoints.values();
         problems.extend(checkpoints.filter_map(|read| read.as_ref().err().cloned()));
-        let histories = self.histories(&metadata.config);
-        let shards = histories.map_ok(|history| self.verify_history(history));
-        problems.extend(shards.try_buffered(SHARDS_AT_ONCE).try_concat().await?);
+        let family = self.family(&metadata.config, NO_LATER_THAW, CACHED_SEGMENTS_MAX);
+        let family = family.await?;
+        let cutoffs = self.checkpoints.values().flatten().map(|it| it.cutoff_ms);
+        let mut ended = family.needed(cutoffs.max().unwrap_or(0)).await?;
+        let mut jobs = Vec::new();
+        for (shard, _) in family.leaves(None) {
+            ended.remove(&shard);
+            jobs.push(self.verify_history(&family, shard, false));
+        }
+        jobs.extend((ended.into_iter()).map(|shard| self.verify_history(&family, shard, true)));
+        let shards = stream::iter(jobs).buffered(SHARDS_AT_ONCE);
+        problems.extend(shards.try_concat().await?);
         dedup(&mut problems);
         Ok(problems)
     }
 
-    async fn verify_history(&self, history: Arc<History>) -> Result<Vec<BackupError>, BackupError> {
-        let (shard, catalog) = (history.owners.shard, &history.own);
-        let inherits = history.catalog.copies.len() > catalog.copies.len();
-        let found = self.verify_shard(shard, catalog, inherits).await?;
+    async fn verify_history(
+        &self,
+        family: &Family,
+        shard: ShardId,
+        has_ended: bool,
+    ) -> Result<Vec<BackupError>, BackupError> {
+        let history = family.history(shard, None).await?;
+        let catalog = &history.own;
+        // With many copies of its own, a shard's history does without its parent.
+        let inherits = history.catalog.copies.len() > catalog.copies.len()
+            || (!catalog.copies.is_empty()
+                && (family.members.get(&shard)).is_some_and(|it| family.creation(it).is_some()));
+        let mut found = self.verify_shard(shard, catalog, inherits).await?;
         if !found.is_empty() {
             // Objects that expired meanwhile are not missing.
             let now = self.catalog(shard).await?;
             if now.copies.first() != catalog.copies.first() {
-                return self.verify_shard(shard, &now, inherits).await;
+                found = if has_ended {
+                    Vec::new()
+                } else {
+                    self.verify_shard(shard, &now, inherits).await?
+                };
             }
         }
+        // A shard that has ended without a copy will never get one. Like any gap, that is not
+        // listed.
+        found.retain(|problem| !has_ended || problem.object().is_some());
         Ok(found)
     }
 

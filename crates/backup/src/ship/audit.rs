@@ -101,14 +101,18 @@ impl Shipper {
             checkpoints: Vec::new(),
         };
         let listed = parts.len() + catalog.segments.len();
-        let end = catalog.run_from(base.id.recovered, base.id.floor).end;
+        let run = catalog.run_from(base.id.recovered, base.id.floor);
+        let end = run.end;
         let (why, restorable_ms) = match self.inspect_copy(shard, base, &parts).await? {
             Some(why) => (why.to_string(), 0),
             None if end < position => (
                 format!("the log segment after seq {end} is missing"),
-                catalog.windows().last().map_or(0, |window| window.1),
+                catalog
+                    .windows(|_| true)
+                    .last()
+                    .map_or(0, |window| window.1),
             ),
-            None => return Ok(listed),
+            None => return self.audit_merge(shard, &run).await.map(|()| listed),
         };
         // Another writer may have taken a newer copy, and deleted this one as expired.
         let copies = self.store.list_shard::<CopyName>(shard, None).await?;

@@ -61,7 +61,8 @@ impl Shipper {
                     node: self.node,
                 };
                 let payload = metadata.to_object(newest).encode_to_vec();
-                self.put(&name.path(), payload).await?;
+                self.put_as(&name.path(), metadata.format(), payload)
+                    .await?;
                 if let Err(why) = self.prune_configs(&names).await {
                     tracing::warn!(%why, "cannot delete the backup's expired config objects");
                 }

@@ -5,12 +5,11 @@
 
 #![allow(clippy::disallowed_methods, reason = "runtime: rate limit")]
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::config::{KeyRange, key_after};
-use catena_proto::ids::{Seq, ShardId};
+use catena_proto::ids::{Epoch, Seq, ShardId};
 use prost::Message;
 
 use super::log::LOST_SYNC;
@@ -90,6 +89,7 @@ impl Shipper {
         };
         while let Some(start) = copy.next.clone() {
             let is_wanted = self.progress(shard, |it| it.continues(copy.id)) == Some(true);
+            let epoch = self.epoch(shard);
             // A member that is cut off may never reach what another one has uploaded.
             let replica = self
                 .source
@@ -103,7 +103,9 @@ impl Shipper {
                 continue;
             }
             let began = tokio::time::Instant::now();
-            let bytes = self.put_part(shard, &mut copy, start, replica).await?;
+            let bytes = self
+                .put_part(shard, &mut copy, start, replica, epoch)
+                .await?;
             let micros = bytes.saturating_mul(1_000_000) / self.options.bytes_per_s.max(1);
             tokio::time::sleep_until(began + Duration::from_micros(micros)).await;
         }
@@ -114,7 +116,7 @@ impl Shipper {
         let applied = copy.parts.iter().map(|part| part.name.applied);
         let name = CopyName {
             id: copy.id,
-            // A copy whose ceiling is before a split therefore has the keys of both halves.
+            // A copy whose ceiling is before a split is therefore not narrowed by it.
             ceiling: applied.fold(copy.end_since.max(open.applied), Seq::max),
             finished_ms: self.source.wall_ms(),
             bytes: copy.parts.iter().map(|part| part.bytes).sum(),
@@ -221,13 +223,19 @@ impl Shipper {
         Ok(Some(FullCopy::new(id, Vec::new(), Some(start))))
     }
 
-    /// Uploads the next part, and returns its size.
+    fn epoch(&self, shard: ShardId) -> Option<Epoch> {
+        self.source.chain(shard).map(|chain| chain.epoch)
+    }
+
+    /// Uploads the next part, and returns its size. Does nothing if the chain has left `epoch`: a
+    /// merge moves deadlines before it advances the applied position.
     async fn put_part(
         &self,
         shard: ShardId,
         copy: &mut FullCopy,
         start: Bytes,
         replica: ReplicaState,
+        epoch: Option<Epoch>,
     ) -> Result<u64, BackupError> {
         let end = replica.range.end;
         let rest = KeyRange {
@@ -238,6 +246,9 @@ impl Shipper {
             .source
             .read_rows(shard, rest, self.options.object_bytes);
         let page = read.await.map_err(BackupError::Local)?;
+        if self.epoch(shard) != epoch {
+            return Ok(0);
+        }
         self.check_snapshot(shard, copy.id, page.applied)?;
         let part = Part {
             rows: page.rows.into_iter().map(Into::into).collect(),
@@ -272,8 +283,7 @@ impl Shipper {
             return Ok(());
         };
         let (path, payload) = (name.path(shard), manifest.encode_to_vec());
-        let bytes = self.store.put_as(&path, manifest.format(), payload).await?;
-        self.uploaded_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.put_as(&path, manifest.format(), payload).await?;
         tracing::info!(
             shard = shard.get(),
             bytes = name.bytes,
@@ -312,7 +322,7 @@ impl Shipper {
         Ok(())
     }
 
-    async fn delete_unless<N: ShardObject + Ord + Copy + Send + 'static>(
+    pub(super) async fn delete_unless<N: ShardObject + Ord + Copy + Send + 'static>(
         &self,
         shard: ShardId,
         keeps: impl Fn(N) -> bool,

@@ -19,7 +19,7 @@ pub(super) fn absorb(idle: &mut Option<Idle>, groups: &mut Vec<Group>, read_ms: 
     let absorbed = groups.iter().take_while(|group| {
         let extended = group.views().try_fold(*idle, |run, record| {
             extend(run, &record, read_ms)
-                .filter(|_| !group.is_split())
+                .filter(|_| !group.changes_range())
                 .map(Some)
         });
         extended.map(|extended| *idle = extended).is_some()

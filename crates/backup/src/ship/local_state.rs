@@ -35,7 +35,10 @@ impl Shipper {
         let local = {
             let state = &mut *self.state.lock();
             let others = state.newest.iter();
-            let others = others.filter(|(shard, _)| !state.duties.contains_key(shard));
+            let others = others.filter(|(shard, _)| {
+                let has_ended = state.standby.get(shard).is_some_and(|it| it.has_ended);
+                !state.duties.contains_key(shard) && !has_ended
+            });
             let others = others.map(|(_, (_, entry))| entry.restorable_until_ms());
             let own = state.duties.values().map(|duty| duty.restorable_ms);
             let oldest = own.chain(others).min();

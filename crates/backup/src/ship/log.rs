@@ -9,7 +9,7 @@ use super::progress::{Gap, Progress};
 use super::{LogReadError, ReplicaState, Shipper, idle, millis};
 use crate::catalog::Catalog;
 use crate::names::{CopyName, PartName, SegmentName, ShardObject, list_offset};
-use crate::objects::Segment;
+use crate::objects::{FORMAT, FORMAT_MERGES, Segment};
 use crate::store::BackupError;
 
 /// Maximum segments per shard and round, so that a backlog does not delay the other shards.
@@ -49,6 +49,7 @@ impl Shipper {
         } else {
             self.check_gap(shard).await?;
         }
+        self.check_merges(shard).await?;
         let read_ms = self.source.wall_ms();
         let complete_ms = replica.is_current.then_some(now_ms);
         let mut is_behind = true;
@@ -88,12 +89,16 @@ impl Shipper {
                     idle::absorb(&mut progress.idle, &mut groups, read_ms)
                 });
             }
-            if groups.first().is_some_and(Group::is_split) {
+            if groups.first().is_some_and(Group::changes_range) {
                 self.append(shard, Vec::new(), read_ms, None).await?;
+            }
+            if self.ship_right_log(&groups).await? {
+                break;
             }
             if !groups.is_empty() {
                 let complete_ms = complete_ms.filter(|_| reaches_commit);
                 self.append(shard, groups, read_ms, complete_ms).await?;
+                self.check_merges(shard).await?;
             }
         }
         self.finish_copy(shard).await?;
@@ -139,7 +144,7 @@ impl Shipper {
         progress.lost = loss.as_ref().map(|(copy, _)| copy.id);
         let (position, has_gap) = (progress.position.get(), progress.gap.is_some());
         tracing::info!(shard = shard.get(), position, "backing up the shard");
-        let listed_ms = catalog.windows().last().map_or(0, |window| window.1);
+        let listed_ms = catalog.windows(|_| false).last().map_or(0, |it| it.1);
         let is_empty = catalog.copies.is_empty() && !self.is_child(shard);
         self.duty(shard, |duty| {
             duty.progress = Some(progress);
@@ -172,13 +177,13 @@ impl Shipper {
                 if group.first != after.next() {
                     break;
                 }
-                // A split record is a segment of its own.
-                let is_split = group.is_split();
-                if !is_split || groups.is_empty() {
+                // A split record, a seal and a merge record are segments of their own.
+                let is_alone = group.changes_range();
+                if !is_alone || groups.is_empty() {
                     (after, bytes) = (group.last, bytes + group.weight());
                     groups.push(group);
                 }
-                if is_split {
+                if is_alone {
                     break 'segment;
                 }
             }
@@ -234,10 +239,8 @@ impl Shipper {
             segments: self.store.list_shard(shard, offset).await?,
             ..Catalog::default()
         };
-        let (after, now_ms) = (
-            catalog.run_from(recovered, gap.after).end,
-            self.source.wall_ms(),
-        );
+        let filled = catalog.run_from(recovered, gap.after);
+        let (after, now_ms) = (filled.end, self.source.wall_ms());
         let is_hopeless =
             after == gap.after && now_ms.abs_diff(gap.since_ms) > millis(self.options.age_max);
         self.progress(shard, |progress| {
@@ -250,6 +253,8 @@ impl Shipper {
                 },
                 ..gap
             });
+            let merges = filled.segments.iter().map(|it| it.name);
+            (progress.unchecked).extend(merges.filter(|it| it.merged.is_some() && it.last <= end));
             if after >= end && progress.log_start == end {
                 progress.log_start = gap.log_start;
             }
@@ -304,10 +309,17 @@ impl Shipper {
         let executed_ms = last.views().last().and_then(|record| record.wall_ms());
         let executed_ms = executed_ms.map_or(0, |at| at.min(context.read_ms).saturating_sub(1));
         let child = last.split().map(|child| child.shard);
-        // The child's backup continues this segment, and the child may have acknowledged writes.
-        let complete_ms = context.complete_ms.filter(|_| child.is_none());
+        let merged = last.merge().map(|merge| self.seal_of(&merge));
+        let format = if last.changes_range() && child.is_none() {
+            FORMAT_MERGES
+        } else {
+            FORMAT
+        };
+        // This time also counts for the other shard's keys, which may have had writes since.
+        let complete_ms = context.complete_ms.filter(|_| !last.changes_range());
         let name = SegmentName {
             child,
+            merged,
             recovered: context.recovered,
             last: last.last,
             after: first.first.prev(),
@@ -322,9 +334,14 @@ impl Shipper {
             read_ms: context.read_ms,
             groups: groups.into_iter().map(Into::into).collect(),
             pending_until_ms: context.known_ms,
+            seal: match merged {
+                Some(seal) => self.segment_of(seal).await?,
+                None => String::new(),
+            },
         };
         let payload = segment.encode_to_vec();
         drop(segment);
-        Ok(Some((name, self.put(&name.path(shard), payload).await?)))
+        let bytes = self.put_as(&name.path(shard), format, payload).await?;
+        Ok(Some((name, bytes)))
     }
 }

@@ -7,8 +7,8 @@
 //!
 //! | Loop | Modules |
 //! |---|---|
-//! | Upload the logs, then the checkpoint | `round`, `config`, `log`, `idle`, `splits` |
-//! | Take full copies, and delete what has expired | `copy` |
+//! | Upload the logs, then the checkpoint | `round`, `config`, `log`, `idle`, `splits`, `merges` |
+//! | Take full copies, and delete what has expired | `copy`, `ended` |
 //! | Fill gaps for other nodes, and look for lost objects | `standby`, `audit`, `local_state` |
 
 #![allow(clippy::disallowed_methods, reason = "runtime: timers")]
@@ -16,9 +16,11 @@
 mod audit;
 mod config;
 mod copy;
+mod ended;
 mod idle;
 mod local_state;
 mod log;
+mod merges;
 mod progress;
 mod round;
 mod source;
@@ -48,7 +50,7 @@ use self::status::Loss;
 pub use self::status::Stale;
 use crate::catalog::Expiry;
 use crate::names::{ConfigName, checkpoint_path};
-use crate::objects::{Checkpoint, LocalState, ShardCheckpoint, Split};
+use crate::objects::{Checkpoint, FORMAT, LocalState, ShardCheckpoint, Split};
 use crate::store::{BackupError, BackupStore, ClusterStore, MountGuard};
 
 /// Interval between checks for new duties and for changed settings or users.
@@ -130,6 +132,8 @@ struct State {
     /// The time at which each peer's checkpoint was last read.
     peers_read_ms: BTreeMap<NodeId, u64>,
     audit: AuditSchedule,
+    /// The time at which the node last looked for the objects of ended shards.
+    swept_ms: Option<u64>,
     loss: Option<Loss>,
     /// The source's operations as of the last checkpoint.
     operations: Vec<RecordedOperation>,
@@ -311,6 +315,9 @@ impl Shipper {
                     Err(why) => failure = Some(BackupError::Local(format!("shard {shard}: {why}"))),
                 }
             }
+            if !matches!(failure, Some(BackupError::Unavailable(_))) {
+                failure = self.sweep().await.err().or(failure);
+            }
             self.record(Activity::Copy, failure.as_ref());
         })
     }
@@ -368,7 +375,11 @@ impl Shipper {
     }
 
     async fn put(&self, path: &str, payload: Vec<u8>) -> Result<u64, BackupError> {
-        let bytes = self.store.put(path, payload).await?;
+        self.put_as(path, FORMAT, payload).await
+    }
+
+    async fn put_as(&self, path: &str, format: u8, payload: Vec<u8>) -> Result<u64, BackupError> {
+        let bytes = self.store.put(path, format, payload).await?;
         self.uploaded_bytes.fetch_add(bytes, Ordering::Relaxed);
         Ok(bytes)
     }

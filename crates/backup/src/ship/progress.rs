@@ -49,8 +49,12 @@ pub(super) struct Progress {
     pub(super) lost: Option<CopyId>,
     /// The finished copies of all recoveries, in ascending order.
     pub(super) copies: Vec<CopyName>,
-    /// The size of the log since the newest copy.
-    log_bytes: u64,
+    /// The size of the log since the newest copy, and of what its merge records need.
+    pub(super) log_bytes: u64,
+    /// The merge records in that log whose right shards are not known to be restorable yet.
+    pub(super) unchecked: Vec<SegmentName>,
+    /// The number of audits, which check one merge record each.
+    pub(super) audits: usize,
     /// A copy whose manifest waits until the log has reached its ceiling.
     pub(super) pending: Option<(CopyName, Manifest)>,
     /// The time at which expired objects were last kept for a shard that was split off.
@@ -99,6 +103,8 @@ impl Progress {
             .filter_map(|entry| entry.idle)
             .max_by_key(|idle| idle.last);
         let logged = run.iter().flat_map(|(_, run)| &run.segments);
+        let merges = catalog.segments.iter().map(|it| it.name);
+        let merges = merges.filter(|it| it.recovered == recovered && it.merged.is_some());
         Self {
             start: replica.range.start.clone(),
             recovered,
@@ -111,6 +117,8 @@ impl Progress {
             lost: None,
             copies: catalog.copies.clone(),
             log_bytes: logged.map(|it| it.bytes).sum(),
+            unchecked: merges.collect(),
+            audits: 0,
             pending: None,
             kept_for_child_ms: None,
         }
@@ -164,12 +172,21 @@ impl Progress {
             && retained.is_some_and(|it| !it.keeps_copy(self.copies[0]))
     }
 
-    pub(super) const fn on_segment(&mut self, segment: SegmentName, bytes: u64) {
+    pub(super) fn on_segment(&mut self, segment: SegmentName, bytes: u64) {
         self.position = segment.last;
         self.idle = None;
         self.segment = Some(segment);
         self.complete_ms = segment.complete_ms;
         self.log_bytes += bytes;
+        self.unchecked.extend(segment.merged.map(|_| segment));
+    }
+
+    /// Makes a copy due unless there is one after the merge record at `at`, which no restore can
+    /// pass.
+    pub(super) fn on_broken_merge(&mut self, at: Seq) {
+        self.log_start = self.log_start.max(at);
+        self.pending.take_if(|(copy, _)| copy.id.floor < at);
+        self.gap.take_if(|gap| gap.log_start < at);
     }
 
     pub(super) fn on_manifest(&mut self, copy: CopyName) {
@@ -199,6 +216,8 @@ impl Progress {
             idle: self.idle,
             log_start: Some(self.log_start.get()),
             restorable_ms: None,
+            epoch: 0,
+            end: None,
         }
     }
 }

@@ -4,12 +4,13 @@ use std::sync::atomic::Ordering;
 
 use catena_proto::ids::ShardId;
 use catena_proto::internal::audit;
+use catena_proto::level::Level;
 use catena_proto::wire::RecordedOperation;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use prost::Message;
 
-use super::{Activity, Duty, Shipper, State};
+use super::{Activity, Duty, Shipper, State, ended};
 use crate::names::checkpoint_path;
 use crate::objects::{Checkpoint, ShardCheckpoint};
 use crate::store::BackupError;
@@ -126,13 +127,14 @@ impl Shipper {
         let has_failed = self.state.lock().failures.contains_key(&Activity::Log);
         let first = self.failures.load(Ordering::Relaxed) % shards.len().max(1) as u64;
         shards.rotate_left(first as usize);
-        let upload = |shard| async move {
-            let is_last = duties.binary_search(&shard).is_err();
-            (shard, self.ship_log(shard, is_last).await)
-        };
-        let mut uploads = stream::iter(shards)
-            .map(upload)
-            .buffer_unordered(if has_failed { 1 } else { SHARDS_AT_ONCE });
+        let is_last = |shard: &ShardId| duties.binary_search(shard).is_err();
+        let upload = |shard| async move { (shard, self.ship_log(shard, is_last(&shard)).await) };
+        let at_once = if has_failed { 1 } else { SHARDS_AT_ONCE };
+        // Merged shards go first, or else their logs would be uploaded again for the merge records.
+        let (last, others): (Vec<_>, Vec<_>) = shards.into_iter().partition(is_last);
+        let [last, others] =
+            [last, others].map(|it| stream::iter(it).map(upload).buffer_unordered(at_once));
+        let mut uploads = last.chain(others);
         let (mut outcome, mut entries) = (Ok(false), Vec::new());
         while let Some((shard, shipped)) = uploads.next().await {
             entries.extend(self.progress(shard, |progress| progress.checkpoint(shard)));
@@ -145,12 +147,20 @@ impl Shipper {
         }
         self.merge_splits(&mut checkpoint).await?;
         let now_ms = self.source.wall_ms();
+        let config = self.source.metadata().config;
         for entry in &mut entries {
-            entry.restorable_ms = self.restorable_ms(ShardId::new(entry.shard), entry.complete_ms);
+            let shard = ShardId::new(entry.shard);
+            entry.restorable_ms = self.restorable_ms(shard, entry.complete_ms);
+            if config.level >= Level::RELEASE_0_5
+                && let Some(chain) = self.source.chain(shard)
+            {
+                (entry.epoch, entry.end) = (chain.epoch.get(), chain.range.end.map(Vec::from));
+            }
             update(&mut checkpoint, entry.clone(), now_ms);
         }
         checkpoint.cutoff_ms = checkpoint.cutoff_ms.max(self.retention_start(now_ms));
         add_operations(&mut checkpoint, &operations);
+        ended::trim(&mut checkpoint, &config);
         self.put(&checkpoint_path(self.node), checkpoint.encode_to_vec())
             .await?;
         self.announced_cutoff_ms

@@ -1,6 +1,6 @@
 //! The interface through which a backup reads a node.
 
-use catena_proto::config::KeyRange;
+use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, LogTime, Seq, ShardId};
 use catena_proto::internal::transaction::{LogPosition, OpenRecord};
 use catena_proto::message::StateRow;
@@ -15,7 +15,7 @@ use crate::Metadata;
 pub struct ReplicaState {
     /// The epoch of the latest event that may have lost writes: a recovery or a forced thaw.
     pub recovered: Epoch,
-    /// The shard's keys as of `commit`. A split narrows them when its record is committed.
+    /// The shard's keys as of `commit`. A split or a merge changes them with its record.
     pub range: KeyRange,
     /// The log retains the records after this position. In a new shard it is that of the split.
     pub log_start: Seq,
@@ -79,8 +79,15 @@ pub trait Source: Send + Sync {
         self.duties()
     }
 
-    /// Returns the state of a replica that is outside its chain, and whose committed records belong
-    /// to the chain's history. Only its log is read.
+    /// Returns the config in force at a replica; `None` if its shard has ended.
+    #[doc(hidden)]
+    fn chain(&self, shard: ShardId) -> Option<ChainConfig> {
+        self.metadata().config.chains.get(&shard).cloned()
+    }
+
+    /// Returns the state of a replica that is outside its chain or stopped by a merge, and whose
+    /// committed records belong to the chain's history. Only its log is read. A seal counts as
+    /// committed only once its merge record is, because it could become void until then.
     fn former_replica(&self, _shard: ShardId) -> Option<ReplicaState> {
         None
     }

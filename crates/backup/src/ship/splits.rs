@@ -5,25 +5,44 @@ use std::collections::BTreeSet;
 
 use catena_proto::ids::ShardId;
 
+use super::ended::ENDED_MAX;
 use super::progress::Progress;
 use super::{Shipper, State};
 use crate::catalog::{Expiry, Retained};
-use crate::names::{CopyName, SegmentName, checkpoint_path};
+use crate::metadata::has_ended;
+use crate::names::{CopyName, Position, SegmentName, checkpoint_path};
 use crate::objects::{Checkpoint, Split};
 use crate::store::BackupError;
 
 impl State {
     /// Returns true if the shard's log follows a copy of its own or of an ancestor.
     pub(super) fn is_restorable(&self, shard: ShardId, progress: &Progress) -> bool {
+        let start = (progress.recovered, progress.log_start);
+        progress.unchecked.is_empty() && (progress.base().is_some() || self.inherits(shard, start))
+    }
+
+    /// Returns true if a log of the shard that starts at a position follows an ancestor's copy.
+    pub(super) fn inherits(&self, shard: ShardId, (recovered, start): Position) -> bool {
         let split_at = |child: u64, position: u64| {
             self.splits.get(&child).filter(|it| {
-                (it.recovered, it.position) == (progress.recovered.get(), position)
-                    && it.parent < child
+                (it.recovered, it.position) == (recovered.get(), position) && it.parent < child
             })
         };
-        let first = split_at(shard.get(), progress.log_start.get());
+        let first = split_at(shard.get(), start.get());
         let mut splits = std::iter::successors(first, |it| split_at(it.parent, it.log_start));
-        progress.base().is_some() || splits.any(|it| it.has_copy)
+        splits.any(|it| it.has_copy)
+    }
+
+    /// Forgets the splits whose children are not `wanted`, unless a wanted one depends on them.
+    fn retain_splits(&mut self, wanted: impl Fn(ShardId) -> bool) {
+        let mut parents = BTreeSet::new();
+        // A child has a higher ID than its parent.
+        for (child, split) in std::mem::take(&mut self.splits).into_iter().rev() {
+            if wanted(ShardId::new(child)) || parents.contains(&child) {
+                parents.extend(Some(split.parent).filter(|_| !split.has_copy));
+                self.splits.insert(child, split);
+            }
+        }
     }
 
     fn add_splits(&mut self, splits: &[Split]) {
@@ -41,7 +60,8 @@ impl Shipper {
     /// Returns true if a split created the shard. The node's config may not have it yet.
     pub(super) fn is_child(&self, shard: ShardId) -> bool {
         let config = self.source.metadata().config;
-        config.parents.contains_key(&shard) || !config.chains.contains_key(&shard)
+        config.parents.contains_key(&shard)
+            || !(config.chains.contains_key(&shard) || config.retired.contains_key(&shard))
     }
 
     pub(super) fn is_restorable(&self, shard: ShardId) -> bool {
@@ -91,7 +111,13 @@ impl Shipper {
                 Err(why) => return Err(why),
             }
         }
-        own.splits = self.state.lock().splits.values().copied().collect();
+        // The check of a merge record needs the split of a right shard without a copy.
+        let mut held = self.source.replicas();
+        held.sort_unstable();
+        held.drain(..held.len().saturating_sub(config.chains.len() + ENDED_MAX));
+        let (has_ended, mut state) = (has_ended(&config), self.state.lock());
+        state.retain_splits(|child| !has_ended(child) || held.binary_search(&child).is_ok());
+        own.splits = state.splits.values().copied().collect();
         Ok(())
     }
 
@@ -118,13 +144,18 @@ impl Shipper {
         Ok(Some(retained).filter(|it| !it.keeps_copy(copies[0])))
     }
 
-    /// Returns true unless every key that `child` took is in a copy from before the cutoff.
+    /// Returns true unless every key that `child` took is in a copy from before the cutoff, or in a
+    /// shard that has ended and expired. One that is still needed has at least its seal.
     async fn needs_parent(&self, child: ShardId, expiry: Expiry) -> Result<bool, BackupError> {
         let mut descendants = vec![child];
         while let Some(shard) = descendants.pop() {
             let copies = self.store.list_shard::<CopyName>(shard, None).await?;
             let mut copies = copies.into_iter().map(|it| it.name);
             let Some(copy) = copies.find(|it| it.finished_ms <= expiry.cutoff_ms) else {
+                let has_ended = has_ended(&self.source.metadata().config)(shard);
+                if has_ended && self.has_no_objects(shard).await? {
+                    continue;
+                }
                 return Ok(true);
             };
             for (split, child) in self.list_splits(shard).await? {

@@ -6,14 +6,17 @@
 //! committed records. It reads the tail's checkpoint until that has passed them, and uploads any that
 //! the store still lacks. Other tails are read in turn. That reveals one that was repaired by a state
 //! transfer, whose gap is filled in the same way, and one that does not back up at all.
+//!
+//! A shard that has been merged has no tail, so each of its replicas uploads what the store lacks.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use catena_proto::config::ClusterConfig;
 use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
 
 use super::log::{SEGMENTS_PER_ROUND_MAX, SegmentContext};
-use super::{LogReadError, ReplicaState, Shipper, millis};
+use super::{LogReadError, ReplicaState, Shipper, idle, millis};
 use crate::catalog::Catalog;
 use crate::names::{ConfigName, CopyName, checkpoint_path, list_offset};
 use crate::objects::{Checkpoint, ShardCheckpoint};
@@ -26,11 +29,14 @@ const URGENT_READS_MAX: usize = 8;
 /// of the store, and does not let a broken backup fill the disk.
 const HOLD_MS_MAX: u64 = 10 * 60 * 1000;
 
+/// The intervals that the last tail of a merged shard gets before the other replicas step in.
+const ENDED_INTERVALS: u32 = 2;
+
 /// The facts about a chain whose change makes a replica owe its records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Membership {
     /// The epoch in which the newest member joined.
-    joined: Epoch,
+    joined: Option<Epoch>,
     recovered: Epoch,
     is_member: bool,
 }
@@ -39,6 +45,7 @@ struct Membership {
 #[derive(Debug)]
 pub(super) struct Standby {
     membership: Option<Membership>,
+    pub(super) has_ended: bool,
     pub(super) tail: Option<NodeId>,
     /// The time since which `tail` has been the tail.
     tail_since_ms: u64,
@@ -107,19 +114,23 @@ impl Shipper {
 
     /// Updates a replica's standby state from its chain.
     fn observe(&self, shard: ShardId, config: &ClusterConfig) {
-        let (Some(chain), now_ms) = (config.chains.get(&shard), self.source.wall_ms()) else {
-            return;
+        // Without masters, the config keeps a shard that has ended, and lacks a new one.
+        let (has_ended, now_ms) = (self.source.chain(shard).is_none(), self.source.wall_ms());
+        let members = match config.chains.get(&shard) {
+            _ if has_ended => &[][..],
+            Some(chain) => &chain.members[..],
+            None => return,
         };
         let replica = self.log_source(shard);
         let membership = replica.as_ref().map(|replica| Membership {
-            joined: (chain.members.iter().map(|member| member.joined_epoch).max())
-                .unwrap_or_default(),
+            joined: members.iter().map(|member| member.joined_epoch).max(),
             recovered: replica.recovered,
-            is_member: chain.position(self.node).is_some(),
+            is_member: members.iter().any(|member| member.node == self.node),
         });
         let mut state = self.state.lock();
         let standby = state.standby.entry(shard).or_insert(Standby {
             membership: None,
+            has_ended,
             tail: None,
             tail_since_ms: now_ms,
             owed: None,
@@ -127,7 +138,8 @@ impl Shipper {
             lag_ms: 0,
             held_since_ms: None,
         });
-        let tail = chain.tail().map(|tail| tail.node);
+        standby.has_ended = has_ended;
+        let tail = members.last().map(|tail| tail.node);
         if std::mem::replace(&mut standby.tail, tail) != tail {
             (standby.tail_since_ms, standby.lag_ms) = (now_ms, 0);
         }
@@ -219,6 +231,9 @@ impl Shipper {
         let Some(replica) = self.log_source(shard) else {
             return Ok(false);
         };
+        if self.source.chain(shard).is_none() {
+            return self.settle_ended(shard, &replica).await;
+        }
         let found = {
             let state = self.state.lock();
             let found = state.standby.get(&shard).zip(state.newest.get(&shard));
@@ -246,7 +261,7 @@ impl Shipper {
             if owed.is_some() && !is_passed {
                 return Ok(false);
             }
-            secured = self.fill(shard, &replica, secured, end).await?;
+            secured = self.fill(shard, &replica, secured..end, false).await?;
         }
         let mut state = self.state.lock();
         if let Some(standby) = state.standby.get_mut(&shard)
@@ -261,16 +276,54 @@ impl Shipper {
         Ok(secured < end)
     }
 
-    /// Uploads the records in (`after`, `end`] that the store lacks and a restore can use. Returns
-    /// the position that it has reached.
+    /// Like [`Self::settle`], for a shard that has ended.
+    async fn settle_ended(
+        &self,
+        shard: ShardId,
+        replica: &ReplicaState,
+    ) -> Result<bool, BackupError> {
+        let pause_ms = millis(self.options.interval.saturating_mul(ENDED_INTERVALS));
+        let now_ms = self.source.wall_ms();
+        let is_due = self.state.lock().standby.get(&shard).is_some_and(|it| {
+            it.has_ended && it.owed.is_some() && now_ms.abs_diff(it.tail_since_ms) >= pause_ms
+        });
+        if !is_due {
+            return Ok(false);
+        }
+        // Its objects may have expired, or else the upload of the merge record takes care of it.
+        let is_behind =
+            !self.has_no_objects(shard).await? && self.fill_ended(shard, replica, false).await?;
+        if let Some(standby) = self.state.lock().standby.get_mut(&shard) {
+            standby.owed.take_if(|_| !is_behind);
+        }
+        Ok(is_behind)
+    }
+
+    /// Uploads what the store lacks of an ended shard's log. Returns true if a backlog is left.
+    pub(super) async fn fill_ended(
+        &self,
+        shard: ShardId,
+        replica: &ReplicaState,
+        is_open: bool,
+    ) -> Result<bool, BackupError> {
+        // The last tail's idle records may have been trimmed.
+        let idle = self.newest_entry(shard).filter(|it| it.idle.is_some());
+        let after = idle.map_or(replica.log_start, |it| Seq::new(it.position));
+        let records = after.min(replica.log_start)..replica.commit;
+        Ok(self.fill(shard, replica, records, is_open).await? < replica.commit)
+    }
+
+    /// Uploads the records after the start of `records` and up to its end that the store lacks and
+    /// a restore can use. Returns the position that it has reached. `is_open` is true if the caller
+    /// has prepared the store for uploads.
     async fn fill(
         &self,
         shard: ShardId,
         replica: &ReplicaState,
-        mut after: Seq,
-        end: Seq,
+        records: Range<Seq>,
+        is_open: bool,
     ) -> Result<Seq, BackupError> {
-        let recovered = replica.recovered;
+        let (recovered, mut after, end) = (replica.recovered, records.start, records.end);
         let copies = self.store.list_shard::<CopyName>(shard, None).await?;
         let cutoff_ms = self.retention_start(self.source.wall_ms());
         // Until its first copy has expired, a child continues its parent's backup.
@@ -299,19 +352,31 @@ impl Shipper {
             if after >= end {
                 break;
             }
-            if count == 0 {
+            if count == 0 && !is_open {
                 self.open_round(&mut *self.checkpoint.lock().await).await?;
             }
             let to = run.beyond.map_or(end, |beyond| beyond.after.min(end));
-            let groups = match self.read_segment(shard, after, to, replica).await {
+            let entry = self
+                .newest_entry(shard)
+                .filter(|it| it.recovered == recovered.get() && it.position <= after.get());
+            let idle = entry.and_then(|it| it.idle);
+            let read = match idle.filter(|it| it.last > after.get() && it.last <= to.get()) {
+                Some(run) => Ok(vec![idle::skip(run, after)]),
+                None => self.read_segment(shard, after, to, replica).await,
+            };
+            let groups = match read {
                 Ok(groups) => groups,
                 Err(LogReadError::Failed(why)) => return Err(BackupError::Local(why)),
                 // The tail raises the alarm if no other replica has them either.
                 Err(LogReadError::Lost(_)) => {
-                    (after, previous) = (to, None);
+                    let kept = Some(replica.log_start).filter(|start| *start > after);
+                    (after, previous) = (kept.map_or(to, |start| start.min(to)), None);
                     continue;
                 }
             };
+            if self.ship_right_log(&groups).await? {
+                break;
+            }
             previous = run.segments.last().map(|segment| segment.name).or(previous);
             let context = SegmentContext {
                 recovered,

@@ -23,7 +23,10 @@ use prost::Message;
 
 pub(crate) use self::mount::MountGuard;
 use self::retry::{Activity, Retries};
-use crate::names::{CONFIGS, ConfigName, ShardObject};
+use crate::names::{
+    CONFIGS, ConfigName, CopyName, PartName, SegmentName, ShardObject, parse_shard_directory,
+    shard_directory,
+};
 use crate::objects::{self, OBJECT_BYTES_MAX};
 
 /// A writer's timeout for reading or writing one object. It allows 8 MiB at about 2 Mbit/s.
@@ -274,12 +277,7 @@ impl ClusterStore {
     }
 
     /// Writes an encoded message atomically and durably. Returns the object's size.
-    pub(crate) async fn put(&self, path: &str, payload: Vec<u8>) -> Result<u64, BackupError> {
-        self.put_as(path, objects::FORMAT, payload).await
-    }
-
-    /// Like [`Self::put`], for an object of the given format.
-    pub(crate) async fn put_as(
+    pub(crate) async fn put(
         &self,
         path: &str,
         format: u8,
@@ -375,6 +373,47 @@ impl ClusterStore {
         offset: Option<String>,
     ) -> Result<Vec<Listed<N>>, BackupError> {
         self.list(&N::directory(shard), offset, N::parse).await
+    }
+
+    /// Lists the shards that have a directory.
+    pub(crate) async fn list_shards(&self) -> Result<Vec<ShardId>, BackupError> {
+        let cluster = Path::from(self.cluster.to_string());
+        let list: Operation<_> = Arc::new(move |store, _| {
+            let cluster = cluster.clone();
+            Box::pin(async move { store.list_with_delimiter(Some(&cluster)).await })
+        });
+        let directories = self.store.run(BULK_TIMEOUT, list).await?.common_prefixes;
+        let names = directories.iter().filter_map(Path::filename);
+        Ok(names.filter_map(parse_shard_directory).collect())
+    }
+
+    /// Removes the directory of a shard whose objects have been deleted. A bucket has none.
+    pub(crate) async fn remove_shard(&self, shard: ShardId) -> Result<(), BackupError> {
+        let Some(root) = directory_of(&self.store.address) else {
+            return Ok(());
+        };
+        let directories = [
+            CopyName::directory(shard),
+            PartName::directory(shard),
+            SegmentName::directory(shard),
+            shard_directory(shard),
+        ];
+        for directory in &directories {
+            self.remove_unfinished(directory).await;
+        }
+        let paths = directories.map(|directory| root.join(self.locate(&directory)));
+        // A directory's operations run on a thread of their own.
+        let remove: Operation<()> = Arc::new(move |_, _| {
+            let paths = paths.clone();
+            Box::pin(async move {
+                for path in paths {
+                    // One with foreign files stays.
+                    let _ = std::fs::remove_dir(path);
+                }
+                Ok(())
+            })
+        });
+        self.store.run(BULK_TIMEOUT, remove).await
     }
 
     pub(crate) async fn list_configs(&self) -> Result<Vec<ConfigName>, BackupError> {

@@ -8,6 +8,7 @@
 mod handover;
 mod idle;
 mod losses;
+mod merges;
 mod ranges;
 mod splits;
 mod transactions;

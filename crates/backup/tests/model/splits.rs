@@ -36,10 +36,40 @@ impl Rig {
             assert_eq!(rows, expected, "{to_ms:?}");
         }
     }
+
+    /// Removes and corrupts each object in turn. Checks that it is named, and that a restore to
+    /// `before_ms`, to the present or to the latest state has a problem or the right rows.
+    pub(super) async fn assert_each_loss_is_noticed(&self, before_ms: u64) {
+        let (now, objects) = (self.now_ms(), self.objects());
+        for (path, is_missing) in objects.iter().flat_map(|it| [(it, true), (it, false)]) {
+            let name = path.strip_prefix(self.dir.path()).expect("inside").to_str();
+            let intact = std::fs::read(path).expect("an object");
+            match is_missing {
+                true => std::fs::remove_file(path),
+                false => std::fs::write(path, &intact[..intact.len() - 1]),
+            }
+            .expect("a fault");
+            let backup = self.open().await;
+            let problems = backup.verify().await.unwrap_or_else(|why| vec![why]);
+            let is_named = problems.iter().any(|it| it.object() == name);
+            assert!(is_named, "{name:?}: {problems:?}");
+            for to_ms in [None, Some(now), Some(before_ms)] {
+                if backup
+                    .plan(to_ms)
+                    .await
+                    .is_ok_and(|it| it.problems.is_empty())
+                {
+                    let expected = self.world.lock().rows_at(to_ms.unwrap_or(now));
+                    assert_eq!(self.restore(to_ms).await.1, expected, "{name:?} {to_ms:?}");
+                }
+            }
+            std::fs::write(path, intact).expect("the object");
+        }
+    }
 }
 
 /// Returns a backed-up shard with many keys, its node, and the time of its first copy.
-async fn backed_up(seed: u64) -> (Rig, Shipper, u64) {
+pub(super) async fn backed_up(seed: u64) -> (Rig, Shipper, u64) {
     let rig = Rig::new(seed);
     rig.write(60);
     let node = rig.start(1);
@@ -48,19 +78,19 @@ async fn backed_up(seed: u64) -> (Rig, Shipper, u64) {
     (rig, node, since_ms)
 }
 
-async fn ship(node: &Shipper) {
+pub(super) async fn ship(node: &Shipper) {
     while node.ship_logs().await {}
 }
 
 /// Runs random steps in which the config is ahead of the splits, behind them, or never changes.
-async fn run_with_splits(rig: &Rig, loses_log: bool, has_masters: bool) {
+async fn run_with_splits(rig: &Rig, loses_log: bool, has_masters: bool, merges: bool) {
     let mut nodes = [rig.start(1), rig.start(2)];
     settle(&nodes[0]).await;
     rig.world.lock().has_faults = true;
     for _ in 0..220 {
         let (step, at) = {
             let rng = &mut rig.world.lock().rng;
-            (rng.below(48), rng.index(2))
+            (rng.below(if merges { 58 } else { 48 }), rng.index(2))
         };
         match step {
             0..=11 => rig.write(2),
@@ -74,6 +104,9 @@ async fn run_with_splits(rig: &Rig, loses_log: bool, has_masters: bool) {
             41..=43 if has_masters => rig.world.lock().publish(),
             44..=45 if loses_log => rig.world.lock().trim(),
             46 if loses_log => rig.world.lock().recover(),
+            48..=51 => rig.split_some(),
+            52..=56 => rig.merge_some(),
+            57 if loses_log && has_masters => rig.world.lock().undo_merge(false),
             _ => rig.wait(100),
         }
     }
@@ -83,43 +116,49 @@ async fn run_with_splits(rig: &Rig, loses_log: bool, has_masters: bool) {
     }
 }
 
+/// Checks the listed times and the restores after random steps. Returns the number of shards.
+pub(super) async fn check_random_run(seed: u64, merges: bool) -> usize {
+    let (rig, loses_log) = (Rig::new(seed), seed % 2 == 1);
+    rig.world.lock().is_spread = seed % 4 >= 2;
+    let began_ms = rig.now_ms();
+    run_with_splits(&rig, loses_log, !seed.is_multiple_of(3), merges).await;
+    let (backup, now) = (rig.open().await, rig.now_ms());
+    assert_eq!(backup.verify().await, Ok(Vec::new()), "seed {seed}");
+    let windows = backup.summarize().await.expect("a summary").windows;
+    let from_max = match loses_log {
+        true => now,
+        false => began_ms.max(now - RETENTION_MS),
+    };
+    let is_complete = |it: &(u64, u64)| it.0 <= from_max && it.1 == now;
+    assert!(
+        windows.iter().any(is_complete),
+        "seed {seed} at {now}: {windows:?}"
+    );
+    let edges = windows
+        .iter()
+        .flat_map(|(from, to)| [from - 1, *from, *to, to + 1]);
+    for at in (now - 2 * RETENTION_MS..now).step_by(131).chain(edges) {
+        let (plan, rows) = rig.restore(Some(at)).await;
+        if windows.iter().any(|(from, to)| (*from..=*to).contains(&at)) {
+            assert_eq!(plan.problems, [], "seed {seed} at {at}");
+        }
+        if plan.problems.is_empty() {
+            assert_eq!(rows, rig.world.lock().rows_at(at), "seed {seed} at {at}");
+        }
+    }
+    let (plan, rows) = rig.restore(None).await;
+    assert_eq!(plan.problems, [], "seed {seed}");
+    let world = rig.world.lock();
+    assert_eq!(rows, world.rows_at(now), "seed {seed}");
+    world.shard_count()
+}
+
 #[tokio::test]
 async fn every_listed_time_restores_the_state_of_that_time_under_faults_and_splits() {
     let seeds = std::env::var("CATENA_TEST_SEEDS").map_or(2, |it| it.parse().expect("a count"));
     let mut shards_max = 0;
     for seed in 1..=seeds {
-        let (rig, loses_log) = (Rig::new(seed), seed % 2 == 1);
-        rig.world.lock().is_spread = seed % 4 >= 2;
-        let began_ms = rig.now_ms();
-        run_with_splits(&rig, loses_log, seed % 3 != 0).await;
-        shards_max = shards_max.max(rig.world.lock().shard_count());
-        let (backup, now) = (rig.open().await, rig.now_ms());
-        assert_eq!(backup.verify().await, Ok(Vec::new()), "seed {seed}");
-        let windows = backup.summarize().await.expect("a summary").windows;
-        let from_max = match loses_log {
-            true => now,
-            false => began_ms.max(now - RETENTION_MS),
-        };
-        let is_complete = |it: &(u64, u64)| it.0 <= from_max && it.1 == now;
-        assert!(
-            windows.iter().any(is_complete),
-            "seed {seed} at {now}: {windows:?}"
-        );
-        let edges = windows
-            .iter()
-            .flat_map(|(from, to)| [from - 1, *from, *to, to + 1]);
-        for at in (now - 2 * RETENTION_MS..now).step_by(131).chain(edges) {
-            let (plan, rows) = rig.restore(Some(at)).await;
-            if windows.iter().any(|(from, to)| (*from..=*to).contains(&at)) {
-                assert_eq!(plan.problems, [], "seed {seed} at {at}");
-            }
-            if plan.problems.is_empty() {
-                assert_eq!(rows, rig.world.lock().rows_at(at), "seed {seed} at {at}");
-            }
-        }
-        let (plan, rows) = rig.restore(None).await;
-        assert_eq!(plan.problems, [], "seed {seed}");
-        assert_eq!(rows, rig.world.lock().rows_at(now), "seed {seed}");
+        shards_max = shards_max.max(check_random_run(seed, false).await);
     }
     assert!(shards_max > 2);
 }
@@ -295,31 +334,7 @@ async fn each_lost_object_around_a_split_is_named_and_never_changes_a_restore_si
             rig.write(6);
             ship(&node).await;
         }
-        let (now, objects) = (rig.now_ms(), rig.objects());
-        for (path, is_missing) in objects.iter().flat_map(|it| [(it, true), (it, false)]) {
-            let name = path.strip_prefix(rig.dir.path()).expect("inside").to_str();
-            let intact = std::fs::read(path).expect("an object");
-            match is_missing {
-                true => std::fs::remove_file(path),
-                false => std::fs::write(path, &intact[..intact.len() - 1]),
-            }
-            .expect("a fault");
-            let backup = rig.open().await;
-            let problems = backup.verify().await.unwrap_or_else(|why| vec![why]);
-            let is_named = problems.iter().any(|it| it.object() == name);
-            assert!(is_named, "{name:?}: {problems:?}");
-            for to_ms in [None, Some(now), Some(before_ms)] {
-                if backup
-                    .plan(to_ms)
-                    .await
-                    .is_ok_and(|it| it.problems.is_empty())
-                {
-                    let expected = rig.world.lock().rows_at(to_ms.unwrap_or(now));
-                    assert_eq!(rig.restore(to_ms).await.1, expected, "{name:?} {to_ms:?}");
-                }
-            }
-            std::fs::write(path, intact).expect("the object");
-        }
+        rig.assert_each_loss_is_noticed(before_ms).await;
     }
 }
 

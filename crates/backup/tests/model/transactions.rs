@@ -12,13 +12,13 @@ use super::world::{SHARD, Transaction};
 use super::{Rig, settle};
 
 /// The shard of the keys from `k06` on.
-const OTHER: ShardId = ShardId::new(2);
+pub(super) const OTHER: ShardId = ShardId::new(2);
 /// The records of a transaction in two shards, up to and including the named one.
 const HOME_PREPARE: usize = 1;
 const OTHER_PREPARE: usize = 2;
 const DECISION: usize = 3;
 const HOME_RESOLVE: usize = 4;
-const ALL: usize = usize::MAX;
+pub(super) const ALL: usize = usize::MAX;
 
 const FULL_INTERVAL_MS: u64 = 60_000;
 /// The error of a wrong clock.
@@ -36,13 +36,13 @@ fn put(key: String) -> Effect {
 }
 
 /// Returns a transaction that creates a key after each of the model's `keys`.
-fn transaction(no: u64, keys: &[u64]) -> Transaction {
+pub(super) fn transaction(no: u64, keys: &[u64]) -> Transaction {
     let effects = keys.iter().map(|key| put(format!("k{key:02}/{no}")));
     Transaction::new(no, effects.collect())
 }
 
 /// Returns the number of keys that transaction `no` has created.
-fn created(rows: &[RestoredRow], no: u64) -> usize {
+pub(super) fn created(rows: &[RestoredRow], no: u64) -> usize {
     let suffix = format!("/{no}");
     let keys = rows.iter().map(|row| &row.key);
     keys.filter(|key| key.ends_with(suffix.as_bytes())).count()
@@ -50,7 +50,7 @@ fn created(rows: &[RestoredRow], no: u64) -> usize {
 
 impl Rig {
     /// Returns a rig with a backup of two shards.
-    async fn with_two_shards(seed: u64) -> (Self, Shipper) {
+    pub(super) async fn with_two_shards(seed: u64) -> (Self, Shipper) {
         let rig = Self::new(seed);
         rig.split(SHARD, "k06");
         rig.world.lock().publish();
@@ -62,7 +62,7 @@ impl Rig {
         (rig, node)
     }
 
-    fn advance(&self, transaction: &mut Transaction, records: usize) {
+    pub(super) fn advance(&self, transaction: &mut Transaction, records: usize) {
         let mut world = self.world.lock();
         for _ in 0..records {
             if !world.advance(transaction) {
@@ -71,14 +71,14 @@ impl Rig {
         }
     }
 
-    async fn copy_again(&self, node: &Shipper) {
+    pub(super) async fn copy_again(&self, node: &Shipper) {
         let copies = self.objects_in("/copies/").len();
         self.wait(2 * FULL_INTERVAL_MS);
         settle(node).await;
         assert!(self.objects_in("/copies/").len() > copies);
     }
 
-    async fn latest(&self) -> Vec<RestoredRow> {
+    pub(super) async fn latest(&self) -> Vec<RestoredRow> {
         let (plan, rows) = self.restore(None).await;
         assert_eq!(plan.problems, []);
         rows
@@ -332,6 +332,7 @@ async fn no_restore_has_half_a_transaction_wherever_the_shards_end() {
     let seeds =
         std::env::var("CATENA_TEST_SEEDS").map_or(20, |text| text.parse().expect("a count"));
     for seed in 0..seeds {
+        let merges = seed % 2 == 1;
         let (rig, node) = Rig::with_two_shards(seed).await;
         let below = |bound: u64| rig.world.lock().rng.below(bound);
         let new = |no| transaction(no, &[below(4), 4 + below(4), 8 + below(4)]);
@@ -339,12 +340,10 @@ async fn no_restore_has_half_a_transaction_wherever_the_shards_end() {
         // Each time, with the transactions that were decided by then.
         let mut times = Vec::new();
         for step in 0..70 {
-            match below(30) {
-                0 => {
-                    let mut world = rig.world.lock();
-                    world.decide_split();
-                    world.commit_split();
-                }
+            match below(if merges { 40 } else { 30 }) {
+                0 | 30..=32 => rig.split_some(),
+                33..=38 => rig.merge_some(),
+                39 => rig.world.lock().publish(),
                 1 => rig.copy_again(&node).await,
                 2 | 3 if step > 20 => {
                     let shards = rig.world.lock().shard_count() as u64;
@@ -373,8 +372,8 @@ async fn no_restore_has_half_a_transaction_wherever_the_shards_end() {
             }
         }
         let (plan, rows) = rig.restore(None).await;
-        // Only the child of a split that the backup lacks has no older copy to fall back on.
-        let has_split = rig.world.lock().shard_count() > 2;
+        // Only a split or a merge that the backup lacks leaves no older copy to fall back on.
+        let has_split = rig.world.lock().shard_count() > 2 || merges;
         assert!(
             plan.problems.is_empty() || has_split,
             "seed {seed}: {plan:?}"

@@ -1,5 +1,6 @@
 //! A model of a shard and its descendants on two nodes, which records the rows at every time.
 
+mod merges;
 mod node;
 mod transactions;
 
@@ -19,12 +20,15 @@ use catena_proto::restore::RestoredRow;
 use catena_proto::rng::Rng;
 use catena_proto::shared_map::SharedMap;
 
+pub(crate) use self::merges::Clock;
 pub(crate) use self::node::Node;
 pub(crate) use self::transactions::Transaction;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(7);
 pub(crate) const SHARD: ShardId = ShardId::new(1);
 const KEYS: u64 = 12;
+/// No recovery of the model is later than this.
+const FIRST_EPOCH: u64 = 1000;
 
 /// The shard after one record.
 #[derive(Clone, Default)]
@@ -46,13 +50,21 @@ struct Shard {
     parent: Option<ShardId>,
     /// The position of the split that created the shard.
     created_at: usize,
-    /// The position of the shard's latest split, which no recovery loses.
+    /// The position of the shard's latest split or merge, which no ordinary recovery loses.
     split_at: usize,
     /// The records up to this position are trimmed.
     log_start: usize,
     /// The position after which the backup gets no records.
     stalled_at: Option<usize>,
     recovered: Epoch,
+    /// The number of epochs since the first config.
+    epochs: u64,
+    /// The position of the latest merge record.
+    merged_at: usize,
+    /// True from the seal on, whose record joins the log only with the merge record.
+    is_sealed: bool,
+    /// The shard that has taken over the keys, and the time at which it did.
+    retired: Option<(ShardId, u64)>,
     log: Vec<Group>,
     /// The state at each position, from 0.
     states: Vec<State>,
@@ -97,6 +109,10 @@ pub(crate) struct World {
     pub(crate) read_last: Option<ShardId>,
     /// The key at which a shard splits as soon as a copy has read a part of it.
     pub(crate) split_after_read: Option<Bytes>,
+    /// The shard that is merged while a copy reads its next part.
+    pub(crate) merge_during_read: Option<(ShardId, Clock)>,
+    /// The last merge, until a split follows: its right shard, and the left one as it was before.
+    undoable: Option<(ShardId, Shard)>,
     /// The position at which a node's log starts, if it came by a state transfer.
     transferred_at: BTreeMap<u64, usize>,
     /// A node that has left its chains.
@@ -126,8 +142,7 @@ impl World {
         };
         config.nodes.insert(node, info);
         config.nodes.insert(peer.node, peer);
-        // No recovery of the model is later than this.
-        let epoch = Epoch::new(1000);
+        let epoch = Epoch::new(FIRST_EPOCH);
         let chain = ChainConfig {
             shard: SHARD,
             epoch,
@@ -161,6 +176,8 @@ impl World {
             rows_read: 0,
             read_last: None,
             split_after_read: None,
+            merge_during_read: None,
+            undoable: None,
             transferred_at: BTreeMap::new(),
             removed: None,
             hidden: None,
@@ -173,10 +190,17 @@ impl World {
     }
 
     fn pick(&mut self) -> ShardId {
-        match self.shards.len() as u64 {
-            1 => SHARD,
-            count => ShardId::new(1 + self.rng.below(count)),
+        let serving = self.live().filter(|(_, shard)| !shard.is_sealed);
+        match Vec::from_iter(serving.map(|(id, _)| id))[..] {
+            [only] => only,
+            ref all => all[self.rng.below(all.len() as u64) as usize],
         }
+    }
+
+    /// Returns the shards that no merge has ended.
+    fn live(&self) -> impl Iterator<Item = (ShardId, &Shard)> {
+        let shards = self.shards.iter().map(|(id, shard)| (*id, shard));
+        shards.filter(|(_, shard)| shard.retired.is_none())
     }
 
     pub(crate) fn shard_count(&self) -> usize {
@@ -186,7 +210,7 @@ impl World {
     /// Adds the current rows to the timeline.
     fn record(&mut self) {
         let mut rows = Vec::new();
-        for state in self.shards.values().map(Shard::state) {
+        for state in self.live().map(|(_, shard)| shard.state()) {
             rows.extend(state.rows.values().cloned().map(|row| RestoredRow {
                 key: row.key,
                 value: row.value,
@@ -295,8 +319,9 @@ impl World {
     pub(crate) fn decide_split(&mut self) {
         let at = key(1 + self.rng.below(KEYS - 1));
         let holds = |it: &Shard| it.start < at && it.range_at(it.log.len()).contains(&at);
-        let found = self.shards.iter().find(|(_, it)| holds(it));
-        self.decided = self.decided.take().or(found.map(|(id, _)| (*id, at)));
+        let found = self.live().find(|(_, it)| holds(it) && !it.is_sealed);
+        let found = found.map(|(id, _)| (id, at));
+        self.decided = self.decided.take().or(found);
     }
 
     /// Commits the record of the split that was decided.
@@ -311,7 +336,9 @@ impl World {
         self.now_ms += 1;
         let (id, now_ms) = (self.next_id(), self.now_ms);
         let (at, config) = (Bytes::copy_from_slice(at), self.child_config(parent, at));
+        self.undoable = None;
         let shard = self.shard(parent);
+        shard.epochs += 1;
         let mut builder = GroupBuilder::new(ORIGIN_NONE, Seq::new(shard.states.len() as u64));
         builder.set_wall_ms(Some(now_ms));
         let mut lower = shard.state().clone();
@@ -344,39 +371,48 @@ impl World {
     }
 
     fn child_config(&self, parent: ShardId, at: &[u8]) -> ChainConfig {
-        let parent = &self.shards[&parent];
+        let (chain, parent) = (self.chain(parent), &self.shards[&parent]);
         ChainConfig {
             shard: self.next_id(),
+            epoch: chain.epoch.next(),
             range: KeyRange {
                 start: Bytes::copy_from_slice(at),
                 end: parent.state().end.clone(),
             },
-            recovered: parent.recovered,
+            ..chain
+        }
+    }
+
+    /// Returns the config that a shard's replicas have.
+    fn chain(&self, id: ShardId) -> ChainConfig {
+        let shard = &self.shards[&id];
+        ChainConfig {
+            shard: id,
+            epoch: Epoch::new(FIRST_EPOCH + shard.epochs),
+            range: shard.range_at(shard.log.len()),
+            recovered: shard.recovered,
             ..self.config.chains[&SHARD].clone()
         }
     }
 
-    /// Sends the nodes a config with every split that the masters have decided.
+    /// Sends the nodes a config with every merge, and every split that the masters have decided.
     pub(crate) fn publish(&mut self) {
         self.now_ms += 1;
         self.config.position.version = ConfigVersion::new(self.now_ms);
         for (&id, shard) in &self.shards {
-            let chain = ChainConfig {
-                shard: id,
-                range: shard.range_at(shard.log.len()),
-                ..self.config.chains[&SHARD].clone()
-            };
+            let chain = self.chain(id);
             self.config.chains.insert(id, chain);
             if let Some(parent) = shard.parent {
                 self.config.parents.insert(id, parent);
             }
         }
+        self.publish_retirements();
         if let Some((parent, at)) = self.decided.clone() {
             let child = self.child_config(parent, &at);
             self.config.parents.insert(child.shard, parent);
+            let parent = self.config.chains.get_mut(&parent).expect("a chain");
+            (parent.epoch, parent.range.end) = (child.epoch, Some(at));
             self.config.chains.insert(child.shard, child);
-            let parent = self.config.chains.get_mut(&parent);
-            parent.expect("a chain").range.end = Some(at);
         }
     }
 
@@ -472,10 +508,9 @@ impl World {
     }
 
     fn commit(&self, id: ShardId, node: u64) -> usize {
-        let (shard, lag) = (
-            &self.shards[&id],
-            if self.is_tail(id, node) { 0 } else { 2 },
-        );
+        let shard = &self.shards[&id];
+        let has_all = self.is_tail(id, node) || shard.retired.is_some();
+        let lag = if has_all { 0 } else { 2 };
         let end = shard.stalled_at.unwrap_or(shard.log.len());
         end.saturating_sub(lag).max(shard.created_at)
     }
@@ -483,7 +518,13 @@ impl World {
     /// The state lags in node 1 only, so that a failover can move it back.
     fn applied(&self, id: ShardId, node: u64) -> usize {
         let lag = if self.has_faults && node == 1 { 2 } else { 0 };
-        let applied = self.commit(id, node).saturating_sub(lag);
-        applied.max(self.shards[&id].created_at)
+        let (shard, commit) = (&self.shards[&id], self.commit(id, node));
+        // No backup reads a replica between the commit of a merge record and its effect.
+        let merged_at = if commit >= shard.merged_at {
+            shard.merged_at
+        } else {
+            0
+        };
+        (commit.saturating_sub(lag)).max(shard.created_at.max(merged_at))
     }
 }

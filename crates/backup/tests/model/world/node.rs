@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use catena_backup::Metadata;
 use catena_backup::ship::{LogReadError, OpenRecords, ReplicaState, RowPage, Source};
-use catena_proto::config::KeyRange;
+use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Seq, ShardId};
 use catena_proto::internal::transaction::OpenRecord;
 use catena_proto::message::StateRow;
@@ -35,7 +35,7 @@ impl Source for Node {
     fn duties(&self) -> Vec<ShardId> {
         let world = self.world.lock();
         let is_ours = |id: &ShardId| !world.is_spread || world.is_tail(*id, self.id);
-        world.shards.keys().copied().filter(is_ours).collect()
+        world.live().map(|(id, _)| id).filter(is_ours).collect()
     }
 
     fn replicas(&self) -> Vec<ShardId> {
@@ -43,8 +43,17 @@ impl Source for Node {
     }
 
     fn replica(&self, id: ShardId) -> Option<ReplicaState> {
-        let is_member = self.world.lock().removed != Some(self.id);
-        self.former_replica(id).filter(|_| is_member)
+        let is_serving = {
+            let world = self.world.lock();
+            world.removed != Some(self.id) && !world.shards.get(&id)?.is_sealed
+        };
+        self.former_replica(id).filter(|_| is_serving)
+    }
+
+    fn chain(&self, id: ShardId) -> Option<ChainConfig> {
+        let world = self.world.lock();
+        let is_live = world.shards.get(&id)?.retired.is_none();
+        is_live.then(|| world.chain(id))
     }
 
     fn saved_state(&self) -> Option<Vec<u8>> {
@@ -62,7 +71,7 @@ impl Source for Node {
             return None;
         }
         // Load keeps a lagging state moving.
-        if world.has_faults && world.rng.one_in(4) {
+        if world.has_faults && world.rng.one_in(4) && !world.shards[&id].is_sealed {
             world.write_to(id);
         }
         let (shard, commit) = (&world.shards[&id], world.commit(id, self.id));
@@ -72,7 +81,9 @@ impl Source for Node {
             log_start: Seq::new(world.log_start(id, self.id) as u64),
             commit: Seq::new(commit as u64),
             applied: Seq::new(world.applied(id, self.id) as u64),
-            is_current: world.is_tail(id, self.id) && shard.stalled_at.is_none(),
+            is_current: world.is_tail(id, self.id)
+                && shard.stalled_at.is_none()
+                && !shard.is_sealed,
         })
     }
 
@@ -119,13 +130,16 @@ impl Source for Node {
         let mut world = self.world.lock();
         let fails = world.has_faults && world.rng.one_in(5);
         let applied = world.applied(id, self.id);
-        let state = &world.shards[&id].states[applied];
+        let mut state = world.shards[&id].states[applied].clone();
+        if let Some((right, clock)) = world.merge_during_read.take() {
+            // The engine moves the deadlines first, and the applied position last.
+            assert!(world.merge(right, clock));
+            state.rows.clone_from(&world.shards[&id].state().rows);
+            state.end = None;
+        }
         // All shards share one key space, so a range that a split has outdated has others' rows.
         let is_foreign = |it: &&StateRow| state.end.as_ref().is_some_and(|end| it.key >= end);
-        let others = world
-            .shards
-            .values()
-            .flat_map(|it| it.state().rows.values());
+        let others = world.live().flat_map(|(_, it)| it.state().rows.values());
         let rows = state.rows.values().chain(others.filter(is_foreign));
         let mut rows: Vec<_> = rows.filter(|it| range.contains(&it.key)).cloned().collect();
         rows.sort_by(|a, b| a.key.cmp(&b.key));

@@ -76,9 +76,9 @@ impl World {
             transaction.decision = Some(self.log(home, decision, None, Effects::new()));
             return true;
         };
-        let open = self.shards.iter().flat_map(|(id, shard)| {
+        let open = self.live().flat_map(|(id, shard)| {
             let records = shard.state().open.iter();
-            records.map(|(seq, record)| (*id, *seq, record.clone()))
+            records.map(move |(seq, record)| (id, *seq, record.clone()))
         });
         let order = |(id, _, record): &(ShardId, Seq, TransactionRecord)| match record {
             TransactionRecord::Prepare(prepare) if prepare.attempt == attempt => Some(0),
@@ -148,7 +148,7 @@ impl World {
     }
 
     fn owner(&self, key: &Bytes) -> ShardId {
-        let mut shards = self.shards.keys().copied();
+        let mut shards = self.live().map(|(id, _)| id);
         let owner = shards.find(|id| self.range(*id).contains(key));
         owner.expect("a shard")
     }

@@ -1,0 +1,329 @@
+//! Finds the shards of a backup, and the splits and merges that connect them.
+//!
+//! The config object may lag behind the logs, since nodes complete splits and merges without the
+//! masters. A shard therefore also counts if a split record or a checkpoint mentions it, and has
+//! ended if a merge record or a checkpoint shows that, unless a forced thaw lies between that
+//! evidence and the config.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use catena_proto::config::{ClusterConfig, KeyRange};
+use catena_proto::ids::{Epoch, Seq, ShardId};
+use catena_proto::record::Group;
+use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt, stream};
+
+use super::{Backup, unless_unavailable};
+use crate::catalog::Catalog;
+use crate::metadata::has_ended;
+use crate::names::{CopyName, Position, Seal, SegmentName};
+use crate::store::BackupError;
+
+/// The shards that are listed at once, and the split and merge records that are read at once.
+pub(super) const REQUESTS_AT_ONCE: usize = 16;
+/// The segment names that a reader keeps in memory. It lists the other logs again.
+pub(super) const CACHED_SEGMENTS_MAX: usize = 1 << 20;
+
+/// The end of the recovery epochs of the newest config.
+pub(super) const NO_LATER_THAW: Epoch = Epoch::new(u64::MAX);
+
+/// A merge record, as the shard that it ends knows it.
+#[derive(Debug)]
+pub(super) struct Ending {
+    /// The shard that has the record, and its segment.
+    pub(super) left: ShardId,
+    pub(super) segment: SegmentName,
+    pub(super) seal: Seal,
+    /// The segment with the seal.
+    pub(super) sealed: Option<SegmentName>,
+    /// The keys that are taken over; `None` if the record is unreadable.
+    pub(super) range: Option<KeyRange>,
+}
+
+/// A shard that exists or has existed.
+#[derive(Debug, Default)]
+pub(super) struct Member {
+    /// The first key; `None` if nothing readable mentions it.
+    pub(super) start: Option<Bytes>,
+    /// The epoch of the newest known chain config, and the end of its keys.
+    claim: (Epoch, Option<Bytes>),
+    /// True if the config or later evidence has the shard, and no other shard's config its keys.
+    is_configured: bool,
+    pub(super) copies: Vec<CopyName>,
+    /// The first and the last position that its objects and the checkpoints mention.
+    pub(super) extent: Option<(Position, Position)>,
+    pub(super) position_max: Seq,
+    /// The latest Unix time that they mention.
+    pub(super) newest_ms: u64,
+    /// The split records that create it, each with its parent.
+    pub(super) splits: Vec<(ShardId, SegmentName)>,
+    /// The merge records that end it. There are several if one was undone, or uploaded twice.
+    pub(super) endings: Vec<Ending>,
+    /// The merge records in its own log.
+    pub(super) merges: Vec<SegmentName>,
+    /// The listing, if there was room for it.
+    pub(super) catalog: Option<Catalog>,
+}
+
+impl Member {
+    fn mention(&mut self, start: Bytes, claim: (Epoch, Option<Bytes>)) {
+        (self.start, self.is_configured) = (Some(start), true);
+        if claim.0 > self.claim.0 {
+            self.claim = claim;
+        }
+    }
+
+    pub(super) fn last(&self) -> Option<Position> {
+        self.extent.map(|(_, last)| last)
+    }
+}
+
+/// All shards of a backup.
+#[derive(Debug)]
+pub(super) struct Family {
+    pub(super) backup: Backup,
+    pub(super) config: Arc<ClusterConfig>,
+    /// The recovery epochs whose splits and merges apply to `config`.
+    pub(super) epochs: Range<Epoch>,
+    pub(super) members: BTreeMap<ShardId, Member>,
+}
+
+impl Backup {
+    /// Lists all shards, for a `config` from before the forced thaw at epoch `until`. Keeps up to
+    /// `cached_max` segment names.
+    pub(super) async fn family(
+        &self,
+        config: &Arc<ClusterConfig>,
+        until: Epoch,
+        cached_max: usize,
+    ) -> Result<Family, BackupError> {
+        let mut family = Family {
+            backup: self.clone(),
+            config: Arc::clone(config),
+            epochs: config.forced_thaw..until,
+            members: BTreeMap::new(),
+        };
+        for shard in self.store.list_shards().await? {
+            family.entry(shard);
+        }
+        family.add_mentions();
+        let (mut listed, mut room) = (BTreeSet::new(), cached_max);
+        loop {
+            let rest = family.members.keys().filter(|it| !listed.contains(*it));
+            let rest: Vec<ShardId> = rest.copied().collect();
+            if rest.is_empty() {
+                family.find_ended();
+                return Ok(family);
+            }
+            for shards in rest.chunks(REQUESTS_AT_ONCE) {
+                let listings = try_join_all(shards.iter().map(|shard| self.catalog(*shard)));
+                for (shard, catalog) in shards.iter().zip(listings.await?) {
+                    family.add_listing(*shard, &catalog).await?;
+                    if let Some(left) = room.checked_sub(catalog.segments.len()) {
+                        (room, family.entry(*shard).catalog) = (left, Some(catalog));
+                    }
+                }
+            }
+            listed.extend(rest);
+        }
+    }
+}
+
+impl Family {
+    fn entry(&mut self, shard: ShardId) -> &mut Member {
+        self.members.entry(shard).or_default()
+    }
+
+    /// Adds what the config and the checkpoints know.
+    fn add_mentions(&mut self) {
+        let config = Arc::clone(&self.config);
+        let checkpoints = Arc::clone(&self.backup.checkpoints);
+        for entry in checkpoints.values().flatten().flat_map(|it| &it.shards) {
+            let (shard, start) = (ShardId::new(entry.shard), Bytes::from(entry.start.clone()));
+            if self.epochs.contains(&Epoch::new(entry.recovered)) {
+                let claim = (Epoch::new(entry.epoch), entry.end.clone().map(Bytes::from));
+                self.entry(shard).mention(start, claim);
+            }
+        }
+        for chain in config.chains.values() {
+            let claim = (chain.epoch, chain.range.end.clone());
+            (self.entry(chain.shard)).mention(chain.range.start.clone(), claim);
+        }
+        for (shard, retired) in &config.retired {
+            // Nothing may be left of it.
+            if let Some(member) = self.members.get_mut(shard) {
+                member.start = Some(retired.start.clone());
+            }
+        }
+    }
+
+    /// Adds a shard's own objects, and the shards that its split and merge records name.
+    async fn add_listing(&mut self, shard: ShardId, own: &Catalog) -> Result<(), BackupError> {
+        let names = || own.segments.iter().map(|it| it.name);
+        let times = names().map(|it| it.complete_ms);
+        let times = times.chain(own.copies.iter().map(|it| it.finished_ms));
+        let times = times.chain(own.checkpoints.iter().map(|it| it.complete_ms));
+        let member = self.entry(shard);
+        member.copies.clone_from(&own.copies);
+        member.extent = own.extents().reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
+        member.position_max = own.position_max();
+        member.newest_ms = times.max().unwrap_or(0);
+        member.merges = names().filter(|it| it.merged.is_some()).collect();
+        let mut unread = Vec::new();
+        for name in names().filter(|it| it.recovered < self.epochs.end) {
+            let child = name.child.filter(|child| *child > shard);
+            if let Some(child) = child {
+                let child = self.members.entry(child).or_default();
+                child.splits.push((shard, name));
+                let is_news = child.claim.0 == Epoch::ZERO && name.recovered >= self.epochs.start;
+                unread.extend(is_news.then_some(name));
+            }
+            unread.extend(name.merged.map(|_| name));
+        }
+        let backup = &self.backup;
+        let read = |name: SegmentName| async move {
+            let segment = unless_unavailable(backup.segment(shard, name).await)?;
+            Ok::<_, BackupError>((name, segment.ok()))
+        };
+        let reads = stream::iter(unread).map(read).buffered(REQUESTS_AT_ONCE);
+        let records: Vec<_> = reads.try_collect().await?;
+        // If a record is unreadable, no restore gets past it.
+        for (name, segment) in records {
+            let group = segment.as_ref().and_then(|it| it.groups.last());
+            if let Some(child) = group.and_then(Group::split) {
+                let claim = (child.epoch, child.range.end);
+                self.entry(child.shard).mention(child.range.start, claim);
+            } else if let Some(seal) = name.merged {
+                let range = group.and_then(Group::merge).map(|it| it.range);
+                let right = self.entry(seal.shard);
+                right.start = (right.start.take()).or(range.as_ref().map(|it| it.start.clone()));
+                right.endings.push(Ending {
+                    left: shard,
+                    segment: name,
+                    seal,
+                    sealed: segment.and_then(|it| it.seal),
+                    range,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds the shards that the config lacks, or whose first key is in a later config of another
+    /// shard (J3). Forgets those of which only a checkpoint entry is left.
+    fn find_ended(&mut self) {
+        let mut starts = BTreeSet::new();
+        for (shard, member) in &self.members {
+            starts.extend(member.start.clone().map(|start| (start, *shard)));
+        }
+        let mut superseded = BTreeSet::new();
+        for (start, shard) in &starts {
+            let (epoch, end) = &self.members[shard].claim;
+            let later = starts.range((start.clone(), ShardId::new(0))..);
+            let inside = later.take_while(|(key, _)| end.as_ref().is_none_or(|end| key < end));
+            let others = inside.take_while(|_| *epoch > Epoch::ZERO).map(|it| it.1);
+            superseded.extend(others.filter(|other| self.members[other].claim.0 < *epoch));
+        }
+        let has_ended = has_ended(&self.config);
+        for (shard, member) in &mut self.members {
+            member.is_configured &= !has_ended(*shard) && !superseded.contains(shard);
+            // The seal is uploaded before the merge record, but may be listed before that.
+            let last = member.last();
+            if (member.endings.iter()).any(|it| last < Some(it.seal.position())) {
+                member.catalog = None;
+            }
+        }
+        self.members.retain(|_, member| {
+            let is_empty = |own: &Catalog| own.copies.is_empty() && own.segments.is_empty();
+            member.is_configured
+                || !member.splits.is_empty()
+                || !member.endings.is_empty()
+                || !member.catalog.as_ref().is_some_and(is_empty)
+        });
+    }
+
+    /// Returns the merge records that apply to the config and end `member`.
+    pub(super) fn endings<'a>(&self, member: &'a Member) -> impl Iterator<Item = &'a Ending> {
+        let (endings, epochs) = (member.endings.iter(), self.epochs.clone());
+        endings.filter(move |it| epochs.contains(&it.segment.recovered))
+    }
+
+    /// Returns the shards that have not ended, in key order, with keys that cover the key space.
+    /// For a time `to_ms`, a shard has ended if only a later recovery has undone its merge.
+    pub(super) fn leaves(&self, to_ms: Option<u64>) -> Vec<(ShardId, KeyRange)> {
+        let mut by_start = BTreeMap::new();
+        for (shard, member) in &self.members {
+            let recovered = match to_ms {
+                None => member.last().map(|(recovered, _)| recovered),
+                Some(to_ms) => (member.copies.iter().rfind(|it| it.finished_ms <= to_ms))
+                    .map(|copy| copy.id.recovered),
+            };
+            let is_merged = (self.endings(member)).any(|it| Some(it.seal.recovered) >= recovered);
+            if let Some(start) = &member.start
+                && member.is_configured
+                && !is_merged
+            {
+                let newest = by_start.entry(start).or_insert(*shard);
+                *newest = (*newest).max(*shard);
+            }
+        }
+        let ends = by_start.keys().skip(1).map(|end| Some((*end).clone()));
+        let leaves = by_start.iter().zip(ends.chain([None]));
+        let leaves = leaves.map(|((start, shard), end)| {
+            let start = (*start).clone();
+            (*shard, KeyRange { start, end })
+        });
+        leaves.collect()
+    }
+
+    /// Returns the shards whose first key is `start`, oldest first, without those that were
+    /// `tried`.
+    fn starting_at<'a>(&'a self, start: &Bytes, tried: &[ShardId]) -> Vec<(ShardId, &'a Member)> {
+        let members = self.members.iter().map(|(shard, member)| (*shard, member));
+        let found = members
+            .filter(|(it, member)| member.start.as_ref() == Some(start) && !tried.contains(it));
+        found.collect()
+    }
+
+    /// Returns the shard whose first key was `start` at the time `to_ms`, at which its left
+    /// neighbor was at `position`: the oldest one that lasted until then.
+    pub(super) fn neighbor_at(
+        &self,
+        start: &Bytes,
+        (recovered, seq): Position,
+        to_ms: u64,
+        tried: &[ShardId],
+    ) -> Option<ShardId> {
+        let has_lasted = |member: &Member| {
+            // Its own clock may be ahead of its neighbor's.
+            let is_passed =
+                |it: &Ending| it.segment.recovered == recovered && it.segment.last <= seq;
+            let merged = member.endings.iter().map(|it| it.segment.complete_ms);
+            merged.fold(member.newest_ms, u64::max) >= to_ms
+                && !member.endings.iter().any(is_passed)
+        };
+        let mut candidates = self.starting_at(start, tried).into_iter();
+        candidates.find(|(_, it)| has_lasted(it)).map(|it| it.0)
+    }
+
+    /// Like [`Self::neighbor_at`] without a time: the positions of a key only rise across splits
+    /// and merges. Also returns the merge record that ends the shard, if that is known.
+    pub(super) fn neighbor(
+        &self,
+        start: &Bytes,
+        position: Seq,
+        tried: &[ShardId],
+    ) -> Option<(ShardId, Option<&Ending>)> {
+        let mut candidates = self.starting_at(start, tried);
+        candidates.retain(|(_, it)| self.creation(it).is_none_or(|(_, it)| it.last <= position));
+        let (shard, member) = candidates.pop()?;
+        let later = self.endings(member).filter(|it| it.segment.last > position);
+        let ending = later.min_by_key(|it| it.segment.last);
+        let recovered = member.last().map(|(recovered, _)| recovered);
+        let is_merged = (member.endings.iter()).any(|it| Some(it.seal.recovered) >= recovered);
+        (ending.is_some() || !is_merged).then_some((shard, ending))
+    }
+}
