@@ -153,6 +153,8 @@ pub enum SessionRowChange {
     Transaction(Seq, Option<Bytes>),
     /// A resolve or forget names this position. The latest one of each named shard is kept.
     Dependency(LogPosition),
+    /// Removes the dependency on this shard, which ended long ago.
+    DependencyExpired(ShardId),
 }
 
 /// An atomic write to one shard.

@@ -112,4 +112,10 @@ pub(crate) fn dependencies_only_advance_and_pass_to_the_child_of_a_split(kind: E
         engine.apply(CHILD, naming(seq, &[named])).expect("a batch");
         assert_eq!(stored(CHILD), [position(7, 0, 90), thawed]);
     }
+    let expiry = Batch {
+        sessions: vec![SessionRowChange::DependencyExpired(ShardId::new(7))],
+        ..batch(Vec::new(), 5)
+    };
+    engine.apply(CHILD, expiry).expect("a batch");
+    assert_eq!(stored(CHILD), [thawed]);
 }

@@ -268,6 +268,10 @@ impl<S: Store> StoreEngine<S> {
                         entries.insert(key, Some(meta::encode_dependency(*position)));
                     }
                 }
+                SessionRowChange::DependencyExpired(named) => {
+                    let named = *named;
+                    entries.insert(MetaKey::Dependency { shard, named }.encode(), None);
+                }
                 SessionRowChange::Closed(session) => {
                     let prefix = MetaKey::Session(shard, *session).encode();
                     entries.retain(|key, _| !key.starts_with(&prefix));

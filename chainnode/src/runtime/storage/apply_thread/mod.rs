@@ -3,6 +3,7 @@
 //! Queued records are coalesced: a batch holds only the newest change of each key and of each
 //! session slot. Request results are therefore persisted per batch, not per request.
 
+mod dependencies;
 mod merges;
 mod newest_rows;
 mod session_rows;
@@ -386,7 +387,8 @@ impl ApplyThread {
         }
         let progress = self.progress.get(&shard).cloned().unwrap_or_default();
         let applied = progress.applied;
-        let sessions = builder.sessions.into_changes();
+        let mut sessions = builder.sessions.into_changes();
+        sessions.extend(self.expired_dependencies(shard, applied)?);
         let mut rows = builder.rows.into_rows();
         if !builder.unknown.is_empty() {
             rows.retain(|change| !builder.unknown.contains_key(&change.key));
