@@ -131,6 +131,9 @@ pub(crate) const LOCK_WAIT_RETRY_MIN: Duration = Duration::from_millis(200);
 pub(crate) const TRANSACTION_SCAN_ROWS_MAX: usize = 10_000;
 /// Time by which a turn is prolonged if its holder still has to wait for one in a later shard.
 pub(crate) const TURN_NEXT_SHARD_WAIT: Duration = Duration::from_millis(250);
+/// The same for each later shard, after [`TURN_NEXT_SHARD_WAIT`] has been too short. It covers the
+/// second for which a younger turn can delay a request (rule Q8).
+pub(crate) const TURN_BUSY_SHARD_WAIT: Duration = Duration::from_millis(1250);
 /// Interval between the renewals of a long turn. The turn outlasts two that fail.
 pub(crate) const TURN_RENEWAL_INTERVAL: Duration = Duration::from_millis(700);
 /// Requests for one turn. A head sends a client's requests away if one of its turns has run out.

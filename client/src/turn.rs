@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::context::ClientContext;
 use crate::limits::{
     PAUSE_MAX, PIPE_REQUEST_BYTES_MAX, REQUEST_OVERHEAD_BYTES_MAX, TURN_ATTEMPTS_MAX,
-    TURN_NEXT_SHARD_WAIT, TURN_RENEWAL_INTERVAL, TURNLESS_PAUSE_MIN,
+    TURN_BUSY_SHARD_WAIT, TURN_NEXT_SHARD_WAIT, TURN_RENEWAL_INTERVAL, TURNLESS_PAUSE_MIN,
 };
 use crate::node::Node;
 use crate::plan::retry::AttemptError;
@@ -57,6 +57,8 @@ pub struct Contender {
     pause_max: Duration,
     /// True if its requests fail instead of waiting for a stalled turn.
     is_no_wait: bool,
+    /// True if its last try has waited long for a turn while it held another.
+    has_waited_long: bool,
 }
 
 /// The turns of one try, in all its shards. Dropping it ends them.
@@ -69,8 +71,8 @@ pub struct Turn {
     renewals: JoinSet<()>,
 }
 
-/// Makes a batch fail with [`Cause::TimedOut`](crate::Cause::TimedOut) as soon as it meets a stalled
-/// lock, or a shard that is known to be unavailable.
+/// Makes a batch fail with [`Cause::TimedOut`](crate::Cause::TimedOut) as soon as it meets a
+/// stalled lock, or a shard that is known to be unavailable.
 #[must_use]
 pub fn no_wait(mut batch: Batch) -> Batch {
     batch.queueing.no_wait = true;
@@ -86,6 +88,7 @@ impl Contender {
             hold: None,
             pause_max: TURNLESS_PAUSE_MIN,
             is_no_wait: false,
+            has_waited_long: false,
         }
     }
 
@@ -131,7 +134,7 @@ impl Contender {
     /// Takes a turn in each shard. They follow in key order, like the locks of a transaction, so
     /// that no two holders wait for each other.
     async fn take_all(
-        &self,
+        &mut self,
         client: &Client,
         claim: &Claim,
         hold: Duration,
@@ -144,13 +147,16 @@ impl Contender {
             rows: BTreeMap::new(),
             renewals: JoinSet::new(),
         };
-        let mut requests = divide(shared, claim).into_iter().peekable();
-        while let Some((chain, mut request)) = requests.next() {
-            let waits_next = requests.peek().map(|_| TURN_NEXT_SHARD_WAIT);
-            let hold = hold + waits_next.unwrap_or_default();
+        // Only a try that got all its turns makes the next one hold its keys for longer, so a shard
+        // that is blocked does not.
+        let is_busy = std::mem::take(&mut self.has_waited_long);
+        let (requests, mut first_granted_at) = (divide(shared, claim), None);
+        for (later, (chain, mut request)) in (0..requests.len() as u32).rev().zip(requests) {
+            let hold = hold + wait_for_shards(later, is_busy);
             request.hold = hold.min(HOLD_MAX);
             let Granted { turn: held, rows } =
                 self.take(shared, &chain, &request, deadline).await?;
+            first_granted_at.get_or_insert_with(Instant::now);
             if hold > HOLD_MAX {
                 let renewal = TurnRequest {
                     renew: Some(held.token),
@@ -170,7 +176,8 @@ impl Contender {
             let rows = rows.into_iter().flatten().map(|row| row.map(value));
             turn.rows.extend(request.reads.into_iter().zip(rows));
         }
-        (!turn.held.is_empty()).then_some(turn)
+        self.has_waited_long = first_granted_at?.elapsed() > TURN_NEXT_SHARD_WAIT;
+        Some(turn)
     }
 
     async fn take(
@@ -207,6 +214,15 @@ impl Contender {
             }
         }
         None
+    }
+}
+
+/// Returns the time by which a turn is prolonged for the waits in `later` shards.
+fn wait_for_shards(later: u32, is_busy: bool) -> Duration {
+    if is_busy {
+        TURN_BUSY_SHARD_WAIT * later
+    } else {
+        TURN_NEXT_SHARD_WAIT * later.min(1)
     }
 }
 
@@ -325,7 +341,8 @@ impl Turn {
 impl Drop for Turn {
     fn drop(&mut self) {
         for held in self.held.drain(..) {
-            // Any batch ends a turn. This one changes nothing, and names a key that its user may read.
+            // Any batch ends a turn. This one changes nothing, and names a key that its user may
+            // read.
             let key = held.span.start.clone().max(Bytes::from_static(b"\0"));
             let mut batch = Batch::new().expect(key, Expect::Present);
             batch.queueing.turns.push(held);

@@ -173,6 +173,8 @@ catena_proto::named! {
         StallSpreads = "stall-spreads",
         /// Q7: each transaction finds an unavailable shard by itself, with its other keys locked.
         ObstaclesForgotten = "obstacles-forgotten",
+        /// Q8: a stalled turn delays older requests too.
+        TurnBlocksOlder = "turn-blocks-older",
         /// J2: a member with the seal in its log still serves.
         SealedMemberServes = "sealed-member-serves",
         /// J2: the seal does not wait for open transactions.

@@ -1,5 +1,6 @@
 //! Interactive transactions: a closure reads and buffers writes, and one batch then validates the
-//! reads and applies the writes. After a conflict, the next run first takes a turn on the same keys.
+//! reads and applies the writes. After a conflict, the next run first takes a turn on the same
+//! keys.
 
 #![allow(
     clippy::disallowed_methods,
@@ -44,7 +45,7 @@ impl Client {
     /// such a run is never returned, not even an error. All reads and writes must fit in one
     /// [`Batch`](crate::Batch).
     ///
-    /// After a conflict, other writes of the same keys wait for the next run, for about twice as
+    /// After a conflict, later writes of the same keys wait for the next run, for about twice as
     /// long as the last one took, and at most a minute. So do those that `body` itself makes
     /// outside the transaction.
     ///
@@ -237,8 +238,8 @@ impl Transaction {
         self.footprint.lock().write(key, Some(row));
     }
 
-    /// Validates the reads, and applies the writes if `has_succeeded`. After a conflict, returns the
-    /// keys that the run has used.
+    /// Validates the reads, and applies the writes if `has_succeeded`. After a conflict, returns
+    /// the keys that the run has used.
     async fn commit(self, has_succeeded: bool, turn: Option<Turn>) -> Result<Option<Claim>, Error> {
         let mut footprint = std::mem::take(&mut *self.footprint.lock());
         let claim = footprint.claim();

@@ -13,7 +13,7 @@ use catena_client::{Batch, Client, Error, Options, ScanRange, Transaction, inter
 use catena_proto::internal::turn::HOLD_MAX;
 use catena_proto::wire;
 use catena_proto::wire::turns_client::TurnsClient;
-use catena_testkit::{WAIT_TIMEOUT, eventually_some, soon};
+use catena_testkit::{WAIT_TIMEOUT, eventually, eventually_some, soon};
 use futures::future::join_all;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
@@ -54,6 +54,43 @@ fn a_closure_that_outlasts_a_turn_finishes_beside_a_busy_writer() {
     });
     runtime.block_on(slow).unwrap().unwrap();
     assert!(!busy.is_finished(), "a write has failed");
+}
+
+#[test]
+#[ignore = "slow"]
+fn requests_for_several_shards_finish_while_long_turns_follow_each_other() {
+    let (_cluster, runtime, client) = start();
+    let (client, commits) = (&client, &Cell::new(0));
+    let append = async |keys: &[&'static str], work: Duration| {
+        let closure = |tx: Transaction| async move {
+            let rows = tx.get_many(keys.iter().copied()).await?;
+            tokio::time::sleep(work).await;
+            for (key, row) in keys.iter().zip(rows) {
+                tx.put(*key, vec![0; row.map_or(0, |row| row.value.len()) + 1]);
+            }
+            Ok::<_, Error>(())
+        };
+        client.transact(closure).await.unwrap();
+    };
+    // The three keys seldom change hands together.
+    let slow = async |(key, work_ms): (&'static str, u64)| loop {
+        append(&[key], Duration::from_millis(work_ms)).await;
+        commits.set(commits.get() + 1);
+    };
+    let clients = [("a", 1100), ("m", 1250), ("z", 1400)].repeat(2);
+    let wide = async {
+        eventually("the closures take turns", async || commits.get() >= 3).await;
+        let batch = Batch::new().put("a", "").put("m", "").put("z", "");
+        let work = Duration::from_millis(50);
+        let (written, ()) = tokio::join!(client.batch(batch), append(&["a", "m", "z"], work));
+        written.unwrap();
+    };
+    runtime.block_on(async {
+        tokio::select! {
+            _ = join_all(clients.into_iter().map(slow)) => {}
+            () = wide => {}
+        }
+    });
 }
 
 /// Large writes and batches that read are unary calls, of which a client has few for each chain.

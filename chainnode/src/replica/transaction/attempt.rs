@@ -1,7 +1,7 @@
 //! One attempt of a transaction at its home, and the set of the active ones (rule T2).
 //!
-//! An attempt exists only in this head's memory. Removing it from [`Attempts`] without a decision is
-//! the abort: the messages that follow only spare the participants a query.
+//! An attempt exists only in this head's memory. Removing it from [`Attempts`] without a decision
+//! is the abort: the messages that follow only spare the participants a query.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ pub(super) struct Attempt {
     pub(super) transaction: Arc<Transaction>,
     /// The parts in key order; empty until the transaction is divided.
     pub(super) parts: Vec<(Part, Progress)>,
-    /// The arrival of the request.
+    /// The arrival of the request, or of its first try if this head has refused that (Q8).
     pub(super) since: Mono,
     pub(super) give_up_at: Mono,
     /// The time at which the attempt fails without a further vote. It is over once this has passed.
@@ -52,6 +52,8 @@ pub(super) struct Attempt {
     pub(super) is_ordered: bool,
     /// The obstacle that the attempt probes with its only prepare, or waits for without parts (Q7).
     pub(super) obstacle: Option<Obstacle>,
+    /// True if a tick has chosen it for the next probe, which new attempts then cannot take away.
+    pub(super) may_probe: bool,
     /// The start of the part that the last attempt could not reach; `None` after a conflict.
     pub(super) unreachable: Option<Bytes>,
     /// The start of the part with the last conflict, and the refusal that describes that.

@@ -18,14 +18,16 @@ use super::attempt::{Attempt, Progress};
 use super::io::TransactionOutput;
 use super::obstacles::Obstacle;
 use super::parts::{Divide, DivideError, Part};
+use super::queue::Rank;
 use super::{give_up_at, memory_of};
 use crate::replica::write::head::Batch;
 use crate::replica::{Mutant, Outputs, Refusal, Replica, Reply, Request, Submission};
 
-/// Maximum transactions that one head coordinates at a time. Those that wait for an obstacle get half
-/// of each limit.
+/// Maximum transactions that one head coordinates at a time. Those that wait for an obstacle get
+/// half of each limit.
 const ATTEMPTS_MAX: usize = 8192;
-/// Time for the votes of a first attempt. It doubles with each timeout, for slow disks and networks.
+/// Time for the votes of a first attempt. It doubles with each timeout, for slow disks and
+/// networks.
 const VOTE_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 pub(super) const VOTE_TIMEOUT_MAX: Duration = Duration::from_secs(4);
 /// Additional time for the votes, for each byte of a transaction: about 2 s for the largest.
@@ -73,6 +75,8 @@ impl Replica {
             return Err(Refusal::Overloaded { shard });
         }
         let bytes = memory_of(&transaction);
+        let age = (self.transactions.head.ages).take(submission.request.id, now);
+        let since = Rank::aged(now, age, 0).since;
         let attempt = Attempt {
             id: self.new_attempt_id(),
             submission,
@@ -80,12 +84,13 @@ impl Replica {
             found_bytes: 0,
             transaction: Arc::new(transaction),
             parts: Vec::new(),
-            since: now,
+            since,
             give_up_at,
             timeout_at: now,
             vote_timeout: VOTE_TIMEOUT_MIN + VOTE_TIME_PER_BYTE * bytes as u32,
             is_ordered: false,
             obstacle: None,
+            may_probe: false,
             unreachable: None,
             conflict: None,
             sent_at: now,
@@ -198,16 +203,21 @@ impl Replica {
             Err(DivideError::TooManyShards) => return attempt.refuse(Refusal::TooManyShards, out),
         };
         let obstructed = self.first_obstructed(&attempt, parts.iter());
+        let may_probe = std::mem::take(&mut attempt.may_probe);
         let is_serial = attempt.is_ordered && !self.has_mutant(Mutant::UnorderedWaits);
         let (first, count) = match obstructed {
             Some((index, obstacle)) => {
                 let obstacles = &mut self.transactions.head.obstacles;
-                if !obstacles.begin_probe(&obstacle, now) {
+                if !obstacles.begin_probe(&obstacle, now) && !may_probe {
                     return self.park(now, attempt, &parts[index], obstacle, out);
                 }
-                if let Obstacle::Shard(_) = obstacle {
-                    let key = parts[index].span.start.clone();
-                    out.transactions.push(TransactionOutput::Locate(key));
+                match obstacle {
+                    Obstacle::Shard(_) => {
+                        let key = parts[index].span.start.clone();
+                        out.transactions.push(TransactionOutput::Locate(key));
+                    }
+                    // Q8: only a prepare that may wait carries its age. This one holds no lock.
+                    Obstacle::Key(_) => attempt.is_ordered = true,
                 }
                 attempt.obstacle = Some(obstacle);
                 (index, 1)
@@ -238,8 +248,10 @@ impl Replica {
         let is_remembered = |obstacle: &Obstacle| {
             matches!(obstacle, Obstacle::Key(_)) || !self.has_mutant(Mutant::ObstaclesForgotten)
         };
-        let obstacle_of =
-            |(index, part)| Some((index, obstacles.of(part, has_met_lock).find(is_remembered)?));
+        let obstacle_of = |(index, part)| {
+            let mut of_part = obstacles.of(part, attempt.since, has_met_lock);
+            Some((index, of_part.find(is_remembered)?))
+        };
         // All shards seem silent to a head that is cut off, so its own comes first.
         let obstructed = parts.enumerate().filter_map(obstacle_of);
         obstructed.min_by_key(|(_, obstacle)| *obstacle != Obstacle::Shard(self.id.shard))
@@ -290,10 +302,17 @@ impl Replica {
             || head.attempts.len() >= ATTEMPTS_MAX / 2
             || head.attempts.bytes > self.memory.pending / 2
         {
-            let failure = attempt.failure(now);
-            return attempt.refuse(failure, out);
+            return self.give_up(now, attempt, out);
         }
         head.attempts.insert(attempt);
+    }
+
+    /// Refuses a request that may wait no longer. Its retry keeps its age (Q8).
+    fn give_up(&mut self, now: Mono, attempt: Attempt, out: &mut Outputs) {
+        let ages = &mut self.transactions.head.ages;
+        ages.keep(attempt.submission.request.id, attempt.since, now);
+        let failure = attempt.failure(now);
+        attempt.refuse(failure, out);
     }
 
     pub(super) fn on_vote(
@@ -348,7 +367,15 @@ impl Replica {
             Vote::Unavailable | Vote::Overloaded | Vote::LogFull(_) => {
                 head.obstacles.add_shard(part.shard, now);
             }
-            Vote::Stalled { awaited, key } => head.obstacles.add_key(key, *awaited, now),
+            Vote::Stalled { awaited, key } => {
+                // A prepare that may not wait has age zero at its head.
+                let since = if attempt.is_ordered {
+                    attempt.since
+                } else {
+                    attempt.sent_at
+                };
+                (head.obstacles).add_key(key, *awaited, part.seniority(since), now);
+            }
             _ => {}
         }
         if let Some(probed) = attempt.obstacle.take().filter(|_| has_passed) {
@@ -393,9 +420,7 @@ impl Replica {
         let is_due = |attempt: &&Attempt| match &attempt.obstacle {
             _ if attempt.due_at() <= now => true,
             Some(obstacle) if attempt.parts.is_empty() => {
-                !head.obstacles.contains(obstacle)
-                    || (head.obstacles.is_probe_due(obstacle, now)
-                        && probed.insert(obstacle.clone()))
+                !head.obstacles.contains(obstacle) || probed.insert(obstacle.clone())
             }
             Some(_) => false,
             // An attempt that may wait has a long timeout, for which it would keep its locks.
@@ -419,6 +444,8 @@ impl Replica {
             let Some(mut attempt) = head.attempts.remove(no) else {
                 continue;
             };
+            attempt.may_probe = attempt.parts.is_empty()
+                && (attempt.obstacle.as_ref()).is_some_and(|it| head.obstacles.contains(it));
             if attempt.timeout_at <= now {
                 for part in attempt.parts_in(Progress::Sent) {
                     head.obstacles.add_silent(part.shard, attempt.sent_at, now);
@@ -432,8 +459,7 @@ impl Replica {
                 self.abort(&mut attempt, Some(key), out);
             }
             if attempt.give_up_at <= now {
-                let failure = attempt.failure(now);
-                attempt.refuse(failure, out);
+                self.give_up(now, attempt, out);
             } else {
                 // A division that is still to come must not meet the new attempt.
                 attempt.id = self.new_attempt_id();

@@ -5,16 +5,19 @@
 //! |---|---|
 //! | `io` | what a replica asks of its node, and the responses |
 //! | `table`, `claims` | the open prepares and decisions of every member, and their locks (T10) |
-//! | `parts`, `attempt`, `coordinator` | the home's division of a transaction, and its attempts (T1, T2, T6) |
+//! | `parts` | the home's division of a transaction |
+//! | `attempt`, `coordinator` | the home's attempts to commit it (T1, T2, T6) |
 //! | `decisions` | the home's work after a commit (T8, T9) |
 //! | `participant`, `evaluate` | preparing and resolving one part (T3, T7) |
 //! | `queue`, `waiting` | the requests that wait at the head for locks, turns or rows (Q1, Q6) |
+//! | `ages` | the ages that refused writes keep for their retries (Q8) |
 //! | `turns` | the turns of clients on contended keys (Q2 to Q4) |
 //! | `obstacles` | the home's memory of shards and locks that have failed attempts (Q7) |
 //! | `drain` | the open records of two shards that are about to merge (J2) |
 //! | `outbox` | the messages that wait for a commit |
 //! | `status` | the locks as reads and operators see them (T11, T12) |
 
+mod ages;
 mod attempt;
 mod claims;
 mod coordinator;
@@ -46,6 +49,7 @@ use catena_proto::op::{Command, Outcome};
 use catena_proto::record::{Record, SessionChange};
 use catena_proto::time::Mono;
 
+use self::ages::Ages;
 use self::attempt::Attempts;
 use self::decisions::Resolutions;
 use self::io::{Sender, TransactionInput};
@@ -82,6 +86,7 @@ pub(super) struct Transactions {
 /// The state that only a head has. It ends with the epoch (T2).
 #[derive(Clone, Debug, Default)]
 struct Head {
+    ages: Ages,
     attempts: Attempts,
     obstacles: Obstacles,
     resolutions: Resolutions,
@@ -269,6 +274,7 @@ impl Replica {
     }
 
     pub(super) fn on_transaction_timer(&mut self, now: Mono, out: &mut Outputs) {
+        self.transactions.head.ages.expire(now);
         self.expire_waiters(now, out);
         self.poll_attempts(now, out);
         self.age_locks(now, out);

@@ -1,7 +1,7 @@
 //! The shards and the stalled locks at which this home's attempts have failed (rule Q7).
 //!
-//! An attempt that finds such an obstacle by itself has locked its other keys meanwhile, and a few of
-//! them a second keep a healthy key locked all the time. So the home remembers the obstacle. One
+//! An attempt that finds such an obstacle by itself has locked its other keys meanwhile, and a few
+//! of them a second keep a healthy key locked all the time. So the home remembers the obstacle. One
 //! attempt at a time probes it, without locking anything else, and the others wait here.
 
 use std::collections::BTreeMap;
@@ -23,8 +23,18 @@ const OWED_VOTES_MAX: usize = 4096;
 pub(super) enum Obstacle {
     /// A shard that does not vote, or has no room.
     Shard(ShardId),
-    /// A key with a stalled lock.
+    /// A key with a stalled lock or turn.
     Key(Bytes),
+}
+
+/// What a home knows about a key with a stalled lock or turn.
+#[derive(Clone, Copy, Debug)]
+struct StalledKey {
+    /// The shard that must act to release it.
+    awaited: ShardId,
+    /// The earliest [`Part::seniority`] that it has refused. It is no obstacle to an earlier one,
+    /// since a vote does not show whether it is a turn, which that part may pass (Q8).
+    refused: Mono,
 }
 
 /// The obstacles of one home. Each stays until a part has passed it.
@@ -32,8 +42,7 @@ pub(super) enum Obstacle {
 pub(super) struct Obstacles {
     /// The time of each obstacle's last probe or discovery.
     probed_at: BTreeMap<Obstacle, Mono>,
-    /// For each stalled key, the shard that must act to release its lock.
-    awaited: BTreeMap<Bytes, ShardId>,
+    keys: BTreeMap<Bytes, StalledKey>,
     /// The time of each shard's last vote that has followed a commit.
     voted_at: BTreeMap<ShardId, Mono>,
     /// The votes that shards owe to aborted attempts, with the time at which each is overdue.
@@ -54,30 +63,44 @@ impl Obstacles {
     /// Returns the shard that must act to remove an obstacle, if that is a lock.
     pub(super) fn awaited(&self, obstacle: &Obstacle) -> Option<ShardId> {
         match obstacle {
-            Obstacle::Key(key) => self.awaited.get(key).copied(),
+            Obstacle::Key(key) => self.keys.get(key).map(|key| key.awaited),
             Obstacle::Shard(_) => None,
         }
     }
 
     /// Returns the obstacles of a part that has not been sent: its shard, and then one of its keys.
-    pub(super) fn of(&self, part: &Part, has_met_lock: bool) -> impl Iterator<Item = Obstacle> {
+    /// Its request began at `since`.
+    pub(super) fn of(
+        &self,
+        part: &Part,
+        since: Mono,
+        has_met_lock: bool,
+    ) -> impl Iterator<Item = Obstacle> {
         let shard = Some(Obstacle::Shard(part.shard)).filter(|shard| self.contains(shard));
-        let key = self.stalled_key(part, has_met_lock).cloned();
+        let key = self.stalled_key(part, since, has_met_lock).cloned();
         shard.into_iter().chain(key.map(Obstacle::Key))
     }
 
     /// Returns a stalled key of a part. Until its request `has_met_lock`, a part with a turn passes
     /// those, because that turn may be what has stalled.
-    fn stalled_key<'a>(&'a self, part: &'a Part, has_met_lock: bool) -> Option<&'a Bytes> {
-        if self.awaited.is_empty() || !(has_met_lock || part.transaction.turns().is_empty()) {
+    fn stalled_key<'a>(
+        &'a self,
+        part: &'a Part,
+        since: Mono,
+        has_met_lock: bool,
+    ) -> Option<&'a Bytes> {
+        if self.keys.is_empty() || !(has_met_lock || part.transaction.turns().is_empty()) {
             return None;
         }
+        let blocks = |stalled: &StalledKey| stalled.refused <= part.seniority(since);
         let in_ranges = part.transaction.ranges.iter().filter_map(|range| {
             let from = (Bound::Included(&range.start), Bound::Unbounded);
-            let (key, _) = self.awaited.range::<Bytes, _>(from).next()?;
-            range.contains(key).then_some(key)
+            let keys = self.keys.range::<Bytes, _>(from);
+            let mut inside = keys.take_while(|(key, _)| range.contains(key));
+            inside.find_map(|(key, stalled)| blocks(stalled).then_some(key))
         });
-        let named = (part.transaction.batch.keys()).filter(|key| self.awaited.contains_key(*key));
+        let named = part.transaction.batch.keys();
+        let named = named.filter(|key| self.keys.get(*key).is_some_and(blocks));
         named.chain(in_ranges).next()
     }
 
@@ -103,8 +126,9 @@ impl Obstacles {
         }
     }
 
-    /// Keeps waiting for a shard's vote although its attempt has met a conflict elsewhere. Otherwise
-    /// each home would find a silent shard only once it has the contended key, one after the other.
+    /// Keeps waiting for a shard's vote although its attempt has met a conflict elsewhere.
+    /// Otherwise each home would find a silent shard only once it has the contended key, one after
+    /// the other.
     pub(super) fn expect_vote(&mut self, shard: ShardId, attempt_no: u64, due_at: Mono) {
         if self.owed_votes.len() < OWED_VOTES_MAX {
             self.owed_votes.insert((shard, attempt_no), due_at);
@@ -124,16 +148,21 @@ impl Obstacles {
         }
     }
 
-    pub(super) fn add_key(&mut self, key: &[u8], awaited: ShardId, now: Mono) {
-        if self.awaited.len() >= KEYS_MAX
-            && !self.awaited.contains_key(key)
-            && let Some((first, _)) = self.awaited.pop_first()
+    /// Adds a key at which a part of this [`Part::seniority`] was refused.
+    pub(super) fn add_key(&mut self, key: &[u8], awaited: ShardId, seniority: Mono, now: Mono) {
+        let known = self.keys.get(key).map(|stalled| stalled.refused);
+        let refused = known.map_or(seniority, |known| known.min(seniority));
+        self.has_news |= known != Some(refused);
+        if self.keys.len() >= KEYS_MAX
+            && known.is_none()
+            && let Some((first, _)) = self.keys.pop_first()
         {
             self.probed_at.remove(&Obstacle::Key(first));
         }
         // A slice would keep the vote's whole frame in memory.
         let key = Bytes::copy_from_slice(key);
-        self.awaited.insert(key.clone(), awaited);
+        self.keys
+            .insert(key.clone(), StalledKey { awaited, refused });
         self.add(Obstacle::Key(key), now);
     }
 
@@ -148,17 +177,13 @@ impl Obstacles {
     pub(super) fn remove(&mut self, obstacle: &Obstacle) {
         self.probed_at.remove(obstacle);
         if let Obstacle::Key(key) = obstacle {
-            self.awaited.remove(key);
+            self.keys.remove(key);
         }
     }
 
-    pub(super) fn is_probe_due(&self, obstacle: &Obstacle, now: Mono) -> bool {
-        (self.probed_at.get(obstacle)).is_none_or(|at| now.since(*at) >= TICK)
-    }
-
-    /// Returns true if the caller may probe the obstacle now. One may in each tick.
+    /// Returns true if no attempt has probed the obstacle for a tick, so that the caller may.
     pub(super) fn begin_probe(&mut self, obstacle: &Obstacle, now: Mono) -> bool {
-        let is_due = self.is_probe_due(obstacle, now);
+        let is_due = (self.probed_at.get(obstacle)).is_none_or(|at| now.since(*at) >= TICK);
         if let Some(at) = self.probed_at.get_mut(obstacle).filter(|_| is_due) {
             *at = now;
         }

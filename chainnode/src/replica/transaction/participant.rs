@@ -35,7 +35,7 @@ const QUERY_AFTER: Duration = Duration::from_millis(200);
 /// Interval at which an unanswered query or resolve is repeated.
 pub(super) const REPEAT_EVERY: Duration = Duration::from_millis(400);
 /// Age of a lock at which its home is more likely blocked than busy. No prepare waits longer.
-pub(super) const STALLED_AFTER: Duration = PREPARE_WAIT;
+const STALLED_AFTER: Duration = PREPARE_WAIT;
 
 /// The open prepares that this head has seen at a tick, by their positions.
 pub(super) type LockAges = BTreeMap<Seq, LockAge>;
@@ -75,18 +75,21 @@ impl Replica {
         if self.has_mutant(Mutant::RangeNotLocked) {
             locks.ranges.clear();
         }
-        // Q2: a reader that has passed the turn may be in the way of a first attempt, which does not
-        // wait. The turn then stays for the next attempt, or the writers behind it would go first.
+        // Q2: a reader that has passed the turn may be in the way of a first attempt, which does
+        // not wait. The turn then stays for the next attempt, or the writers behind it would go
+        // first.
         let is_refused = prepare.age.is_none() && self.is_blocked_for_holder(&locks);
-        let rank = if !is_refused && self.end_turns(&prepare.part) {
-            self.holders_rank()
+        let turn_since = if is_refused {
+            None
         } else {
-            self.new_rank(now, prepare.age.unwrap_or_default())
+            self.end_turns(&prepare.part)
         };
+        let (rank, since) = self.standing(now, prepare.age.unwrap_or_default(), turn_since);
         let bytes = memory_of(&prepare.part);
         let waiter = Waiter::new(
             Work::Prepare(from, prepare),
             locks,
+            since,
             now.plus(PREPARE_WAIT),
             bytes,
         );
@@ -123,7 +126,8 @@ impl Replica {
         };
         let evaluation = self.evaluate(&prepare.part, context, rows)?;
         let (seq, vote) = match evaluation.failed {
-            // The failure holds at this position whatever the other parts find, and changes nothing.
+            // The failure holds at this position whatever the other parts find, and changes
+            // nothing.
             Some(failed) if prepare.stops_at_failure => {
                 (self.proof_of_term(batch), Vote::Failed(failed))
             }
@@ -148,9 +152,9 @@ impl Replica {
 
     /// Encodes a prepare, in a shorter form if it would exceed a record.
     ///
-    /// A batch in one shard logs the effects of one branch. A prepare has those of both and the locks,
-    /// so it can be several times as large. Its shortest form is no larger than the request: it names
-    /// no changed key twice, and has only the suffix of an append or of a new TTL.
+    /// A batch in one shard logs the effects of one branch. A prepare has those of both and the
+    /// locks, so it can be several times as large. Its shortest form is no larger than the request:
+    /// it names no changed key twice, and has only the suffix of an append or of a new TTL.
     fn encode_prepare(
         &self,
         prepare: &PreparePart,

@@ -8,6 +8,7 @@ use catena_proto::config::KeyRange;
 use catena_proto::ids::ShardId;
 use catena_proto::internal::transaction::Transaction;
 use catena_proto::internal::turn::{self, Queueing, Turn};
+use catena_proto::time::Mono;
 
 use super::io::TransactionInput;
 
@@ -27,6 +28,8 @@ pub struct Part {
     /// The smallest range that covers the part's keys and ranges.
     pub(super) span: KeyRange,
     pub(super) transaction: Transaction,
+    /// True if neither branch changes a key of this shard.
+    pub(super) only_reads: bool,
     /// The index in the whole transaction of each condition, with the ranges last.
     pub(super) conditions: Vec<u16>,
     /// The index in the whole transaction of each read.
@@ -136,6 +139,8 @@ fn divide(whole: &Transaction, shards: &Shards) -> Vec<Part> {
         let start = starts[of(&span.start)].clone();
         let end = shards[&start].1.clone();
         part.transaction.queueing = turns_within(whole, &KeyRange { start, end });
+        let batch = &part.transaction.batch;
+        part.only_reads = batch.changes.is_empty() && batch.otherwise.is_empty();
         Some(Part { span, ..part })
     };
     parts.into_iter().filter_map(with_span).collect()
@@ -157,9 +162,16 @@ impl Part {
             shard,
             span: KeyRange::all(),
             transaction: Transaction::default(),
+            only_reads: true,
             conditions: Vec::new(),
             reads: Vec::new(),
         }
+    }
+
+    /// Returns the time that a stalled turn must precede to block this part of a request that began
+    /// at `since` (Q8). No turn blocks a part that only reads (Q2).
+    pub(super) const fn seniority(&self, since: Mono) -> Mono {
+        if self.only_reads { Mono::ZERO } else { since }
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::access::SessionOwner;
 use catena_proto::ids::{LogTime, Seq};
-use catena_proto::internal::transaction::{LockSet, PreparePart};
+use catena_proto::internal::transaction::{LockMode, LockSet, PreparePart};
 use catena_proto::time::Mono;
 
 use super::claims::{Claims, exclusive_locks};
@@ -94,6 +94,9 @@ pub(super) type Holder = (u64, Option<SessionOwner>);
 pub(super) struct Waiter {
     pub(super) work: Work,
     pub(super) locks: LockSet,
+    /// The local time at which its request began. A turn and its batch keep that of the request
+    /// for the turn, although their ranks go first (Q8).
+    pub(super) since: Mono,
     /// The time at which it stops waiting.
     pub(super) until: Mono,
     /// The memory of `work`, in bytes.
@@ -113,10 +116,17 @@ pub(super) struct Waiter {
 }
 
 impl Waiter {
-    pub(super) const fn new(work: Work, locks: LockSet, until: Mono, bytes: usize) -> Self {
+    pub(super) const fn new(
+        work: Work,
+        locks: LockSet,
+        since: Mono,
+        until: Mono,
+        bytes: usize,
+    ) -> Self {
         Self {
             work,
             locks,
+            since,
             until,
             bytes,
             rows: None,
@@ -126,6 +136,10 @@ impl Waiter {
             blocker: None,
             is_parked: false,
         }
+    }
+
+    pub(super) fn only_reads(&self) -> bool {
+        (self.locks.keys.iter()).all(|(_, mode)| *mode == LockMode::Shared)
     }
 }
 
@@ -186,13 +200,13 @@ impl Queue {
         }
     }
 
-    /// Returns true if the waiter of this rank is a granted turn.
-    pub(super) fn is_turn(&self, rank: Rank) -> bool {
-        (self.get(rank)).is_some_and(|waiter| matches!(waiter.work, Work::Held(_)))
+    /// Returns the waiter of this rank if it is a granted turn.
+    pub(super) fn granted(&self, rank: Rank) -> Option<&Waiter> {
+        (self.get(rank)).filter(|waiter| matches!(waiter.work, Work::Held(_)))
     }
 
-    /// Returns the stalled turn that a request older than `rank` is parked behind, if that turn holds
-    /// a key on which the request conflicts with `locks`.
+    /// Returns the stalled turn that a request older than `rank` is parked behind, if that turn
+    /// holds a key on which the request conflicts with `locks`.
     pub(super) fn turn_before_parked(&self, rank: Rank, locks: &LockSet) -> Option<Blocker> {
         let conflicts = self.parked.conflicts_by_key(locks);
         conflicts
@@ -365,7 +379,7 @@ mod tests {
         let waiter = Waiter {
             reads: 3,
             search_from: Some(Seq::new(5)),
-            ..Waiter::new(work, LockSet::default(), Mono::ZERO, 0)
+            ..Waiter::new(work, LockSet::default(), Mono::ZERO, Mono::ZERO, 0)
         };
         let mut queue = Queue::default();
         queue.insert(Rank::LAST, waiter);

@@ -1,8 +1,10 @@
 //! Turns on contended keys (rules Q2 to Q4).
 //!
 //! A client that reads and then writes on a condition loses to every faster writer, and the head
-//! cannot see it between the two. With a turn, the head holds its keys for that time. A turn is only
-//! in this head's memory, and the batch keeps its conditions, so no result depends on it.
+//! cannot see it between the two. With a turn, the head holds its keys for that time. A turn is
+//! only in this head's memory, and the batch keeps its conditions, so no result depends on it.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::ids::{LogTime, Seq};
@@ -14,15 +16,17 @@ use catena_proto::range::KeyRange;
 use catena_proto::rng::mix;
 use catena_proto::time::Mono;
 
-use super::OPERATION_BYTES;
-use super::participant::STALLED_AFTER;
+use super::participant::PREPARE_WAIT;
 use super::queue::{Blocker, Held, Holder, Rank, Waiter, Work};
+use super::{OPERATION_BYTES, TICK};
 use crate::replica::write::batch::read;
 use crate::replica::write::head::Batch;
 use crate::replica::{Mutant, Outputs, PrereadRows, Refusal, Replica, Reply, Submission};
 
 /// Maximum granted turns of a shard. They leave room in its queue for the requests that wait.
 const TURNS_MAX: usize = 4096;
+/// Age at which a turn is stalled. An older prepare must see that before its own wait ends (Q8).
+const TURN_STALLED_AFTER: Duration = PREPARE_WAIT.saturating_sub(TICK);
 /// A version that no row has.
 const NO_VERSION: Seq = Seq::new(u64::MAX);
 
@@ -50,12 +54,12 @@ impl Replica {
         }
     }
 
-    /// Q2: grants a turn that nothing blocks, and delivers its rows.
+    /// Q2: grants a turn that nothing blocks, and delivers its rows. Its request began at `since`.
     pub(super) fn grant_turn(
         &mut self,
         now: Mono,
         batch: &Batch,
-        submission: &Submission,
+        (submission, since): (&Submission, Mono),
         preread: Option<&PrereadRows>,
         out: &mut Outputs,
     ) -> Result<(), Refusal> {
@@ -77,8 +81,8 @@ impl Replica {
             committed: self.commit(),
         };
         let (to, granted) = (submission.request.reply_to, Outcome::Granted(token));
-        // Q3: a holder that reads for itself sees only committed rows. And before level 5, its batch
-        // may reach a head that does not know Q4.
+        // Q3: a holder that reads for itself sees only committed rows. And before level 5, its
+        // batch may reach a head that does not know Q4.
         if rows.is_some() && !turn.has_ranges && self.level() >= Level::RELEASE_0_5 {
             out.replies.push(Reply::done(to, granted, rows));
         } else {
@@ -102,10 +106,11 @@ impl Replica {
         let waiter = Waiter::new(
             held,
             turn.locks.clone(),
+            since,
             until,
             memory_of_locks(&turn.locks),
         );
-        // From now on it blocks older requests too.
+        // From now on it blocks older requests too, until it stalls.
         self.transactions.head.queue.insert(Rank::first(no), waiter);
         Ok(())
     }
@@ -181,15 +186,13 @@ impl Replica {
         (self.chain()).is_some_and(|chain| chain.range.overlap(span).is_some())
     }
 
-    /// Ends the turns of a batch that has arrived. Returns true if it still had one.
-    pub(super) fn end_turns(&mut self, transaction: &Transaction) -> bool {
-        let (queue, mut has_held) = (&mut self.transactions.head.queue, false);
-        for turn in transaction.turns() {
-            if let Some(rank) = queue.turn(turn.token.id) {
-                has_held |= queue.cancel(rank).is_some();
-            }
-        }
-        has_held
+    /// Ends the turns of a batch that has arrived. If it still had one, returns the time at which
+    /// the request for that began.
+    pub(super) fn end_turns(&mut self, transaction: &Transaction) -> Option<Mono> {
+        let queue = &mut self.transactions.head.queue;
+        let turns = transaction.turns().iter();
+        let ended = turns.filter_map(|turn| queue.cancel(queue.turn(turn.token.id)?));
+        ended.map(|turn| turn.since).min()
     }
 
     /// Returns true if a prepare's lock or a pause that has begun conflicts with `locks`.
@@ -209,10 +212,13 @@ impl Replica {
         Rank::first(u64::MAX - self.transactions.next_no())
     }
 
-    /// Q6: lets requests pass the waiters behind a long turn.
+    /// Q6: lets requests pass the waiters behind a long turn. Q8: lets older ones pass the turn.
     pub(super) fn age_turns(&mut self, now: Mono) {
         let queue = &mut self.transactions.head.queue;
-        let is_long = |waiter: &Waiter| matches!(waiter.work, Work::Held(held) if now.since(held.granted_at) >= STALLED_AFTER);
+        let is_long = |waiter: &Waiter| match waiter.work {
+            Work::Held(held) => now.since(held.granted_at) >= TURN_STALLED_AFTER,
+            _ => false,
+        };
         for rank in queue.find(is_long) {
             if let Some(locks) = queue.get(rank).map(|waiter| waiter.locks.clone()) {
                 queue.stall(Blocker::Waiter(rank), &locks);

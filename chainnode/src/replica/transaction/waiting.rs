@@ -1,13 +1,14 @@
 //! The head's handling of requests that meet a lock or need rows: writes, prepares, expirations,
 //! pauses and turns. None overtakes an older one that it conflicts with (rule Q1), unless that one
-//! waits behind a stalled lock (Q6). See `docs/internals/contention.md`.
+//! waits behind a stalled lock or turn (Q6). In return, a stalled turn delays no older request
+//! (Q8). See `docs/internals/contention.md`.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq};
-use catena_proto::internal::transaction::{LockMode, LockSet, TransactionBody, Vote, batch_of};
+use catena_proto::internal::transaction::{LockSet, TransactionBody, Vote, batch_of};
 use catena_proto::level::Level;
 use catena_proto::op::Command;
 use catena_proto::time::Mono;
@@ -20,8 +21,8 @@ use super::{REQUEST_WAIT_MAX, give_up_at};
 use crate::replica::write::head::{Arrival, Batch};
 use crate::replica::{Mutant, Outputs, Refusal, Replica, Reply, Submission};
 
-/// Maximum waiters of a shard. Those that wait for a lock get half of each limit, and those behind a
-/// stalled one a quarter, so that a blocked key leaves room for the requests of others.
+/// Maximum waiters of a shard. Those that wait for a lock get half of each limit, and those behind
+/// a stalled one a quarter, so that a blocked key leaves room for the requests of others.
 const WAITERS_MAX: usize = 16_384;
 /// Maximum range locks that a shard holds, and that its waiters ask for.
 pub(super) const RANGE_LOCKS_MAX: usize = 1024;
@@ -48,7 +49,7 @@ impl Replica {
         };
         may_conflict
             && self
-                .nearest_blocker(Rank::LAST, &locks_of(command), false)
+                .nearest_blocker(Rank::LAST, &locks_of(command), |_| false)
                 .is_some()
     }
 
@@ -60,39 +61,55 @@ impl Replica {
 
     /// Returns what a waiter of this rank must wait for.
     fn blocker(&self, rank: Rank, waiter: &Waiter) -> Option<Blocker> {
-        let locks = &waiter.locks;
-        let only_reads = locks.keys.iter().all(|(_, mode)| *mode == LockMode::Shared);
-        // Q2: a turn may last a minute. It must not delay what cannot make its holder conflict, nor
-        // keep a key beyond its TTL.
-        let passes_turns = match waiter.work {
-            Work::Turn(_) | Work::Held(_) => false,
-            Work::Expiry { .. } => true,
-            Work::Write(_) | Work::Prepare(..) | Work::Pause(..) => only_reads,
-        };
-        let stalled = self.stalled_blocker(locks).map(|(_, blocker)| blocker);
-        if let Some(Blocker::Prepare(_)) = stalled {
-            return stalled;
-        }
-        match waiter.work {
+        let (queue, locks) = (&self.transactions.head.queue, &waiter.locks);
+        let stalled = self.stalled_blocker(waiter).map(|(_, blocker)| blocker);
+        let nearest = || self.nearest_blocker(rank, locks, |other| self.passes_turn(waiter, other));
+        stalled.or_else(|| match waiter.work {
             // A batch that only reads takes no lock, so it delays nobody whom it passes. The holder
             // of a turn can thus read, although writes wait for it.
-            Work::Write(_) if only_reads => self.held_lock(locks),
-            _ if passes_turns => self.nearest_blocker(rank, locks, true),
-            // Q6: turns that only read a key do not conflict with each other. If a new one could pass
-            // the writer that is parked behind an old one, they could keep it waiting for ever.
-            Work::Turn(_) => stalled
-                .or_else(|| self.transactions.head.queue.turn_before_parked(rank, locks))
-                .or_else(|| self.nearest_blocker(rank, locks, false)),
-            _ => stalled.or_else(|| self.nearest_blocker(rank, locks, false)),
-        }
+            Work::Write(_) if waiter.only_reads() => self.held_lock(locks),
+            // Q6: turns that only read a key do not conflict with each other. One that passed the
+            // writer that is parked behind another would be passed by that writer, and run in vain.
+            Work::Turn(_) => queue.turn_before_parked(rank, locks).or_else(nearest),
+            _ => nearest(),
+        })
     }
 
-    /// Returns the nearest older waiter before any lock, so that a release wakes one request, not all.
-    fn nearest_blocker(&self, rank: Rank, locks: &LockSet, passes_turns: bool) -> Option<Blocker> {
+    /// Returns true if the waiter of rank `other` is a granted turn that `waiter` does not wait
+    /// for.
+    fn passes_turn(&self, waiter: &Waiter, other: Rank) -> bool {
         let queue = &self.transactions.head.queue;
-        let passes_turns = passes_turns || self.has_mutant(Mutant::WriteIgnoresTurn);
+        let Some(turn) = queue.granted(other) else {
+            return false;
+        };
+        // Q2: a turn may last a minute. It must not delay what cannot make its holder conflict, nor
+        // keep a key beyond its TTL.
+        let passes_all = match waiter.work {
+            Work::Turn(_) | Work::Held(_) => false,
+            Work::Expiry { .. } => true,
+            Work::Write(_) | Work::Prepare(..) | Work::Pause(..) => waiter.only_reads(),
+        };
+        // Q8: the turn may have been granted only because this request had given way (Q6).
+        passes_all
+            || (waiter.since < turn.since
+                && queue.is_stalled(Blocker::Waiter(other))
+                && !self.has_mutant(Mutant::TurnBlocksOlder))
+    }
+
+    /// Returns the nearest older waiter that is not passed, before any lock, so that a release
+    /// wakes one request, not all.
+    fn nearest_blocker(
+        &self,
+        rank: Rank,
+        locks: &LockSet,
+        is_passed: impl Fn(Rank) -> bool,
+    ) -> Option<Blocker> {
+        let queue = &self.transactions.head.queue;
+        let is_ignored =
+            |other| self.has_mutant(Mutant::WriteIgnoresTurn) && queue.granted(other).is_some();
         let older = queue.claims.conflicts(locks);
-        let older = older.filter(|other| *other < rank && !(passes_turns && queue.is_turn(*other)));
+        let older =
+            older.filter(|other| *other < rank && !is_passed(*other) && !is_ignored(*other));
         (older.max().map(Blocker::Waiter)).or_else(|| self.held_lock(locks))
     }
 
@@ -107,15 +124,16 @@ impl Replica {
         open.map(Blocker::Prepare)
     }
 
-    /// Q6: returns a stalled lock, or else a stalled turn, that conflicts with `locks`, and a key of
+    /// Q6: returns a stalled lock, or else a stalled turn, that blocks `waiter`, and a key of
     /// that conflict.
-    fn stalled_blocker<'a>(&'a self, locks: &'a LockSet) -> Option<(&'a Bytes, Blocker)> {
+    fn stalled_blocker<'a>(&'a self, waiter: &'a Waiter) -> Option<(&'a Bytes, Blocker)> {
         let (table, queue) = (&self.transactions.table, &self.transactions.head.queue);
         if !queue.has_stalled() {
             return None;
         }
-        let prepares = table.claims.conflicts_by_key(locks);
-        let turns = queue.claims.conflicts_by_key(locks);
+        let prepares = table.claims.conflicts_by_key(&waiter.locks);
+        let turns = queue.claims.conflicts_by_key(&waiter.locks);
+        let turns = turns.filter(|(_, rank)| !self.passes_turn(waiter, *rank));
         (prepares.map(|(key, seq)| (key, Blocker::Prepare(seq))))
             .chain(turns.map(|(key, rank)| (key, Blocker::Waiter(rank))))
             .find(|(_, blocker)| queue.is_stalled(*blocker))
@@ -127,10 +145,12 @@ impl Replica {
         match work {
             // T5: an attempt that is not in key order could deadlock.
             Work::Prepare(_, prepare) if prepare.age.is_none() => false,
-            // Q6: these may hold keys in other shards. A home of release 0.4 would ask again at once.
+            // Q6: these may hold keys in other shards. A home of release 0.4 would ask again at
+            // once.
             Work::Prepare(..) => !is_stalled || self.level() < Level::RELEASE_0_5,
             Work::Pause(..) => !is_stalled,
-            // Its turns in other shards run out by themselves, and so does the turn that it waits for.
+            // Its turns in other shards run out by themselves, and so does the turn that it waits
+            // for.
             Work::Turn(turn) => {
                 !is_stalled || (matches!(blocker, Blocker::Waiter(_)) && !turn.is_no_wait())
             }
@@ -142,6 +162,21 @@ impl Replica {
     /// Returns the rank of a request that has had the given age at `now`.
     pub(super) fn new_rank(&mut self, now: Mono, age: Duration) -> Rank {
         Rank::aged(now, age, self.transactions.next_no())
+    }
+
+    /// Returns the rank of a request of this age, and the time at which it began. `turn_since` is
+    /// that time for the turn that the request has ended, if any.
+    pub(super) fn standing(
+        &mut self,
+        now: Mono,
+        age: Duration,
+        turn_since: Option<Mono>,
+    ) -> (Rank, Mono) {
+        if let Some(since) = turn_since {
+            return (self.holders_rank(), since);
+        }
+        let rank = self.new_rank(now, age);
+        (rank, rank.since)
     }
 
     /// Runs a write within this shard or a request for a turn once nothing blocks it.
@@ -157,22 +192,19 @@ impl Replica {
             locks_of(&request.command),
             give_up_at(now, request.deadline),
         );
-        let rank = match &request.command {
-            Command::Turn(turn) => self.new_rank(now, turn.age.min(REQUEST_WAIT_MAX)),
-            Command::Transaction(transaction) if self.end_turns(transaction) => self.holders_rank(),
-            _ => self.new_rank(now, Duration::ZERO),
+        let age = self.transactions.head.ages.take(request.id, now);
+        let (age, turn_since) = match &request.command {
+            Command::Turn(turn) => (turn.age.min(REQUEST_WAIT_MAX), None),
+            Command::Transaction(transaction) => (age, self.end_turns(transaction)),
+            _ => (age, None),
         };
+        let (rank, since) = self.standing(now, age, turn_since);
         let work = match request.command {
             Command::Turn(_) => Work::Turn(submission),
             _ => Work::Write(submission),
         };
-        self.admit(
-            now,
-            batch,
-            rank,
-            Waiter::new(work, locks, until, bytes),
-            out,
-        );
+        let waiter = Waiter::new(work, locks, since, until, bytes);
+        self.admit(now, batch, rank, waiter, out);
     }
 
     /// Queues the expiration of a key if that is locked. Returns false if it is not.
@@ -192,12 +224,12 @@ impl Replica {
             as_of,
         };
         let (locks, until) = (exclusive_locks([key]), now.plus(EXPIRY_WAIT));
-        let waiter = Waiter::new(work, locks, until, key.len());
+        let waiter = Waiter::new(work, locks, now, until, key.len());
         let Some(blocker) = self.blocker(Rank::LAST, &waiter) else {
             return false;
         };
         let rank = self.new_rank(now, Duration::ZERO);
-        self.enqueue(rank, waiter, Some(blocker), out);
+        self.enqueue(now, rank, waiter, Some(blocker), out);
         true
     }
 
@@ -215,7 +247,7 @@ impl Replica {
             keys: Vec::new(),
             ranges: vec![range],
         };
-        let waiter = Waiter::new(Work::Pause(from, id), locks, now.plus(PAUSE_WAIT), 0);
+        let waiter = Waiter::new(Work::Pause(from, id), locks, now, now.plus(PAUSE_WAIT), 0);
         let rank = self.new_rank(now, Duration::ZERO);
         self.admit(now, batch, rank, waiter, out);
     }
@@ -246,15 +278,22 @@ impl Replica {
     ) {
         match self.blocker(rank, &waiter) {
             None => self.run(now, batch, rank, waiter, out),
-            blocker => self.enqueue(rank, waiter, blocker, out),
+            blocker => self.enqueue(now, rank, waiter, blocker, out),
         }
     }
 
     /// Queues a request behind `blocker`, or until its rows arrive. Refuses it if it must not wait.
-    fn enqueue(&mut self, rank: Rank, waiter: Waiter, blocker: Option<Blocker>, out: &mut Outputs) {
+    fn enqueue(
+        &mut self,
+        now: Mono,
+        rank: Rank,
+        waiter: Waiter,
+        blocker: Option<Blocker>,
+        out: &mut Outputs,
+    ) {
         let shard = self.id.shard;
         if blocker.is_some_and(|blocker| !self.may_wait(&waiter.work, blocker)) {
-            return self.refuse_locked(waiter, out);
+            return self.refuse_locked(now, waiter, out);
         }
         let share = match blocker {
             Some(blocker) if self.transactions.head.queue.is_stalled(blocker) => 4,
@@ -308,7 +347,7 @@ impl Replica {
             };
             match blocker {
                 None => self.run(now, batch, rank, waiter, out),
-                Some(_) => self.enqueue(rank, waiter, blocker, out),
+                Some(_) => self.enqueue(now, rank, waiter, blocker, out),
             }
             let queue = &mut self.transactions.head.queue;
             if queue.get(rank).is_none() {
@@ -342,7 +381,7 @@ impl Replica {
                     .push(batch.next.prev(), paused);
                 // From now on it blocks older requests too.
                 waiter.until = now.plus(PAUSE_MAX);
-                self.enqueue(Rank::first(rank.no), waiter, None, out);
+                self.enqueue(now, Rank::first(rank.no), waiter, None, out);
             }
             Ok(()) => {}
             Err(Refusal::ReadAgain) => match self.row_read(rank, &waiter) {
@@ -358,7 +397,7 @@ impl Replica {
                     waiter.reads += 1;
                     out.transactions
                         .push(TransactionOutput::Read(Box::new(read)));
-                    self.enqueue(rank, waiter, None, out);
+                    self.enqueue(now, rank, waiter, None, out);
                 }
                 _ => self.refuse_waiter(waiter.work, Refusal::Overloaded { shard }, out),
             },
@@ -400,7 +439,7 @@ impl Replica {
                 let rows = rows
                     .as_ref()
                     .map_or(&request.request.prior, |rows| &rows.preread);
-                self.grant_turn(now, batch, request, rows.as_ref(), out)
+                self.grant_turn(now, batch, (request, waiter.since), rows.as_ref(), out)
             }
             Work::Pause(..) | Work::Held(_) => Ok(()),
         }
@@ -436,26 +475,30 @@ impl Replica {
             };
             match waiter.work {
                 Work::Held(held) => self.on_turn_expired(held.holder, &waiter.locks, out),
-                _ => self.refuse_locked(waiter, out),
+                _ => self.refuse_locked(now, waiter, out),
             }
         }
     }
 
     /// Refuses a request that cannot have its locks, and names the shard that the oldest awaits.
-    fn refuse_locked(&mut self, waiter: Waiter, out: &mut Outputs) {
+    fn refuse_locked(&mut self, now: Mono, waiter: Waiter, out: &mut Outputs) {
+        if let Work::Write(write) = &waiter.work {
+            let ages = &mut self.transactions.head.ages;
+            ages.keep(write.request.id, waiter.since, now);
+        }
         let table = &self.transactions.table;
         let holders = table.claims.conflicts(&waiter.locks);
         let awaited = self.awaited_shard(holders.filter(|seq| table.is_open(*seq)).min());
         if let Work::Prepare(from, prepare) = &waiter.work
             && self.level() >= Level::RELEASE_0_5
-            && let Some((key, _)) = self.stalled_blocker(&waiter.locks)
+            && let Some((key, _)) = self.stalled_blocker(&waiter)
         {
             let key = key.clone();
             let vote = from.vote(prepare, Vote::Stalled { awaited, key });
             return out.transactions.push(vote);
         }
         let shard = self.id.shard;
-        let refusal = match (&waiter.work, self.stalled_blocker(&waiter.locks)) {
+        let refusal = match (&waiter.work, self.stalled_blocker(&waiter)) {
             (Work::Write(_) | Work::Turn(_), Some((_, Blocker::Waiter(_)))) => {
                 Refusal::TurnIsTaken { shard }
             }

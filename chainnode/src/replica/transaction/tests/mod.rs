@@ -1,5 +1,7 @@
 //! Cases that need inputs or state which scenario scripts do not offer.
 
+mod progress;
+
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::internal::transaction::{
