@@ -70,6 +70,7 @@ async fn transactions_and_consistent_scans_need_the_grants_on_every_key_and_rang
     assert_eq!(cluster.admin("get b/count"), count.to_string());
     turn_holds_only_what_its_user_may_write(&cluster, &client).await;
     turn_needs_its_grant_at_the_end_of_its_wait(&cluster, &client, &token).await;
+    turn_is_not_requested_again_without_its_grant(&cluster, &token).await;
     scan_needs_its_grant_until_it_ends(&cluster, &client, &token).await;
 }
 
@@ -135,6 +136,47 @@ async fn turn_needs_its_grant_at_the_end_of_its_wait(
     assert!(piped.is_none(), "{piped:?}");
     let refusal = unary.expect_err("the grant is revoked");
     assert_eq!(refusal.code(), tonic::Code::PermissionDenied, "{refusal}");
+}
+
+/// A node repeats a unary call that the head has sent away, because a turn of its user has run out.
+async fn turn_is_not_requested_again_without_its_grant(cluster: &SecureCluster, token: &str) {
+    cluster.admin("role grant alice --read-write u/");
+    let total = |metric| {
+        let of_node = |node| cluster.metric(node, metric);
+        NODES.into_iter().filter_map(of_node).sum::<i64>()
+    };
+    let (waits, grants) = ("transaction_lock_waits_total", "turns_granted_total");
+    let request = |key: &'static str| wire::TurnRequest {
+        writes: vec![key.into()],
+        hold_ms: 2500,
+        ..Default::default()
+    };
+    let mut turns = TurnsClient::new(cluster.bearer(token).channel(&cluster.addr(NODES[0])));
+    let held = turns.take(request("u/x")).await.expect("a turn");
+    let renewal = wire::TurnRequest {
+        renew: held.into_inner().turn,
+        ..request("u/x")
+    };
+    let mut holder = turns.clone();
+    tokio::spawn(async move {
+        while holder.take(renewal.clone()).await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    });
+    let waits_before = total(waits);
+    let revoke = async {
+        eventually("the request waits", async || total(waits) > waits_before).await;
+        let before = total(grants);
+        cluster.admin("role revoke alice --read-write u/");
+        before
+    };
+    let (second, before) = tokio::join!(turns.take(request("u/x")), revoke);
+    let refusal = second.expect_err("the grant is revoked");
+    assert_eq!(refusal.code(), tonic::Code::PermissionDenied, "{refusal}");
+    // Once the metric has this turn of the same shard, it has all earlier ones.
+    turns.take(request("w/last")).await.expect("a turn");
+    eventually("the turn is counted", async || total(grants) > before).await;
+    assert_eq!(total(grants), before + 1, "a revoked user has held the key");
 }
 
 async fn scan_needs_its_grant_until_it_ends(cluster: &SecureCluster, client: &Client, token: &str) {

@@ -521,3 +521,38 @@ async fn large_writes_to_a_blocked_chain_leave_room_for_another_with_the_same_he
         .expect("the healthy chain serves");
     assert_eq!(arrived(), Some(64));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_blocked_write_takes_its_route_after_its_wait_for_a_permit() {
+    let cluster = Cluster::start(3, &[]);
+    cluster.world().blocked_key = Some(("z".into(), 0));
+    let options = Options {
+        timeout: Duration::from_secs(60),
+        ..without_sessions()
+    };
+    let client = cluster.client(options).await;
+    let put_large = |key: &'static str| {
+        let client = client.clone();
+        async move { client.put(key, vec![7; 300 << 10]).await }
+    };
+    let mut blocked = tokio::task::JoinSet::from_iter((0..32).map(|_| put_large("z")));
+    let have_arrived = async || cluster.world().blocked_key == Some(("z".into(), 32));
+    eventually("other writes have all permits to wait", have_arrived).await;
+    cluster.world().node(1).unary_refusal = Some(Refusal::new(Reason::Deadline, "locked"));
+    let write = tokio::spawn(put_large("a"));
+    let is_refused = async || cluster.world().node(1).unary_refusal.is_none();
+    eventually("the write is refused", is_refused).await;
+    // The write's backoff is not observable. If it lasts longer, the test only proves less.
+    tokio::time::sleep(Duration::from_millis(200)).await;
+
+    cluster.world().reconfigure(1, &[2, 3, 1]);
+    client.put("b", "1").await.expect("the new head is found");
+    let calls = cluster.world().node(1).unary;
+    blocked.shutdown().await;
+    write.await.expect("no panic").expect("the new head serves");
+    assert_eq!(
+        cluster.world().node(1).unary,
+        calls,
+        "the old head is asked"
+    );
+}

@@ -120,7 +120,11 @@ impl Node {
         command: &Command,
     ) -> Result<Response<wire::WriteResponse>, Status> {
         let mut world = self.world();
-        world.nodes.entry(self.id).or_default().unary += 1;
+        let state = world.nodes.entry(self.id).or_default();
+        state.unary += 1;
+        if let Some(refusal) = state.unary_refusal.take() {
+            return Err(refusal.to_status());
+        }
         let shard = ShardId::new(1);
         let found = match batch_of(command) {
             Some(batch) if !batch.reads.is_empty() => {

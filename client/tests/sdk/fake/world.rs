@@ -39,6 +39,8 @@ pub struct NodeState {
     pub old_chains: Option<Vec<ChainConfig>>,
     /// The reason for which the node refuses every new gRPC call, before it reads a request.
     pub gate: Option<Reason>,
+    /// The error for the next unary write.
+    pub unary_refusal: Option<Refusal>,
     pub refused_calls: usize,
     pub frames: usize,
     pub reads: usize,
