@@ -123,8 +123,8 @@ impl Footprint {
         add_range(&mut self.requested, range);
     }
 
-    /// Returns the keys that another run will probably use. A scan with a limit counts with its whole
-    /// range, because the rows that it finds may be others by then.
+    /// Returns the keys that another run will probably use. A scan with a limit counts with its
+    /// whole range, because the rows that it finds may be others by then.
     pub(super) fn claim(&self) -> Claim {
         let is_outside = |key: &&Bytes| !self.requested.iter().any(|range| range.contains(key));
         Claim {

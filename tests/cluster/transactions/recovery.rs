@@ -10,9 +10,9 @@ use crate::harness::{Cluster, signal};
 
 const PREPARES: &str = "catena_transaction_open_prepares";
 
-/// Loses the only node of the home of `a`, `m` and `z`, after the shard of `m` has voted and before it
-/// has the verdict. With `is_decided`, the shard of `z` has applied the transaction. Returns the output
-/// of the recovery, the values, and the log of the node of `m`.
+/// Loses the only node of the home of `a`, `m` and `z`, after the shard of `m` has voted and before
+/// it has the verdict. With `is_decided`, the shard of `z` has applied the transaction. Returns the
+/// output of the recovery, the values, and the log of the node of `m`.
 fn lose_home(is_decided: bool) -> (Value, Vec<String>, String) {
     let layout = ["--nodes", "3", "--replicas", "1", "--split-keys", "g,t"];
     let mut cluster = Cluster::start(&[&["--masters", "1"], &layout[..]].concat());

@@ -135,8 +135,8 @@ pub(super) fn locks_of_batch(batch: &Batch, ranges: &[KeyRange]) -> LockSet {
     )
 }
 
-/// Joins the ranges that overlap. Each range that crosses a shard's bound has a copy of that key, and
-/// many copies could make a prepare larger than its request.
+/// Joins the ranges that overlap. Each range that crosses a shard's bound has a copy of that key,
+/// and many copies could make a prepare larger than its request.
 fn disjoint(ranges: &[KeyRange]) -> Vec<KeyRange> {
     let mut ranges = ranges.to_vec();
     ranges.sort_by(|a, b| a.start.cmp(&b.start));

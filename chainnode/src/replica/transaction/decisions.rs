@@ -1,5 +1,5 @@
-//! The home's decision (rule T6), and its work afterward: answering queries (T8), and collecting the
-//! acknowledgments that let it forget the decision (T9).
+//! The home's decision (rule T6), and its work afterward: answering queries (T8), and collecting
+//! the acknowledgments that let it forget the decision (T9).
 
 use std::collections::BTreeMap;
 
@@ -119,8 +119,8 @@ fn prepared(attempt: &Attempt) -> impl Iterator<Item = (&Part, &Prepared)> {
         })
 }
 
-/// Returns the outcome of the votes, and its branch if that has effects. The keys get their versions
-/// from the resolves, so the outcome has none.
+/// Returns the outcome of the votes, and its branch if that has effects. The keys get their
+/// versions from the resolves, so the outcome has none.
 fn tally(attempt: &Attempt) -> (Outcome, Option<Branch>) {
     let failures = attempt.parts.iter().filter_map(|(part, progress)| {
         let failed = match progress {
@@ -224,7 +224,8 @@ impl Replica {
         self.waiters.push(to, (seq, outcome, found));
     }
 
-    /// Checks that an attempt's outcome can be logged. Returns false if its session has one already.
+    /// Checks that an attempt's outcome can be logged. Returns false if its session has one
+    /// already.
     fn admit_outcome(
         &mut self,
         batch: &mut Batch,

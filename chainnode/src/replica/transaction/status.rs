@@ -44,8 +44,8 @@ pub(crate) struct TransactionStatus {
 }
 
 impl Replica {
-    /// T11: returns true if a prepare at or before `up_to` may still change `key`. It does until its
-    /// resolve is committed.
+    /// T11: returns true if a prepare at or before `up_to` may still change `key`. It does until
+    /// its resolve is committed.
     #[inline]
     pub(crate) fn is_locked(&self, key: &[u8], up_to: Seq) -> bool {
         let table = &self.transactions.table;

@@ -1,5 +1,6 @@
-//! The property of rules Q6 and Q7: while one chain is blocked, under any load on its keys, requests
-//! that name none of its keys and no key that it has locked keep their throughput, and get no error.
+//! The property of rules Q6 and Q7: while one chain is blocked, under any load on its keys,
+//! requests that name none of its keys and no key that it has locked keep their throughput, and get
+//! no error.
 
 use catena_proto::rng::Rng;
 

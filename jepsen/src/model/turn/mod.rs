@@ -1,10 +1,10 @@
 //! An abstract model of turns on one contended key (rules Q1 to Q4 of
 //! `docs/internals/contention.md`).
 //!
-//! Each client adds its own mark to the key's value. Most do so in a turn, from the row that the turn
-//! delivers; the others send a write that the head evaluates, like an increment. The model relies on
-//! the [model of a chain](super) for replication: a chain is one log with a commit point, and a
-//! failover loses any part of the log above that point.
+//! Each client adds its own mark to the key's value. Most do so in a turn, from the row that the
+//! turn delivers; the others send a write that the head evaluates, like an increment. The model
+//! relies on the [model of a chain](super) for replication: a chain is one log with a commit point,
+//! and a failover loses any part of the log above that point.
 //!
 //! The model has no clock: a turn may expire after any step. That covers renewals, which only delay
 //! the expiry.

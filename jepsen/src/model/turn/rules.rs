@@ -95,7 +95,8 @@ impl Rules {
         (is_due && matches!(progress, Client::Logged(_))).then(|| *progress = Client::Done)
     }
 
-    /// Drops the queue and the turn. Each client repeats its request, which a session executes once.
+    /// Drops the queue and the turn. Each client repeats its request, which a session executes
+    /// once.
     fn fail_over(state: &mut State, kept: u8) {
         state.log.truncate(kept.into());
         (state.term, state.holder) = (state.term + 1, None);
