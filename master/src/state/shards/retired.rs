@@ -41,9 +41,10 @@ impl MasterState {
         let listed = &self.created_config().retired;
         let excess = (listed.len() + shards.len()).saturating_sub(RETIRED_MAX);
         let mut by_age = Vec::from_iter(listed.iter().map(|(shard, it)| (it.version, *shard)));
-        // The highest ID stays: by it, a backup tells a forgotten shard from a new one.
-        by_age.pop();
+        // The highest ID goes last: by it, a backup tells a forgotten shard from a new one.
+        let highest = by_age.pop();
         by_age.sort_unstable();
+        by_age.extend(highest);
         let forgotten = by_age.into_iter().take(excess);
         let mut items = Vec::from_iter(forgotten.map(|(_, it)| DeltaItem::Retired(it, None)));
         for (shard, retired) in shards {
