@@ -299,6 +299,7 @@ impl Leader {
         }
         self.ages.record_observed(&found, &self.observed, now);
         (self.observed).record_states(state, &found, (now, input.wall));
+        (self.observed).record_scaling(state, &found, (now, input.wall));
         // An outdated state leads to no commands, pushes or deletions.
         let is_current = matches!(rollback, Verdict::Current);
         let commands = match rollback {
@@ -389,7 +390,12 @@ impl Leader {
             change,
         };
         let Some(config) = state.config() else {
-            let cause = "the masters were started with --bootstrap";
+            let cause = match input.create {
+                Some(Change::CreateWithScaling(_)) => {
+                    crate::state::ledger::legacy::CREATED_WITH_MERGES
+                }
+                _ => "the masters were started with --bootstrap",
+            };
             let create = input.create.cloned().into_iter();
             return create.map(|it| by_system(cause.to_owned(), it)).collect();
         };

@@ -142,6 +142,7 @@ pub fn explain(
             let mut explanation = chain::explain(&round, &budget, shard)?;
             locks::add_overdue(&round, |about| about == shard, &mut explanation);
             scaling::add_findings(&round, |about| about == shard, &mut explanation);
+            scaling::add_merges(&round, |about| about == shard, &mut explanation);
             explanation
         }
         Target::Node(node) => node::explain(&round, node)?,
