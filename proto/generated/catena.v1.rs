@@ -1436,6 +1436,8 @@ pub struct WatchPosition {
     pub seq: u64,
     /// The chain's `recovered_epoch` when the position was issued. It detects that `catena chain
     /// recover` has since discarded history. If absent, that is not checked.
+    ///
+    /// 2^53 - 1 marks a shard that has no watched key any more. Drop its position; nodes ignore it.
     #[prost(uint64, optional, tag = "3")]
     pub recovered_epoch: ::core::option::Option<u64>,
 }
@@ -1464,6 +1466,10 @@ pub struct WatchResponse {
     /// again.
     #[prost(bool, tag = "3")]
     pub partial: bool,
+    /// Only with `hops`: `position` is that of a merge record, which joins the watched keys with their
+    /// neighbors. The stream continues with the same `shard_id`, so a client may ignore this.
+    #[prost(message, optional, tag = "4")]
+    pub merge: ::core::option::Option<WatchMerge>,
 }
 impl ::prost::Name for WatchResponse {
     const NAME: &'static str = "WatchResponse";
@@ -1473,6 +1479,26 @@ impl ::prost::Name for WatchResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.WatchResponse".into()
+    }
+}
+/// A merge, in which a shard has taken over the keys of its right neighbor.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WatchMerge {
+    /// The shard that continues.
+    #[prost(uint64, tag = "1")]
+    pub shard_id: u64,
+    /// The first key of the shard that has ended.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub start_key: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for WatchMerge {
+    const NAME: &'static str = "WatchMerge";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.WatchMerge".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.WatchMerge".into()
     }
 }
 /// A committed change to one key.
@@ -1593,6 +1619,9 @@ pub struct RoutesRequest {
     /// Maximum number of chains. 0 selects the node's page size.
     #[prost(uint32, tag = "3")]
     pub chains_max: u32,
+    /// Up to 64 shards whose first keys to return, such as merged ones that a watch position names.
+    #[prost(uint64, repeated, tag = "4")]
+    pub shard_ids: ::prost::alloc::vec::Vec<u64>,
 }
 impl ::prost::Name for RoutesRequest {
     const NAME: &'static str = "RoutesRequest";
@@ -1618,6 +1647,9 @@ pub struct RoutesResponse {
     /// The `start_key` of the next page. Absent on the last page.
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub next_key: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The requested `shard_ids`, without those that the node has not learned of yet.
+    #[prost(message, repeated, tag = "5")]
+    pub shard_starts: ::prost::alloc::vec::Vec<ShardStart>,
 }
 impl ::prost::Name for RoutesResponse {
     const NAME: &'static str = "RoutesResponse";
@@ -1627,6 +1659,25 @@ impl ::prost::Name for RoutesResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.RoutesResponse".into()
+    }
+}
+/// The first key of a shard, which never changes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardStart {
+    #[prost(uint64, tag = "1")]
+    pub shard_id: u64,
+    /// Absent if the shard has ended, and the cluster no longer remembers it.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub start_key: ::core::option::Option<::prost::bytes::Bytes>,
+}
+impl ::prost::Name for ShardStart {
+    const NAME: &'static str = "ShardStart";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ShardStart".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ShardStart".into()
     }
 }
 /// A frame of requests.
@@ -2582,7 +2633,7 @@ pub mod kv_client {
         }
         /// Streams committed changes to a range, in commit order within each shard, until the client
         /// cancels or the stream fails. To resume, send the last position of each shard in `after`.
-        /// The stream continues across a split, with positions in the new shard.
+        /// The stream continues across a split or a merge, with positions in the shard that has the keys.
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchRequest>,
@@ -2605,7 +2656,7 @@ pub mod kv_client {
             self.inner.server_streaming(req, path, codec).await
         }
         /// Opens a session in the shard of a key, for exactly-once retries of writes: see `SessionRef`. A
-        /// session is closed after ten idle minutes, or earlier if the shard needs the capacity.
+        /// session is closed after ten idle minutes, by a merge, or if the shard needs the capacity.
         pub async fn open_session(
             &mut self,
             request: impl tonic::IntoRequest<super::OpenSessionRequest>,
@@ -2760,13 +2811,13 @@ pub mod kv_server {
             + 'static;
         /// Streams committed changes to a range, in commit order within each shard, until the client
         /// cancels or the stream fails. To resume, send the last position of each shard in `after`.
-        /// The stream continues across a split, with positions in the new shard.
+        /// The stream continues across a split or a merge, with positions in the shard that has the keys.
         async fn watch(
             &self,
             request: tonic::Request<super::WatchRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
         /// Opens a session in the shard of a key, for exactly-once retries of writes: see `SessionRef`. A
-        /// session is closed after ten idle minutes, or earlier if the shard needs the capacity.
+        /// session is closed after ten idle minutes, by a merge, or if the shard needs the capacity.
         async fn open_session(
             &self,
             request: tonic::Request<super::OpenSessionRequest>,

@@ -11,7 +11,7 @@ use crate::call::{
 };
 use crate::config::KeyRange;
 use crate::ids::{ClusterId, RequestNo, Seq, SessionId, ShardId, SlotNo};
-use crate::internal::SEEN_ALL;
+use crate::internal::{SEEN_ALL, SHARD_STARTS_MAX};
 use crate::op::{RequestId, Row};
 use crate::{limits, wire};
 
@@ -378,6 +378,7 @@ impl From<RoutesCall> for wire::RoutesRequest {
             chains_max: call
                 .chains_max
                 .map_or(0, |max| u32::try_from(max).unwrap_or(u32::MAX)),
+            shard_ids: Vec::new(),
         }
     }
 }
@@ -386,6 +387,7 @@ impl TryFrom<wire::RoutesRequest> for RoutesCall {
     type Error = ParseError;
 
     fn try_from(from: wire::RoutesRequest) -> Result<Self, ParseError> {
+        counted("shard_ids", from.shard_ids, SHARD_STARTS_MAX)?;
         Ok(Self {
             header: header(from.header)?,
             start: bound("start_key", from.start_key)?,
@@ -402,6 +404,7 @@ impl From<&RoutesPage> for wire::RoutesResponse {
             chains: page.chains.iter().map(wire::ChainConfig::from).collect(),
             nodes: page.nodes.iter().map(wire::NodeInfo::from).collect(),
             next_key: page.next.clone(),
+            shard_starts: Vec::new(),
         }
     }
 }

@@ -126,6 +126,7 @@ impl From<WatchBatch> for wire::WatchResponse {
             position: Some(batch.position.into()),
             changes: changes.collect(),
             partial: false,
+            merge: None,
         }
     }
 }

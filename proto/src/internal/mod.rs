@@ -4,6 +4,7 @@ pub mod audit;
 pub mod keep_together;
 pub mod merge;
 pub mod reachability;
+pub mod seams;
 pub mod transaction;
 pub mod turn;
 
@@ -26,6 +27,11 @@ pub const SEEN_ALL: u64 = (1 << 53) - 1;
 /// Maximum limit of a scan on a pipe, in rows. More small rows would not fit into its response, and
 /// make up for the cost of a stream.
 pub const SHORT_SCAN_ROWS_MAX: u64 = 1000;
+/// Maximum shards whose first keys one request for routes may ask for.
+pub const SHARD_STARTS_MAX: usize = 64;
+/// The retry delay in the refusals of a shard that is being merged, by which clients and other
+/// nodes recognize them. A merge takes a few commits, and a doubling delay would outlast it.
+pub const MERGE_RETRY_AFTER: std::time::Duration = std::time::Duration::from_millis(2);
 
 /// Returns the rights with which a node's listeners keep their own rows.
 #[must_use]

@@ -88,6 +88,7 @@ fn split(mut message: wire::WatchResponse, allow_partial: bool) -> Vec<wire::Wat
         }),
         changes,
         partial,
+        merge: None,
     };
     let (mut parts, mut part, mut part_bytes) = (Vec::new(), Vec::new(), 0);
     for record in changes.chunk_by_mut(|a, b| a.seq == b.seq) {
@@ -140,6 +141,7 @@ mod tests {
             position: Some(position),
             changes: changes.collect(),
             partial: false,
+            merge: None,
         }
     }
 
@@ -310,6 +312,7 @@ mod tests {
             }),
             changes: Vec::new(),
             partial: true,
+            merge: None,
         };
         assert!(element_bytes(&change) <= CHANGES_BYTES_MAX);
         let watch = progress.encoded_len() + CHANGES_BYTES_MAX;

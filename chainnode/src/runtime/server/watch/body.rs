@@ -206,6 +206,7 @@ mod tests {
             position: Some(wire::WatchPosition::default()),
             changes: changes.collect(),
             partial: true,
+            merge: None,
         };
         let frames = Vec::from(encode(message.clone()));
         let shared = frames
