@@ -7,17 +7,23 @@
 //!
 //! The log of a shard that was split also has the changes of the keys that it gave up, until the
 //! split record. A watch of such keys ends at that record, with their position in the new shard.
+//! `history` has the rules for such records, and for those of a merge.
+
+mod end;
+mod history;
 
 use std::time::Duration;
 
-use catena_proto::config::{ChainConfig, KeyRange};
-use catena_proto::errors::{Reason, Refusal};
+use bytes::Bytes;
+use catena_proto::config::KeyRange;
 use catena_proto::ids::{Epoch, Seq, ShardId};
 use catena_proto::limits;
 use catena_proto::record::{AppendDelta, Group, NewValue, RecordView};
 use catena_proto::time::Mono;
 use catena_proto::watch::{KeyChange, WatchBatch, WatchChange, WatchPosition};
 
+pub use self::end::WatchEnd;
+use self::history::Doubt;
 use crate::replica::{Mutant, Replica, records_between};
 
 /// Bytes of records that a watch reads at once, but at least one group. Small, because writers may
@@ -36,8 +42,23 @@ const CHANGE_OVERHEAD_BYTES: usize = 32;
 pub struct Watch {
     shard: ShardId,
     range: KeyRange,
-    /// The position up to which changes were sent; `None` before the first poll.
+    /// The position up to which the log was read; `None` before the first poll. Its shard is the
+    /// one that the client has named, which need not be the replica's.
     at: Option<WatchPosition>,
+    /// Set while the log has not shown that it had the watched keys at the start position.
+    doubt: Option<Doubt>,
+    /// The shard whose log the watch has read last, or else the one that its position names.
+    came_from: ShardId,
+    /// True if the start position has been compared with this replica's history.
+    has_begun: bool,
+    /// True if the watch may look for its keys' merge record beyond records that are gone.
+    may_search: bool,
+    /// True if watched keys lie beyond the replica's data range.
+    has_moved_keys: bool,
+    /// The epoch of the chain's latest recovery.
+    recovered: Epoch,
+    /// The time of the first poll.
+    began_at: Option<Mono>,
     /// The last time at which the replica was known to be up to date.
     fresh_at: Option<Mono>,
     /// The time of the last message.
@@ -50,6 +71,9 @@ pub struct Watch {
     split_by: Option<Seq>,
     /// The end that [`Watch::consume`] has reached, for the next poll to return.
     end: Option<WatchEnd>,
+    /// The right shard's first key, if [`Watch::consume`] has stopped at a merge record that the
+    /// next poll must report.
+    merge: Option<Bytes>,
 }
 
 /// The caller's next action after [`Watch::poll`].
@@ -67,79 +91,20 @@ pub enum WatchStep {
     },
     /// Send this progress mark, which has no changes.
     Mark(WatchBatch),
+    /// Send this progress mark, which is at a merge record that has joined the watched keys with
+    /// their neighbors. The watch may continue.
+    Merge {
+        /// The mark.
+        mark: WatchBatch,
+        /// The first key of the shard that has ended.
+        start: Bytes,
+    },
     /// Poll again when the commit point advances, or at this time.
     Wait(Mono),
     /// Poll again at this time, even if the commit point advances earlier.
     Rest(Mono),
     /// The watch cannot continue on this replica.
     End(WatchEnd),
-}
-
-/// The reason why a watch cannot continue on a replica.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WatchEnd {
-    /// The replica is not synced and may lack records (S1). Another member may continue the watch.
-    #[error("the replica is not synced and may lack records; try another member")]
-    NotWhole,
-    /// The replica holds no lease and may be missing changes. Another member may continue the
-    /// watch.
-    #[error("the replica is not up to date; try another member")]
-    Behind,
-    /// The log was trimmed past the position. Another member may have retained more.
-    #[error("changes up to seq {oldest} are no longer retained")]
-    Compacted {
-        /// The oldest position that a watch can begin after.
-        oldest: Seq,
-    },
-    /// The position does not exist: under a lease, the log contains every committed record.
-    #[error("seq {asked} does not exist: the newest record is {last}")]
-    Beyond {
-        /// The position after which the client asked to watch.
-        asked: Seq,
-        /// The end of the log.
-        last: Seq,
-    },
-    /// An operator recovered the chain from one member's data (rule M3), so changes that the client
-    /// saw may be lost.
-    #[error(
-        "the shard was recovered with data loss in epoch {recovered}, after this position was issued"
-    )]
-    TakenBack {
-        /// The epoch of the recovery.
-        recovered: Epoch,
-    },
-    /// A log record is corrupt on this replica. Another member may have it intact.
-    #[error("log record {at} is corrupt: {why}")]
-    Damaged {
-        /// The first record that cannot be read.
-        at: Seq,
-        /// A description of the corruption.
-        why: String,
-    },
-    /// The log's files cannot be read. Another member may continue the watch.
-    #[error("cannot read the log: {0}")]
-    Unreadable(String),
-    /// A split has moved watched keys. All earlier changes have been returned, and the watch
-    /// continues after `at` in both shards.
-    #[error(
-        "a split at seq {at} has moved watched keys to shard {}; watch them there after that seq",
-        child.shard
-    )]
-    Split {
-        /// The position of the split record.
-        at: Seq,
-        /// The first config of the new shard.
-        child: Box<ChainConfig>,
-    },
-    /// Watched keys had already left the shard at the position.
-    #[error(
-        "the position is after a split that moved watched keys, and has no position in their \
-         shard; start a new watch and read the keys again"
-    )]
-    Uncovered,
-    /// A watch that starts from now has keys that have left the shard. It must be routed again.
-    #[error("a split has moved watched keys to another shard; refresh the routes")]
-    Misrouted,
 }
 
 impl Watch {
@@ -151,12 +116,20 @@ impl Watch {
             shard,
             range,
             at,
+            doubt: None,
+            came_from: shard,
+            has_begun: false,
+            may_search: false,
+            has_moved_keys: false,
+            recovered: Epoch::ZERO,
+            began_at: None,
             fresh_at: None,
             sent_at: None,
             commit: Seq::ZERO,
             coalesce_until: Mono::ZERO,
             split_by: None,
             end: None,
+            merge: None,
         }
     }
 
@@ -165,40 +138,38 @@ impl Watch {
         if let Some(end) = &self.end {
             return WatchStep::End(end.clone());
         }
+        if let Some((start, position)) = self.merge.take().zip(self.at) {
+            let changes = Vec::new();
+            let mark = WatchBatch { position, changes };
+            self.sent_at = Some(now);
+            return WatchStep::Merge { mark, start };
+        }
+        let began_at = *self.began_at.get_or_insert(now);
+        // The log of a merged shard is final. Until then, its seal can still be truncated (J7).
+        let is_final = replica.is_merged();
+        if replica.is_paused_by_merge() && !is_final {
+            self.fresh_at.get_or_insert(now);
+            return match self.is_stale_too_long(now) {
+                true => WatchStep::End(WatchEnd::Behind),
+                false => WatchStep::Wait(now.plus(POLL_INTERVAL)),
+            };
+        }
         let view = replica.read_view();
-        if !view.whole {
+        if !view.whole && !is_final {
             return WatchStep::End(WatchEnd::NotWhole);
         }
-        let fresh = view.admit(now).is_ok();
+        let fresh = is_final || view.admit(now).is_ok();
         if fresh {
             self.fresh_at = Some(now);
         } else if self.is_stale_too_long(now) {
             return WatchStep::End(WatchEnd::Behind);
         }
-        let has_moved_keys = replica
-            .data_range()
-            .is_some_and(|it| self.extends_past(&it));
-        if has_moved_keys && self.at.is_none() {
-            return WatchStep::End(WatchEnd::Misrouted);
-        }
-        let recovered = replica.chain().map_or(Epoch::ZERO, |c| c.recovered);
-        let at = self.at.get_or_insert(WatchPosition {
-            shard: self.shard,
-            seq: view.commit,
-            recovered: Some(recovered),
-        });
-        let position_recovery = *at.recovered.get_or_insert(recovered);
-        if position_recovery != recovered {
-            // The member that issued the position may know of a recovery that this replica has not
-            // seen yet.
-            return WatchStep::End(match position_recovery < recovered {
-                true => WatchEnd::TakenBack { recovered },
-                false => WatchEnd::Behind,
-            });
-        }
-        let at = *at;
+        let at = match self.locate(replica) {
+            Ok(at) => at,
+            Err(end) => return WatchStep::End(end),
+        };
         let (last, oldest) = (replica.last(), replica.log.start());
-        let commit = match replica.has_mutant(Mutant::WatchShowsUncommitted) {
+        let commit = match is_final || replica.has_mutant(Mutant::WatchShowsUncommitted) {
             true => last,
             false => view.commit,
         };
@@ -217,25 +188,21 @@ impl Watch {
         if at.seq < oldest {
             return WatchStep::End(WatchEnd::Compacted { oldest });
         }
-        if has_moved_keys {
-            // Without a lease, the commit point may still be before the split record.
-            if fresh && at.seq >= *self.split_by.get_or_insert(commit) {
-                return WatchStep::End(if replica.is_past_split_records() {
-                    WatchEnd::Uncovered
-                } else {
-                    WatchEnd::Behind
-                });
-            }
-            // The first mark would confirm a position that may turn out to be invalid.
-            self.sent_at.get_or_insert(now);
+        // Without a lease, the commit point may still be before the split record.
+        if self.has_moved_keys && fresh && at.seq >= *self.split_by.get_or_insert(commit) {
+            return WatchStep::End(match replica.is_past_split_records() {
+                true => WatchEnd::Uncovered,
+                false => WatchEnd::Behind,
+            });
         }
-        let mark_at = self
-            .sent_at
-            .map_or(now, |t| t.plus(limits::WATCH_PROGRESS_INTERVAL));
+        // An early mark would confirm a position that may turn out to be invalid.
+        let held_since = (self.doubt.is_some() || self.has_moved_keys).then_some(began_at);
+        let mark_at = (self.sent_at.or(held_since))
+            .map_or(now, |since| since.plus(limits::WATCH_PROGRESS_INTERVAL));
         if fresh && now >= mark_at {
             self.sent_at = Some(now);
             return WatchStep::Mark(WatchBatch {
-                position: at,
+                position: self.position().unwrap_or(at),
                 changes: Vec::new(),
             });
         }
@@ -256,16 +223,6 @@ impl Watch {
         } else {
             now.plus(POLL_INTERVAL)
         })
-    }
-
-    /// Returns true if the watch has keys at or after the end of `range`.
-    fn extends_past(&self, range: &KeyRange) -> bool {
-        range.end.as_ref().is_some_and(|end| self.reaches(end))
-    }
-
-    /// Returns true if the watch has keys at or after `key`.
-    fn reaches(&self, key: &[u8]) -> bool {
-        self.range.end.as_ref().is_none_or(|end| key < &end[..])
     }
 
     /// Returns true if the replica has been out of date for too long, or since the watch began.
@@ -292,15 +249,11 @@ impl Watch {
                 let why = format!("record {} does not follow {}", group.first, at.seq);
                 return Err(unreadable(why));
             }
-            if let Some(child) = group.split().filter(|it| self.reaches(&it.range.start)) {
-                self.end = Some(match self.extends_past(&child.range) {
-                    true => WatchEnd::Uncovered,
-                    false => WatchEnd::Split {
-                        at: group.first,
-                        child: Box::new(child),
-                    },
-                });
-                break;
+            if group.changes_range() {
+                self.end = self.pass(group, &mut at).err();
+                if self.end.is_some() || self.merge.is_some() {
+                    break;
+                }
             }
             for record in group.views() {
                 // Every watch sees every write of its shard, so most records must cost it little.
@@ -308,6 +261,7 @@ impl Watch {
                     at.seq = record.seq;
                     continue;
                 }
+                self.confirm(&mut at)?;
                 let (more, weight) = self.changes(&record);
                 // The changes of one record stay in one batch.
                 if !changes.is_empty() && bytes + weight > limits::WATCH_BATCH_BYTES_TARGET {
@@ -389,44 +343,6 @@ impl Watch {
             .map(|change| change.key.len() + change.now.value_bytes() + CHANGE_OVERHEAD_BYTES);
         let bytes = bytes.sum();
         (changes, bytes)
-    }
-}
-
-impl WatchEnd {
-    /// Converts the reason to a client error, at a replica whose commit point is `commit`. The
-    /// caller adds any routing hint.
-    #[must_use]
-    pub fn to_client_error(&self, shard: ShardId, commit: Seq) -> Refusal {
-        let reason = match self {
-            Self::NotWhole | Self::Behind | Self::Unreadable(_) => Reason::NotReady,
-            Self::Compacted { .. } | Self::Damaged { .. } => Reason::Compacted,
-            Self::Beyond { .. } | Self::TakenBack { .. } | Self::Split { .. } | Self::Uncovered => {
-                Reason::OutOfRange
-            }
-            Self::Misrouted => Reason::WrongChain,
-        };
-        let error = Refusal::new(reason, format!("shard {shard}: {self}"));
-        let oldest = match self {
-            Self::Compacted { oldest } => *oldest,
-            // The position of the next intact record is unknown.
-            Self::Damaged { .. } => commit,
-            Self::Split { at, child } => {
-                let position = WatchPosition {
-                    shard: child.shard,
-                    seq: *at,
-                    recovered: Some(child.recovered),
-                };
-                return error
-                    .position(position)
-                    .route((**child).clone(), Vec::new());
-            }
-            _ => return error,
-        };
-        error.position(WatchPosition {
-            shard,
-            seq: oldest,
-            recovered: None,
-        })
     }
 }
 

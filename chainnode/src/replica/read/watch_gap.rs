@@ -35,7 +35,7 @@ impl WatchGap {
             key: range.start.clone(),
             after: at.seq,
             end: WatchPosition {
-                shard: chain.shard,
+                shard: at.shard,
                 seq: replica.commit(),
                 recovered: Some(chain.recovered),
             },

@@ -372,6 +372,9 @@ impl Driver {
             {
                 self.ctx.topology.record_recovery(shard, chain.recovered);
             }
+            if replica.is_paused_by_merge() != before.2 {
+                *shard.pause_changed.lock() = Some(clock::now());
+            }
             // After a truncation, the record that a read waits for may never commit.
             let moved = mark(&replica) != before || replica.last() < last;
             (moved, replica.commit())

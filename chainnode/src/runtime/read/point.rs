@@ -464,9 +464,8 @@ impl ReadPath {
             format!("shard {}: {why}; try another member", shard.id),
         );
         self.metrics.record_refusal(Reason::NotReady.as_str());
-        self.topology
-            .with_route(shard.id, refusal)
-            .retry_after(Duration::from_millis(20))
+        let refusal = refusal.retry_after(Duration::from_millis(20));
+        self.topology.with_route(shard.id, refusal)
     }
 
     /// Waits until `seq` is committed. Returns false if the epoch changes or the log is truncated

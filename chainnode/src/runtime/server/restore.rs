@@ -49,11 +49,16 @@ impl wire::restore_server::Restore for KvService {
         let chain = self.chain_of_shard(call.shard)?;
         let response = self.execute_at_head(&chain, None, command, by).await?;
         // Checked afterwards, because a shard that splits off later starts above the floor.
-        let end_key = self.local(&chain).and_then(|shard| {
+        let range = self.local(&chain).and_then(|shard| {
             let replica = shard.replica.read();
-            Some(replica.chain()?.range.end.clone().unwrap_or_default())
+            Some(replica.chain()?.range.clone())
         });
-        if call.end_key.is_some() && call.end_key != end_key {
+        // A merge only adds keys, whose versions are then above the floor too.
+        let reaches = |wanted: &[u8]| {
+            let is_within = |end: &[u8]| !wanted.is_empty() && wanted <= end;
+            range.is_some_and(|range| range.end.as_deref().is_none_or(is_within))
+        };
+        if !call.end_key.as_deref().is_none_or(reaches) {
             return Err(self.ctx.refusals.wrong_chain(chain.shard).to_status());
         }
         Ok(response)

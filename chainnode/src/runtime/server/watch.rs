@@ -2,11 +2,12 @@
 //!
 //! Each call has one task, and there is no cost without watches. The driver wakes the task when a
 //! commit point advances. The task takes records from the replica's memory or has the log thread
-//! read them, and holds at most one such read at a time. [`Watch`] decides what may be sent and
-//! when; this module does the I/O.
+//! read them, and holds at most one such read at a time. `replica::Watch` decides what may be sent
+//! and when; this module does the I/O.
 
 pub(super) mod body;
 mod gap;
+mod local;
 mod parts;
 mod relay;
 
@@ -18,30 +19,27 @@ use std::time::Duration;
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::internal::seams::Seams;
 use catena_proto::record::Group;
-use catena_proto::watch::{KeyChange, WatchBatch, WatchCall, WatchChange, WatchPosition};
+use catena_proto::watch::{WatchCall, WatchFrom, WatchPosition};
 use catena_proto::{limits, wire};
 use futures::stream::{FuturesUnordered, StreamExt};
 use futures::{Stream, future};
+use parking_lot::Mutex;
 use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::response_size::add_previous;
 use super::unary::kv::KvService;
 use super::unary::requester::Requester;
 use super::unary::reroute::SplitWait;
-use crate::replica::{WATCH_READ_BYTES, Watch, WatchEnd, WatchStep};
-use crate::runtime::base::clock;
+use crate::replica::{WATCH_READ_BYTES, WatchEnd};
 use crate::runtime::base::limits::WATCH_MESSAGES_MAX;
 use crate::runtime::state::routes::SPLIT_WAIT_MAX;
-use crate::runtime::state::topology::Shard;
 use crate::runtime::storage::log_thread::{LogQueue, LogWork, WatchRead};
 use crate::runtime::storage::prev_values::{PrevValues, Registration};
 
-/// Interval between checks while waiting for committed records to be applied.
-const APPLY_POLL: Duration = Duration::from_millis(5);
 /// The retry delay for a watch that gets no permit.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
@@ -91,7 +89,12 @@ impl Watches {
         Ok(read.await.map_err(|_| stopping())??)
     }
 
-    /// Keeps collecting previous values while a watch moves to the halves of a split.
+    /// Starts to collect the previous values of a range.
+    fn register(&self, range: &KeyRange) -> Registration {
+        self.prev_values.register(range.clone())
+    }
+
+    /// Keeps collecting previous values while a watch moves to other streams.
     fn linger(&self, registration: Registration) {
         if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
             tokio::spawn(async move {
@@ -112,33 +115,76 @@ struct WatchRequest {
     call: WatchCall,
     by: Requester,
     is_relayed: bool,
+    outlet: Arc<Outlet>,
 }
 
-/// The part of a watch that one shard's log serves. Before a split record, that includes keys which
-/// the shard no longer holds.
+impl WatchRequest {
+    /// Returns true if the caller is an SDK that sees retired shards as aliases.
+    fn sees_aliases(&self) -> bool {
+        let header = self.call.header;
+        header.forwarded && self.by.agent.sees_aliases(header.cluster.is_some())
+    }
+}
+
+/// The channel to a watch's client, which all its parts share.
+struct Outlet {
+    to: mpsc::Sender<wire::WatchResponse>,
+    /// `None` if the client follows splits and merges by itself.
+    seams: Option<Mutex<Seams>>,
+}
+
+/// The part of a watch whose positions name one shard. Before a split record, that includes keys
+/// which the shard no longer holds.
 struct ShardWatch {
     shard: ShardId,
-    range: KeyRange,
     subscriber: Subscriber,
     wait: SplitWait,
     /// The refusal of the keys' own shard, while its ancestors are searched for `after_seq`.
     compacted: Option<Refusal>,
 }
 
-/// The channel to a watch's client, and the position of the last message sent.
+impl ShardWatch {
+    /// Returns the shard that the part's positions must name, if that is settled.
+    fn named(&self) -> Option<ShardId> {
+        (self.subscriber.at.map(|at| at.shard)).or(self.subscriber.pinned)
+    }
+}
+
+/// The receiving end of one part.
 struct Subscriber {
-    to: mpsc::Sender<wire::WatchResponse>,
+    outlet: Arc<Outlet>,
+    range: KeyRange,
+    /// The position of the last message sent.
     at: Option<WatchPosition>,
+    /// The shard that a part which starts from now must name, even if it has just been merged. The
+    /// shard that has its keys may be named by another part.
+    pinned: Option<ShardId>,
+    /// The merge at which the part has stopped, with its position.
+    merge: Option<(wire::WatchMerge, WatchPosition)>,
 }
 
 impl Subscriber {
     /// Sends a message. A client that does not read for too long is refused with the position to
-    /// resume from.
-    async fn send(&mut self, message: wire::WatchResponse) -> Result<(), Refusal> {
+    /// resume from. Also fails at a merge that this node follows for the client.
+    async fn send(&mut self, mut message: wire::WatchResponse) -> Result<(), Refusal> {
+        if let Some((shard, at)) = self.pinned.zip(message.position.as_mut()) {
+            at.shard_id = shard.get();
+        }
         let position = message.position.map(WatchPosition::from);
-        match self.to.send_timeout(message, limits::WATCH_STALL_MAX).await {
+        if let Some((seams, at)) = self.outlet.seams.as_ref().zip(position) {
+            if let Some(merge) = message.merge {
+                self.merge = Some((merge, at));
+                return Err(Refusal::new(Reason::OutOfRange, "the shard was merged"));
+            }
+            if self.at.is_none() {
+                seams.lock().begin(&self.range, at.seq);
+            }
+        }
+        let to = &self.outlet.to;
+        match to.send_timeout(message, limits::WATCH_STALL_MAX).await {
             Ok(()) => {
                 self.at = position.or(self.at);
+                self.pinned = None;
                 Ok(())
             }
             Err(SendTimeoutError::Timeout(_)) => {
@@ -169,12 +215,15 @@ impl KvService {
         is_relayed: bool,
     ) -> Result<WatchStream, Refusal> {
         let (to, messages) = mpsc::channel(WATCH_MESSAGES_MAX);
+        let seams = (!call.header.forwarded).then(|| Mutex::new(Seams::new(call.range.clone())));
         let watch = WatchRequest {
             call,
             by,
             is_relayed,
+            outlet: Arc::new(Outlet { to, seams }),
         };
-        let parts = self.parts(&watch, &to).await?;
+        let parts = self.parts(&watch).await;
+        let parts = parts.map_err(|refusal| self.refusal_for(&watch, refusal))?;
         let permits = self.watch_permits(parts.len())?;
         let (final_status, end) = oneshot::channel();
         let service = self.clone();
@@ -182,18 +231,32 @@ impl KvService {
             let refusal = tokio::select! {
                 refusal = service.follow_all(&watch, parts, permits) => refusal,
                 () = service.ctx.lifecycle.closed() => Refusal::new(Reason::NotReady, "the node is stopping"),
-                () = to.closed() => return,
+                () = watch.outlet.to.closed() => return,
             };
             if refusal.reason != Reason::WrongChain {
                 // `wrong_chain` has already counted its refusals.
                 service.ctx.metrics.record_refusal(refusal.reason.as_str());
             }
             // The client may have disconnected.
-            let _ = final_status.send(refusal.to_status());
+            let _ = final_status.send(service.refusal_for(&watch, refusal).to_status());
         });
         let end = futures::stream::once(end);
         let end = end.filter_map(|status| future::ready(status.ok().map(Err)));
         Ok(Box::pin(ReceiverStream::new(messages).map(Ok).chain(end)))
+    }
+
+    /// Gives a refusal the route that suits the caller of `watch`.
+    fn refusal_for(&self, watch: &WatchRequest, mut refusal: Refusal) -> Refusal {
+        let (topology, call) = (&self.ctx.topology, &watch.call);
+        if let Some(chain) = refusal.chain.as_ref().filter(|_| watch.sees_aliases()) {
+            let named = match &call.from {
+                WatchFrom::Positions(after) => after.first().map(|at| at.shard),
+                WatchFrom::Seq(_) => None,
+            };
+            let named = named.unwrap_or_else(|| topology.alias_of(chain, &call.range.start));
+            topology.alias_route(&mut refusal, named);
+        }
+        refusal
     }
 
     fn watch_permits(&self, count: usize) -> Result<OwnedSemaphorePermit, Refusal> {
@@ -210,7 +273,7 @@ impl KvService {
         })
     }
 
-    /// Follows all parts, and the parts that splits turn them into, until one fails.
+    /// Follows all parts, and the parts that splits and merges turn them into, until one fails.
     async fn follow_all(
         &self,
         watch: &WatchRequest,
@@ -228,6 +291,9 @@ impl KvService {
                 Some(Err(refusal)) => return refusal,
                 None => return Refusal::new(Reason::Internal, "the watch has no shard"),
             };
+            if next.is_empty() {
+                drop(permits.split(1));
+            }
             match self.watch_permits(next.len().saturating_sub(1)) {
                 Ok(more) => permits.merge(more),
                 Err(refusal) => return refusal,
@@ -254,15 +320,21 @@ impl KvService {
     /// served only locally.
     async fn follow(&self, watch: &WatchRequest, part: &mut ShardWatch) -> Refusal {
         let WatchRequest { call, by, .. } = watch;
-        let (range, subscriber) = (&part.range, &mut part.subscriber);
+        let range = &part.subscriber.range.clone();
         let me = self.ctx.identity.node;
         // The members that have refused since the watch last made progress.
         let mut refused: BTreeMap<NodeId, Refusal> = BTreeMap::new();
         loop {
             // A member may know better which shard holds the keys of a watch from now.
-            let shard = subscriber.at.map_or(part.shard, |at| at.shard);
+            let shard = part.named().unwrap_or(part.shard);
             let chain = self.find_chain(shard, range, by).await;
             let local = chain.as_ref().and_then(|chain| self.local(chain));
+            if local.as_ref().is_some_and(|it| it.id != shard)
+                && part.subscriber.at.is_some()
+                && !self.ctx.topology.was_merged(shard)
+            {
+                return shard_gone(shard);
+            }
             // The SDK of 0.2 sends a position from before a split to the members of the new shard.
             // It would retry forever, so relay the watch up to the error at the split record.
             let has_moved = chain
@@ -270,7 +342,7 @@ impl KvService {
                 .is_some_and(|it| it.range.overlap(range).is_none());
             if call.header.forwarded && (local.is_some() || watch.is_relayed || !has_moved) {
                 return match local {
-                    Some(shard) => self.watch_local(call, &shard, range, subscriber).await,
+                    Some(shard) => self.watch_local(call, &shard, part).await,
                     None => self.ctx.refusals.wrong_chain(shard),
                 };
             }
@@ -281,12 +353,12 @@ impl KvService {
                 return final_refusal(refused)
                     .unwrap_or_else(|| self.ctx.refusals.wrong_chain(shard));
             };
-            let before = subscriber.at;
+            let before = part.subscriber.at;
             let refusal = match local.filter(|_| node == me) {
-                Some(shard) => self.watch_local(call, &shard, range, subscriber).await,
+                Some(shard) => self.watch_local(call, &shard, part).await,
                 None => {
-                    self.watch_remote(node, call, &by.caller, range, subscriber)
-                        .await
+                    let subscriber = &mut part.subscriber;
+                    self.watch_remote(node, call, &by.caller, subscriber).await
                 }
             };
             // The local replica is worth waiting for: it has the previous values.
@@ -298,165 +370,21 @@ impl KvService {
             if will_serve || !can_fail_over(refusal.reason) {
                 return refusal;
             }
-            if subscriber.at != before {
+            if part.subscriber.at != before {
                 refused.clear();
             }
             refused.insert(node, refusal);
         }
     }
-
-    /// Follows a shard on the local replica.
-    async fn watch_local(
-        &self,
-        call: &WatchCall,
-        shard: &Arc<Shard>,
-        range: &KeyRange,
-        subscriber: &mut Subscriber,
-    ) -> Refusal {
-        let prev_values = &self.ctx.watches.prev_values;
-        let registration = call
-            .previous_wanted
-            .then(|| prev_values.register(range.clone()));
-        let mut watch = Watch::new(shard.id, range.clone(), subscriber.at);
-        let mut moved = shard.moved.subscribe();
-        loop {
-            // Mark before polling, so that no change in between is missed.
-            moved.mark_unchanged();
-            let step = watch.poll(&shard.replica.read(), clock::now());
-            let made = match step {
-                WatchStep::Records(groups) => watch.consume(&groups, clock::now()),
-                WatchStep::Stored { after, commit } => {
-                    // Records from the disk are this watch's own copy, so it waits without them.
-                    let read = loop {
-                        let read = self.ctx.watches.read_from_log(shard.id, after).await;
-                        let bytes = read.iter().flatten().map(Group::weight).sum();
-                        if self.ctx.responses.try_charge(bytes).is_ok() {
-                            break read;
-                        }
-                        drop(read);
-                        if let Err(refusal) = self.ctx.responses.wait_for_room().await {
-                            return refusal;
-                        }
-                    };
-                    match read {
-                        Ok(groups) => watch.consume_stored(&groups, commit, clock::now()),
-                        Err(end) => Err(end),
-                    }
-                }
-                WatchStep::Mark(mark) => Ok(vec![mark]),
-                WatchStep::Wait(until) => {
-                    // The replica is polled again in either case.
-                    drop(tokio::time::timeout(clock::until(until), moved.changed()).await);
-                    continue;
-                }
-                WatchStep::Rest(until) => {
-                    tokio::time::sleep(clock::until(until)).await;
-                    continue;
-                }
-                WatchStep::End(end) => Err(end),
-            };
-            match made {
-                Ok(batches) => {
-                    for batch in batches {
-                        if let Err(refusal) = check_client_support(call, &batch) {
-                            return refusal;
-                        }
-                        let result = match registration {
-                            Some(_) => self.with_previous(shard, batch).await,
-                            None => vec![batch],
-                        };
-                        for batch in result {
-                            let mut message = batch.into();
-                            if let Err(refusal) =
-                                body::charge(&self.ctx.responses, &mut message).await
-                            {
-                                return refusal;
-                            }
-                            if let Err(refusal) = subscriber.send(message).await {
-                                return refusal;
-                            }
-                        }
-                    }
-                    // Yield, so that filtering a long log does not starve other tasks.
-                    tokio::task::yield_now().await;
-                }
-                Err(end) => {
-                    if matches!(end, WatchEnd::Damaged { .. }) {
-                        tracing::error!(shard = shard.id.get(), why = %end, "a watch hit a corrupt log record; another member may have it intact");
-                    }
-                    match self.skip_gap(shard, range, subscriber.at, &end).await {
-                        Ok(None) => {}
-                        Ok(after_gap) => {
-                            subscriber.at = after_gap;
-                            watch = Watch::new(shard.id, range.clone(), after_gap);
-                            continue;
-                        }
-                        Err(refusal) => return refusal,
-                    }
-                    if let (WatchEnd::Split { .. }, Some(registration)) = (&end, registration) {
-                        self.ctx.watches.linger(registration);
-                    }
-                    return self.end_refusal(shard, subscriber.at, &end);
-                }
-            }
-        }
-    }
-
-    /// Converts the end of a local watch at `at` to a refusal with the route that helps the client.
-    fn end_refusal(&self, shard: &Shard, at: Option<WatchPosition>, end: &WatchEnd) -> Refusal {
-        let topology = &self.ctx.topology;
-        let refusal = end.to_client_error(shard.id, shard.replica.read().commit());
-        let route = match end {
-            WatchEnd::Split { child, .. } => Some((**child).clone()),
-            WatchEnd::Misrouted => topology.last_child(shard.id),
-            // A bare seq may be from before the shard was split off, and so in its parent's log.
-            WatchEnd::Compacted { .. } if at.is_some_and(|at| at.recovered.is_none()) => {
-                topology.parent(shard.id).and_then(|it| topology.chain(it))
-            }
-            _ if refusal.reason == Reason::NotReady => topology.chain(shard.id),
-            _ => None,
-        };
-        topology.with_chain(route, refusal)
-    }
-
-    /// Adds the previous value to each change, if that value is cached and fits into a message.
-    async fn with_previous(&self, shard: &Shard, batch: WatchBatch) -> Vec<WatchBatch> {
-        let Some(newest) = batch.changes.last().map(|change| change.seq) else {
-            return vec![batch];
-        };
-        // Records are applied shortly after their commit, but a state transfer may skip them, so
-        // the wait is bounded.
-        let began = clock::now();
-        while shard.replica.read().applied() < newest
-            && clock::now().since(began) < limits::WATCH_PROGRESS_INTERVAL
-        {
-            tokio::time::sleep(APPLY_POLL).await;
-        }
-        let log_time = shard.replica.read().log_time();
-        let prev_values = &self.ctx.watches.prev_values;
-        add_previous(batch, |change| {
-            let row = prev_values.row(change.seq, &change.key);
-            row.map(|row| row.map(|row| row.into_row(log_time)))
-        })
-    }
 }
 
-/// Refuses a batch with an append unless the client supports those. A client of release 0.1 would
-/// treat the change as a broken connection and retry forever.
-fn check_client_support(call: &WatchCall, batch: &WatchBatch) -> Result<(), Refusal> {
-    let is_append = |change: &&WatchChange| matches!(change.now, KeyChange::Longer { .. });
-    let append = batch.changes.iter().find(is_append);
-    match append.filter(|_| !call.appends_known) {
-        None => Ok(()),
-        Some(WatchChange { seq, .. }) => {
-            let why = format!(
-                "the change at seq {seq} is an append, which this client does not support: \
-                 upgrade it to catena 0.2, or in a custom client handle APPEND and set \
-                 `appends_known`"
-            );
-            Err(Refusal::new(Reason::Invalid, why))
-        }
-    }
+/// Returns the error for a position in a shard whose history no other shard is known to continue.
+fn shard_gone(shard: ShardId) -> Refusal {
+    let why = format!(
+        "shard {shard} no longer exists, and its position cannot be continued; start a new watch \
+         and read the keys again"
+    );
+    Refusal::new(Reason::OutOfRange, why)
 }
 
 /// Returns true if another member may be able to continue a watch that was refused for `reason`.
@@ -483,43 +411,7 @@ fn final_refusal(refused: BTreeMap<NodeId, Refusal>) -> Option<Refusal> {
 
 #[cfg(test)]
 mod tests {
-    use catena_proto::call::Header;
-    use catena_proto::watch::WatchFrom;
-
     use super::*;
-
-    #[test]
-    fn client_without_append_support_is_refused_only_at_an_append() {
-        let batch = |now| WatchBatch {
-            position: WatchPosition {
-                shard: ShardId::new(1),
-                seq: Seq::new(9),
-                recovered: None,
-            },
-            changes: vec![WatchChange {
-                seq: Seq::new(8),
-                key: "k".into(),
-                now,
-                previous: None,
-            }],
-        };
-        let (base, suffix) = (Seq::new(3), "more".into());
-        let append = batch(KeyChange::Longer { base, suffix });
-        let put = batch(KeyChange::Put("v".into()));
-        let mut call = WatchCall {
-            header: Header::default(),
-            range: KeyRange::all(),
-            from: WatchFrom::Positions(Vec::new()),
-            previous_wanted: false,
-            appends_known: false,
-        };
-        assert_eq!(check_client_support(&call, &put), Ok(()));
-        let refusal = check_client_support(&call, &append).expect_err("appends are not supported");
-        assert!(!can_fail_over(refusal.reason), "{refusal}");
-        assert!(refusal.message.contains("upgrade"), "{refusal}");
-        call.appends_known = true;
-        assert_eq!(check_client_support(&call, &append), Ok(()));
-    }
 
     #[test]
     fn compacted_is_returned_only_if_all_members_agree_with_the_oldest_position() {

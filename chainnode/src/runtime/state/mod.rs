@@ -3,6 +3,7 @@
 //!
 //! Nothing here does I/O or runs a task.
 
+mod aliases;
 pub(crate) mod audit;
 pub(crate) mod lifecycle;
 pub(crate) mod meter;

@@ -1,8 +1,9 @@
 //! Routing lookups over the cluster config, the local replicas and routes learned from peers.
 //!
-//! Any of the three may be the first to know of a split. A shard's start key never changes, so a
-//! key belongs to the known chain with the nearest start, or else to a chain that is not known yet.
-//! Routes only choose where a request goes: each replica checks keys against its own config.
+//! Any of the three may be the first to know of a split or a merge. A shard's start key never
+//! changes, so a key belongs to the known chain with the nearest start that no other supersedes, or
+//! else to a chain that is not known yet. Routes only choose where a request goes: each replica
+//! checks keys against its own config.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,13 +13,14 @@ use bytes::Bytes;
 use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition, KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::internal::MERGE_RETRY_AFTER;
 use catena_proto::limits;
 
 use super::topology::{Shard, Topology};
 use crate::runtime::base::clock;
 
-/// Time for which requests wait for a split. It takes a few commits, or one lease if a member has
-/// just failed.
+/// Time for which requests wait for a split or a merge. It takes a few commits, or one lease if a
+/// member has just failed.
 pub(crate) const SPLIT_WAIT_MAX: Duration = limits::LEASE_MAX;
 
 /// Chain configs that this node has heard of only from peers, as when all masters are down.
@@ -36,13 +38,15 @@ impl PeerRoutes {
 }
 
 /// The start key of a shard.
-type Start = (Bytes, ShardId);
+pub(super) type Start = (Bytes, ShardId);
 
 /// The shards of a cluster config, sorted by start key.
 #[derive(Debug)]
 pub(super) struct StartIndex {
     config: Arc<ClusterConfig>,
-    starts: Vec<Start>,
+    pub(super) starts: Vec<Start>,
+    /// The shards that merges have ended.
+    pub(super) retired: Vec<Start>,
 }
 
 fn sorted_starts<'a>(chains: impl Iterator<Item = &'a ChainConfig>) -> Vec<Start> {
@@ -53,11 +57,13 @@ fn sorted_starts<'a>(chains: impl Iterator<Item = &'a ChainConfig>) -> Vec<Start
     starts
 }
 
-/// Returns the nearest of the sorted `starts` at or before `range`, and those in it.
-fn starts_in<'a>(starts: &'a [Start], range: &KeyRange) -> &'a [Start] {
-    let after = starts.partition_point(|(start, _)| *start <= range.start);
-    let inside = starts[after..].partition_point(|(start, _)| range.contains(start));
-    &starts[after.saturating_sub(1)..after + inside]
+/// Merges two sorted lists.
+fn in_order<'a>(one: &'a [Start], other: &'a [Start]) -> impl Iterator<Item = &'a Start> {
+    let (mut one, mut other) = (one.iter().peekable(), other.iter().peekable());
+    std::iter::from_fn(move || {
+        let first = one.next_if(|it| other.peek().is_none_or(|next| it <= next));
+        first.or_else(|| other.next())
+    })
 }
 
 /// The keys of a range that one chain holds.
@@ -82,8 +88,32 @@ fn local_chain(shard: &Shard) -> Option<ChainConfig> {
 }
 
 impl Topology {
-    /// Returns the newest known config of a shard's chain.
+    /// Returns the newest known config of a shard's chain. For a shard that has ended, returns that
+    /// of the shard which holds its first key now.
     pub(crate) fn chain(&self, shard: ShardId) -> Option<ChainConfig> {
+        let Some(own) = self.own_chain(shard) else {
+            return self.chain_of(&self.first_key(shard)?);
+        };
+        let holder = self.chain_of(&own.range.start);
+        Some(holder.filter(|it| it.supersedes(&own)).unwrap_or(own))
+    }
+
+    /// Returns the first key of a shard, even if it has ended.
+    pub(crate) fn first_key(&self, shard: ShardId) -> Option<Bytes> {
+        let own = self.own_chain(shard).map(|chain| chain.range.start);
+        own.or_else(|| Some(self.config().retired.get(&shard)?.start.clone()))
+            .or_else(|| Some(self.shard(shard)?.replica.read().data_range()?.start))
+    }
+
+    /// Returns true if `shard` has ended too long ago for the cluster to remember it.
+    pub(crate) fn is_forgotten(&self, shard: ShardId) -> bool {
+        let config = self.config();
+        let mut listed = config.chains.keys().chain(config.retired.keys());
+        shard != ShardId::ZERO && self.first_key(shard).is_none() && listed.any(|it| *it > shard)
+    }
+
+    /// Returns the newest config with this shard's ID, which another may have superseded.
+    pub(super) fn own_chain(&self, shard: ShardId) -> Option<ChainConfig> {
         let config = self.config();
         let local = self.shard(shard).and_then(|it| local_chain(&it));
         let peers = self.peer_routes.read();
@@ -93,13 +123,20 @@ impl Topology {
         newest.cloned()
     }
 
-    fn start_index(&self) -> Arc<StartIndex> {
+    pub(super) fn start_index(&self) -> Arc<StartIndex> {
         let config = self.config();
         let index = self.start_index.read().clone();
         let index = index.filter(|it| Arc::ptr_eq(&it.config, &config));
         index.unwrap_or_else(|| {
             let starts = sorted_starts(config.chains.values());
-            let index = Arc::new(StartIndex { config, starts });
+            let retired = config.retired.iter();
+            let mut retired = Vec::from_iter(retired.map(|(id, it)| (it.start.clone(), *id)));
+            retired.sort_unstable();
+            let index = Arc::new(StartIndex {
+                config,
+                starts,
+                retired,
+            });
             *self.start_index.write() = Some(Arc::clone(&index));
             index
         })
@@ -118,24 +155,59 @@ impl Topology {
     pub(crate) fn chain_of(&self, key: &[u8]) -> Option<ChainConfig> {
         let holds = |chain: &ChainConfig| chain.range.contains(key);
         let is_current = self.peer_routes.read().beyond(&self.config()).is_none();
+        // A local replica that runs has not been superseded here, which spares the search.
+        let runs = |shard: &ShardId| {
+            let local = self.shard(*shard);
+            local.is_some_and(|it| !it.replica.read().is_orphan())
+        };
         let listed = self.listed_shard(key).filter(|_| is_current);
-        let listed = listed.and_then(|shard| self.chain(shard));
+        let listed = listed.filter(|shard| runs(shard) || !self.may_be_merged(*shard, key));
+        let listed = listed.and_then(|shard| self.own_chain(shard));
         listed
             .filter(holds)
             .or_else(|| self.chains_in(&only(key), 1).pop().filter(holds))
+    }
+
+    /// Returns true if a local replica may have taken over the listed `shard`, which has `key`.
+    fn may_be_merged(&self, shard: ShardId, key: &[u8]) -> bool {
+        let index = self.start_index();
+        let after = index.starts.partition_point(|(start, _)| &start[..] <= key);
+        let left = after.checked_sub(2).map(|at| index.starts[at].1);
+        let left = left.and_then(|left| local_chain(&*self.shard(left)?));
+        self.shard(shard).is_some() || left.is_some_and(|it| it.range.contains(key))
     }
 
     /// Returns at most `count_max` chains in key order: the one with the nearest start at or before
     /// `range`, and those that start in it.
     pub(crate) fn chains_in(&self, range: &KeyRange, count_max: usize) -> Vec<ChainConfig> {
         let index = self.start_index();
-        let mut starts = sorted_starts(self.unlisted(&index.config).values());
-        let listed = starts_in(&index.starts, range).iter();
-        // An unlisted shard may displace the first one.
-        starts.extend(listed.take(count_max.saturating_add(1)).cloned());
-        starts.sort();
-        let shards = starts_in(&starts, range).iter().take(count_max);
-        shards.filter_map(|(_, shard)| self.chain(*shard)).collect()
+        let mut others = sorted_starts(self.unlisted(&index.config).values());
+        if let Some(of_peers) = self.peer_routes.read().beyond(&index.config) {
+            others.extend(sorted_starts(of_peers.values()));
+            others.sort_unstable();
+        }
+        // The chains before the nearest one may have taken it over.
+        let listed = &index.starts;
+        let after = listed.partition_point(|(start, _)| *start <= range.start);
+        let has_ended = |shard| (self.shard(shard)).is_some_and(|it| it.replica.read().is_orphan());
+        let mut before = listed[..after.saturating_sub(1)].iter();
+        let first = before.rposition(|(_, shard)| !has_ended(*shard));
+        let starts = in_order(&listed[first.unwrap_or(0)..], &others);
+        let starts = starts.take_while(|(start, _)| *start <= range.start || range.contains(start));
+        let mut chains = Vec::<ChainConfig>::new();
+        for chain in starts.filter_map(|(_, shard)| self.own_chain(*shard)) {
+            let hides = |last: &ChainConfig| last.shard == chain.shard || last.supersedes(&chain);
+            if chains.last().is_some_and(hides) {
+                continue;
+            }
+            let start = &chain.range.start;
+            chains.pop_if(|last| *start <= range.start || *start == last.range.start);
+            if chains.len() == count_max {
+                break;
+            }
+            chains.push(chain);
+        }
+        chains
     }
 
     /// Returns the known chains that `config` does not list.
@@ -166,16 +238,18 @@ impl Topology {
     /// Returns the shard from which `shard` was split off, if any.
     pub(crate) fn parent(&self, shard: ShardId) -> Option<ShardId> {
         let config = self.config();
-        if config.chains.contains_key(&shard) {
+        if config.chains.contains_key(&shard) || config.retired.contains_key(&shard) {
             return config.ancestors(shard).next();
         }
-        // The shards between a parent and its child are younger than the child.
-        let start = self.chain(shard)?.range.start;
+        // The shards between a parent and its child are younger than the child, or were merged into
+        // the parent before it split.
+        let start = self.own_chain(shard)?.range.start;
         let unlisted = self.unlisted(&config);
         let older = (config.chains.values().chain(unlisted.values()))
             .filter(|chain| chain.shard < shard && chain.range.start < start);
-        let parent = older.max_by_key(|chain| &chain.range.start);
-        parent.map(|chain| chain.shard)
+        let nearest = older.max_by_key(|chain| &chain.range.start)?.shard;
+        let holder = self.chain(nearest).map(|chain| chain.shard);
+        Some(holder.filter(|it| *it < shard).unwrap_or(nearest))
     }
 
     /// Returns `shard` and then its ancestors, the nearest first.
@@ -183,22 +257,22 @@ impl Topology {
         std::iter::successors(Some(shard), |shard| self.parent(*shard))
     }
 
-    /// Records a peer's route if it shows a split that the cluster config lacks. Returns true if
-    /// the route is new.
+    /// Records a peer's route if it shows a split or a merge that the cluster config lacks. Returns
+    /// true if the route is new.
     pub(crate) fn learn(&self, chain: &ChainConfig) -> bool {
         let config = self.config();
-        let is_split = match config.chains.get(&chain.shard) {
+        let is_reshaped = match config.chains.get(&chain.shard) {
             Some(listed) => listed.range != chain.range,
             None => self.listed_shard(&chain.range.start).is_some(),
         };
-        is_split && self.learn_newer(chain)
+        is_reshaped && self.learn_newer(chain)
     }
 
     /// Records a peer's route if it is newer than the known one. Returns true if it is.
     pub(crate) fn learn_newer(&self, chain: &ChainConfig) -> bool {
         let config = self.config();
         let is_known = |known: ChainConfig| known.epoch >= chain.epoch;
-        if self.chain(chain.shard).is_some_and(is_known) {
+        if self.own_chain(chain.shard).is_some_and(is_known) || self.is_superseded(chain) {
             return false;
         }
         let mut peers = self.peer_routes.write();
@@ -208,6 +282,18 @@ impl Topology {
         }
         peers.chains.insert(chain.shard, chain.clone());
         true
+    }
+
+    /// Returns true if `chain` is the route of a shard that this node knows to have ended.
+    pub(crate) fn is_superseded(&self, chain: &ChainConfig) -> bool {
+        let holder = self.chain_of(&chain.range.start);
+        holder.is_some_and(|holder| holder.supersedes(chain))
+    }
+
+    /// Returns true if the local replica of `shard` may be refusing requests because of a merge.
+    pub(crate) fn is_merging(&self, shard: ShardId) -> bool {
+        let changed = self.shard(shard).and_then(|it| *it.pause_changed.lock());
+        changed.is_some_and(|at| clock::now().since(at) < SPLIT_WAIT_MAX)
     }
 
     /// Returns true if the shard of `key` may be refusing requests because node `me` is in the
@@ -230,15 +316,19 @@ impl Topology {
         is_new(key) || end().is_some_and(|end| is_new(&end))
     }
 
-    /// Attaches a chain and its members' addresses to a refusal.
-    pub(crate) fn with_chain(&self, chain: Option<ChainConfig>, refusal: Refusal) -> Refusal {
-        match chain {
-            Some(chain) => {
-                let nodes = self.nodes_of(&chain);
-                refusal.route(chain, nodes)
-            }
-            None => refusal,
+    /// Attaches a chain and its members' addresses to a refusal, and marks one that a merge of that
+    /// chain may have caused.
+    pub(crate) fn with_chain(&self, chain: Option<ChainConfig>, mut refusal: Refusal) -> Refusal {
+        let Some(chain) = chain else {
+            return refusal;
+        };
+        if matches!(refusal.reason, Reason::WrongChain | Reason::NotReady)
+            && self.is_merging(chain.shard)
+        {
+            refusal = refusal.retry_after(MERGE_RETRY_AFTER);
         }
+        let nodes = self.nodes_of(&chain);
+        refusal.route(chain, nodes)
     }
 
     /// Attaches the newest config of a shard's chain to a refusal.
@@ -246,10 +336,12 @@ impl Topology {
         self.with_chain(self.chain(shard), refusal)
     }
 
-    /// Returns the chain that was last split off from `shard`, if it is known.
+    /// Returns the chain after `shard`, if that was split off from it or from a shard that it has
+    /// taken over.
     pub(crate) fn last_child(&self, shard: ShardId) -> Option<ChainConfig> {
         let next = self.chain_of(&self.chain(shard)?.range.end?)?;
-        (self.parent(next.shard) == Some(shard)).then_some(next)
+        let parent = self.chain(self.parent(next.shard)?);
+        parent.is_none_or(|it| it.shard == shard).then_some(next)
     }
 }
 
@@ -274,69 +366,4 @@ fn divide(chains: Vec<ChainConfig>, range: &KeyRange) -> Option<Vec<Subrange>> {
 }
 
 #[cfg(test)]
-mod tests {
-    use catena_proto::config::ChainPhase;
-    use catena_proto::ids::{ClusterId, Epoch};
-
-    use super::*;
-
-    fn chain(shard: u64, epoch: u64, start: &'static str, end: &'static str) -> ChainConfig {
-        ChainConfig {
-            shard: ShardId::new(shard),
-            epoch: Epoch::new(epoch),
-            range: KeyRange {
-                start: start.into(),
-                end: (!end.is_empty()).then(|| end.into()),
-            },
-            phase: ChainPhase::Serving,
-            recovered: Epoch::ZERO,
-            members: Vec::new(),
-        }
-    }
-
-    /// Returns the topology of a node whose config has two original shards, divided at `c`.
-    fn topology() -> Topology {
-        let mut config = ClusterConfig::empty(ClusterId::new(1));
-        for chain in [chain(1, 1, "", "c"), chain(2, 1, "c", "")] {
-            config.chains.insert(chain.shard, chain);
-        }
-        Topology::new(config, "disk")
-    }
-
-    fn shard_of(topology: &Topology, key: &str) -> Option<u64> {
-        topology.chain_of(key.as_bytes()).map(|it| it.shard.get())
-    }
-
-    #[test]
-    fn a_child_takes_its_keys_from_an_old_config_of_its_parent() {
-        let topology = topology();
-        assert!(!topology.learn(&chain(2, 5, "c", "")), "this is no split");
-        assert!(topology.learn(&chain(4, 3, "m", "t")));
-        assert!(!topology.learn(&chain(4, 3, "m", "t")));
-        let shards = ["d", "m", "t"].map(|key| shard_of(&topology, key));
-        assert_eq!(shards, [Some(2), Some(4), None]);
-        assert!(topology.subranges(&KeyRange::all()).is_err());
-
-        assert!(topology.learn(&chain(3, 2, "t", "")));
-        let parts = topology.subranges(&chain(0, 0, "b", "x").range);
-        let parts = parts.expect("there is no gap");
-        let ranges: Vec<_> = parts.into_iter().map(|part| part.range).collect();
-        let expected = [("b", "c"), ("c", "m"), ("m", "t"), ("t", "x")];
-        assert_eq!(ranges, expected.map(|(a, z)| chain(0, 0, a, z).range));
-    }
-
-    #[test]
-    fn the_parent_of_an_unlisted_shard_is_the_nearest_older_one_before_it() {
-        let topology = topology();
-        for child in [(3, "t", "w"), (4, "m", "t"), (5, "w", "")] {
-            topology.learn(&chain(child.0, 2, child.1, child.2));
-        }
-        let lineage = |shard| {
-            let shards = topology.lineage(ShardId::new(shard));
-            shards.map(ShardId::get).collect::<Vec<_>>()
-        };
-        assert_eq!(lineage(5), [5, 3, 2]);
-        assert_eq!(lineage(4), [4, 2]);
-        assert_eq!(lineage(2), [2]);
-    }
-}
+pub(super) mod tests;

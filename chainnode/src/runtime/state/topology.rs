@@ -39,6 +39,8 @@ pub(crate) struct Shard {
     recovered: AtomicU64,
     /// The time at which the replica was created; `None` if it was recovered from disk.
     pub(super) created: Option<Mono>,
+    /// The last time at which a merge has paused the replica or let it continue.
+    pub(crate) pause_changed: Mutex<Option<Mono>>,
 }
 
 impl Shard {
@@ -47,6 +49,7 @@ impl Shard {
         Self {
             id,
             created: replica.newest_config().is_none().then(clock::now),
+            pause_changed: Mutex::default(),
             recovered: AtomicU64::default(),
             replica: RwLock::new(replica),
             moved,

@@ -1,8 +1,8 @@
 //! Tests of the conversion of records into a watch's batches.
 
-use bytes::Bytes;
-use catena_proto::config::{ChainPhase, Member};
+use catena_proto::config::{ChainConfig, ChainPhase, Member};
 use catena_proto::ids::{DiskId, Incarnation, LogTime, NodeId, Origin};
+use catena_proto::internal::merge::{MergeRecord, SealPosition};
 use catena_proto::op::Outcome;
 use catena_proto::record::{Effect, GroupBuilder, Record, SessionChange};
 
@@ -139,6 +139,69 @@ fn a_watch_ends_at_the_split_record_that_moves_its_keys() {
     assert_eq!((reached, end), (position(7), None));
     let (_, end, _) = consume("b5", Some("b7"));
     assert_eq!(end, Some(WatchEnd::Uncovered));
+}
+
+/// Returns a change of `a` at 5, and at 6 the merge of shard 2, which was sealed at `seal`.
+fn merge_of(start: &'static str, seal: u64) -> [Group; 2] {
+    let before = group(5, &[(&["a"], 1)]);
+    let merge = MergeRecord {
+        seal: SealPosition {
+            shard: ShardId::new(2),
+            recovered: Epoch::new(3),
+            seq: Seq::new(seal),
+            origin: before.origin,
+        },
+        range: KeyRange {
+            start: start.into(),
+            end: None,
+        },
+        log_time: LogTime::new(1),
+        shift: None,
+    };
+    let merge = GroupBuilder::new(before.origin, Seq::new(6)).merge(&merge, LogTime::new(1));
+    [before, merge]
+}
+
+/// Returns a watch that reads after 4, and has seen all changes up to `since`.
+fn in_doubt(since: WatchPosition) -> Watch {
+    let skipped_to = (since.seq.get() < 4).then_some(Seq::new(4));
+    let doubt = Some(Doubt { since, skipped_to });
+    Watch { doubt, ..watch(4) }
+}
+
+#[test]
+fn a_watch_passes_the_merge_record_of_its_keys_only_if_it_has_seen_the_right_log() {
+    let pass = |since, groups: [Group; 2]| {
+        let mut watch = in_doubt(since);
+        assert_eq!(watch.consume(&groups, NOW), Ok(Vec::new()));
+        let seq = watch.position().map(|at| at.seq.get());
+        watch.end.map_or(Ok((seq, watch.merge)), Err)
+    };
+    let passed = |start: &'static str| Ok((Some(6), Some(Bytes::from(start))));
+    assert_eq!(pass(position(2), merge_of("a1", 3)), passed("a1"));
+    assert_eq!(pass(position(4), merge_of("c", 3)), passed("c"));
+    assert_eq!(pass(position(4), merge_of("d", 3)), Ok((Some(4), None)));
+    let (right, at) = (ShardId::new(2), Seq::new(6));
+    let end = WatchEnd::BeforeMerge { right, at };
+    assert_eq!(pass(position(1), merge_of("b", 3)), Err(end));
+    assert_eq!(
+        pass(position(4), merge_of("b5", 3)),
+        Err(WatchEnd::Uncovered)
+    );
+    let lost = WatchPosition {
+        recovered: Some(Epoch::ZERO),
+        ..position(2)
+    };
+    let recovered = Epoch::new(3);
+    let end = WatchEnd::TakenBack { recovered };
+    assert_eq!(pass(lost, merge_of("b", 3)), Err(end));
+}
+
+#[test]
+fn a_search_for_the_merge_record_fails_at_a_change_of_the_watched_keys() {
+    let found = in_doubt(position(2)).consume(&[group(5, &[(&["b"], 1)])], NOW);
+    let oldest = Seq::new(4);
+    assert_eq!(found, Err(WatchEnd::Compacted { oldest }));
 }
 
 #[test]

@@ -144,7 +144,10 @@ impl Forwarder {
             by,
         };
         let connect = || self.channel(to, Purpose::Calls).ok();
-        self.pipes.call(call, connect).await
+        // The unary call that follows a refusal is rerouted there, and would teach this node
+        // nothing.
+        let learn = |chain: &ChainConfig| _ = self.topology.learn(chain);
+        self.pipes.call(call, connect, learn).await
     }
 
     /// Forwards a write or a batch to the head on a pipe. Returns `None` if that has had no effect,

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use catena_proto::access::{FORWARDED_FOR_HEADER, FORWARDED_KEY_HEADER};
 use catena_proto::call::{CallId, CallResponse};
 use catena_proto::codec::{Frame, FrameCodec, PIPE_MESSAGE_BYTES_MAX, PIPE_PATH};
-use catena_proto::config::NodeInfo;
+use catena_proto::config::{ChainConfig, NodeInfo};
 use catena_proto::conversion::frames::{CallBodyRef, CallQueue, Responses, Route};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{ClusterId, NodeId};
@@ -68,11 +68,13 @@ impl PipeCall<'_> {
 
 impl ForwardPipes {
     /// Sends a call and returns its response. Returns `None` if the call has had no effect, and
-    /// should be sent as a unary call. `connect` supplies the channel of a new pipe.
+    /// should be sent as a unary call. `connect` supplies the channel of a new pipe, and `learn`
+    /// gets the route of a refusal.
     pub(in crate::runtime::server) async fn call(
         &self,
         call: PipeCall<'_>,
         connect: impl FnOnce() -> Option<Channel>,
+        learn: impl FnOnce(&ChainConfig),
     ) -> Option<CallResponse> {
         let deadline = call.by.deadline;
         let pipe = self.pipe(&call, connect)?;
@@ -83,6 +85,9 @@ impl ForwardPipes {
             Ok(response) => return response.ok(),
             Err(_) => Refusal::interrupted("the deadline passed before it responded"),
         };
+        if let Some(chain) = &refusal.chain {
+            learn(chain);
+        }
         if refusal.reason == Reason::UseUnary {
             pipe.lock().no_gets_until = clock::now().plus(LARGE_VALUES_FOR);
         }
@@ -328,6 +333,7 @@ mod tests {
     use futures::{FutureExt, StreamExt};
 
     use super::*;
+    use crate::runtime::server::unary::requester::Agent;
 
     /// A write is sent again as a unary call only if it cannot have been executed.
     #[tokio::test]
@@ -335,6 +341,7 @@ mod tests {
         let by = Requester {
             route: Epoch::ZERO,
             is_no_wait: false,
+            agent: Agent::Other,
             caller: Caller::default(),
             owner: None,
             deadline: clock::now().plus(Duration::from_secs(600)),
@@ -362,7 +369,7 @@ mod tests {
                 body: CallBodyRef::Command(&Command::OpenSession, None),
                 by: &by,
             };
-            Box::pin(pipes.call(call, || None))
+            Box::pin(pipes.call(call, || None, |_| {}))
         };
         assert_eq!(write().await, None, "the pipe is not open yet");
         pipe.lock().phase = Phase::Open;

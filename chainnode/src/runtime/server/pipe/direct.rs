@@ -36,7 +36,12 @@ impl Connection {
         let permissions = caller.permissions();
         for (index, key) in (0..).zip(keys) {
             let (id, op) = (CallId::new(index), Op::Get);
-            let call = Ticket { id, op, since };
+            let call = Ticket {
+                id,
+                op,
+                shard,
+                since,
+            };
             match permissions.check(Action::Get(key)) {
                 Ok(()) => gets.push(Get {
                     shard,
@@ -58,7 +63,7 @@ impl Connection {
             if let CallResponse::Refused(refusal) = &response {
                 self.ctx.metrics.stats.record_refusal(refusal.reason);
             }
-            self.tally.begin(call.id, call.op, call.since);
+            self.tally.begin(call.id, call.op, shard, call.since);
             self.tally.finish(call, &response, now);
             on_response(call.id.get() as usize, response);
         }

@@ -6,6 +6,7 @@
 //! responses. This gives backpressure: a client that does not read is not read from. The task never
 //! waits for the disk; requests that need it go to `misses` and `held`.
 
+mod aliases;
 mod delay;
 mod direct;
 mod held;
@@ -43,6 +44,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 
+use self::aliases::Aliases;
 use self::delay::FrameDelay;
 use self::held::HeldWrites;
 use self::misses::Misses;
@@ -148,6 +150,9 @@ struct Connection {
     ended: Option<Refusal>,
     /// True after the first frame, which carries the client's protocol versions.
     opened: bool,
+    is_forwarded: bool,
+    /// `None` for a client that follows merges.
+    aliases: Option<Aliases>,
     closed: Closed,
 }
 
@@ -240,6 +245,8 @@ impl Connection {
             held: HeldWrites::default(),
             ended: None,
             opened: false,
+            is_forwarded,
+            aliases: None,
         }
     }
 
@@ -274,6 +281,7 @@ impl Connection {
         let (frame, calls) = Calls::of(frame).map_err(invalid)?;
         check_cluster_id(self.ctx.identity.cluster, &frame.cluster_id)?;
         if !std::mem::replace(&mut self.opened, true) {
+            self.aliases = Aliases::of(frame.speaks.as_ref()).filter(|_| !self.is_forwarded);
             check_protocol_range(&self.ctx.speaks, frame.speaks)?;
         }
         let sent = frame.sent_ms.map(Duration::from_millis);
@@ -286,14 +294,14 @@ impl Connection {
         let caller = self.caller.clone();
         let permissions = caller.permissions();
         for call in calls {
-            let (ticket, call) = match call {
-                Ok((id, Ok(call))) => (self.tally.begin(id, Op::of(&call.body), now), call),
+            let (ticket, mut call) = match call {
+                Ok((id, Ok(it))) => (self.tally.begin(id, Op::of(&it.body), it.shard, now), it),
                 Err(why) => {
                     read = Err(invalid(why));
                     break;
                 }
                 Ok((id, Err(why))) => {
-                    let ticket = self.tally.begin(id, Op::Pipe, now);
+                    let ticket = self.tally.begin(id, Op::Pipe, ShardId::ZERO, now);
                     self.refuse(ticket, invalid(why));
                     continue;
                 }
@@ -313,7 +321,10 @@ impl Connection {
                 continue;
             }
             let deadline = now.plus(timeout - delay);
-            let shard = call.shard;
+            let shard = match &mut self.aliases {
+                Some(aliases) => aliases.resolve(&self.ctx.topology, call.shard, &mut call.body),
+                None => call.shard,
+            };
             if (call.epoch).is_some_and(|route| self.ctx.topology.is_recovered_since(shard, route))
             {
                 self.refuse(ticket, self.ctx.refusals.recovered_since(shard));
@@ -551,7 +562,10 @@ impl Connection {
         let (mut bytes, now) = (0, clock::now());
         while let Some((call, response)) = self.responses.queue.pop_front() {
             self.responses.bytes -= value_bytes(&response);
-            let response = refuse_oversized(response);
+            let mut response = refuse_oversized(response);
+            if let Some(aliases) = &mut self.aliases {
+                aliases.rename(&self.ctx.topology, call.shard, &mut response);
+            }
             let weight = response_bytes(&response);
             if bytes + weight > limits::PIPE_FRAME_BYTES_MAX && bytes > 0 {
                 self.responses.bytes += value_bytes(&response);

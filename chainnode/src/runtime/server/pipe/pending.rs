@@ -71,6 +71,7 @@ mod tests {
             call: Ticket {
                 id: CallId::new(call),
                 op: Op::Put,
+                shard: ShardId::new(1),
                 since: Mono::ZERO,
             },
             shard: ShardId::new(1),

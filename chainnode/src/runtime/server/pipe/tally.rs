@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use catena_proto::call::{CallId, CallResponse};
+use catena_proto::ids::ShardId;
 use catena_proto::time::Mono;
 
 use crate::runtime::base::requests::{Op, RequestMetrics};
@@ -13,6 +14,8 @@ use crate::runtime::base::requests::{Op, RequestMetrics};
 pub(crate) struct Ticket {
     pub(crate) id: CallId,
     pub(crate) op: Op,
+    /// The shard that the call names.
+    pub(crate) shard: ShardId,
     /// The arrival time.
     pub(crate) since: Mono,
 }
@@ -37,9 +40,20 @@ impl Tally {
         }
     }
 
-    pub(super) const fn begin(&mut self, id: CallId, op: Op, since: Mono) -> Ticket {
+    pub(super) const fn begin(
+        &mut self,
+        id: CallId,
+        op: Op,
+        shard: ShardId,
+        since: Mono,
+    ) -> Ticket {
         self.open[op as usize] += 1;
-        Ticket { id, op, since }
+        Ticket {
+            id,
+            op,
+            shard,
+            since,
+        }
     }
 
     /// Counts a response that is sent at `now`. [`Self::record`] must follow, with the same time.
@@ -99,14 +113,14 @@ mod tests {
         let done = CallResponse::Outcome(Outcome::SessionClosed);
         let cost = allocation_counter::measure(|| {
             for (op, since) in [(Op::Put, 1), (Op::Get, 1), (Op::Put, 1), (Op::Put, 4)] {
-                let call = tally.begin(CallId::new(1), op, at(since));
+                let call = tally.begin(CallId::new(1), op, ShardId::ZERO, at(since));
                 tally.finish(call, &done, at(5));
             }
             tally.record(at(5));
             tally.record(at(9));
         });
         assert_eq!(cost.count_total, 0);
-        tally.begin(CallId::new(2), Op::Append, at(9));
+        tally.begin(CallId::new(2), Op::Append, ShardId::ZERO, at(9));
         drop(tally);
         let mut registry = Registry::default();
         registry.register_collector(Box::new(requests));

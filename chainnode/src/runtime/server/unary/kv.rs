@@ -6,13 +6,12 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use catena_proto::access::Action;
 use catena_proto::call::{
-    DeleteRangeCall, Freshness, GetCall, GetResponse, RoutesCall, RoutesPage, ScanCall, WriteCall,
+    DeleteRangeCall, Freshness, GetCall, GetResponse, ScanCall, StaleBound, WriteCall,
     WriteResponse,
 };
-use catena_proto::config::{ChainConfig, KeyRange};
+use catena_proto::config::ChainConfig;
 use catena_proto::conversion::ParseError;
 use catena_proto::conversion::kv::get_calls;
 use catena_proto::conversion::write::WriteOrBatch;
@@ -23,10 +22,10 @@ use catena_proto::op::{Command, Found, Outcome, RequestId};
 use catena_proto::watch::WatchCall;
 use catena_proto::{limits, wire};
 use catena_security::AuthMode;
-use futures::StreamExt;
+use futures::{StreamExt, TryStreamExt};
 use tonic::{Request, Response, Status};
 
-use super::requester::Requester;
+use super::requester::{Agent, Requester};
 use crate::replica::{Refusal as ReplicaRefusal, Request as ReplicaRequest, Submission};
 use crate::runtime::base::clock;
 use crate::runtime::base::grpc::is_forwarded;
@@ -42,14 +41,6 @@ use crate::runtime::state::work::Work;
 
 /// Concurrent reads of one `GetMany` call.
 const CONCURRENT_GETS_MAX: usize = 64;
-/// Maximum chains in one page of routes.
-const ROUTES_MAX: usize = 256;
-/// Maximum size of a chain and its members' addresses in a page of routes, in bytes. Each 128 is
-/// for IDs, epochs, tags and lengths.
-const ROUTE_BYTES_MAX: usize = 2 * limits::KEY_BYTES_MAX
-    + 128
-    + limits::CHAIN_MEMBERS_MAX * (2 * limits::ADDR_BYTES_MAX + limits::ZONE_BYTES_MAX + 128);
-const _: () = assert!((ROUTES_MAX + 1) * ROUTE_BYTES_MAX < limits::STOCK_RESPONSE_BYTES_MAX);
 const READ_AGAIN_MAX: usize = 16;
 
 /// The `Kv` service.
@@ -286,8 +277,21 @@ impl KvService {
             .find(|n| *n != self.ctx.identity.node)
     }
 
-    async fn get_one(&self, call: GetCall, by: &Requester) -> Result<GetResponse, Status> {
+    /// Adapts the bound of a stale read of `key` to a client that sees aliases.
+    fn cover_aliases(&self, key: &[u8], stale: &mut Option<StaleBound>) {
+        let topology = &self.ctx.topology;
+        if let Some(bound) = stale
+            && let Some(chain) = topology.chain_of(key)
+        {
+            topology.cover_aliases(chain.shard, bound);
+        }
+    }
+
+    async fn get_one(&self, mut call: GetCall, by: &Requester) -> Result<GetResponse, Status> {
         self.check(call.header.cluster)?;
+        if by.agent.sees_aliases(call.header.cluster.is_some()) {
+            self.cover_aliases(&call.key, &mut call.stale);
+        }
         let attempt = |chain| self.get_in(chain, &call, by);
         self.routed(&call.key, by, attempt).await
     }
@@ -477,25 +481,27 @@ impl wire::kv_server::Kv for KvService {
         request: Request<wire::ScanRequest>,
     ) -> Result<Response<Self::ScanStream>, Status> {
         let by = &Requester::of(&request);
-        let agent = request.metadata().get("user-agent");
-        let is_tonic = agent.is_some_and(|it| it.as_bytes().starts_with(b"tonic/"));
         let is_consistent = request.get_ref().consistent;
-        let call = ScanCall::try_from(request.into_inner()).map_err(invalid)?;
+        let mut call = ScanCall::try_from(request.into_inner()).map_err(invalid)?;
         by.caller.authorize(Action::Scan(&call.range))?;
         self.check(call.header.cluster)?;
-        if is_consistent {
-            return self.begin_consistent_scan(call, by).map(Response::new);
+        let is_sdk = call.header.cluster.is_some() && !call.header.forwarded;
+        let start = call.range.start.clone();
+        if by.agent.sees_aliases(is_sdk) {
+            self.cover_aliases(&start, &mut call.stale);
         }
-        if call.one_moment && call.reverse {
+        let pages = if is_consistent {
+            self.begin_consistent_scan(call, by)?
+        } else if call.one_moment && call.reverse {
             return Err(invalid("`one_moment` cannot be combined with `reverse`"));
-        }
-        let is_old_sdk = is_tonic && call.header.cluster.is_some() && !call.header.forwarded;
-        let hides_splits = is_old_sdk && call.one_moment;
-        let pages = self.begin_scan(call, by)?;
-        Ok(Response::new(match hides_splits {
-            true => self.hide_splits(pages),
-            false => pages,
-        }))
+        } else if call.one_moment && by.agent == Agent::Tonic && is_sdk {
+            self.hide_splits(self.begin_scan(call, by)?, &start)
+        } else {
+            self.begin_scan(call, by)?
+        };
+        let (service, by) = (self.clone(), by.clone());
+        let pages = pages.map_err(move |status| service.status_for(&by, status, &start));
+        Ok(Response::new(pages.boxed()))
     }
 
     type WatchStream = WatchStream;
@@ -539,28 +545,8 @@ impl wire::kv_server::Kv for KvService {
         &self,
         request: Request<wire::RoutesRequest>,
     ) -> Result<Response<wire::RoutesResponse>, Status> {
-        let call = RoutesCall::try_from(request.into_inner()).map_err(invalid)?;
-        self.check(call.header.cluster)?;
-        let most = call.chains_max.unwrap_or(ROUTES_MAX).clamp(1, ROUTES_MAX);
-        let (start, end) = (call.start, None);
-        let range = KeyRange { start, end };
-        // The first chain may end before the range, and one more starts the next page.
-        let mut chains = self.ctx.topology.chains_in(&range, most + 2);
-        chains.retain(|chain| chain.range.overlap(&range).is_some());
-        let next: Option<Bytes> = chains.get(most).map(|c| c.range.start.clone());
-        chains.truncate(most);
-        let mut nodes: Vec<_> = chains
-            .iter()
-            .flat_map(|c| self.ctx.topology.nodes_of(c))
-            .collect();
-        nodes.sort_by_key(|n| n.node);
-        nodes.dedup_by_key(|n| n.node);
-        let page = RoutesPage {
-            cluster: self.ctx.identity.cluster,
-            chains,
-            nodes,
-            next,
-        };
-        Ok(Response::new((&page).into()))
+        let by = &Requester::of(&request);
+        self.list_routes(request.into_inner(), by)
+            .map(Response::new)
     }
 }

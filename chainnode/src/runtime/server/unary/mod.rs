@@ -5,6 +5,7 @@ mod consistent;
 pub(crate) mod kv;
 pub(super) mod requester;
 pub(super) mod reroute;
+mod routes;
 pub(crate) mod scans;
 pub(super) mod sessions;
 pub(crate) mod small_calls;

@@ -11,10 +11,42 @@ use catena_proto::op::Command;
 use catena_proto::time::Mono;
 use catena_security::Caller;
 use tonic::Request;
+use tonic::metadata::MetadataMap;
 
 use crate::runtime::base::clock;
-use crate::runtime::base::grpc::mark_forwarded;
+use crate::runtime::base::grpc::{is_forwarded, mark_forwarded};
 use crate::runtime::base::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
+
+/// The program that has sent a call, as far as its user agent shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::runtime::server) enum Agent {
+    /// The SDK of release 0.3 or 0.4, which sees retired shards as aliases.
+    BeforeMerges,
+    /// The SDK of release 0.2, or another client that is built on tonic.
+    Tonic,
+    /// A newer SDK, a node, or a client in another language.
+    Other,
+}
+
+impl Agent {
+    fn of(metadata: &MetadataMap) -> Self {
+        let name = metadata.get("user-agent").map(|it| it.as_bytes());
+        let is = |prefix: &str| name.is_some_and(|it| it.starts_with(prefix.as_bytes()));
+        if is("catena-client/0.3.") || is("catena-client/0.4.") {
+            Self::BeforeMerges
+        } else if is("tonic/") && !is_forwarded(metadata) {
+            Self::Tonic
+        } else {
+            Self::Other
+        }
+    }
+
+    /// Returns true for an SDK from before merges. That of 0.2 is known only by a `habit` of its
+    /// requests.
+    pub(in crate::runtime::server) fn sees_aliases(self, habit: bool) -> bool {
+        self == Self::BeforeMerges || (self == Self::Tonic && habit)
+    }
+}
 
 /// The caller of a call, and the time until which it waits.
 #[derive(Clone, Debug)]
@@ -27,6 +59,7 @@ pub(crate) struct Requester {
     pub(in crate::runtime::server) route: Epoch,
     /// True if a write must not wait for a stalled lock or an unavailable shard.
     pub(in crate::runtime::server) is_no_wait: bool,
+    pub(in crate::runtime::server) agent: Agent,
 }
 
 impl Requester {
@@ -38,6 +71,7 @@ impl Requester {
             deadline: deadline(request),
             route: route_epoch(request).unwrap_or_default(),
             is_no_wait: request.metadata().contains_key(NO_WAIT_METADATA),
+            agent: Agent::of(request.metadata()),
         }
     }
 

@@ -1,5 +1,5 @@
-//! Rerouting of the calls that race with a split, so that a client of the unary service never sees
-//! one.
+//! Rerouting of the calls that race with a split or a merge, so that a client of the unary service
+//! never sees one.
 //!
 //! Only definite refusals are retried, so a write still runs at most once.
 
@@ -9,11 +9,12 @@ use std::time::Duration;
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::ShardId;
+use catena_proto::internal::MERGE_RETRY_AFTER;
 use catena_proto::time::Mono;
 use tonic::Status;
 
 use super::kv::KvService;
-use super::requester::Requester;
+use super::requester::{Agent, Requester};
 use crate::runtime::base::clock;
 use crate::runtime::state::routes::{SPLIT_WAIT_MAX, Subrange, only};
 
@@ -35,7 +36,8 @@ pub(in crate::runtime::server) struct SplitWait {
 }
 
 impl KvService {
-    /// Runs `attempt` with the chain that holds `key`, and again while a split refuses it.
+    /// Runs `attempt` with the chain that holds `key`, and again while a split or a merge refuses
+    /// it.
     pub(in crate::runtime::server) async fn routed<T, F>(
         &self,
         key: &[u8],
@@ -52,7 +54,8 @@ impl KvService {
         loop {
             let (tried, status) = match self.chain_of(key) {
                 Ok(chain) if by.has_missed_recovery(&chain) => {
-                    return Err(self.ctx.refusals.recovered_since(chain.shard).to_status());
+                    let refusal = self.ctx.refusals.recovered_since(chain.shard);
+                    return Err(self.status_for(by, refusal.to_status(), key));
                 }
                 Ok(chain) => match (chain.shard, attempt(chain).await) {
                     (_, Ok(done)) => return Ok(done),
@@ -62,9 +65,23 @@ impl KvService {
             };
             let (range, refusal) = (only(key), Refusal::from_status(&status));
             if !Box::pin(self.wait_for_split(&mut wait, tried, &range, &refusal, by)).await {
-                return Err(status);
+                return Err(self.status_for(by, status, key));
             }
         }
+    }
+
+    /// Returns the error of a call for `key`, with a route that suits its caller.
+    pub(super) fn status_for(&self, by: &Requester, status: Status, key: &[u8]) -> Status {
+        if by.agent != Agent::BeforeMerges {
+            return status;
+        }
+        let (topology, mut refusal) = (&self.ctx.topology, Refusal::from_status(&status));
+        let Some(chain) = &refusal.chain else {
+            return status;
+        };
+        let alias = topology.alias_of(chain, key);
+        topology.alias_route(&mut refusal, alias);
+        refusal.to_status()
     }
 
     /// Divides a range among its chains, and waits if a split leaves a gap between them.
@@ -82,8 +99,8 @@ impl KvService {
         }
     }
 
-    /// Returns true, after a pause, if a split may have caused `refusal` and the call should be
-    /// routed again. `range` was sent to the shard `tried`, if it had a route.
+    /// Returns true, after a pause, if a split or a merge may have caused `refusal` and the call
+    /// should be routed again. `range` was sent to the shard `tried`, if it had a route.
     pub(in crate::runtime::server) async fn wait_for_split(
         &self,
         wait: &mut SplitWait,
@@ -103,7 +120,11 @@ impl KvService {
             // A parent has given keys up, and its child is not known yet.
             None => topology.listed_shard(&range.start).is_some(),
         };
-        if !(learned || has_moved || topology.is_splitting(&range.start, self.ctx.identity.node)) {
+        let is_merging = refusal.retry_after == Some(MERGE_RETRY_AFTER)
+            || tried.is_some_and(|shard| topology.is_merging(shard))
+            || (refusal.chain.as_ref()).is_some_and(|it| topology.is_superseded(it));
+        let me = self.ctx.identity.node;
+        if !(learned || has_moved || is_merging || topology.is_splitting(&range.start, me)) {
             return false;
         }
         wait.retries += 1;
@@ -120,8 +141,8 @@ impl KvService {
         true
     }
 
-    /// Returns the chain of a shard that a client names. If this node does not know it, a split of
-    /// `range` may have created it.
+    /// Returns the chain that serves a shard which a client names. If this node does not know it, a
+    /// split of `range` may have created it.
     pub(in crate::runtime::server) async fn find_chain(
         &self,
         shard: ShardId,
@@ -129,15 +150,21 @@ impl KvService {
         by: &Requester,
     ) -> Option<ChainConfig> {
         let topology = &self.ctx.topology;
-        if let Some(chain) = topology.chain(shard) {
-            return Some(chain);
+        let known = topology.chain(shard);
+        if known.is_some() || topology.is_forgotten(shard) {
+            return known;
         }
         Box::pin(self.ask_peers(range, by, || topology.chain(shard).is_some())).await;
         topology.chain(shard)
     }
 
     /// Learns routes from the nodes that hold `range`, until `is_known` returns true.
-    async fn ask_peers(&self, range: &KeyRange, by: &Requester, is_known: impl Fn() -> bool) {
+    pub(in crate::runtime::server) async fn ask_peers(
+        &self,
+        range: &KeyRange,
+        by: &Requester,
+        is_known: impl Fn() -> bool,
+    ) {
         let topology = &self.ctx.topology;
         let first = topology.listed_shard(&range.start);
         let Some(first) = first.and_then(|shard| topology.chain(shard)) else {

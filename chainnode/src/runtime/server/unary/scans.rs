@@ -203,7 +203,7 @@ impl ShardScan {
 /// The end of the scan of one chain.
 enum ChainEnd {
     Complete,
-    /// A split has interrupted the scan, and its remainder must be routed again.
+    /// A split or a merge has interrupted the scan, and its remainder must be routed again.
     Split,
     Disconnected,
 }
@@ -253,15 +253,18 @@ impl KvService {
         Ok(response_stream(stream, end))
     }
 
-    /// Labels the pages of shards that were split off with the shard before them.
+    /// Labels the pages of shards that were split off with the shard before them, and those of a
+    /// merged shard with the alias that has `start`.
     ///
     /// The SDK of 0.2 takes a stream for one shard, and restarts all of it if a snapshot is lost.
     /// Its export discards only the rows with the last label, and would write the others twice.
-    pub(in crate::runtime::server) fn hide_splits(&self, pages: Pages) -> Pages {
-        let (topology, mut label) = (Arc::clone(&self.ctx.topology), None);
+    pub(in crate::runtime::server) fn hide_splits(&self, pages: Pages, start: &Bytes) -> Pages {
+        let (topology, start, mut label) = (Arc::clone(&self.ctx.topology), start.clone(), None);
         let relabel = move |mut page: wire::ScanResponse| {
-            let is_child = topology.parent(ShardId::new(page.shard_id)).is_some();
-            page.shard_id = label.filter(|_| is_child).unwrap_or(page.shard_id);
+            let shard = ShardId::new(page.shard_id);
+            let alias = || Some(topology.alias_of(&topology.chain(shard)?, &start).get());
+            let before = label.filter(|_| topology.parent(shard).is_some());
+            page.shard_id = before.or_else(alias).unwrap_or(page.shard_id);
             label = Some(page.shard_id);
             page
         };

@@ -134,7 +134,9 @@ impl KvService {
         };
         self.check(header.cluster)?;
         let chain = self.find_chain(named, &only(key), by).await;
-        if chain.is_some_and(|chain| chain.range.contains(key)) {
+        // A merge has closed the sessions of a shard that has ended, which the head reports.
+        let has_ended = |chain: &ChainConfig| chain.shard != named;
+        if chain.is_some_and(|chain| chain.range.contains(key) || has_ended(&chain)) {
             return Ok(());
         }
         let shard_of = |chain: ChainConfig| std::future::ready(Ok(chain.shard));

@@ -23,7 +23,12 @@ impl KvService {
         at: Option<WatchPosition>,
         end: &WatchEnd,
     ) -> Result<Option<WatchPosition>, Refusal> {
-        let at = at.filter(|_| matches!(end, WatchEnd::Compacted { .. }));
+        let at = at.filter(|_| {
+            matches!(
+                end,
+                WatchEnd::Compacted { .. } | WatchEnd::BeforeMerge { .. }
+            )
+        });
         let Some(gap) = at.and_then(|at| WatchGap::of(&shard.replica.read(), range, at)) else {
             return Ok(None);
         };

@@ -8,7 +8,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
-use catena_proto::config::KeyRange;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::NodeId;
 use catena_proto::limits::{UNARY_BYTES_MAX, WATCH_SILENCE_MAX};
@@ -38,12 +37,11 @@ impl KvService {
         node: NodeId,
         call: &WatchCall,
         caller: &Caller,
-        range: &KeyRange,
         subscriber: &mut Subscriber,
     ) -> Refusal {
         let mut call = WatchCall {
             header: call.header,
-            range: range.clone(),
+            range: subscriber.range.clone(),
             from: WatchFrom::Positions(subscriber.at.into_iter().collect()),
             previous_wanted: call.previous_wanted,
             appends_known: call.appends_known,

@@ -1,0 +1,190 @@
+//! The part of a log that has the changes of a watch's keys, between splits and merges.
+//!
+//! The positions of one key rise through all the shards that it passes, so a `seq` has a meaning
+//! without its shard. A log that has the keys now need not have had them at that `seq`, however.
+//! The first record that concerns them shows it: a change or a split if it had, and otherwise the
+//! merge record that brought them. Until then the watch is *in doubt*, and its marks do not
+//! advance.
+
+use catena_proto::config::KeyRange;
+use catena_proto::ids::{Epoch, Seq, ShardId};
+use catena_proto::internal::merge::MergeRecord;
+use catena_proto::record::Group;
+use catena_proto::watch::WatchPosition;
+
+use super::{Watch, WatchEnd};
+use crate::replica::Replica;
+
+/// A start position for which another log may have the next changes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Doubt {
+    pub(super) since: WatchPosition,
+    /// The start of the log, if the watch has skipped to it. Only a merge record can then show that
+    /// no change is missing.
+    pub(super) skipped_to: Option<Seq>,
+}
+
+/// Checks that `at` is from the history after the recovery in epoch `recovered`, and records that.
+fn check_recovery(at: &mut WatchPosition, recovered: Epoch) -> Result<(), WatchEnd> {
+    match *at.recovered.get_or_insert(recovered) {
+        issued if issued == recovered => Ok(()),
+        issued if issued < recovered => Err(WatchEnd::TakenBack { recovered }),
+        // The member that issued it may know of a recovery that this replica has not seen yet.
+        _ => Err(WatchEnd::Behind),
+    }
+}
+
+impl Watch {
+    /// Returns the position up to which all changes have been returned.
+    pub(crate) fn position(&self) -> Option<WatchPosition> {
+        self.doubt.map(|doubt| doubt.since).or(self.at)
+    }
+
+    /// Returns the watch that continues at `at` in another log, after it has read that of `from`.
+    /// With `may_search`, it looks for a merge record even if `at` has left that log.
+    pub(crate) fn moved(&self, from: ShardId, at: Option<WatchPosition>, may_search: bool) -> Self {
+        Self {
+            came_from: from,
+            may_search,
+            began_at: self.began_at,
+            fresh_at: self.fresh_at,
+            sent_at: self.sent_at,
+            ..Self::new(self.shard, self.range.clone(), at)
+        }
+    }
+
+    /// Returns the position after which to read `replica`'s log.
+    pub(super) fn locate(&mut self, replica: &Replica) -> Result<WatchPosition, WatchEnd> {
+        let is_final = replica.is_merged();
+        let chain = replica.chain().or(replica.newest_config());
+        self.recovered = chain.map_or(Epoch::ZERO, |chain| chain.recovered);
+        self.has_moved_keys = (replica.data_range()).is_some_and(|it| self.extends_past(&it));
+        let mut at = match self.at {
+            None if self.has_moved_keys || is_final => return Err(WatchEnd::Misrouted),
+            None => WatchPosition {
+                shard: self.shard,
+                seq: replica.commit(),
+                recovered: None,
+            },
+            Some(at) if is_final && at.seq >= replica.last() => {
+                let left = replica.seal().map(|seal| seal.plan.left());
+                return Err(WatchEnd::Sealed { left });
+            }
+            Some(at) => at,
+        };
+        // A retired replica has forgotten its own merges.
+        let merged_at = match is_final {
+            true => replica.last(),
+            false => replica.last_merge().map_or(Seq::ZERO, |merge| merge.at),
+        };
+        if !std::mem::replace(&mut self.has_begun, true) {
+            if at.seq < merged_at {
+                self.begin_before(merged_at, replica, &mut at);
+            } else {
+                check_recovery(&mut at, self.recovered)?;
+                let (since, skipped_to) = (at, None);
+                self.doubt = self.has_moved_keys.then_some(Doubt { since, skipped_to });
+            }
+        }
+        if self.doubt.is_none() || (at.seq >= merged_at && !self.has_moved_keys) {
+            self.confirm(&mut at)?;
+            check_recovery(&mut at, self.recovered)?;
+        }
+        self.at = Some(at);
+        Ok(at)
+    }
+
+    /// Begins at a position before the last merge, and skips what it need not read. That is safe
+    /// because the merge record is checked against the start position.
+    fn begin_before(&mut self, merged_at: Seq, replica: &Replica, at: &mut WatchPosition) {
+        let (since, oldest) = (*at, replica.log.start());
+        let merge = replica.last_merge();
+        if merge.is_some_and(|it| it.right == self.came_from && it.start <= self.range.start) {
+            at.seq = merged_at.prev();
+        }
+        if self.may_search && oldest < merged_at {
+            at.seq = at.seq.max(oldest);
+        }
+        let skipped_to = (at.seq > since.seq).then_some(oldest.max(since.seq));
+        self.doubt = Some(Doubt { since, skipped_to });
+    }
+
+    /// Ends the doubt, because the watch has met a record which shows that this log has its keys.
+    pub(super) fn confirm(&mut self, at: &mut WatchPosition) -> Result<(), WatchEnd> {
+        if let Some(doubt) = self.doubt {
+            if let Some(oldest) = doubt.skipped_to {
+                return Err(WatchEnd::Compacted { oldest });
+            }
+            check_recovery(at, self.recovered)?;
+            self.doubt = None;
+        }
+        Ok(())
+    }
+
+    /// Handles a split record, a seal or a merge record that follows `at`.
+    pub(super) fn pass(&mut self, group: &Group, at: &mut WatchPosition) -> Result<(), WatchEnd> {
+        if let Some(merge) = group.merge() {
+            return self.pass_merge(&merge, group.last, at);
+        }
+        if let Some(plan) = group.seal() {
+            if self.has_moved_keys {
+                return Err(WatchEnd::Uncovered);
+            }
+            self.confirm(at)?;
+            let left = Some(plan.left());
+            return Err(WatchEnd::Sealed { left });
+        }
+        let child = group.split();
+        let Some(child) = child.filter(|it| self.range.overlap(&it.range).is_some()) else {
+            return Ok(());
+        };
+        if self.extends_past(&child.range) {
+            return Err(WatchEnd::Uncovered);
+        }
+        self.confirm(at)?;
+        Err(WatchEnd::Split {
+            at: group.first,
+            child: Box::new(child),
+        })
+    }
+
+    /// Moves `at` to the merge record at `seq` if that concerns the watch, and no change is
+    /// missing.
+    fn pass_merge(
+        &mut self,
+        merge: &MergeRecord,
+        seq: Seq,
+        at: &mut WatchPosition,
+    ) -> Result<(), WatchEnd> {
+        let (right, seal) = (&merge.range, merge.seal);
+        if self.range.end.as_ref() == Some(&right.start) {
+            self.confirm(at)?;
+        } else if self.range.overlap(right).is_some() {
+            let doubt = self.doubt.filter(|_| right.contains(&self.range.start));
+            let mut since = doubt.ok_or(WatchEnd::Uncovered)?.since;
+            if since.seq.next() < seal.seq {
+                let right = seal.shard;
+                return Err(WatchEnd::BeforeMerge { right, at: seq });
+            }
+            if self.extends_past(right) {
+                return Err(WatchEnd::Uncovered);
+            }
+            // Each recovery of the right shard precedes its seal.
+            if since.seq < seal.seq && check_recovery(&mut since, seal.recovered).is_err() {
+                let recovered = seal.recovered;
+                return Err(WatchEnd::TakenBack { recovered });
+            }
+            (self.doubt, at.recovered) = (None, Some(self.recovered));
+        } else {
+            return Ok(());
+        }
+        (at.seq, self.merge) = (seq, Some(right.start.clone()));
+        Ok(())
+    }
+
+    /// Returns true if the watch has keys at or after the end of `range`.
+    fn extends_past(&self, range: &KeyRange) -> bool {
+        let reaches = |key| self.range.end.as_ref().is_none_or(|end| key < end);
+        range.end.as_ref().is_some_and(reaches)
+    }
+}

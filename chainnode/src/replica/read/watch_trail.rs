@@ -1,0 +1,161 @@
+//! The search among one node's logs for the one that has a watch's next change.
+//!
+//! Each log either continues the watch or proves that it cannot, so the order of the search decides
+//! only its cost. It tries no log twice for one position, and therefore ends.
+
+use std::collections::BTreeSet;
+
+use catena_proto::ids::{Seq, ShardId};
+
+use super::watch::WatchEnd;
+
+/// A log to try.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Lead {
+    pub(crate) shard: ShardId,
+    /// True to look for a merge record even if the position has left the log.
+    pub(crate) may_search: bool,
+}
+
+/// The search of one watch.
+#[derive(Debug)]
+pub(crate) struct Trail {
+    /// The shard that serves the watch's shard now, which is tried last.
+    holder: ShardId,
+    /// The position that the other fields are about.
+    seq: Seq,
+    /// The logs to try, the next one last.
+    leads: Vec<Lead>,
+    tried: BTreeSet<Lead>,
+    failure: Option<WatchEnd>,
+}
+
+impl Lead {
+    /// Returns the lead to the log of `shard`, from the position on.
+    pub(crate) const fn to(shard: ShardId) -> Self {
+        let may_search = false;
+        Self { shard, may_search }
+    }
+}
+
+impl Trail {
+    /// Creates the search of a watch whose shard is served by `holder`.
+    pub(crate) fn new(holder: ShardId) -> Self {
+        Self {
+            holder,
+            seq: Seq::ZERO,
+            leads: vec![Lead::to(holder)],
+            tried: BTreeSet::new(),
+            failure: None,
+        }
+    }
+
+    /// Returns the next log for a watch that has left `from` with `end`, and is at `seq`. `parent`
+    /// is the shard that `from` was split off, if its log should be tried. The node has the logs
+    /// for which `has_log` is true.
+    ///
+    /// # Errors
+    /// The reason why the watch cannot continue on this node.
+    pub(crate) fn next(
+        &mut self,
+        (from, parent): (Lead, Option<ShardId>),
+        (seq, end): (Seq, WatchEnd),
+        has_log: impl Fn(ShardId) -> bool,
+    ) -> Result<Lead, WatchEnd> {
+        if seq != self.seq {
+            *self = Self::new(self.holder);
+            self.seq = seq;
+        }
+        self.tried.insert(from);
+        match &end {
+            WatchEnd::Sealed { left } => self.leads.extend(left.map(Lead::to)),
+            WatchEnd::Split { child, .. } => {
+                let lead = has_log(child.shard).then(|| Lead::to(child.shard));
+                return lead
+                    .filter(|it| !self.tried.contains(it))
+                    .ok_or(WatchEnd::NotWhole);
+            }
+            WatchEnd::BeforeMerge { right, .. } => self.leads.push(Lead::to(*right)),
+            WatchEnd::Compacted { .. } => {
+                let may_search = true;
+                self.leads.push(Lead { may_search, ..from });
+                self.leads.extend(parent.map(Lead::to));
+            }
+            WatchEnd::Beyond { .. } | WatchEnd::TakenBack { .. } | WatchEnd::Uncovered => {}
+            WatchEnd::NotWhole
+            | WatchEnd::Behind
+            | WatchEnd::Damaged { .. }
+            | WatchEnd::Unreadable(_)
+            | WatchEnd::Misrouted => return Err(end),
+        }
+        let failure = self.failure.take().filter(|it| weight(it) >= weight(&end));
+        let failure = failure.unwrap_or(end);
+        while let Some(lead) = self.leads.pop() {
+            if !self.tried.contains(&lead) && has_log(lead.shard) {
+                self.failure = Some(failure);
+                return Ok(lead);
+            }
+        }
+        Err(failure)
+    }
+}
+
+/// Ranks the ends by how well they explain a failed search. Any log that never had the keys returns
+/// `Uncovered`, while another member may retain what is compacted here.
+const fn weight(end: &WatchEnd) -> u8 {
+    match end {
+        WatchEnd::Sealed { .. } => 0,
+        WatchEnd::BeforeMerge { .. } => 1,
+        WatchEnd::Compacted { .. } => 3,
+        WatchEnd::TakenBack { .. } => 4,
+        _ => 2,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LEFT: ShardId = ShardId::new(5);
+    const RIGHT: ShardId = ShardId::new(2);
+
+    fn compacted(oldest: u64) -> WatchEnd {
+        let oldest = Seq::new(oldest);
+        WatchEnd::Compacted { oldest }
+    }
+
+    fn before_merge() -> WatchEnd {
+        let (right, at) = (RIGHT, Seq::new(90));
+        WatchEnd::BeforeMerge { right, at }
+    }
+
+    /// Starts in the left log, and ends each log with the next of `ends`. Returns the logs after
+    /// the first, with a `+` if they are searched, or the error.
+    fn follow(ends: Vec<(u64, WatchEnd)>, logs: &[ShardId]) -> Result<String, WatchEnd> {
+        let (mut trail, mut lead, mut path) = (Trail::new(LEFT), Lead::to(LEFT), Vec::new());
+        for (seq, end) in ends {
+            lead = trail.next((lead, None), (Seq::new(seq), end), |it| logs.contains(&it))?;
+            let sign = if lead.may_search { "+" } else { "" };
+            path.push(format!("{}{sign}", lead.shard));
+        }
+        Ok(path.join(" "))
+    }
+
+    #[test]
+    fn a_position_from_before_a_merge_leads_through_the_right_log_and_back() {
+        let sealed = WatchEnd::Sealed { left: Some(LEFT) };
+        let ends = vec![(7, compacted(50)), (7, before_merge()), (20, sealed)];
+        assert_eq!(
+            follow(ends.clone(), &[LEFT, RIGHT]).as_deref(),
+            Ok("5+ 2 5")
+        );
+        assert_eq!(follow(ends, &[LEFT]), Err(compacted(50)));
+    }
+
+    #[test]
+    fn a_search_that_makes_no_progress_ends() {
+        // The right log was reset, so it ends at once.
+        let ends = vec![(7, before_merge()), (7, WatchEnd::Sealed { left: None })];
+        assert_eq!(follow(ends, &[LEFT, RIGHT]), Err(before_merge()));
+    }
+}

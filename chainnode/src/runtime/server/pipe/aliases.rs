@@ -1,0 +1,78 @@
+//! The aliases of one pipe, whose client is from before merges and still names retired shards.
+
+use std::collections::BTreeMap;
+
+use catena_proto::call::{CallBody, CallResponse};
+use catena_proto::ids::ShardId;
+use catena_proto::internal::merge::RETIRED_MAX;
+use catena_proto::level::Level;
+use catena_proto::wire;
+
+use crate::runtime::state::topology::Topology;
+
+/// The retired shards that one client has named.
+#[derive(Debug)]
+pub(super) struct Aliases {
+    /// The shard that has last held the first key of each. An outdated entry costs one refusal,
+    /// because each replica checks its keys.
+    holders: BTreeMap<ShardId, ShardId>,
+    /// True for an SDK, whose pages of routes list the aliases. For another client, a route that
+    /// ends at the next alias would leave a gap.
+    is_sdk: bool,
+}
+
+impl Aliases {
+    /// Returns the aliases of a client that supports these levels, if it needs any.
+    pub(super) fn of(speaks: Option<&wire::Speaks>) -> Option<Self> {
+        let knows_merges = speaks.is_some_and(|it| it.newest_level >= Level::RELEASE_0_5.get());
+        let (holders, is_sdk) = (BTreeMap::new(), speaks.is_some());
+        (!knows_merges).then_some(Self { holders, is_sdk })
+    }
+
+    /// Returns the shard that executes a call for `named`, and adapts the call to it.
+    pub(super) fn resolve(
+        &mut self,
+        topology: &Topology,
+        named: ShardId,
+        call: &mut CallBody,
+    ) -> ShardId {
+        if !self.holders.contains_key(&named) && topology.config().retired.contains_key(&named) {
+            self.update(topology, named);
+        }
+        let shard = self.holders.get(&named).copied().unwrap_or(named);
+        let stale = match call {
+            CallBody::Get { stale, .. } => stale.as_mut(),
+            CallBody::Scan(scan) => scan.stale.as_mut(),
+            CallBody::Command { .. } => None,
+        };
+        if let Some(bound) = stale {
+            topology.cover_aliases(shard, bound);
+        }
+        shard
+    }
+
+    /// Makes a response look like one of the shard `named`.
+    pub(super) fn rename(&mut self, topology: &Topology, named: ShardId, to: &mut CallResponse) {
+        match to {
+            CallResponse::Refused(refusal) if refusal.chain.is_some() => {
+                self.update(topology, named);
+                match self.is_sdk {
+                    true => topology.alias_route(refusal, named),
+                    false => topology.rename_route(refusal, named),
+                }
+            }
+            CallResponse::Page(page) => page.shard = named,
+            _ => {}
+        }
+    }
+
+    fn update(&mut self, topology: &Topology, named: ShardId) {
+        if self.holders.len() > 2 * RETIRED_MAX {
+            self.holders.clear();
+        }
+        match topology.chain(named).filter(|it| it.shard != named) {
+            Some(holder) => self.holders.insert(named, holder.shard),
+            None => self.holders.remove(&named),
+        };
+    }
+}

@@ -1,0 +1,322 @@
+//! A watch that this node serves from its own logs: that of the watch's shard, and those of the
+//! shards that had its keys before a merge.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use catena_proto::config::KeyRange;
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::{Seq, ShardId};
+use catena_proto::record::Group;
+use catena_proto::watch::{KeyChange, WatchBatch, WatchCall, WatchChange, WatchPosition};
+use catena_proto::{limits, wire};
+
+use super::{ShardWatch, Subscriber, body};
+use crate::replica::{Lead, Replica, Trail, Watch, WatchEnd, WatchStep};
+use crate::runtime::base::clock;
+use crate::runtime::server::response_size::add_previous;
+use crate::runtime::server::unary::kv::KvService;
+use crate::runtime::state::topology::Shard;
+
+/// Interval between checks while waiting for committed records to be applied.
+const APPLY_POLL: Duration = Duration::from_millis(5);
+
+impl KvService {
+    /// Follows a part on this node. `holder` is the replica of its shard, or of the shard that has
+    /// the first key of that one now.
+    pub(super) async fn watch_local(
+        &self,
+        call: &WatchCall,
+        holder: &Arc<Shard>,
+        part: &mut ShardWatch,
+    ) -> Refusal {
+        let (topology, watches) = (&self.ctx.topology, &self.ctx.watches);
+        let (named, subscriber) = (part.named().unwrap_or(holder.id), &mut part.subscriber);
+        let range = subscriber.range.clone();
+        let registration = call.previous_wanted.then(|| watches.register(&range));
+        let first_key = topology.first_key(named).unwrap_or_default();
+        let is_before_seal =
+            |own: &Arc<Shard>| (subscriber.at).is_some_and(|at| at.seq < own.replica.read().last());
+        let own = self.readable_log(named).filter(is_before_seal);
+        let mut log = own.unwrap_or_else(|| Arc::clone(holder));
+        let (mut lead, mut trail) = (Lead::to(log.id), Trail::new(holder.id));
+        let mut watch = Watch::new(named, range.clone(), subscriber.at);
+        loop {
+            let end = match self.read_log(call, &log, &mut watch, subscriber).await {
+                Ok(end) => end,
+                Err(refusal) => return refusal,
+            };
+            // A bare seq stays bare, since the next log has other recoveries.
+            let is_reached =
+                |it: &WatchPosition| watch.position().is_some_and(|at| at.seq == it.seq);
+            let mut at = subscriber.at.filter(is_reached).or(watch.position());
+            match &end {
+                WatchEnd::Damaged { .. } => {
+                    tracing::error!(shard = log.id.get(), why = %end, "a watch hit a corrupt log record; another member may have it intact");
+                }
+                // The client follows a split of its own shard, and knows nothing of other ones.
+                WatchEnd::Split { child, .. }
+                    if child.shard != named && child.range.start >= first_key =>
+                {
+                    registration.into_iter().for_each(|it| watches.linger(it));
+                    return self.end_refusal(named, &log, at, &end);
+                }
+                WatchEnd::Split { at: seq, child } => {
+                    let (seq, recovered) = (*seq, Some(child.recovered));
+                    at = at.map(|at| WatchPosition {
+                        seq,
+                        recovered,
+                        ..at
+                    });
+                }
+                _ => {}
+            }
+            match self.skip_gap(holder, &range, subscriber.at, &end).await {
+                Ok(None) => {}
+                Ok(after_gap) => {
+                    (subscriber.at, log, lead) =
+                        (after_gap, Arc::clone(holder), Lead::to(holder.id));
+                    watch = watch.moved(holder.id, after_gap, false);
+                    continue;
+                }
+                Err(refusal) => return refusal,
+            }
+            // The client searches the parent of its own shard by itself, wherever that is now.
+            let parent = topology.parent(log.id);
+            let parent = parent.filter(|it| log.id != named || !self.is_running(*it));
+            let seq = at.map_or(Seq::ZERO, |at| at.seq);
+            let has_log = |shard| self.readable_log(shard).is_some();
+            lead = match trail.next((lead, parent), (seq, end), has_log) {
+                Ok(lead) => lead,
+                Err(end) => return self.end_refusal(named, holder, subscriber.at, &end),
+            };
+            let came_from = if lead.shard == log.id { named } else { log.id };
+            watch = watch.moved(came_from, at, lead.may_search);
+            match topology.shard(lead.shard) {
+                Some(next) => log = next,
+                None => return self.end_refusal(named, holder, at, &WatchEnd::NotWhole),
+            }
+        }
+    }
+
+    /// Returns true if `shard` has a chain of its own.
+    fn is_running(&self, shard: ShardId) -> bool {
+        (self.ctx.topology.chain(shard)).is_some_and(|chain| chain.shard == shard)
+    }
+
+    /// Returns the replica of `shard` if it is a member, or has the log of a shard that a merge is
+    /// ending or has ended.
+    fn readable_log(&self, shard: ShardId) -> Option<Arc<Shard>> {
+        let me = self.ctx.identity;
+        self.ctx.topology.shard(shard).filter(|local| {
+            let replica = local.replica.read();
+            let member = replica.chain().and_then(|it| it.member(me.node, me.disk));
+            member.is_some() || replica.is_merged() || replica.seal().is_some()
+        })
+    }
+
+    /// Sends the changes that one replica has for `watch`, and returns why that ends.
+    async fn read_log(
+        &self,
+        call: &WatchCall,
+        shard: &Shard,
+        watch: &mut Watch,
+        subscriber: &mut Subscriber,
+    ) -> Result<WatchEnd, Refusal> {
+        let watches = &self.ctx.watches;
+        let mut moved = shard.moved.subscribe();
+        let mut was_paused = false;
+        loop {
+            // Mark before polling, so that no change in between is missed.
+            moved.mark_unchanged();
+            let (step, is_paused) = {
+                let replica = shard.replica.read();
+                let is_paused = replica.is_paused_by_merge() && !replica.is_merged();
+                (watch.poll(&replica, clock::now()), is_paused)
+            };
+            let is_merging = is_paused || matches!(step, WatchStep::Merge { .. });
+            if call.previous_wanted && is_merging && !was_paused {
+                // The stream that continues after a merge also has the neighbor's keys.
+                watches.linger(watches.register(&KeyRange::all()));
+            }
+            was_paused = is_paused;
+            let made = match step {
+                WatchStep::Records(groups) => watch.consume(&groups, clock::now()),
+                WatchStep::Stored { after, commit } => {
+                    let read = self.read_stored(shard.id, after).await?;
+                    read.and_then(|groups| watch.consume_stored(&groups, commit, clock::now()))
+                }
+                WatchStep::Mark(mark) => Ok(vec![mark]),
+                WatchStep::Merge { mark, start } => {
+                    let (shard_id, start_key) = (shard.id.get(), start);
+                    let merge = Some(wire::WatchMerge {
+                        shard_id,
+                        start_key,
+                    });
+                    subscriber
+                        .send(wire::WatchResponse {
+                            merge,
+                            ..mark.into()
+                        })
+                        .await?;
+                    continue;
+                }
+                WatchStep::Wait(until) => {
+                    // The replica is polled again in either case.
+                    drop(tokio::time::timeout(clock::until(until), moved.changed()).await);
+                    continue;
+                }
+                WatchStep::Rest(until) => {
+                    tokio::time::sleep(clock::until(until)).await;
+                    continue;
+                }
+                WatchStep::End(end) => Err(end),
+            };
+            let batches = match made {
+                Ok(batches) => batches,
+                Err(end) => return Ok(end),
+            };
+            for batch in batches {
+                check_client_support(call, &batch)?;
+                let batches = match call.previous_wanted {
+                    true => self.with_previous(shard, batch).await,
+                    false => vec![batch],
+                };
+                for batch in batches {
+                    let mut message = batch.into();
+                    body::charge(&self.ctx.responses, &mut message).await?;
+                    subscriber.send(message).await?;
+                }
+            }
+            // Yield, so that filtering a long log does not starve other tasks.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Reads records from the disk. They are this watch's own copy, so it waits for room without
+    /// them.
+    async fn read_stored(
+        &self,
+        shard: ShardId,
+        after: Seq,
+    ) -> Result<Result<Vec<Group>, WatchEnd>, Refusal> {
+        loop {
+            let read = self.ctx.watches.read_from_log(shard, after).await;
+            let bytes = read.iter().flatten().map(Group::weight).sum();
+            if self.ctx.responses.try_charge(bytes).is_ok() {
+                return Ok(read);
+            }
+            drop(read);
+            self.ctx.responses.wait_for_room().await?;
+        }
+    }
+
+    /// Converts the end of a watch of the shard `named` to a refusal with the route that helps the
+    /// client. The watch was at `at` in the log of `shard`.
+    fn end_refusal(
+        &self,
+        named: ShardId,
+        shard: &Shard,
+        at: Option<WatchPosition>,
+        end: &WatchEnd,
+    ) -> Refusal {
+        let topology = &self.ctx.topology;
+        let refusal = end.to_client_error(named, shard.replica.read().commit());
+        let route = match end {
+            WatchEnd::Split { child, .. } => Some((**child).clone()),
+            WatchEnd::Misrouted => {
+                (topology.last_child(shard.id)).or_else(|| topology.chain(named))
+            }
+            // A bare seq may be from before the shard was split off, and so in its parent's log.
+            WatchEnd::Compacted { .. } if at.is_some_and(|at| at.recovered.is_none()) => {
+                let parent = topology.parent(named).filter(|it| self.is_running(*it));
+                parent.and_then(|it| topology.chain(it))
+            }
+            _ if refusal.reason == Reason::NotReady => topology.chain(named),
+            _ => None,
+        };
+        topology.with_chain(route, refusal)
+    }
+
+    /// Adds the previous value to each change, if that value is cached and fits into a message.
+    async fn with_previous(&self, shard: &Shard, batch: WatchBatch) -> Vec<WatchBatch> {
+        let Some(newest) = batch.changes.last().map(|change| change.seq) else {
+            return vec![batch];
+        };
+        // Records are applied shortly after their commit, but a state transfer may skip them, so
+        // the wait is bounded.
+        let began = clock::now();
+        let is_applied = |replica: &Replica| replica.applied() >= newest || replica.is_retired();
+        while !is_applied(&shard.replica.read())
+            && clock::now().since(began) < limits::WATCH_PROGRESS_INTERVAL
+        {
+            tokio::time::sleep(APPLY_POLL).await;
+        }
+        let log_time = shard.replica.read().log_time();
+        let prev_values = &self.ctx.watches.prev_values;
+        add_previous(batch, |change| {
+            let row = prev_values.row(change.seq, &change.key);
+            row.map(|row| row.map(|row| row.into_row(log_time)))
+        })
+    }
+}
+
+/// Refuses a batch with an append unless the client supports those. A client of release 0.1 would
+/// treat the change as a broken connection and retry forever.
+fn check_client_support(call: &WatchCall, batch: &WatchBatch) -> Result<(), Refusal> {
+    let is_append = |change: &&WatchChange| matches!(change.now, KeyChange::Longer { .. });
+    let append = batch.changes.iter().find(is_append);
+    match append.filter(|_| !call.appends_known) {
+        None => Ok(()),
+        Some(WatchChange { seq, .. }) => {
+            let why = format!(
+                "the change at seq {seq} is an append, which this client does not support: \
+                 upgrade it to catena 0.2, or in a custom client handle APPEND and set \
+                 `appends_known`"
+            );
+            Err(Refusal::new(Reason::Invalid, why))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::call::Header;
+    use catena_proto::watch::WatchFrom;
+
+    use super::super::can_fail_over;
+    use super::*;
+
+    #[test]
+    fn client_without_append_support_is_refused_only_at_an_append() {
+        let batch = |now| WatchBatch {
+            position: WatchPosition {
+                shard: ShardId::new(1),
+                seq: Seq::new(9),
+                recovered: None,
+            },
+            changes: vec![WatchChange {
+                seq: Seq::new(8),
+                key: "k".into(),
+                now,
+                previous: None,
+            }],
+        };
+        let (base, suffix) = (Seq::new(3), "more".into());
+        let append = batch(KeyChange::Longer { base, suffix });
+        let put = batch(KeyChange::Put("v".into()));
+        let mut call = WatchCall {
+            header: Header::default(),
+            range: KeyRange::all(),
+            from: WatchFrom::Positions(Vec::new()),
+            previous_wanted: false,
+            appends_known: false,
+        };
+        assert_eq!(check_client_support(&call, &put), Ok(()));
+        let refusal = check_client_support(&call, &append).expect_err("appends are not supported");
+        assert!(!can_fail_over(refusal.reason), "{refusal}");
+        assert!(refusal.message.contains("upgrade"), "{refusal}");
+        call.appends_known = true;
+        assert_eq!(check_client_support(&call, &append), Ok(()));
+    }
+}
