@@ -240,6 +240,8 @@ impl ClientContext {
             // A refusal carries the route of only one half.
             self.refresher.want(&chain.range.start);
         }
+        let elapsed = op.began.elapsed();
+        let split_pause = split_pause.or_else(|| split::merge_pause(&failure, elapsed));
         let seeds = &self.topology.env().seeds;
         let retries = op.retries.get_or_insert_with(|| {
             Box::new(Retries {
@@ -247,7 +249,6 @@ impl ClientContext {
                 refusals: Refusals::default(),
             })
         });
-        let elapsed = op.began.elapsed();
         let members: Vec<_> = target
             .chain
             .into_iter()

@@ -130,5 +130,6 @@ pub mod internal {
     pub use crate::get_each::get_each;
     pub use crate::lock::follower::Follower;
     pub use crate::lock::{is_lock_row, is_waiter_key};
+    pub use crate::routing::range_changes;
     pub use crate::turn::{Claim, Contender, Turn, no_wait};
 }

@@ -2,7 +2,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "runtime: timeout for each page")]
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -40,6 +40,10 @@ pub struct Scan {
     rows: VecDeque<ScanRow>,
     /// The shard of the last row returned; `None` once its snapshot is lost.
     last_shard: Option<ShardStart>,
+    /// The shards that the rows of a snapshot scan have named.
+    labels: BTreeSet<ShardId>,
+    /// The last of them.
+    label: ShardId,
     /// A shard whose snapshot is lost, until the caller has received [`Cause::Interrupted`] for it.
     unreported_loss: Option<ShardId>,
     /// A shard that restarts at its own first key, until its route has supplied that key.
@@ -97,6 +101,8 @@ impl Scan {
             current: None,
             rows: VecDeque::new(),
             last_shard: None,
+            labels: BTreeSet::new(),
+            label: ShardId::ZERO,
             unreported_loss: None,
             unrouted_restart: None,
             is_fresh: true,
@@ -248,10 +254,10 @@ impl Scan {
     /// changes, and the lost stream has shown that there are no further rows before it.
     fn skip_to_restarted_shard(&mut self, shared: &ClientContext) {
         if let Some(shard) = self.unrouted_restart
-            && let Some(chain) = shared.topology.chain_of(shard)
+            && let Some(first) = (shared.topology).with_table(|it| it.first_key(shard).cloned())
             && let Some(remaining) = &mut self.remaining
         {
-            remaining.start = (&remaining.start).max(&chain.range.start).clone();
+            remaining.start = first.max(remaining.start.clone());
             self.unrouted_restart = None;
         }
     }
@@ -329,9 +335,21 @@ impl Scan {
         next_chain(shared, remaining, self.request.reverse)
     }
 
+    /// Returns the shard that the rows of a page of `shard` name. Callers of a snapshot scan
+    /// discard rows by their shard, so one that the scan has left does not return through a merge.
+    fn label(&mut self, shard: ShardId) -> ShardId {
+        if !self.request.one_moment {
+            return shard;
+        }
+        if self.labels.insert(shard) {
+            self.label = shard;
+        }
+        self.label
+    }
+
     /// Buffers the rows of the first page of `range`, and advances the remaining range past them.
     fn take(&mut self, page: ScanPage, range: &KeyRange) {
-        let shard = page.shard;
+        let shard = self.label(page.shard);
         if (self.last_shard.as_ref()).is_none_or(|last| last.shard != shard) {
             self.last_shard = Some(ShardStart {
                 shard,

@@ -12,18 +12,21 @@
 mod shard;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::ids::{Seq, ShardId};
+use catena_proto::internal::seams::Seams;
 use catena_proto::op::Row;
 use catena_proto::watch::{KeyChange, WatchBatch, WatchFrom, WatchPosition};
 use futures::Stream;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use self::shard::Output;
+use self::shard::{Output, Start};
 use crate::context::ClientContext;
 use crate::limits::REFRESH_INTERVAL;
 use crate::node::Task;
@@ -94,7 +97,7 @@ impl WatchRange {
     }
 
     /// Starts after the position of an earlier [`Watch::token`]. The token must cover all keys of
-    /// the range, or [`Client::watch`] fails. It stays valid when shards are split.
+    /// the range, or [`Client::watch`] fails. It stays valid when shards are split or merged.
     ///
     /// # Errors
     /// [`Cause::Invalid`] if the token is malformed or truncated.
@@ -143,8 +146,8 @@ pub struct Watch {
 #[derive(Debug)]
 enum Message {
     Batch(WatchBatch),
-    /// A split has replaced the position in this shard with those in its watched halves.
-    Split(ShardId, Vec<WatchPosition>),
+    /// A split or a merge has replaced the positions in these shards with others.
+    Replace(Vec<ShardId>, Vec<WatchPosition>),
     /// No member is available. The task pauses until the caller polls again.
     Unavailable(Error, oneshot::Sender<()>),
     /// A permanent error.
@@ -192,10 +195,12 @@ impl Watch {
                 };
                 Ok(batch.changes.into_iter().map(event).collect())
             }
-            Some(Message::Split(parent, halves)) => {
-                self.positions.remove(&parent);
-                let halves = halves.into_iter().map(|at| (at.shard, at));
-                self.positions.extend(halves);
+            Some(Message::Replace(ended, next)) => {
+                for shard in &ended {
+                    self.positions.remove(shard);
+                }
+                let next = next.into_iter().map(|at| (at.shard, at));
+                self.positions.extend(next);
                 Ok(Vec::new())
             }
             Some(Message::Unavailable(error, resume)) => {
@@ -251,7 +256,25 @@ impl Watch {
             let why = "the position belongs to another cluster".to_owned();
             return Err(Error::Failed(Cause::OutOfRange(why)));
         }
-        let parts = parts(client.shared(), &wanted).await?;
+        let shared = client.shared();
+        let deadline = shared.begin(Kind::Repeatable).deadline();
+        let mut pause = Duration::ZERO;
+        loop {
+            let parts = parts(shared, &wanted, deadline).await?;
+            if let Some(watch) = Self::start(&client, &wanted, parts).await? {
+                return Ok(watch);
+            }
+            let why = "shards of the range are being merged; try again".to_owned();
+            refresh(shared, &wanted.range, (&mut pause, deadline), why).await?;
+        }
+    }
+
+    /// Starts a stream for each part. Returns `None` if a merge has made the parts outdated.
+    async fn start(
+        client: &Client,
+        wanted: &WatchRange,
+        parts: Vec<WatchPart>,
+    ) -> Result<Option<Self>, Error> {
         let (to, messages) = mpsc::channel(MESSAGES_MAX);
         let (started, mut starts) = mpsc::channel(1);
         let output = Output {
@@ -259,36 +282,43 @@ impl Watch {
             previous: wanted.previous,
             to,
             started: Some(started),
+            seams: Arc::new(Mutex::new(Seams::new(wanted.range.clone()))),
         };
         let runtime = &client.shared().topology.env().runtime;
         let task = Task::spawn(runtime, shard::follow_all(output, parts));
         let mut positions = BTreeMap::new();
         // The channel closes once every shard has reported.
         while let Some(started) = starts.recv().await {
-            let position = started?;
-            positions.insert(position.shard, position);
+            match started {
+                Start::At(position) => positions.insert(position.shard, position),
+                Start::Failed(error) => return Err(error),
+                Start::Outdated => return Ok(None),
+            };
         }
         if messages.is_closed() && messages.is_empty() {
             return Err(runtime_gone());
         }
-        Ok(Self {
+        Ok(Some(Self {
             messages,
             positions,
             paused: Vec::new(),
             fatal: None,
-            cluster,
+            cluster: ClusterTag::from(client.cluster()),
             previous: wanted.previous,
             _task: task,
-        })
+        }))
     }
 }
 
 /// Divides the watch among shards, and loads the routes that this needs.
-async fn parts(shared: &ClientContext, wanted: &WatchRange) -> Result<Vec<WatchPart>, Error> {
+async fn parts(
+    shared: &ClientContext,
+    wanted: &WatchRange,
+    deadline: Instant,
+) -> Result<Vec<WatchPart>, Error> {
     if wanted.range.is_empty() {
         return Err(invalid("the key range is empty".into()));
     }
-    let deadline = shared.begin(Kind::Repeatable).deadline();
     let mut pause = Duration::ZERO;
     loop {
         let assign = |table: &RouteTable| split::assign(table, &wanted.range, &wanted.from);
@@ -299,24 +329,55 @@ async fn parts(shared: &ClientContext, wanted: &WatchRange) -> Result<Vec<WatchP
                 let why = "some chains of the range are not known yet; try again";
                 (wanted.range.clone(), why.to_owned())
             }
-            Err(Unassigned::UnknownShard(shard))
-                if shared.topology.with_table(|table| table.is_dropped(shard)) =>
-            {
-                return Err(shard_dropped(shard));
-            }
             Err(Unassigned::UnknownShard(shard)) => {
+                if learn_starts(shared, wanted, shard).await? {
+                    continue;
+                }
                 let why = format!("no node knows shard {shard}, which the token names; try again");
                 (KeyRange::all(), why)
             }
         };
-        if Instant::now() + 2 * pause >= deadline {
-            return Err(Error::Failed(Cause::NotReady(why)));
-        }
-        tokio::time::sleep(pause).await;
-        // A node may not know of a split yet. Each round asks another one.
-        shared.learn_routes(&range, deadline).await?;
-        pause = REFRESH_INTERVAL;
+        refresh(shared, &range, (&mut pause, deadline), why).await?;
     }
+}
+
+/// Asks a node for the first keys of the token's shards that have no route, such as merged ones.
+/// Returns true if that of `shard` is known then.
+async fn learn_starts(
+    shared: &ClientContext,
+    wanted: &WatchRange,
+    shard: ShardId,
+) -> Result<bool, Error> {
+    let WatchFrom::Positions(after) = &wanted.from else {
+        return Ok(false);
+    };
+    let unknown = shared.topology.with_table(|table| {
+        let shards = after.iter().map(|at| at.shard);
+        Vec::from_iter(shards.filter(|it| table.first_key(*it).is_none()))
+    });
+    let start = wanted.range.start.clone();
+    (shared.refresher.fetch_with_starts(shared, start, &unknown)).await;
+    shared
+        .topology
+        .with_table(|table| match table.is_remembered(shard) {
+            Some(false) => Err(shard_dropped(shard)),
+            _ => Ok(table.first_key(shard).is_some()),
+        })
+}
+
+/// Loads the routes of `range` after `pause`. Fails with `why` if no time is left for that.
+async fn refresh(
+    shared: &ClientContext,
+    range: &KeyRange,
+    (pause, deadline): (&mut Duration, Instant),
+    why: String,
+) -> Result<(), Error> {
+    if Instant::now() + 2 * *pause >= deadline {
+        return Err(Error::Failed(Cause::NotReady(why)));
+    }
+    tokio::time::sleep(std::mem::replace(pause, REFRESH_INTERVAL)).await;
+    // A node may not know of a split or a merge yet. Each round asks another one.
+    shared.learn_routes(range, deadline).await
 }
 
 fn invalid(why: String) -> Error {
@@ -327,7 +388,8 @@ fn runtime_gone() -> Error {
     Error::Failed(Cause::Internal("the client's runtime has shut down".into()))
 }
 
-/// Returns the error for a position in a shard whose keys another shard has taken over.
+/// Returns the error for a position in a shard that has ended, and that the cluster does not
+/// remember.
 fn shard_dropped(shard: ShardId) -> Error {
     Error::Failed(Cause::OutOfRange(format!(
         "shard {shard} no longer exists, and another shard has its keys"

@@ -3,11 +3,12 @@
 //! The table is filled from pages of routes and from `WRONG_CHAIN` errors, which any node may send
 //! and which may be out of date. Only a higher epoch replaces a route (rule C1), and a route is
 //! never dropped because a refresh failed. It is dropped when a newer route of another shard has
-//! all its keys, as after a merge of shards.
+//! its first key, as after a merge of shards.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use catena_proto::config::{ChainConfig, KeyRange, NodeInfo};
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::limits::{NODES_MAX, SHARDS_MAX};
@@ -48,6 +49,9 @@ pub struct RouteTable {
     /// such a route cannot bring it back.
     dropped: BTreeSet<ShardId>,
     dropped_count: usize,
+    /// The first keys that nodes have returned on request; `None` for a shard that the cluster has
+    /// forgotten.
+    starts: BTreeMap<ShardId, Option<Bytes>>,
     nodes: BTreeMap<NodeId, NodeInfo>,
 }
 
@@ -67,18 +71,13 @@ impl RouteTable {
             by_start.retain(|place| {
                 let current = chain(place);
                 around.retain(|other| other.range.contains(&current.range.start));
-                let replaces = |other: &&ChainConfig| {
-                    other.supersedes(current) && covers(&other.range, &current.range)
-                };
-                if around.iter().any(replaces) {
+                if around.iter().any(|other| other.supersedes(current)) {
                     self.dropped_count += usize::from(self.dropped.insert(current.shard));
                 }
                 let is_live = !self.dropped.contains(&current.shard);
                 around.extend(is_live.then_some(current));
                 is_live
             });
-            // The child of a split that restored masters have lost must not hide its parent.
-            by_start.dedup_by(|later, kept| chain(kept).supersedes(chain(later)));
             self.by_start = by_start;
         }
         verdicts
@@ -159,7 +158,27 @@ impl RouteTable {
         route.filter(|_| !self.is_dropped(shard))
     }
 
-    /// Returns true if another shard has taken over all keys of `shard`.
+    /// Returns the first key of a shard, even if its route was dropped or is not known.
+    pub(crate) fn first_key(&self, shard: ShardId) -> Option<&Bytes> {
+        let route = self.by_shard.get(&shard).map(|place| &self.routes[*place]);
+        let own = route.map(|route| &route.chain.range.start);
+        own.or_else(|| self.starts.get(&shard)?.as_ref())
+    }
+
+    /// Returns true if the cluster remembers `shard`, or `None` if no node has reported that.
+    pub(crate) fn is_remembered(&self, shard: ShardId) -> Option<bool> {
+        self.starts.get(&shard).map(Option::is_some)
+    }
+
+    /// Records the first key that a node has returned for `shard`.
+    pub(crate) fn learn_start(&mut self, shard: ShardId, start: Option<Bytes>) {
+        if self.starts.len() >= SHARDS_MAX {
+            self.starts.pop_first();
+        }
+        self.starts.insert(shard, start);
+    }
+
+    /// Returns true if another shard has taken over the keys of `shard`.
     pub(crate) fn is_dropped(&self, shard: ShardId) -> bool {
         self.dropped.contains(&shard)
     }
@@ -209,14 +228,8 @@ impl RouteTable {
     }
 }
 
-/// Returns true if `outer` has all keys of `inner`.
-fn covers(outer: &KeyRange, inner: &KeyRange) -> bool {
-    outer.overlap(inner).as_ref() == Some(inner)
-}
-
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use catena_proto::config::{ChainPhase, Member};
     use catena_proto::ids::{DiskId, Epoch};
     use proptest::prelude::*;
@@ -337,6 +350,19 @@ mod tests {
         assert_eq!(shard_of(&table, "p"), None);
         table.learn([&chain(4, 5, "g", Some("t"))]);
         assert_eq!(shard_of(&table, "p"), Some(4));
+    }
+
+    #[test]
+    fn a_merged_route_is_dropped_even_if_the_client_has_missed_the_merged_config() {
+        let (mut table, right) = (RouteTable::default(), chain(1, 3, "m", None));
+        table.learn([&chain(2, 3, "", Some("m")), &right]);
+        table.learn([&chain(2, 20, "", Some("t"))]);
+        assert!(table.is_dropped(right.shard));
+        assert_eq!(
+            (shard_of(&table, "p"), shard_of(&table, "x")),
+            (Some(2), None)
+        );
+        assert_eq!(table.first_key(right.shard), Some(&right.range.start));
     }
 
     proptest! {

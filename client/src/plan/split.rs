@@ -1,4 +1,5 @@
-//! Decisions across a split: the pace of retries, and the division of a watch among shards.
+//! Decisions across a split or a merge: the pace of retries, and the division of a watch among
+//! shards.
 //!
 //! The log of a shard has the changes of the keys that it gave up until its split record. A watch
 //! position therefore stands for all keys up to the next shard that has a position.
@@ -9,6 +10,7 @@ use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::errors::Reason;
 use catena_proto::ids::ShardId;
+use catena_proto::internal::MERGE_RETRY_AFTER;
 use catena_proto::watch::{WatchFrom, WatchPosition};
 
 use super::retry::AttemptError;
@@ -26,6 +28,14 @@ pub fn pause(failure: &AttemptError, since_split: Option<Duration>) -> Option<Du
         AttemptError::Full(_) | AttemptError::Lost(_) | AttemptError::Silent => false,
     };
     (is_rerouted && since_split? < SPLIT_GRACE).then_some(SPLIT_PAUSE)
+}
+
+/// Returns the backoff for an attempt that a shard has refused while it is being merged, in an
+/// operation that has taken `elapsed` so far. Such a retry is not charged to the budget either.
+pub(crate) fn merge_pause(failure: &AttemptError, elapsed: Duration) -> Option<Duration> {
+    let is_merging =
+        matches!(failure, AttemptError::Refused(it) if it.retry_after == Some(MERGE_RETRY_AFTER));
+    pause(failure, is_merging.then_some(elapsed))
 }
 
 /// The keys of a watch that one shard's log serves.
@@ -76,9 +86,8 @@ pub fn assign(
     };
     let mut starts = Vec::new();
     for at in positions {
-        let route = table.of_shard(at.shard);
-        let route = route.ok_or(Unassigned::UnknownShard(at.shard))?;
-        starts.push((route.chain.range.start.clone(), at));
+        let start = table.first_key(at.shard);
+        starts.push((start.ok_or(Unassigned::UnknownShard(at.shard))?.clone(), at));
     }
     starts.sort();
     if starts.first().is_none_or(|(start, _)| *start > range.start) {
@@ -195,6 +204,12 @@ mod tests {
         assert_eq!(resume(keys("g", ""), &[two]), Err(Unassigned::NoPosition));
         let unknown = Unassigned::UnknownShard(ShardId::new(5));
         assert_eq!(resume(keys("", ""), &[one, at(5, 9)]), Err(unknown));
+
+        // Shard 5 was merged into shard 2 before this client started.
+        table.learn_start(ShardId::new(5), Some("p".into()));
+        let after = WatchFrom::Positions(vec![two, at(5, 8)]);
+        let both = vec![part(two, "n", "p"), part(at(5, 8), "p", "")];
+        assert_eq!(assign(&table, &keys("n", ""), &after), Ok(both));
     }
 
     #[test]
@@ -213,5 +228,17 @@ mod tests {
         assert_eq!(pause(&not_ready, Some(SPLIT_GRACE)), None);
         assert_eq!(pause(&not_ready, None), None);
         assert_eq!(pause(&refused(Reason::Overloaded), recent), None);
+    }
+
+    #[test]
+    fn the_refusals_of_a_merge_get_the_short_pause_for_a_while() {
+        let refused = |after| {
+            let refusal = Refusal::new(Reason::NotReady, "x").retry_after(after);
+            AttemptError::Refused(Box::new(refusal))
+        };
+        let (merging, other) = (refused(MERGE_RETRY_AFTER), refused(10 * MERGE_RETRY_AFTER));
+        assert_eq!(merge_pause(&merging, Duration::ZERO), Some(SPLIT_PAUSE));
+        assert_eq!(merge_pause(&merging, SPLIT_GRACE), None);
+        assert_eq!(merge_pause(&other, Duration::ZERO), None);
     }
 }

@@ -87,7 +87,8 @@ impl ClientContext {
         let mut changed = self.topology.env().changed.subscribe();
         let is_member = |newest: &ChainHandle| newest.member_ids().any(|id| id == node.id());
         let removed = async {
-            while (self.topology.chain_of(chain.shard)).is_none_or(|newest| is_member(&newest)) {
+            let newest = || self.topology.chain_for(&chain.range.start);
+            while newest().is_none_or(|newest| is_member(&newest)) {
                 // The sender outlives this call.
                 drop(changed.changed().await);
             }

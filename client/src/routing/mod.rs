@@ -8,3 +8,10 @@ pub(crate) mod discovery;
 mod late;
 pub(crate) mod refresh;
 pub(crate) mod topology;
+
+/// Returns the number of splits and merges that `client` has noticed, or more. Versions from before
+/// and after a merge are not ordered by time, even if one shard has returned both.
+#[must_use]
+pub fn range_changes(client: &crate::Client) -> u64 {
+    client.shared().topology.range_changes()
+}

@@ -16,6 +16,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use catena_proto::call::{Header, RoutesCall, RoutesPage};
 use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::ShardId;
+use catena_proto::internal::SHARD_STARTS_MAX;
 use catena_proto::wire;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -99,6 +101,17 @@ impl Refresher {
     /// Asks the sources in order until one returns a page of routes, and adds it to the topology. A
     /// slow source delays the next one only briefly.
     pub(crate) async fn fetch(&self, shared: &ClientContext, start: Bytes) -> Option<RoutesPage> {
+        self.fetch_with_starts(shared, start, &[]).await
+    }
+
+    /// Like [`Self::fetch`], and also asks for the first keys of the first of `shards`.
+    pub(crate) async fn fetch_with_starts(
+        &self,
+        shared: &ClientContext,
+        start: Bytes,
+        shards: &[ShardId],
+    ) -> Option<RoutesPage> {
+        let shard_ids = Vec::from_iter(shards.iter().take(SHARD_STARTS_MAX).map(|it| it.get()));
         let mut sources = self.sources(&shared.topology).into_iter();
         let (count, mut refusals) = (sources.len(), Vec::new());
         let mut requests = FuturesUnordered::new();
@@ -109,7 +122,11 @@ impl Refresher {
                     start: start.clone(),
                     chains_max: Some(REFRESH_CHAINS),
                 };
-                let request = timeout(REFRESH_TIMEOUT, fetch_routes(channel, call));
+                let request = wire::RoutesRequest {
+                    shard_ids: shard_ids.clone(),
+                    ..call.into()
+                };
+                let request = timeout(REFRESH_TIMEOUT, request_routes(channel, request));
                 requests.push(async move { (name, request.await) });
             }
             let (name, response) = match timeout(REFRESH_NEXT_AFTER, requests.next()).await {
@@ -118,11 +135,12 @@ impl Refresher {
                 Err(_) => continue,
             };
             match response {
-                Ok(Ok(page)) if page.cluster == shared.topology.env().cluster => {
+                Ok(Ok((page, starts))) if page.cluster == shared.topology.env().cluster => {
+                    shared.topology.learn_starts(starts);
                     shared.topology.learn(&page.chains, &page.nodes);
                     return Some(page);
                 }
-                Ok(Ok(page)) => tracing::warn!(
+                Ok(Ok((page, _))) => tracing::warn!(
                     source = name, theirs = %page.cluster,
                     "ignoring routes from another cluster"
                 ),
@@ -166,11 +184,17 @@ pub(crate) async fn fetch_routes(
     channel: Channel,
     call: RoutesCall,
 ) -> Result<RoutesPage, Refusal> {
-    let response = kv(channel)
-        .routes(wire::RoutesRequest::from(call))
-        .await
-        .map_err(|status| refusal_of(&status))?;
-    Ok(RoutesPage::try_from(response.into_inner())?)
+    Ok(request_routes(channel, call.into()).await?.0)
+}
+
+async fn request_routes(
+    channel: Channel,
+    request: wire::RoutesRequest,
+) -> Result<(RoutesPage, Vec<wire::ShardStart>), Refusal> {
+    let response = kv(channel).routes(request).await;
+    let mut response = response.map_err(|status| refusal_of(&status))?.into_inner();
+    let starts = std::mem::take(&mut response.shard_starts);
+    Ok((RoutesPage::try_from(response)?, starts))
 }
 
 /// Converts a status to a refusal whose message has the label of a security failure.

@@ -11,8 +11,10 @@ use std::time::Duration;
 use catena_proto::call::StaleBound;
 use catena_proto::config::{ChainConfig, KeyRange, NodeInfo};
 use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
+use catena_proto::internal::SHARD_STARTS_MAX;
 use catena_proto::internal::transaction::Transaction;
 use catena_proto::limits::SHARDS_MAX;
+use catena_proto::wire;
 use parking_lot::RwLock;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -198,8 +200,10 @@ struct State {
     /// The newest position seen in each shard that has no route yet. A node may serve a unary call
     /// or a scan from a shard that was split off from the one that the client chose.
     unrouted: BTreeMap<ShardId, Seq>,
-    /// The time at which the client last learned of a split.
+    /// The time at which the client last learned of a split or a merge.
     split_at: Option<Instant>,
+    /// The number of times that a known shard has changed its range.
+    range_changes: u64,
 }
 
 impl Topology {
@@ -229,17 +233,25 @@ impl Topology {
         map.chains.get(place).cloned()
     }
 
-    /// Returns the chain of a shard.
-    pub(crate) fn chain_of(&self, shard: ShardId) -> Option<Arc<ChainHandle>> {
-        self.map.read().handle(shard).cloned()
-    }
-
     /// Returns true if the client has learned a newer route since it got `chain`.
     pub(crate) fn is_outdated(&self, chain: &ChainHandle) -> bool {
         self.map.read().is_outdated(chain)
     }
 
-    /// Returns the time since the client last learned of a split.
+    /// Returns the number of times that a known shard has changed its range.
+    pub(crate) fn range_changes(&self) -> u64 {
+        self.map.read().range_changes
+    }
+
+    /// Records the first keys that a node has returned.
+    pub(crate) fn learn_starts(&self, starts: Vec<wire::ShardStart>) {
+        let table = &mut self.map.write().table;
+        for start in starts.into_iter().take(SHARD_STARTS_MAX) {
+            table.learn_start(ShardId::new(start.shard_id), start.start_key);
+        }
+    }
+
+    /// Returns the time since the client last learned of a split or a merge.
     pub(crate) fn since_split(&self) -> Option<Duration> {
         self.map.read().split_at.map(|at| at.elapsed())
     }
@@ -429,6 +441,7 @@ impl State {
             let is_split = held.is_some_and(|chain| chain.range != range);
             if is_split {
                 self.split_at = Some(Instant::now());
+                self.range_changes += 1;
             }
             let unchanged = held.is_some_and(|chain| chain.epoch == config.epoch)
                 && !is_split

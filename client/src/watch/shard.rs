@@ -1,16 +1,20 @@
 //! The streams of a watch, one for each shard. A stream that meets a split record is replaced by
-//! those of the halves, after all its changes have been passed on.
+//! those of the halves, after all its changes have been passed on. Two streams that meet a merge
+//! record are replaced by one.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use catena_proto::call::Header;
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::ids::{NodeId, Seq};
+use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::internal::seams::{Joined, Seams, Stream};
 use catena_proto::limits::{WATCH_PROGRESS_INTERVAL, WATCH_SILENCE_MAX};
 use catena_proto::watch::{WatchBatch, WatchCall, WatchPosition};
 use catena_proto::wire;
 use futures::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
@@ -25,6 +29,20 @@ use crate::routing::topology::{ChainHandle, Topology};
 use crate::unary::from_status;
 use crate::{Cause, Client, Error};
 
+/// The number of nodes that must not know a shard whose route was dropped, before its position
+/// counts as lost. One of them may have missed the shard's split and its merge.
+const NODES_ASKED: usize = 3;
+
+/// The first report of a stream.
+pub(super) enum Start {
+    /// The stream has this position.
+    At(WatchPosition),
+    /// The stream cannot start.
+    Failed(Error),
+    /// The stream's keys have been merged with those of another stream.
+    Outdated,
+}
+
 /// The options of a watch, and the channels to it.
 #[derive(Clone)]
 pub(super) struct Output {
@@ -32,7 +50,8 @@ pub(super) struct Output {
     pub(super) previous: bool,
     pub(super) to: mpsc::Sender<Message>,
     /// The channel on which a stream reports its start position or error; `None` once it has.
-    pub(super) started: Option<mpsc::Sender<Result<WatchPosition, Error>>>,
+    pub(super) started: Option<mpsc::Sender<Start>>,
+    pub(super) seams: Arc<Mutex<Seams>>,
 }
 
 /// Streams all parts of a watch, until each has ended with an error.
@@ -65,6 +84,16 @@ struct ShardWatcher {
     compacted: Option<Error>,
     /// The bare seq from which a watch of one key began, until it has had a change.
     version: Option<WatchPosition>,
+    /// The event that has ended the last attempt, if that was no failure.
+    turn: Option<Turn>,
+}
+
+/// The reason why other streams must replace a stream that has not failed.
+enum Turn {
+    /// It has reached this merge record.
+    Merge(wire::WatchMerge, WatchPosition),
+    /// See [`Start::Outdated`].
+    Outdated,
 }
 
 /// The result of one attempt to stream.
@@ -77,6 +106,9 @@ struct AttemptEnd {
 
 impl ShardWatcher {
     fn new(output: Output, part: WatchPart, member: Option<NodeId>) -> Self {
+        if let Some(at) = part.at {
+            output.seams.lock().begin(&part.range, at.seq);
+        }
         Self {
             output,
             cursor: Cursor::new(part.shard, part.at),
@@ -84,6 +116,7 @@ impl ShardWatcher {
             member,
             compacted: None,
             version: None,
+            turn: None,
         }
     }
 
@@ -104,10 +137,14 @@ impl ShardWatcher {
         let mut op = shared.begin(Kind::Repeatable);
         loop {
             if let Some(parts) = self.rerouted(shared) {
+                let has_moved = |part: &WatchPart| part.shard != self.cursor.shard();
+                if parts.first().is_some_and(has_moved) && !self.is_first() {
+                    return self.end_outdated().await;
+                }
                 return self.successors(parts, None);
             }
             let shard = self.cursor.shard();
-            if shared.topology.with_table(|table| table.is_dropped(shard)) {
+            if self.is_lost(shared).await {
                 return self.end(shard_dropped(shard)).await;
             }
             let AttemptEnd {
@@ -115,18 +152,26 @@ impl ShardWatcher {
                 progressed,
                 mut failure,
             } = self.stream_from_member(shared, &op, first).await;
+            match self.turn.take() {
+                Some(Turn::Merge(merge, position)) => {
+                    return self.join(&merge, position, at.map(|(_, node)| node)).await;
+                }
+                Some(Turn::Outdated) => return self.end_outdated().await,
+                None => {}
+            }
             if progressed {
                 op = shared.begin(Kind::Repeatable);
             }
-            let key = at.as_ref().map_or(&self.range, |(chain, _)| &chain.range);
-            let key = key.start.clone();
+            let key = self.first_key(shared);
             let target = Target {
                 key: &key,
                 chain: at.as_ref().map(|(chain, _)| &**chain),
                 node: at.as_ref().map(|(_, node)| *node),
             };
             if let (AttemptError::Refused(refusal), Some((chain, node))) = (&failure, &at) {
-                let child = refusal.position.filter(|at| at.shard != chain.shard);
+                let child = refusal
+                    .position
+                    .filter(|at| at.shard != self.cursor.shard());
                 match (refusal.reason, child, self.cursor.position()) {
                     (Reason::Compacted, ..) => {
                         shared.learn(&failure, target);
@@ -138,9 +183,8 @@ impl ShardWatcher {
                     }
                     (Reason::OutOfRange, Some(child), Some(parent)) => {
                         shared.learn(&failure, target);
-                        if let Some(chain) = shared.topology.chain_of(child.shard) {
-                            let middle = &chain.range.start;
-                            let halves = split::hand_over(&self.range, parent, child, middle);
+                        if let Some(middle) = first_key_of(shared, child.shard).await {
+                            let halves = split::hand_over(&self.range, parent, child, &middle);
                             return self.hand_over(parent, halves, *node).await;
                         }
                         // The route did not fit into the error. Refresh it, and get here again.
@@ -176,6 +220,41 @@ impl ShardWatcher {
         }
     }
 
+    /// Returns true if no other stream of the watch has lower keys.
+    fn is_first(&self) -> bool {
+        self.output.seams.lock().is_first(&self.range)
+    }
+
+    /// Returns the key whose chain serves this stream: the first one of its shard, even if that was
+    /// merged. Those members have the logs.
+    fn first_key(&self, shared: &ClientContext) -> Bytes {
+        let first = |table: &RouteTable| table.first_key(self.cursor.shard()).cloned();
+        let first = shared.topology.with_table(first);
+        first.unwrap_or_else(|| self.range.start.clone())
+    }
+
+    /// Returns true if the stream's shard has ended, and no merge that the cluster remembers has
+    /// continued it. Restored masters may have lost its split.
+    async fn is_lost(&self, shared: &ClientContext) -> bool {
+        let shard = self.cursor.shard();
+        let is_known = |table: &RouteTable| match table.of_shard(shard) {
+            Some(_) => Some(true),
+            None => table.is_remembered(shard),
+        };
+        for _ in 0..NODES_ASKED {
+            if let Some(is_known) = shared.topology.with_table(is_known) {
+                return !is_known;
+            }
+            let (start, shards) = (self.first_key(shared), [shard]);
+            let fetching = shared.refresher.fetch_with_starts(shared, start, &shards);
+            if fetching.await.is_none() {
+                return false;
+            }
+        }
+        let is_dropped = |table: &RouteTable| table.is_dropped(shard);
+        shared.topology.with_table(is_dropped) && shared.topology.with_table(is_known) != Some(true)
+    }
+
     /// Returns the parts of a watch that has no position yet, if its keys are in other shards than
     /// the client thought.
     fn rerouted(&self, shared: &ClientContext) -> Option<Vec<WatchPart>> {
@@ -198,9 +277,41 @@ impl ShardWatcher {
         self.report_start(parent).await;
         // One message, so that no token has the position of only one half.
         let positions = halves.iter().filter_map(|half| half.at).collect();
-        let split = Message::Split(parent.shard, positions);
+        let split = Message::Replace(vec![parent.shard], positions);
         match self.output.to.send(split).await {
             Ok(()) => self.successors(halves, Some(member)),
+            Err(_) => Vec::new(),
+        }
+    }
+
+    /// Replaces this stream, which is at a merge record, and its neighbor with one stream. The
+    /// second to arrive does that, so the token changes in one step.
+    async fn join(
+        mut self,
+        merge: &wire::WatchMerge,
+        at: WatchPosition,
+        member: Option<NodeId>,
+    ) -> Vec<Self> {
+        self.report_start(self.cursor.position().unwrap_or(at))
+            .await;
+        let (range, left) = (self.range.clone(), ShardId::new(merge.shard_id));
+        let joined =
+            (self.output.seams.lock()).arrive(Stream { range, at }, left, &merge.start_key);
+        let Some(Joined { stream, ended }) = joined else {
+            return Vec::new();
+        };
+        let part = WatchPart {
+            shard: stream.at.shard,
+            range: stream.range,
+            at: Some(stream.at),
+        };
+        match (self
+            .output
+            .to
+            .send(Message::Replace(ended, vec![stream.at])))
+        .await
+        {
+            Ok(()) => self.successors(vec![part], member),
             Err(_) => Vec::new(),
         }
     }
@@ -220,7 +331,7 @@ impl ShardWatcher {
         // The node names the parent if the position may be from before the shard was split off.
         let parent = refusal.chain.as_ref().map(|parent| parent.shard);
         let (Some(shard), Some(at)) = (
-            parent.filter(|it| *it < chain.shard),
+            parent.filter(|it| *it < self.cursor.shard()),
             self.cursor.position(),
         ) else {
             return Err(error);
@@ -258,8 +369,16 @@ impl ShardWatcher {
     async fn report_start(&mut self, position: WatchPosition) {
         if let Some(started) = self.output.started.take() {
             // The caller may have stopped waiting.
-            drop(started.send(Ok(position)).await);
+            drop(started.send(Start::At(position)).await);
         }
+    }
+
+    /// Makes the watch, which has not started yet, divide its keys again.
+    async fn end_outdated(self) -> Vec<Self> {
+        if let Some(started) = self.output.started {
+            drop(started.send(Start::Outdated).await);
+        }
+        Vec::new()
     }
 
     /// Reports the final error, if the receiver still exists.
@@ -269,7 +388,7 @@ impl ShardWatcher {
             _ => error,
         };
         match self.output.started {
-            Some(started) => drop(started.send(Err(error)).await),
+            Some(started) => drop(started.send(Start::Failed(error)).await),
             None => drop(self.output.to.send(Message::Fatal(error)).await),
         }
         Vec::new()
@@ -288,7 +407,7 @@ impl ShardWatcher {
             progressed,
             failure,
         };
-        let Some(chain) = shared.topology.chain_of(self.cursor.shard()) else {
+        let Some(chain) = shared.topology.chain_for(&self.first_key(shared)) else {
             return ended(None, false, unknown_chain());
         };
         let from = shared.topology.env().options.read_from;
@@ -330,7 +449,7 @@ impl ShardWatcher {
         };
         let mut progressed = false;
         loop {
-            let message = match progress
+            let mut message = match progress
                 .unless_silent(WATCH_SILENCE_MAX, messages.message())
                 .await
             {
@@ -346,6 +465,7 @@ impl ShardWatcher {
                 None => return ended(at, progressed, AttemptError::Silent),
             };
             let before = self.cursor.position();
+            let merge = message.merge.take();
             let taken = WatchBatch::try_from(message).map_err(|why| why.to_string());
             if let Ok(WatchBatch { position, .. }) = &taken
                 && position.shard != self.cursor.shard()
@@ -355,8 +475,16 @@ impl ShardWatcher {
                     let refusal = Refusal::new(Reason::Invalid, NO_POSITION);
                     return ended(at, progressed, AttemptError::Refused(Box::new(refusal)));
                 }
-                // A split has moved all the keys.
+                if !self.is_first() {
+                    self.turn = Some(Turn::Outdated);
+                    return ended(at, progressed, unknown_chain());
+                }
+                // A split or a merge has moved all the keys.
                 self.cursor = Cursor::new(position.shard, None);
+            }
+            if let (Some(merge), Ok(batch)) = (merge, &taken) {
+                self.turn = Some(Turn::Merge(merge, batch.position));
+                return ended(at, progressed, unknown_chain());
             }
             let taken = taken.and_then(|batch| {
                 let position = batch.position;
@@ -367,6 +495,9 @@ impl ShardWatcher {
                 Ok(batch) => batch,
                 Err(why) => return ended(at, progressed, AttemptError::Lost(why.into())),
             };
+            if before.is_none() {
+                (self.output.seams.lock()).begin(&self.range, batch.position.seq);
+            }
             self.version.take_if(|_| !batch.changes.is_empty());
             // A member that only repeats the position and then fails has made no progress.
             let seq = |at: Option<WatchPosition>| at.map(|at| at.seq);
@@ -385,6 +516,18 @@ impl ShardWatcher {
             }
         }
     }
+}
+
+/// Returns the first key of a shard, and asks a node for it if the client does not know it.
+async fn first_key_of(shared: &ClientContext, shard: ShardId) -> Option<Bytes> {
+    let known = || (shared.topology).with_table(|table| table.first_key(shard).cloned());
+    if known().is_none() {
+        (shared
+            .refresher
+            .fetch_with_starts(shared, Bytes::new(), &[shard]))
+        .await;
+    }
+    known()
 }
 
 fn unknown_chain() -> AttemptError {

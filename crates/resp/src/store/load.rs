@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::internal::Turn;
+use catena_client::internal::{Turn, range_changes};
 use catena_client::{Batch, Client, Seq, ShardId, Value};
 use catena_proto::internal::batch_overhead_bytes;
 use catena_proto::limits::VALUE_BYTES_MAX;
@@ -31,6 +31,9 @@ pub(super) struct Loader<'a> {
     charge: Charge,
     /// For the shards of the first rows, a version that each had committed before the first read.
     start: BTreeMap<ShardId, Seq>,
+    /// The client's count of range changes at that time. A merge brings rows that are newer than
+    /// the start, although their versions are lower.
+    range_changes: u64,
 }
 
 impl<'a> Loader<'a> {
@@ -41,6 +44,7 @@ impl<'a> Loader<'a> {
             rows: Rows::default(),
             charge: Charge::new(&executor.resources.budget),
             start: BTreeMap::new(),
+            range_changes: 0,
         }
     }
 
@@ -83,8 +87,10 @@ impl<'a> Loader<'a> {
             let moment = self.rows.next_moment();
             return self.insert(keys.swap_remove(0), value, moment, None);
         }
+        let changes = range_changes(client);
         let shards = self.store.shards_of(keys.iter());
         if self.rows.is_empty() {
+            self.range_changes = changes;
             let committed = shards
                 .values()
                 .map(|at| (at.shard, self.store.committed(*at)));
@@ -102,7 +108,8 @@ impl<'a> Loader<'a> {
             if let Some(Value { shard, version, .. }) = &value {
                 let newest = newest.entry(*shard).or_default();
                 *newest = (*version).max(*newest);
-                was_current = self.start.get(shard).is_some_and(|start| version <= start);
+                was_current = self.start.get(shard).is_some_and(|start| version <= start)
+                    && range_changes(client) == self.range_changes;
             }
             let moment = if was_current {
                 Moment::Start

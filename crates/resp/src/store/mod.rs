@@ -150,6 +150,10 @@ impl Store {
 
     fn note_committed(&self, at: Location, version: Seq) {
         let mut committed = self.0.committed.lock();
+        // Merged shards would stay forever. A missing entry only costs a repeated read.
+        if committed.len() > catena_proto::limits::SHARDS_MAX {
+            committed.clear();
+        }
         let newest = committed.entry(at.shard).or_default();
         *newest = (at.recovered, version).max(*newest);
     }
