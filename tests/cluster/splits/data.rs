@@ -17,7 +17,12 @@ const COUNTERS: usize = 200;
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Increments a counter for the `no`th time, and reads it back without a lease.
-async fn count(client: Client, key: String, no: i64, newest: Arc<AtomicU64>) {
+pub(in crate::cluster) async fn count(
+    client: Client,
+    key: String,
+    no: i64,
+    newest: Arc<AtomicU64>,
+) {
     let counter = client.increment(key.clone(), 1).await.unwrap();
     assert_eq!(counter.value, no, "{key}");
     let before = newest.swap(counter.version.get(), Ordering::SeqCst);
@@ -32,7 +37,7 @@ async fn count(client: Client, key: String, no: i64, newest: Arc<AtomicU64>) {
 }
 
 /// Like [`count`], through plain gRPC without a session or any retry.
-async fn count_plainly(mut kv: Kv, key: String, no: i64) {
+pub(in crate::cluster) async fn count_plainly(mut kv: Kv, key: String, no: i64) {
     assert_eq!(increment(&mut kv, &key, None).await.0, no, "{key}");
     let get = wire::GetRequest {
         key: key.clone().into(),

@@ -6,17 +6,17 @@
 )]
 
 mod cli;
-mod data;
+pub(super) mod data;
 mod exports;
 mod faults;
 mod positions;
 mod recovery;
-mod redis;
-mod released;
+pub(super) mod redis;
+pub(super) mod released;
 mod scaling;
 mod scans;
 mod shard_load;
-mod watches;
+pub(super) mod watches;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -31,10 +31,10 @@ use tonic::transport::Channel;
 
 use crate::harness::Cluster;
 
-type Kv = KvClient<Channel>;
+pub(super) type Kv = KvClient<Channel>;
 
 /// Starts one master and `nodes` nodes with one shard, and waits until it can be split.
-fn start(nodes: u64) -> (Cluster, Runtime) {
+pub(super) fn start(nodes: u64) -> (Cluster, Runtime) {
     let (replicas, nodes) = (nodes.min(3).to_string(), nodes.to_string());
     let cluster = Cluster::start(&["--masters", "1", "--nodes", &nodes, "--replicas", &replicas]);
     cluster.wait_healthy();
@@ -88,7 +88,7 @@ fn move_member(cluster: &Cluster, shard: u64, from: u64, to: u64) {
 }
 
 /// Deletes the snapshots of the masters, from which nodes would get their configs.
-fn empty_store(cluster: &Cluster) {
+pub(super) fn empty_store(cluster: &Cluster) {
     let store = cluster.ready().snapshot_store.strip_prefix("file://");
     std::fs::remove_dir_all(store.unwrap()).unwrap();
     std::fs::create_dir(store.unwrap()).unwrap();
@@ -96,7 +96,7 @@ fn empty_store(cluster: &Cluster) {
 
 /// Splits `shard` at `key`, and waits until both halves serve.
 #[track_caller]
-fn split(cluster: &Cluster, shard: u64, key: &str) {
+pub(super) fn split(cluster: &Cluster, shard: u64, key: &str) {
     split_with(cluster, shard, key, &[]);
 }
 
@@ -108,14 +108,14 @@ fn split_with(cluster: &Cluster, shard: u64, key: &str, flags: &[&str]) {
 }
 
 /// Returns the node that is not a member of shard 1.
-fn spare(cluster: &Cluster) -> u64 {
+pub(super) fn spare(cluster: &Cluster) -> u64 {
     let members = ["head", "middle", "tail"].map(|role| cluster.with_role(1, role));
     let mut nodes = cluster.node_ids().into_iter();
     nodes.find(|node| !members.contains(node)).unwrap()
 }
 
 /// Returns a client that first contacts `node`, and whose writes never end as unknown.
-async fn connect(cluster: &Cluster, node: u64) -> Client {
+pub(super) async fn connect(cluster: &Cluster, node: u64) -> Client {
     let options = Options {
         timeout: WAIT_TIMEOUT,
         ..Options::default()
@@ -124,7 +124,7 @@ async fn connect(cluster: &Cluster, node: u64) -> Client {
     Client::connect(endpoints, options).await.unwrap()
 }
 
-async fn grpc(cluster: &Cluster, node: u64) -> Kv {
+pub(super) async fn grpc(cluster: &Cluster, node: u64) -> Kv {
     let address = format!("http://{}", cluster.node(node).addr);
     let endpoint = Channel::from_shared(address).unwrap();
     KvClient::new(endpoint.connect().await.unwrap())
@@ -135,7 +135,11 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Increments a counter through plain gRPC. Returns its value and its shard.
-async fn increment(kv: &mut Kv, key: &str, session: Option<wire::SessionRef>) -> (i64, u64) {
+pub(super) async fn increment(
+    kv: &mut Kv,
+    key: &str,
+    session: Option<wire::SessionRef>,
+) -> (i64, u64) {
     let request = wire::IncrementRequest {
         key: key.to_owned().into(),
         by: 1,
@@ -146,7 +150,7 @@ async fn increment(kv: &mut Kv, key: &str, session: Option<wire::SessionRef>) ->
     (response.outcome.unwrap().number, response.shard_id)
 }
 
-async fn open_session(kv: &mut Kv, key: &'static str) -> Option<wire::SessionRef> {
+pub(super) async fn open_session(kv: &mut Kv, key: &'static str) -> Option<wire::SessionRef> {
     let request = wire::OpenSessionRequest {
         key: key.into(),
         ..Default::default()
@@ -156,15 +160,18 @@ async fn open_session(kv: &mut Kv, key: &'static str) -> Option<wire::SessionRef
 
 /// Tasks that repeat a step until they are stopped.
 #[derive(Default)]
-struct Workers {
+pub(super) struct Workers {
     stop: Arc<AtomicBool>,
     tasks: Vec<(Arc<AtomicU64>, JoinHandle<()>)>,
 }
 
 impl Workers {
     /// Starts a task that calls `step` with 1, 2, 3 and so on.
-    fn spawn<F>(&mut self, runtime: &Runtime, mut step: impl FnMut(i64) -> F + Send + 'static)
-    where
+    pub(super) fn spawn<F>(
+        &mut self,
+        runtime: &Runtime,
+        mut step: impl FnMut(i64) -> F + Send + 'static,
+    ) where
         F: Future<Output = ()> + Send,
     {
         let done = Arc::new(AtomicU64::new(0));
@@ -179,7 +186,7 @@ impl Workers {
     }
 
     /// Waits until each task has completed a step that began after this call.
-    fn wait_progress(&self) {
+    pub(super) fn wait_progress(&self) {
         let steps = |done: &AtomicU64| done.load(Ordering::SeqCst);
         let before: Vec<u64> = self.tasks.iter().map(|(done, _)| steps(done)).collect();
         wait_until("every worker makes progress", || {
@@ -189,7 +196,7 @@ impl Workers {
     }
 
     /// Stops the tasks, and returns the number of steps of each.
-    fn finish(self, runtime: &Runtime) -> Vec<i64> {
+    pub(super) fn finish(self, runtime: &Runtime) -> Vec<i64> {
         self.stop.store(true, Ordering::SeqCst);
         let steps = self.tasks.into_iter().map(|(done, task)| {
             runtime

@@ -8,14 +8,14 @@ use crate::harness::Cluster;
 
 const KEYS: [&str; 4] = ["a", "h", "p", "z"];
 
-async fn connect(cluster: &Cluster, node: u64) -> MultiplexedConnection {
+pub(in crate::cluster) async fn connect(cluster: &Cluster, node: u64) -> MultiplexedConnection {
     let client = redis::Client::open(format!("redis://{}", cluster.resp_addr(node)));
     let client = client.unwrap();
     client.get_multiplexed_async_connection().await.unwrap()
 }
 
 /// Increments all counters in one pipeline, which shares commits, and reads them back.
-async fn count(mut redis: MultiplexedConnection, no: i64) {
+pub(in crate::cluster) async fn count(mut redis: MultiplexedConnection, no: i64) {
     let mut pipeline = redis::pipe();
     for key in KEYS {
         pipeline.incr(key, 1);

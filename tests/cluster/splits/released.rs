@@ -13,7 +13,7 @@ use super::{split, start};
 use crate::harness::{Cluster, Finished, finish, previous_release, signal};
 
 /// Returns an export file with these keys.
-fn export_of(keys: impl Iterator<Item = String>) -> String {
+pub(in crate::cluster) fn export_of(keys: impl Iterator<Item = String>) -> String {
     let line = |key| format!("{}\n", json!({"key": key, "value": "1", "version": 1}));
     let rows: String = keys.map(line).collect();
     let header = json!({"catena_export": 1, "cluster_id": ""});
@@ -22,25 +22,28 @@ fn export_of(keys: impl Iterator<Item = String>) -> String {
 }
 
 /// A cluster of this release, and the command line of an earlier one.
-struct Older {
-    binary: PathBuf,
-    cluster: Cluster,
+pub(in crate::cluster) struct Older {
+    pub(in crate::cluster) binary: PathBuf,
+    pub(in crate::cluster) cluster: Cluster,
 }
 
 impl Older {
-    fn command(&self, args: &[&str]) -> Command {
+    pub(in crate::cluster) fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.binary);
         command.args(args).args(["--output", "json"]);
         command.args(["--endpoints", &self.cluster.endpoints(), "--timeout", "60s"]);
         command
     }
 
-    fn run(&self, args: &[&str]) -> Finished {
+    pub(in crate::cluster) fn run(&self, args: &[&str]) -> Finished {
         finish(&mut self.command(args), b"")
     }
 
     /// Starts a watch. Returns its process, its first line and the lines that follow.
-    fn watch(&self, args: &[&str]) -> (Child, Value, impl Iterator<Item = Value> + use<>) {
+    pub(in crate::cluster) fn watch(
+        &self,
+        args: &[&str],
+    ) -> (Child, Value, impl Iterator<Item = Value> + use<>) {
         let mut command = self.command(&[&["watch"], args].concat());
         let child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
         let mut child = child.unwrap();

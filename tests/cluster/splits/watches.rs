@@ -11,29 +11,33 @@ use tonic::Streaming;
 
 use super::{Kv, Workers, connect, grpc, spare, split, start, text};
 
-const KEYS: [&str; 5] = ["w/a", "w/h", "w/n", "w/u", "w/x"];
+pub(in crate::cluster) const KEYS: [&str; 5] = ["w/a", "w/h", "w/n", "w/u", "w/x"];
 /// Points at which a watch is resumed from its token, besides those at which its shards change.
 const RESUMES: usize = 4;
 
 /// The last value seen of each counter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Counts(pub(super) BTreeMap<String, i64>);
+pub(in crate::cluster) struct Counts(pub(in crate::cluster) BTreeMap<String, i64>);
 
 impl Counts {
     #[track_caller]
-    pub(super) fn add(&mut self, key: &[u8], value: &[u8]) {
+    pub(in crate::cluster) fn add(&mut self, key: &[u8], value: &[u8]) {
         let count = self.0.entry(text(key)).or_default();
         *count += 1;
         assert_eq!(text(value), count.to_string(), "{}", text(key));
     }
 
-    fn only(&self, key: &str) -> Self {
+    pub(in crate::cluster) fn only(&self, key: &str) -> Self {
         Self([(key.to_owned(), self.0[key])].into())
     }
 }
 
 /// Reads a watch until `seen` equals `end`. Returns the token and the counts after each message.
-async fn follow(mut watch: Watch, mut seen: Counts, end: Counts) -> Vec<(String, Counts)> {
+pub(in crate::cluster) async fn follow(
+    mut watch: Watch,
+    mut seen: Counts,
+    end: Counts,
+) -> Vec<(String, Counts)> {
     let mut points = vec![(watch.token(), seen.clone())];
     while seen != end {
         let events = soon("the watch responds", watch.next()).await.unwrap();
@@ -49,7 +53,10 @@ async fn follow(mut watch: Watch, mut seen: Counts, end: Counts) -> Vec<(String,
     points
 }
 
-fn request(after: Vec<wire::WatchPosition>, after_seq: Option<u64>) -> wire::WatchRequest {
+pub(in crate::cluster) fn request(
+    after: Vec<wire::WatchPosition>,
+    after_seq: Option<u64>,
+) -> wire::WatchRequest {
     wire::WatchRequest {
         start_key: "w/".into(),
         end_key: Some("w0".into()),
@@ -59,13 +66,13 @@ fn request(after: Vec<wire::WatchPosition>, after_seq: Option<u64>) -> wire::Wat
     }
 }
 
-pub(super) async fn watch_plainly(kv: &mut Kv) -> Streaming<wire::WatchResponse> {
+pub(in crate::cluster) async fn watch_plainly(kv: &mut Kv) -> Streaming<wire::WatchResponse> {
     let messages = kv.watch(request(Vec::new(), None)).await;
     messages.unwrap().into_inner()
 }
 
 /// Like [`follow`] for plain gRPC, with the last position of each shard as the token.
-pub(super) async fn follow_plainly(
+pub(in crate::cluster) async fn follow_plainly(
     mut messages: Streaming<wire::WatchResponse>,
     mut seen: Counts,
     end: Counts,
@@ -86,7 +93,10 @@ pub(super) async fn follow_plainly(
 }
 
 /// Returns a few points, and those on both sides of each change in the number of shards.
-fn sample<T>(points: &[(T, Counts)], shards: impl Fn(&T) -> usize) -> Vec<&(T, Counts)> {
+pub(in crate::cluster) fn sample<T>(
+    points: &[(T, Counts)],
+    shards: impl Fn(&T) -> usize,
+) -> Vec<&(T, Counts)> {
     let at_split = points
         .windows(2)
         .filter(|two| shards(&two[0].0) != shards(&two[1].0));
@@ -94,7 +104,11 @@ fn sample<T>(points: &[(T, Counts)], shards: impl Fn(&T) -> usize) -> Vec<&(T, C
     spread.chain(at_split.flatten()).collect()
 }
 
-async fn resume_everywhere(client: &Client, points: &[(String, Counts)], end: &Counts) {
+pub(in crate::cluster) async fn resume_everywhere(
+    client: &Client,
+    points: &[(String, Counts)],
+    end: &Counts,
+) {
     for (token, seen) in sample(points, |token| token.matches('_').count()) {
         let range = WatchRange::prefix("w/").resume(token).unwrap();
         follow(
@@ -188,7 +202,7 @@ fn watches_and_tokens_continue_across_splits() {
 }
 
 /// Returns the previous values of the next two changes.
-async fn previous_values(watch: &mut Watch) -> Vec<Option<Seq>> {
+pub(in crate::cluster) async fn previous_values(watch: &mut Watch) -> Vec<Option<Seq>> {
     let mut versions = Vec::new();
     while versions.len() < 2 {
         for event in soon("the watch responds", watch.next()).await.unwrap() {

@@ -46,7 +46,7 @@ async fn a_recovered_shard_is_refused_until_its_versions_are_raised() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "slow"]
-async fn a_watch_misses_nothing_while_its_shard_is_split_and_moved() {
+async fn a_watch_misses_nothing_while_its_shard_is_moved_split_and_merged() {
     let cluster = Cluster::start(&["--masters", "1", "--nodes", "3", "--replicas", "2"]);
     cluster.wait_healthy();
     let (head, tail) = (cluster.with_role(1, "head"), cluster.with_role(1, "tail"));
@@ -76,6 +76,9 @@ async fn a_watch_misses_nothing_while_its_shard_is_split_and_moved() {
     cluster.run(&["controller", "pause", "placement"]).ended(0);
     change(&["split", "1", "--at", "etcd/default/"]);
     change(&["split", "2", "--at", "etcd/default0"]);
+    // The namespace is on the left of one merge, and on the right of the other.
+    change(&["merge", "2"]);
+    change(&["merge", "1"]);
 
     is_done.store(true, Ordering::Relaxed);
     let written = writing.await.expect("every write succeeds");
