@@ -3,6 +3,7 @@
 
 use catena_proto::ids::{Epoch, LogTime, Seq};
 
+use crate::lineage::Owners;
 use crate::names::{CopyId, CopyName, PartName, Position, Seal, SegmentName};
 use crate::objects::{Idle, ShardCheckpoint};
 use crate::store::Listed;
@@ -125,18 +126,27 @@ impl Catalog {
     }
 
     /// Returns the copies from which the time `to_ms` or the latest state could be restored, newest
-    /// first.
-    pub(crate) fn bases_for(&self, to_ms: Option<u64>) -> impl Iterator<Item = CopyName> {
+    /// first. `owners` are the shards that wrote the objects.
+    pub(crate) fn bases_for(
+        &self,
+        to_ms: Option<u64>,
+        owners: &Owners,
+    ) -> impl Iterator<Item = CopyName> {
         let to_ms = to_ms.unwrap_or(u64::MAX);
-        // A copy that is newer than this segment is too new, whatever its writer's clock showed.
+        // A copy that is newer than one of these is too new, whatever its writer's clock showed.
         let segments = self.segments.iter().map(|it| it.name);
         let oldest = self.copies.first().map(|it| (it.id.recovered, it.id.floor));
-        let mut needed = segments.filter(|it| Some((it.recovered, it.last)) > oldest);
-        let passed = needed.find(|it| it.complete_ms > to_ms);
+        let needed = segments.filter(|it| Some(it.position()) > oldest);
+        let mut passed = Vec::from_iter(needed.filter(|it| it.complete_ms > to_ms));
+        passed.dedup_by_key(|it| (it.recovered, owners.of_segment(*it)));
         let is_early_enough = move |copy: &CopyName| {
-            let is_later =
-                |it: SegmentName| (copy.id.recovered, copy.ceiling) > (it.recovered, it.last);
-            copy.finished_ms <= to_ms && !passed.is_some_and(is_later)
+            // A parent's log goes on while its child is recovered, so that orders nothing.
+            let is_later = |it: &SegmentName| {
+                (copy.id.recovered, copy.ceiling) > it.position()
+                    && (copy.id.recovered == it.recovered
+                        || owners.of_copy(*copy) == owners.of_segment(*it))
+            };
+            copy.finished_ms <= to_ms && !passed.iter().any(is_later)
         };
         self.copies.iter().rev().copied().filter(is_early_enough)
     }
@@ -271,7 +281,11 @@ impl<'a> Retained<'a> {
 
 #[cfg(test)]
 mod tests {
+    use catena_proto::ids::ShardId;
+
     use super::*;
+
+    static OWNERS: Owners = Owners::new(ShardId::new(1));
 
     fn copy(floor: u64, finished_ms: u64) -> CopyName {
         let id = CopyId {
@@ -312,7 +326,10 @@ mod tests {
         assert_eq!(catalog.windows(|_| true), [(5, 90), (125, 150)]);
         let run = catalog.run_from(Epoch::ZERO, Seq::new(5));
         assert_eq!(run.beyond, Some(segment(12, 15).name));
-        assert_eq!(catalog.bases_for(Some(100)).next(), Some(copy(4, 45)));
+        assert_eq!(
+            catalog.bases_for(Some(100), &OWNERS).next(),
+            Some(copy(4, 45))
+        );
         assert_eq!(
             intersect(&catalog.windows(|_| true), &[(80, 130)]),
             [(80, 90), (125, 130)]
@@ -326,7 +343,10 @@ mod tests {
             segments: vec![segment(0, 4), segment(4, 9)],
             checkpoints: Vec::new(),
         };
-        assert_eq!(catalog.bases_for(Some(30)).next(), Some(copy(0, 5)));
+        assert_eq!(
+            catalog.bases_for(Some(30), &OWNERS).next(),
+            Some(copy(0, 5))
+        );
     }
 
     #[test]

@@ -167,7 +167,7 @@ impl Backup {
     ) -> Result<Planned, BackupError> {
         let (catalog, to_ms) = (&history.catalog, request.to_ms);
         let (mut planned, mut newest) = (Planned::default(), None);
-        for copy in catalog.bases_for(to_ms) {
+        for copy in catalog.bases_for(to_ms, &history.owners) {
             let key @ (owner, ..) = (history.owners.of_copy(copy), copy, request.range.is_some());
             let checked = Arc::clone(checks.0.lock().entry(key).or_default());
             let mut checked = checked.lock().await;

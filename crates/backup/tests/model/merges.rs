@@ -66,8 +66,9 @@ impl Rig {
 #[tokio::test]
 #[ignore = "slow"]
 async fn every_listed_time_restores_the_state_of_that_time_under_faults_splits_and_merges() {
-    let seeds = std::env::var("CATENA_TEST_SEEDS").map_or(3, |it| it.parse().expect("a count"));
-    for seed in 1..=seeds {
+    let seeds = std::env::var("CATENA_TEST_SEEDS").map_or(2, |it| it.parse().expect("a count"));
+    // In these two, gaps hide splits, and shards are recovered before they are merged.
+    for seed in (1..=seeds).chain([19, 71]) {
         assert!(check_random_run(seed, true).await > 2);
     }
 }
