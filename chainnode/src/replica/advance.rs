@@ -110,7 +110,7 @@ impl Replica {
         // the only proof: a successor that needs a transfer gets none until these records are
         // applied here, and nothing commits without that successor.
         let copied = self.state.merge_until().min(durable);
-        let reached = reached.max(copied);
+        let reached = self.committable(reached).max(copied);
         self.positions.commit_to(reached);
     }
 

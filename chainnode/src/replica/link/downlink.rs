@@ -538,6 +538,7 @@ impl Replica {
         } else {
             self.log.durable()
         };
+        let own = self.committable(own);
         match (&self.up, self.role()) {
             (_, Some(Role::Head | Role::Solo)) => own,
             (Some(up), _) => own.min(up.watermark()),

@@ -141,6 +141,7 @@ impl Meta {
         }
         if let Some(merge) = &self.merged {
             out.put_u64_le(merge.at.get());
+            out.put_u64_le(merge.epoch.get());
             out.put_u64_le(merge.right.get());
             put_bytes(&mut out, &merge.start);
             out.put_u8(u8::from(merge.is_flushed));
@@ -216,6 +217,7 @@ impl Meta {
         let merged = match format {
             FORMAT_MERGED => Some(PastMerge {
                 at: Seq::new(get_u64(from)?),
+                epoch: Epoch::new(get_u64(from)?),
                 right: ShardId::new(get_u64(from)?),
                 start: get_bytes(from, limits::KEY_BYTES_MAX)?,
                 is_flushed: get_bool(from)?,
@@ -345,6 +347,7 @@ mod tests {
         let merged = Meta {
             merged: Some(PastMerge {
                 at: Seq::new(50),
+                epoch: Epoch::new(9),
                 right: ShardId::new(6),
                 start: "b".into(),
                 is_flushed: true,

@@ -23,7 +23,14 @@ pub(in crate::replica) fn hand_over(
             }
             (shard, MergeInput::LeftIsReady)
         }
-        MergeRequest::Adopt(chain) => (chain.shard, MergeInput::Adopt(chain)),
+        MergeRequest::Adopt(chain) => {
+            // J7: after a crash, the cluster config can be ahead of the replicas and void the seal.
+            let listed = host.listed_chain(&chain.range.start);
+            if listed.is_some_and(|listed| listed.epoch > chain.epoch) {
+                return;
+            }
+            (chain.shard, MergeInput::Adopt(chain))
+        }
         MergeRequest::Offer(left, offer) => (left, MergeInput::Offer(shard, offer)),
         MergeRequest::Take(right, taken) => (right, MergeInput::Take(taken)),
     };
@@ -94,7 +101,8 @@ impl Recovered {
             return false;
         };
         let is_empty = matches!(own.descent(), Descent::AwaitsFork | Descent::Deleted);
-        // The parent of a lost split (P9) looks the same, but is the older shard and has merged none.
+        // The parent of a lost split (P9) looks the same, but is the older shard and has merged
+        // none.
         let has_ended = own.merged.is_some() || own.chain.shard > theirs.chain.shard;
         has_ended
             && !(is_empty || own.is_retired())

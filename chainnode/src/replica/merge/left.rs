@@ -14,7 +14,6 @@ use catena_proto::time::Mono;
 use super::{MergeRequest, Offer, PastMerge, Seal, Taken};
 use crate::replica::expiry::Expiry;
 use crate::replica::log::descent::Descent;
-use crate::replica::split::parent::is_wider;
 use crate::replica::{Apply, Event, Meta, MetaNo, Mutant, Outputs, Recovered, Replica};
 
 /// The largest difference between the two clocks, in milliseconds, that a merge bridges by taking
@@ -110,13 +109,23 @@ impl Replica {
         self.meta.newest().and_then(Meta::unflushed_merge).is_some()
     }
 
+    /// J5: returns how much of the log up to `durable` this member lets its chain commit. A split
+    /// waits until the engine has flushed an earlier merge: the child may be the right replica of
+    /// that merge, which needs its log until then.
+    #[inline]
+    pub(in crate::replica) fn committable(&self, durable: Seq) -> Seq {
+        let record = self.merges.left.record.as_ref();
+        let split = record.and_then(|record| self.splits.first_logged_after(record.group.last));
+        split.map_or(durable, |at| durable.min(at.prev()))
+    }
+
     /// Returns true if `meta`'s config has keys whose rows no replica of this node can bring.
     pub(in crate::replica) fn lacks_rows(&self, meta: &Meta) -> bool {
         meta.lacks_keys() && self.usable_offer(meta).is_none()
     }
 
     /// Returns the offer of the keys that `meta`'s config has beyond the data range. Only a member
-    /// is sure to have the seal that was committed (J3), and not one that a head has lost.
+    /// from before the merge is sure to have the seal that was committed (J3).
     fn usable_offer(&self, meta: &Meta) -> Option<&Offer> {
         let mut offers = self.merges.left.offers.values();
         let offer = offers.find(|it| Some(&it.seal.plan.start) == meta.data_end.as_ref())?;
@@ -124,8 +133,9 @@ impl Replica {
         let logged = self.merges.left.uncommitted();
         let fits = meta.lacks_keys()
             && chain.epoch >= merged.epoch
-            && !is_wider(&chain.range.end, &merged.range.end)
-            && chain.member(self.id.node, self.id.disk).is_some()
+            && chain.range == merged.range
+            && (chain.member(self.id.node, self.id.disk))
+                .is_some_and(|it| merged.members.contains(it))
             && logged.is_none_or(|record| record.merge.seal == offer.seal.position);
         fits.then_some(offer)
     }
@@ -177,7 +187,10 @@ impl Replica {
             return true;
         }
         match (group.split(), group.merge()) {
-            (Some(child), _) => !meta.chain.range.contains(&child.range.start),
+            (Some(child), _) => {
+                !meta.chain.range.contains(&child.range.start)
+                    || self.has_mutant(Mutant::UndoneSplitIgnored)
+            }
             (_, Some(merge)) => {
                 let offer = self.usable_offer(meta);
                 self.merges.left.record.is_none()
@@ -312,6 +325,7 @@ impl Replica {
             return;
         };
         let (at, merge) = (record.group.last, record.merge.clone());
+        let epoch = record.group.origin.epoch;
         let has_offer = left.offer_for(&merge).is_some();
         let stage = match record.stage {
             Stage::Logged if !has_offer || !self.state.is_complete() => return,
@@ -320,6 +334,7 @@ impl Replica {
                     meta.data_end.clone_from(&merge.range.end);
                     meta.merged = Some(PastMerge {
                         at,
+                        epoch,
                         right: merge.seal.shard,
                         start: merge.range.start.clone(),
                         is_flushed: false,

@@ -15,7 +15,7 @@ pub(super) mod right;
 
 use bytes::Bytes;
 use catena_proto::config::ChainConfig;
-use catena_proto::ids::{LogTime, Seq, ShardId};
+use catena_proto::ids::{Epoch, LogTime, Seq, ShardId};
 use catena_proto::internal::merge::{MergePlan, SealPosition};
 use catena_proto::record::Group;
 use catena_proto::time::Mono;
@@ -56,6 +56,8 @@ pub struct Offer {
 pub struct PastMerge {
     /// The position of the merge record.
     pub(crate) at: Seq,
+    /// The epoch in which it was logged. Every shard that is split off later has a higher one.
+    pub(crate) epoch: Epoch,
     /// The shard that was taken over.
     pub(crate) right: ShardId,
     /// That shard's first key, at which the data range ended before.

@@ -123,13 +123,13 @@ pub(crate) trait Host {
     /// their keys now claim them before a wipe.
     fn stop_orphans(&mut self) {
         let held = Configs::of(self);
-        for chain in &held.0 {
+        for chain in &held.chains {
             if let Some(epoch) = held.superseding(self, chain) {
                 self.step_replica(chain.shard, Input::Orphan(epoch));
             }
         }
         for rows in self.query(|_, replica| replica.orphaned_rows()) {
-            for chain in Configs::of(self).0 {
+            for chain in Configs::of(self).chains {
                 if chain.range.overlap(&rows).is_some() {
                     self.step_replica(chain.shard, Input::Covered);
                 }
@@ -141,9 +141,16 @@ pub(crate) trait Host {
     fn start_empty(&mut self, chain: &ChainConfig) {
         // A cluster's first chains, of which there can be thousands, have no parent.
         let may_be_child = chain.phase != ChainPhase::Creating;
+        // The config is about to make orphans of the replicas whose shards it has merged (J3).
+        let has_rows = |shard, replica: &Replica| {
+            let is_merged = replica
+                .newest_config()
+                .is_some_and(|it| chain.supersedes(it));
+            (replica.covers(&chain.range.start) || (is_merged && !replica.is_void()))
+                .then_some(shard)
+        };
         let is_covered = may_be_child
-            && !(covering(self, &chain.range.start).is_empty()
-                && orphans_in(self, &chain.range).is_empty());
+            && !(self.query(has_rows).is_empty() && orphans_in(self, &chain.range).is_empty());
         let found = Recovered {
             is_covered,
             ..Recovered::default()
@@ -222,13 +229,26 @@ pub(crate) trait Host {
     }
 }
 
-/// The configs of a node's replicas, without the known orphans, in the order of their keys.
-struct Configs(Vec<ChainConfig>);
+/// The configs of a node's replicas, without the known orphans.
+struct Configs {
+    /// In the order of their keys.
+    chains: Vec<ChainConfig>,
+    /// The positions of those that have the first key of the next one. There are few or none.
+    overlapping: Vec<usize>,
+}
 
 impl Configs {
     fn new(mut chains: Vec<ChainConfig>) -> Self {
         chains.sort_by(|a, b| (&a.range.start, a.epoch).cmp(&(&b.range.start, b.epoch)));
-        Self(chains)
+        let overlaps = |next: &usize| chains[next - 1].range.contains(&chains[*next].range.start);
+        let overlapping = (1..chains.len())
+            .filter(overlaps)
+            .map(|next| next - 1)
+            .collect();
+        Self {
+            chains,
+            overlapping,
+        }
     }
 
     fn of(host: &(impl Host + ?Sized)) -> Self {
@@ -242,19 +262,13 @@ impl Configs {
 
     /// Returns the epoch of a config that supersedes `chain`: a listed one, or one of these.
     fn superseding(&self, host: &(impl Host + ?Sized), chain: &ChainConfig) -> Option<Epoch> {
-        let listed = host.listed_chain(&chain.range.start);
         let start = &chain.range.start;
-        let before = &self.0[..self.0.partition_point(|held| held.range.start <= *start)];
-        // Only a merge that the masters have yet to learn of ends a listed shard, so its left
-        // neighbor is the only candidate. That spares nearly all the search.
-        let before = match &listed {
-            Some(listed) if listed.shard == chain.shard => {
-                let left = before.partition_point(|held| held.range.start < *start);
-                &before[left.saturating_sub(1)..left]
-            }
-            _ => before,
-        };
-        let mut candidates = listed.iter().chain(before);
+        let listed = host.listed_chain(start);
+        let before = &self.chains[..self
+            .chains
+            .partition_point(|held| held.range.start <= *start)];
+        let overlapping = self.overlapping.iter().map(|at| &self.chains[*at]);
+        let mut candidates = listed.iter().chain(overlapping).chain(before.last());
         candidates
             .find(|other| other.supersedes(chain))
             .map(|other| other.epoch)
@@ -264,10 +278,15 @@ impl Configs {
 /// P3: returns the config of the shard that takes the keys of `parent` from `start` on.
 fn find_child(host: &(impl Host + ?Sized), parent: ShardId, start: &Bytes) -> Option<ChainConfig> {
     let held = Configs::of(host);
-    let parent = held.0.iter().find(|chain| chain.shard == parent)?;
+    let parent = held.chains.iter().find(|chain| chain.shard == parent)?;
     let listed = host.listed_chain(start);
-    let known = held.0.iter().rev().chain(&listed);
-    let mut children = known.filter(|chain| chain.range.start == *start);
+    let known = held.chains.iter().rev().chain(&listed);
+    // J7: an outdated cluster config can still list the shard that the parent has taken over.
+    let merged_in = host
+        .query_one(parent.shard, |it| Some(it.last_merge()?.epoch))
+        .flatten();
+    let mut children =
+        known.filter(|chain| chain.range.start == *start && Some(chain.epoch) > merged_in);
     let child = children.find(|child| held.superseding(host, child).is_none())?;
     // P9: a recovery can choose a node that has missed a thaw, and reach it through a peer. Only
     // the cluster config then shows whether an older child is an orphan.

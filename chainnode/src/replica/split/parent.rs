@@ -140,6 +140,12 @@ impl Splits {
         self.logged.iter().any(|l| l.child.range.start <= *key)
     }
 
+    /// Returns the position of the first uncommitted split record after `seq`.
+    pub(in crate::replica) fn first_logged_after(&self, seq: Seq) -> Option<Seq> {
+        let mut positions = self.logged.iter().map(|logged| logged.group.last);
+        positions.find(|at| *at > seq)
+    }
+
     /// Returns the position of the first uncommitted split record whose key is in `range`.
     pub(in crate::replica) fn first_logged_in(&self, range: &KeyRange) -> Option<Seq> {
         let mut logged = self.logged.iter();
@@ -219,10 +225,8 @@ impl Replica {
     #[inline]
     fn pending_split_key(&self) -> Option<&Bytes> {
         let key = self.chain()?.range.end.as_ref()?;
-        let is_pending = self.is_head()
-            && self.has_unlogged_split()
-            && self.write_refusal().is_none()
-            && !self.has_unflushed_merge();
+        let is_pending =
+            self.is_head() && self.has_unlogged_split() && self.write_refusal().is_none();
         is_pending.then_some(key)
     }
 
