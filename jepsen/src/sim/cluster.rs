@@ -135,6 +135,7 @@ impl Cluster {
             }
             // A recovery ends all watches of its shard.
             (["recover", _, "lossy"], _) => self.clients.watchers.clear(),
+            (["merged", ..], _) => self.learners.retain(|(of, _)| *of != shard),
             (["learn", _], Some(n)) => drop(self.learners.insert((shard, n))),
             (["learn", _, "off"], Some(n)) => drop(self.learners.remove(&(shard, n))),
             (["config", members, ..], _) => {

@@ -72,7 +72,7 @@ impl ScriptedConfigs {
             12 | 13 => Fault::OldConfigs,
             _ => Fault::Changes,
         };
-        if !faults.has(kind) {
+        if !faults.has(kind) || cluster.is_retired(cluster.shard()) {
             return None;
         }
         let world: &World = cluster;
@@ -122,6 +122,7 @@ impl ScriptedConfigs {
         let left = chain.filter(|m| stay.contains(&m.node.get())).copied();
         let left: Vec<Member> = left.collect();
         let safe = safe && !world.starts_with_restored_disk(&left) && world.keeps_a_forker(&left);
+        let safe = safe && world.merge_allows(&left);
         (safe && stay.len() < members.len()).then(|| config_command(world, late, rng, &stay))
     }
 
@@ -129,7 +130,8 @@ impl ScriptedConfigs {
     fn append(&self, world: &Cluster, late: bool, rng: &mut Rng) -> Option<String> {
         let mut members = members(world);
         let waits = complete_members(world).len() < members.len() && !world.appends_while_joining();
-        if members.len() >= self.length_max || waits || world.is_splitting() {
+        let is_busy = world.is_splitting() || world.pending_merge().is_some();
+        if members.len() >= self.length_max || waits || is_busy {
             return None;
         }
         let outside: Vec<u64> = nodes(world)
@@ -192,6 +194,7 @@ pub(super) fn recipients(world: &World, late: bool, rng: &mut Rng) -> String {
 /// complete replica upstream (M3).
 ///
 /// With `spares_splits`, the child of a pending split keeps its members, which may still fork.
+/// Otherwise a member that blocks a merge is removed too (J6).
 pub(super) fn heal(world: &Cluster, spares_splits: bool) -> Vec<String> {
     let all = list(&nodes(world));
     let mut commands = vec![world.for_current_shard(&format!("offer {all}"))];
@@ -203,7 +206,8 @@ pub(super) fn heal(world: &Cluster, spares_splits: bool) -> Vec<String> {
         .members
         .iter()
         .position(|m| world.has_all_committed(m));
-    let stays = |m: &&Member| world.is_disk_of(m);
+    let blocks = |m: &Member| !spares_splits && world.is_merging() && !world.has_all_committed(m);
+    let stays = |m: &&Member| world.is_disk_of(m) && !blocks(m);
     let above = chain.members.iter().skip(first.unwrap_or(0));
     let stay: Vec<u64> = above.filter(stays).map(|m| m.node.get()).collect();
     if first.is_some() && stay.len() < chain.members.len() {

@@ -21,7 +21,7 @@ use crate::check::operation::Outcome as Recorded;
 
 /// The time for a healed chain to get in sync: the lease wait after a restart (`L_max`), then
 /// catch-up.
-const IN_SYNC_WITHIN_MS: u64 = 5_000;
+pub(super) const IN_SYNC_WITHIN_MS: u64 = 5_000;
 /// The time for the masters to restore all chains, including flap damping and state transfers.
 const RESTORED_WITHIN_MS: u64 = 300_000;
 const POLL_MS: u64 = 1_000;
@@ -40,16 +40,16 @@ const SETTLED_WITHIN_MS: u64 = 35_000;
 /// The time for nodes to find restored masters and report their configs.
 const REPORTED_WITHIN_MS: u64 = 10_000;
 
-const LIVENESS: &str = "liveness after healing";
+pub(super) const LIVENESS: &str = "liveness after healing";
 /// The rule that is reported if a chain has no member with data. It is separate from the liveness
 /// rules, so that shrinking does not mistake a script that never had a chain for a shorter
 /// reproduction of a liveness failure.
 const NO_MEMBER_LEFT: &str = "a member with data is left after healing";
 
 /// The error that ends the final checks once a violation has been reported to the oracle.
-struct Violated;
+pub(super) struct Violated;
 
-type Checked = Result<(), Violated>;
+pub(super) type Checked = Result<(), Violated>;
 
 /// The result of checking one shard. The error is the violated rule and the details.
 type ShardCheck = Result<(), (&'static str, String)>;
@@ -74,7 +74,7 @@ fn shards(cluster: &Cluster) -> Vec<ShardId> {
     shards
 }
 
-fn play(cluster: &mut Cluster, line: &str) -> Checked {
+pub(super) fn play(cluster: &mut Cluster, line: &str) -> Checked {
     let played = cluster.execute(line);
     debug_assert!(played.is_ok(), "{played:?}");
     check_oracle(cluster)
@@ -87,7 +87,7 @@ fn check_oracle(cluster: &Cluster) -> Checked {
     }
 }
 
-fn violate(cluster: &mut Cluster, rule: &'static str, what: String) -> Checked {
+pub(super) fn violate(cluster: &mut Cluster, rule: &'static str, what: String) -> Checked {
     cluster.oracle.report_violation(rule, what);
     Err(Violated)
 }
@@ -119,7 +119,8 @@ fn heal(cluster: &mut Cluster) -> Checked {
     if cluster.masters.is_some() {
         return heal_by_masters(cluster);
     }
-    if cluster.has_splits() {
+    super::merges::end_pending(cluster)?;
+    if cluster.has_splits() || cluster.has_merges() {
         heal_by_script(cluster, true)?;
     }
     heal_by_script(cluster, false)
@@ -388,7 +389,7 @@ fn read_all(cluster: &mut Cluster, shard: ShardId) -> Checked {
     Ok(())
 }
 
-/// Checks that every watcher reaches the last committed record at some member, starting over if its
+/// Checks that every watcher gets the last change of its keys at some member, starting over if its
 /// position was trimmed everywhere.
 fn watch_to_the_end(cluster: &mut Cluster, shard: ShardId) -> Checked {
     let members = cluster.at(shard, |world| config_source::members(world));
@@ -399,9 +400,7 @@ fn watch_to_the_end(cluster: &mut Cluster, shard: ShardId) -> Checked {
             let command = cluster.at(shard, |world| world.for_current_shard(&command));
             play(cluster, &command)?;
             play(cluster, "run 100")?;
-            let last = |world: &Cluster| world.oracle.committed().last().map(|(seq, _)| *seq);
-            let last = cluster.at(shard, last);
-            is_there = cluster.clients.watchers.position(shard, watcher) >= last;
+            is_there = cluster.at(shard, |it| it.clients.watchers.is_at_end(it, watcher));
             if is_there {
                 break;
             }
@@ -522,7 +521,7 @@ fn statuses(cluster: &Cluster) -> String {
     text
 }
 
-fn all_statuses(cluster: &mut Cluster) -> String {
+pub(super) fn all_statuses(cluster: &mut Cluster) -> String {
     let shards = cluster.shards().into_iter();
     let texts = shards.map(|s| format!("shard {s}:\n{}", cluster.at(s, statuses)));
     texts.collect()

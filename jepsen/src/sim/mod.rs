@@ -26,7 +26,7 @@
 //! | `mutants`, `schedules` | deliberate bugs, and the directed schedule that exposes each |
 //! | `patterns` | runs with a pattern of failed connections, and their checks |
 //! | `goal` | liveness checks while a fault lasts |
-//! | `final_checks` | healing and the checks at the end of a run |
+//! | `final_checks`, `merges` | healing and the checks at the end of a run; the end of pending merges |
 
 mod clients;
 mod cluster;
@@ -38,6 +38,7 @@ mod goal;
 mod healing;
 mod loader;
 mod masters;
+mod merges;
 mod mutants;
 mod patterns;
 mod random_run;

@@ -16,6 +16,7 @@ use super::faults::disks::DiskFaultTargets;
 use super::faults::intruder::Intruder;
 use super::faults::kinds::{Fault, Faults};
 use super::faults::masters as master_faults;
+use super::faults::merger::Merger;
 use super::faults::slowdowns::Slowdown;
 use super::faults::splitter::Splitter;
 use super::faults::{self, Rates};
@@ -123,6 +124,7 @@ struct Sim {
     intruder: Option<Intruder>,
     loader: Option<Loader>,
     splitter: Option<Splitter>,
+    merger: Option<Merger>,
     transactor: Option<Transactor>,
     slowdowns: Vec<Slowdown>,
     disaster: Option<Disaster>,
@@ -225,6 +227,7 @@ impl Sim {
         if config_source == ConfigSource::Masters {
             rates = rates.with_masters(&mut rng);
         }
+        let splitter = Splitter::draw(seed, &faults);
         Self {
             world,
             trace: Trace::default(),
@@ -234,7 +237,8 @@ impl Sim {
             watchers: Rng::new(!seed),
             intruder: Intruder::draw(seed, &faults),
             loader: Loader::draw(seed, &faults),
-            splitter: Splitter::draw(seed, &faults),
+            merger: Merger::draw(seed, &faults).filter(|_| splitter.is_some()),
+            splitter,
             transactor: Transactor::draw(seed, &faults),
             slowdowns: Slowdown::draw(seed, &faults),
             disaster: Disaster::draw(seed, &faults)
@@ -281,6 +285,7 @@ impl Sim {
                 self.inject_fault(Fault::LoadedRows, vec![request])?;
             }
             self.split()?;
+            self.merge()?;
             self.transact()?;
             self.slow_down()?;
         }
@@ -302,6 +307,22 @@ impl Sim {
             self.change_steps_left = 1 + self.rng.below(CHANGE_STEPS_MAX);
         }
         self.inject_fault(Fault::ShardSplit, vec![split])
+    }
+
+    /// Occasionally takes a step of a merge.
+    fn merge(&mut self) -> Result<(), RuleViolation> {
+        let merger = self.merger.as_mut();
+        let Some((kind, command)) = merger.and_then(|it| it.command(&mut self.world, &self.faults))
+        else {
+            return Ok(());
+        };
+        if let Some(kind) = kind {
+            self.count(kind);
+            if self.config_source == ConfigSource::Alone {
+                self.change_steps_left = 1 + self.rng.below(CHANGE_STEPS_MAX);
+            }
+        }
+        self.play(command)
     }
 
     /// Occasionally sends a transaction, or reads its keys.

@@ -219,6 +219,29 @@ pub const SCHEDULES: &[Schedule] = &[
     schedule!(TurnTrustsLostRows, "turn-trusts-lost-rows", "Q4"),
     schedule!(StallSpreads, "stall-spreads", "liveness"),
     schedule!(ObstaclesForgotten, "obstacles-forgotten", "liveness"),
+    schedule!(TurnBlocksOlder, "turn-blocks-older", "liveness"),
+    schedule!(SealedMemberServes, "sealed-member-serves", "J2"),
+    schedule!(SealIgnoresLocks, "seal-ignores-locks", "T5"),
+    schedule!(MergeBeforeSealCommits, "merge-before-seal-commits", "J3"),
+    schedule!(MergeWithoutSkip, "merge-without-skip", "J4: versions"),
+    schedule!(MergeKeepsSessions, "merge-keeps-sessions", "exactly once"),
+    schedule!(
+        MergeIgnoresClocks,
+        "merge-ignores-clocks",
+        "J4: a merge keeps"
+    ),
+    schedule!(TakeOverBeforeSeal, "take-over-before-seal", "no stale read"),
+    schedule!(
+        RightLogDroppedEarly,
+        "right-log-dropped-early",
+        "a member with data is left"
+    ),
+    schedule!(
+        LearnerReplaysMerge,
+        "learner-replays-merge",
+        "replicas are equal"
+    ),
+    schedule!(VoidSealKept, "void-seal-kept", "liveness"),
     schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",
@@ -334,6 +357,12 @@ pub const SCHEDULES: &[Schedule] = &[
         "stuck-learner-stays",
         "the masters restore"
     ),
+    schedule!(
+        Master(MasterMutant::MergeCanceledEarly),
+        "merge-canceled-early",
+        "J7"
+    ),
+    schedule!(Master(MasterMutant::LeftNotFrozen), "left-not-frozen", "J1"),
     schedule!(
         Control(ControlMutant::OlderIncarnationCounts),
         "older-incarnation-counts",

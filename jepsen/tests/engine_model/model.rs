@@ -89,7 +89,9 @@ impl ShardState {
                 self.transactions.insert(*seq, bytes.clone());
             }
             SessionRowChange::Transaction(seq, None) => drop(self.transactions.remove(seq)),
-            SessionRowChange::Dependency(_) => unreachable!("the workload names no position"),
+            SessionRowChange::Dependency(_) | SessionRowChange::DependencyExpired(_) => {
+                unreachable!("the workload names no position")
+            }
             SessionRowChange::Closed(session) => {
                 self.sessions.remove(session);
                 self.owners.remove(session);

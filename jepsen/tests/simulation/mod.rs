@@ -5,6 +5,8 @@
     reason = "a test reads its scripts and starts threads"
 )]
 
+mod merges;
+
 use std::ops::Range;
 
 use catena_jepsen::sim::{ConfigSource, Fault, Faults, Setup, Summary, Trace, run, simulate};
@@ -79,6 +81,7 @@ fn seeds_without_masters_pass() {
         summary.committed > sample(10_000)
             && summary.epochs > sample(1_000)
             && summary.faults[&Fault::ShardSplit] > sample(100)
+            && summary.faults[&Fault::ShardMerge] > sample(30)
             && summary.faults[&Fault::SlowEngine] > sample(100)
             && [Fault::StaleRecovery, Fault::LostSplit, Fault::LostState]
                 .iter()
@@ -97,6 +100,7 @@ fn seeds_with_masters_pass() {
         summary.committed > sample(5_000)
             && summary.epochs > sample(1_500)
             && summary.faults[&Fault::ThrottledPushes] > sample(100)
+            && summary.faults[&Fault::ShardMerge] > sample(30)
             && summary.faults[&Fault::SlowEngine] > sample(100)
             && [
                 Fault::SilentMember,

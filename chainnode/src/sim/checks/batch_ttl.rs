@@ -129,7 +129,7 @@ impl Oracle {
     /// it.
     pub(in crate::sim) fn on_expirations(&mut self, seq: Seq, record: &Record) {
         for effect in record.effects.iter().filter(|e| e.is_expiration()) {
-            let expired = self.newest_before(seq, effect);
+            let expired = self.newest_before(seq, &effect.key);
             let was_due = expired.as_ref().is_some_and(|row| {
                 !row.value.is_gone()
                     && row.expires == effect.expires
@@ -145,10 +145,11 @@ impl Oracle {
         }
     }
 
-    fn newest_before(&self, seq: Seq, effect: &Effect) -> Option<Effect> {
+    /// Returns the last change of `key` before `seq`.
+    pub(super) fn newest_before(&self, seq: Seq, key: &Bytes) -> Option<Effect> {
         let records = self.committed.range(..seq).rev();
-        let mut effects = records.flat_map(|(_, c)| c.record.effects.iter());
-        effects.find(|e| e.key == effect.key).cloned()
+        let mut effects = records.flat_map(|(_, c)| c.effects());
+        effects.find(|e| e.key == *key).cloned()
     }
 }
 

@@ -17,18 +17,22 @@ impl World {
     /// `known` are the members that had all committed records as far as the masters could know:
     /// their reports were true when sent.
     pub fn decide(&mut self, chain: ChainConfig, known: &BTreeSet<NodeId>) {
-        if let Some(old) = self.chain.take() {
+        if let Some(old) = self.chain.clone() {
             self.check_decision(&old, &chain, known);
         }
+        self.check_epoch_is_unique(&chain);
+        self.record_config(chain);
+    }
+
+    pub(in crate::sim) fn check_epoch_is_unique(&mut self, chain: &ChainConfig) {
         if let Some(existing) = self
             .config_at(chain.epoch)
-            .filter(|existing| **existing != chain)
+            .filter(|existing| *existing != chain)
         {
             let what = format!("{:?} and {:?}", existing.members, chain.members);
             let rule = "C2: an epoch is issued once";
             self.oracle.report_violation(rule, what);
         }
-        self.record_config(chain);
     }
 
     /// Continues from the config that restored masters adopted, ignoring later decisions.
@@ -60,6 +64,11 @@ impl World {
             let what = format!("epoch {} was decided after {}", new.epoch, old.epoch);
             self.oracle
                 .report_violation("C1: epochs never go back", what);
+        }
+        if (self.pending_merge()).is_some_and(|(right, _)| right != new.shard) {
+            let rule = "J1: the left chain of a pending merge does not change";
+            self.oracle
+                .report_violation(rule, format!("{old:?} became {new:?}"));
         }
         if new.recovered == new.epoch {
             // M3: an operator accepted the data loss, so the remaining data counts as in sync.

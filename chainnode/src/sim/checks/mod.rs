@@ -7,6 +7,7 @@ pub(super) mod full_disks;
 pub(super) mod learners;
 pub(super) mod log_time;
 pub(super) mod master_decisions;
+pub(super) mod merges;
 pub(super) mod oracle;
 pub(super) mod outputs;
 pub(super) mod reads;

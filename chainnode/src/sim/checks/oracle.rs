@@ -11,9 +11,10 @@ use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, NodeId, Seq, SessionId};
 use catena_proto::internal::transaction::TransactionRecord;
 use catena_proto::op::{Outcome, RequestId};
-use catena_proto::record::{Group, NewValue, Record};
+use catena_proto::record::{Effect, Group, NewValue, Record};
 use catena_proto::time::Mono;
 
+use super::merges::Sealed;
 use crate::replica::Replica;
 
 /// A violated rule and the evidence.
@@ -41,9 +42,18 @@ pub enum Durable {
 #[derive(Clone, Debug)]
 pub(in crate::sim) struct Committed {
     pub(in crate::sim) record: Record,
+    /// For a merge record: the rows that it takes over, and those whose deadlines it may move.
+    taken: Vec<Effect>,
     /// The first node that applied the record; `epoch` is its epoch at that time.
     by: NodeId,
     epoch: Epoch,
+}
+
+impl Committed {
+    /// Iterates over the changes that the record makes to the shard's state.
+    pub(in crate::sim) fn effects(&self) -> impl Iterator<Item = &Effect> {
+        self.record.effects.iter().chain(&self.taken)
+    }
 }
 
 /// The position that a record closes, and its meaning for a transaction.
@@ -76,6 +86,11 @@ pub struct Oracle {
     pub(in crate::sim) owners: BTreeMap<SessionId, SessionOwner>,
     /// The committed split records, each with the first config of its child.
     pub(in crate::sim) splits: Vec<(Seq, ChainConfig)>,
+    /// The end of the shard's keys after each committed split record and merge record.
+    pub(in crate::sim) ends: BTreeMap<Seq, Option<Bytes>>,
+    /// The positions of the committed merge records.
+    pub(in crate::sim) merged_at: BTreeSet<Seq>,
+    pub(in crate::sim) seals: Vec<Sealed>,
     /// The position up to which the history is that of the shard's parent.
     inherited: Seq,
     /// The keys whose effects the inherited records still have.
@@ -142,6 +157,7 @@ impl Oracle {
             if let Some(child) = group.split() {
                 self.on_split(group.last, child);
             }
+            self.check_unsealed(group.last, group.origin.epoch);
         }
         for (seq, record) in groups.iter().filter_map(|g| g.decode().ok()).flatten() {
             match self.committed.get(&seq) {
@@ -169,8 +185,16 @@ impl Oracle {
             self.on_expirations(seq, &record);
             self.note_values(seq, &record);
             self.new_records.push((seq, payload_at(groups, seq)));
-            let by = node;
-            self.committed.insert(seq, Committed { record, by, epoch });
+            let (by, taken) = (node, Vec::new());
+            self.committed.insert(
+                seq,
+                Committed {
+                    record,
+                    taken,
+                    by,
+                    epoch,
+                },
+            );
         }
     }
 
@@ -189,7 +213,6 @@ impl Oracle {
             restarted_in: epoch,
             ..Self::default()
         });
-        self.splits.clear();
         self.acknowledged.retain(|key, _| !range.contains(key));
     }
 
@@ -212,6 +235,7 @@ impl Oracle {
                 .record
                 .effects
                 .retain(|effect| range.contains(&effect.key));
+            committed.taken.retain(|effect| range.contains(&effect.key));
             *seq <= at
         });
         history
@@ -231,6 +255,25 @@ impl Oracle {
         (self.acknowledged_at, self.inherited) = (history.acknowledged_at, history.inherited);
         (self.restarted_in, self.restarted_at) = (history.restarted_in, history.restarted_at);
         self.inherited_keys = history.inherited_keys;
+        // A merged shard that is listed again starts anew.
+        (self.splits, self.ends, self.merged_at, self.seals) = Default::default();
+    }
+
+    /// Adds the rows that the merge record at `at` takes over, and the requests of `right`.
+    pub(super) fn take_rows(&mut self, at: Seq, rows: Vec<Effect>, right: &Self) {
+        for Effect { key, value, .. } in &rows {
+            let row = match value {
+                NewValue::Restored { value, version } => Some((value.clone(), *version)),
+                _ => None,
+            };
+            self.values.insert((key.clone(), at), row);
+        }
+        if let Some(committed) = self.committed.get_mut(&at) {
+            committed.taken = rows;
+        }
+        for (id, seq) in &right.executed {
+            self.executed.entry(*id).or_insert(*seq);
+        }
     }
 
     /// Returns false if the record at `seq` is inherited, and `key` has stayed in the parent.
@@ -336,17 +379,12 @@ impl Oracle {
     pub fn on_read(&mut self, node: NodeId, key: &Bytes, version: Seq, min_version: Seq) {
         let version = self.position_of(key, version);
         // An absent key has version zero, which is correct if a delete was committed since.
-        let tombstone = |record: &Record| {
-            record
-                .effects
-                .iter()
-                .any(|e| e.key == key && e.value.is_gone())
-        };
+        let tombstone = |c: &Committed| c.effects().any(|e| e.key == key && e.value.is_gone());
         let deleted = version == Seq::ZERO
             && self
                 .committed
                 .range(min_version..)
-                .any(|(_, c)| tombstone(&c.record));
+                .any(|(_, c)| tombstone(c));
         if version < min_version && !deleted {
             let what = format!(
                 "node {node} read {key:?} at version {version}, but {min_version} was acknowledged before"
@@ -412,7 +450,8 @@ impl Oracle {
 
     /// Checks that a learner's log, which ends at `last`, holds only committed records.
     pub fn on_learner(&mut self, node: NodeId, last: Seq) {
-        let committed = self.commit();
+        let sealed = self.seals.iter().map(|seal| seal.seq);
+        let committed = sealed.fold(self.commit(), Ord::max);
         if last > committed {
             let what =
                 format!("learner {node} holds seq {last}, but the commit point is {committed}");

@@ -21,6 +21,8 @@ impl World {
             .and_then(|r| r.chain())
             .map_or(Epoch::ZERO, |c| c.epoch);
         if node.replica.as_ref().is_some_and(Replica::is_orphan) {
+            // It has no config in force, also for a moment after it is listed again.
+            self.oracle.on_new_disk(id);
             return;
         }
         // The epoch copy outside the log also counts as persisted (C1).
@@ -40,17 +42,17 @@ impl World {
         }
         for apply in &out.apply {
             match apply {
-                Apply::Groups { groups, .. } => self.oracle.on_apply(id, epoch, groups),
+                Apply::Groups { groups, .. } => self.on_committed(id, epoch, groups),
                 Apply::Split { record, .. } | Apply::Merge { record, .. } => {
-                    self.oracle
-                        .on_apply(id, epoch, std::slice::from_ref(record));
+                    self.on_committed(id, epoch, std::slice::from_ref(record));
                 }
                 Apply::Wipe | Apply::Page { .. } | Apply::Hurry => {}
             }
         }
         // A transaction's message follows a commit at once, so the oracle must not learn of it later.
-        if self.has_splits() || self.has_transactions() {
+        if self.has_splits() || self.has_merges() || self.has_transactions() {
             self.check_splits(n, epoch, &out.handovers);
+            self.check_merged_configs(n, &out.handovers);
         }
         self.check_new_records();
         self.check_transaction_replies(&out.replies);

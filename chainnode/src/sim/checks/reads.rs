@@ -51,7 +51,7 @@ impl Oracle {
             if explained {
                 break;
             }
-            for effect in &committed.record.effects {
+            for effect in committed.effects() {
                 if !range.contains(&effect.key) {
                     continue;
                 }

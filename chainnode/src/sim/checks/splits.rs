@@ -17,7 +17,13 @@ impl Oracle {
 
     /// Records that the split record at `seq` is committed.
     pub(in crate::sim) fn on_split(&mut self, seq: Seq, child: ChainConfig) {
-        match self.splits.iter().find(|(_, it)| it.shard == child.shard) {
+        self.ends.insert(seq, Some(child.range.start.clone()));
+        // A split can undo a merge, with the same child.
+        let is_same = |(at, known): &&(Seq, ChainConfig)| {
+            let mut merges = self.merged_at.range(seq.min(*at)..seq.max(*at));
+            known.shard == child.shard && merges.next().is_none()
+        };
+        match self.splits.iter().find(is_same) {
             None => self.splits.push((seq, child)),
             Some((known, _)) if *known == seq => {}
             Some((known, _)) => {
@@ -29,8 +35,7 @@ impl Oracle {
 
     /// Checks that a committed record changes no key that has left the shard.
     pub(in crate::sim) fn check_halves(&mut self, seq: Seq, record: &Record) {
-        let earlier = self.splits.iter().filter(|(at, _)| *at < seq);
-        let Some(end) = earlier.map(|(_, child)| &child.range.start).min() else {
+        let Some((_, Some(end))) = self.ends.range(..seq).next_back() else {
             return;
         };
         if let Some(effect) = record.effects.iter().find(|effect| effect.key >= *end) {
@@ -54,7 +59,7 @@ impl World {
         );
         if let Some(commit) = commit.filter(|commit| *commit > known) {
             let groups = records_between(node.disk.expected_log.groups(), known, commit);
-            self.oracle.on_apply(NodeId::new(n), epoch, &groups);
+            self.on_committed(NodeId::new(n), epoch, &groups);
         }
         for handover in handovers {
             if let Handover::Fork(fork) = handover
@@ -78,9 +83,10 @@ impl World {
                 .report_violation("P9: an orphan takes no keys", what);
         }
         for no in 0..self.splits.len() {
-            let shard = self.splits[no].child.shard;
+            let ChainConfig { shard, epoch, .. } = self.splits[no].child;
             let mut committed = self.oracle.splits.iter();
-            if let Some((at, child)) = committed.find(|(_, child)| child.shard == shard)
+            if let Some((at, child)) =
+                committed.find(|(_, it)| it.shard == shard && it.epoch >= epoch)
                 && !std::mem::replace(&mut self.splits[no].is_committed, true)
             {
                 let history = self.oracle.history_of(&child.range, *at);

@@ -2,7 +2,7 @@
 //! master would check them.
 
 use catena_proto::config::{ChainConfig, ChainPhase, Member, accept_chain};
-use catena_proto::ids::{Epoch, NodeId, Seq};
+use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
 
 use super::world::World;
 use crate::replica::Input;
@@ -21,7 +21,7 @@ impl World {
             .chain
             .as_ref()
             .map_or(Epoch::new(1), |c| c.epoch.next());
-        let old = self.chain.take();
+        let old = self.chain.clone();
         let member = |n: &u64| {
             let (node, disk) = (NodeId::new(*n), self.nodes.get(n)?.disk_id);
             // C4: a remaining member keeps its entry, even if its disk was replaced meanwhile.
@@ -38,6 +38,10 @@ impl World {
         let members: Vec<Member> = members.iter().filter_map(member).collect();
         if let Some(old) = &old {
             self.check_reconfiguration(old, &members);
+        } else if self.is_retired(self.shard()) {
+            self.invalid_step = self
+                .invalid_step
+                .or(Some("J8: a retired shard has no chain"));
         }
         let range = self.range();
         let chain = ChainConfig {
@@ -63,20 +67,26 @@ impl World {
     /// to all nodes.
     pub fn recover(&mut self, node: u64) -> Option<()> {
         let disk = self.disk_of(node)?;
-        let old = self.chain.take()?;
+        let all: Vec<u64> = self.nodes.keys().copied().collect();
+        let old = self.chain.clone()?;
         let epoch = old.epoch.next();
+        let member = Member {
+            node: NodeId::new(node),
+            disk,
+            joined_epoch: epoch,
+        };
+        if self.pending_merge().is_some() {
+            self.void_merge(Some(member))?;
+            self.offer(&all);
+            return Some(());
+        }
         let chain = ChainConfig {
             epoch,
             recovered: epoch,
-            members: vec![Member {
-                node: NodeId::new(node),
-                disk,
-                joined_epoch: epoch,
-            }],
+            members: vec![member],
             ..old
         };
         self.record_config(chain);
-        let all: Vec<u64> = self.nodes.keys().copied().collect();
         self.offer(&all);
         Some(())
     }
@@ -98,6 +108,8 @@ impl World {
                 Some("M2: a removal leaves a member that is in sync")
             } else if removes && !self.keeps_a_forker(members) {
                 Some("P1: a removal leaves a member that can fork")
+            } else if !self.merge_allows(members) {
+                Some("J1: only the right chain changes during a merge, and it does not grow")
             } else if members.len() > kept && self.is_splitting() {
                 Some("P1: no member is appended during a split")
             } else if self.starts_with_restored_disk(members) {
@@ -111,23 +123,24 @@ impl World {
     }
 
     /// Returns true if the member's disk holds all committed records: it is synced for the
-    /// membership period in its entry (S1).
+    /// membership period in its entry (S1), and during a merge for that of the other shard too.
     #[must_use]
     pub fn has_all_committed(&self, member: &Member) -> bool {
-        self.nodes.get(&member.node.get()).is_some_and(|node| {
-            let synced = node.disk.synced_for();
-            // A process that found corruption knows it before its metadata is durable.
-            let reports_unsynced = node
-                .replica
-                .as_ref()
-                .is_some_and(|r| !r.is_synced_for(member.disk, member.joined_epoch));
-            node.disk_id == member.disk
-                && !node.disk.may_be_corrupt
-                && !node.disk.is_restored
-                && synced == Some((member.disk, member.joined_epoch))
-                && !node
-                    .disk
-                    .has_pending_unsync((member.disk, member.joined_epoch))
+        (self.has_both_sides(member)).unwrap_or_else(|| self.is_synced_in(self.shard(), member))
+    }
+
+    /// S1: returns true if a member of `shard` is synced, and its disk is intact.
+    pub(super) fn is_synced_in(&self, shard: ShardId, member: &Member) -> bool {
+        let (n, period) = (member.node.get(), (member.disk, member.joined_epoch));
+        // A process that found corruption knows it before its metadata is durable.
+        let reports_unsynced = (self.replica_in(shard, n))
+            .is_some_and(|r| !r.is_synced_for(member.disk, member.joined_epoch));
+        self.disk_in(shard, n).is_some_and(|disk| {
+            self.is_disk_of(member)
+                && !disk.may_be_corrupt
+                && !disk.is_restored
+                && disk.synced_for() == Some(period)
+                && !disk.has_pending_unsync(period)
                 && !reports_unsynced
         })
     }
@@ -171,10 +184,18 @@ impl World {
         self.invalid_step
     }
 
-    /// Returns the config of an epoch, if one was created.
+    /// Returns the config of an epoch, if one was created or a node has derived one (J3).
     #[must_use]
     pub fn config_at(&self, epoch: Epoch) -> Option<&ChainConfig> {
-        self.configs.iter().find(|c| c.epoch == epoch)
+        let derived = self.derived.iter().filter(|it| it.shard == self.shard());
+        (self.configs.iter().chain(derived)).find(|c| c.epoch == epoch)
+    }
+
+    /// Returns the epochs of all configs that were created.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn epochs(&self) -> Vec<Epoch> {
+        self.configs.iter().map(|chain| chain.epoch).collect()
     }
 
     /// Offers the newest config to some nodes.
@@ -189,10 +210,10 @@ impl World {
 
     /// Makes a node follow the selected shard as a learner.
     pub fn learn(&mut self, n: u64) {
-        self.offer_splits(n);
+        self.offer_ranges(n);
         self.step(n, Input::Learn(true));
         // The new replica of a shard that was split off needs a config before any message.
-        self.offer_splits(n);
+        self.offer_ranges(n);
     }
 
     /// Offers a config of any epoch, as an outdated or faulty source would.
@@ -201,9 +222,9 @@ impl World {
             accept_chain(None, &chain).is_ok(),
             "scripts offer only well-formed configs"
         );
-        self.offer_splits(n);
+        self.list_ranges(n);
         self.step(n, Input::Config(chain));
         // The config may have started a replica that a later split has narrowed.
-        self.offer_splits(n);
+        self.offer_ranges(n);
     }
 }

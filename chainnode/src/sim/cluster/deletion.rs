@@ -37,13 +37,21 @@ impl World {
         };
         let (n, epoch) = (n.parse().ok()?, Epoch::new(epoch.parse().ok()?));
         let forbidden = match self.config_at(epoch) {
+            Some(_) if self.is_merging() => Some("a merge is pending".to_owned()),
+            Some(_) if self.is_retired(self.shard()) => None,
             Some(_) if self.is_splitting() => Some("a split is pending".to_owned()),
             Some(chain) => self.oracle.forbids_deletion(NodeId::new(n), chain),
             None => Some(format!("there is no epoch {epoch}")),
         };
         match forbidden {
             Some(why) => self.log(&format!("  M5 forbids it: {why}")),
-            None => self.step(n, Input::Delete { epoch }),
+            None => {
+                // The permission for an orphan follows the cluster config that makes it one.
+                if self.is_retired(self.shard()) {
+                    self.offer_ranges(n);
+                }
+                self.step(n, Input::Delete { epoch });
+            }
         }
         Some(())
     }

@@ -25,7 +25,7 @@ impl Host for NodeHost<'_> {
     }
 
     fn query_one<T>(&self, shard: ShardId, query: impl FnOnce(&Replica) -> T) -> Option<T> {
-        self.0.replicas(self.1).remove(&shard).map(query)
+        self.0.replica_in(shard, self.1).map(query)
     }
 
     fn start_replica(&mut self, shard: ShardId, found: (Recovered, Startup)) -> Vec<Handover> {
@@ -62,10 +62,12 @@ impl Host for NodeHost<'_> {
 
     fn listed_chain(&self, key: &[u8]) -> Option<ChainConfig> {
         // A node that gets a cluster config starts every chain that names it. Only after a recovery
-        // does it need a chain that does not.
+        // or a merge does it need a chain that does not.
         let world = &self.0;
-        let chain = world.chain_of(world.shard_of(key));
-        chain.filter(|_| world.has_lost_writes).cloned()
+        match world.has_lost_writes {
+            true => world.chain_of(world.shard_of(key)).cloned(),
+            false => world.listings.get(&self.1)?.chain_at(key).cloned(),
+        }
     }
 
     fn level(&self) -> Level {

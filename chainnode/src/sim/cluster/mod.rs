@@ -3,6 +3,8 @@
 pub(super) mod configs;
 pub(super) mod deletion;
 pub(super) mod host;
+pub(super) mod listings;
+pub(super) mod merges;
 pub(super) mod owners;
 pub(super) mod processes;
 pub(super) mod reads;

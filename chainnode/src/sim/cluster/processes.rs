@@ -1,6 +1,6 @@
 //! Process and disk events in the simulation: starts, kills, power cuts, syncs and disk faults.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use catena_proto::ids::{DiskId, NodeId, Seq, ShardId};
 use catena_wal::Fault;
@@ -8,7 +8,7 @@ use catena_wal::Fault;
 use super::host::NodeHost;
 use super::world::World;
 use crate::node_log::LogContents;
-use crate::replica::{Host, Input, Recovered, StateProgress};
+use crate::replica::{Host, Input, Meta, Recovered, StateProgress};
 use crate::sim::disk::log_device::{Corruption, LogDevice, SyncResult};
 use crate::sim::disk::replica::Disk;
 
@@ -28,6 +28,7 @@ impl World {
                 recovered.extend(read.map(|read| (world.shard(), read)));
             });
             NodeHost(self, n).start_recovered(recovered);
+            self.pass_listing(n);
         }
     }
 
@@ -41,7 +42,13 @@ impl World {
         let shard = self.shard();
         let node = self.node(n);
         let log = node.device.log()?;
-        let full_log = log.recovered(found, shard, None, StateProgress::default(), Vec::new());
+        let mut full_log = log.recovered(found, shard, None, StateProgress::default(), Vec::new());
+        // A start reads only the seal of a retired replica.
+        if full_log.meta.as_ref().is_some_and(Meta::is_retired) {
+            full_log.groups = log
+                .read(shard, full_log.log_start, usize::MAX)
+                .unwrap_or_default();
+        }
         let checked = node.disk.started(full_log);
         let state = &node.disk.state;
         let sessions = state.sessions.values().cloned().collect();
@@ -58,7 +65,9 @@ impl World {
             self.oracle
                 .report_violation("L5: a restart recovers all synced writes", what);
         }
-        let is_original = !self.is_split_off(shard) && !self.lost_shards.contains(&shard);
+        let is_original = !self.is_split_off(shard)
+            && !self.lost_shards.contains(&shard)
+            && !self.is_retired(shard);
         (is_held || is_original).then_some(recovered)
     }
 
@@ -91,6 +100,7 @@ impl World {
             world.node(n).disk = Disk::default();
             world.oracle.on_new_disk(NodeId::new(n));
         });
+        self.listings.remove(&n);
         let node = self.node(n);
         node.device = LogDevice::default();
         node.disk_id = DiskId::new(node.disk_id.get() + 1);
@@ -226,12 +236,16 @@ impl World {
             return inputs;
         }
         let mut floors = BTreeMap::new();
+        let mut obsolete = self.replicas(n);
+        // Other tests expect every node to keep a replica of each original shard.
+        obsolete.retain(|shard, replica| self.is_retired(*shard) && replica.is_obsolete());
+        let obsolete: BTreeSet<ShardId> = obsolete.into_keys().collect();
         self.each(|world| {
             let shard = world.shard();
             let replica = world.node(n).replica.as_ref();
             floors.extend(replica.map(|r| (shard, r.log_floor())));
         });
-        match self.node(n).device.trim(now, &floors) {
+        match self.node(n).device.trim(now, &floors, &obsolete) {
             Ok(trimmed) => {
                 for (shard, input) in &trimmed {
                     if let Input::LogTrimmed { start } = input {
@@ -239,6 +253,9 @@ impl World {
                     }
                 }
                 inputs.extend(trimmed);
+                for shard in obsolete {
+                    self.within(shard, |world| world.forget_if_trimmed(n));
+                }
                 inputs
             }
             Err(why) => {
@@ -246,6 +263,18 @@ impl World {
                 self.end_process(n);
                 Vec::new()
             }
+        }
+    }
+
+    /// J8: drops a node's replica of a retired shard once the log has none of its entries.
+    fn forget_if_trimmed(&mut self, n: u64) {
+        let shard = self.shard();
+        let node = self.node(n);
+        node.disk.is_obsolete = true;
+        if node.device.forget(shard) {
+            (node.replica, node.disk.expected_log) = Default::default();
+            node.timers.clear();
+            self.log(&format!("  s{shard}: {n} forgets its replica"));
         }
     }
 

@@ -27,7 +27,8 @@ impl World {
             let rule = "M3: a recovery with loss chooses a running node";
             self.invalid_step = self.invalid_step.or(Some(rule));
         }
-        let (epoch, range) = (self.chain.as_ref()?.epoch.next(), self.range());
+        let (next, range) = (self.chain.as_ref()?.epoch.next(), self.range());
+        let epoch = (self.pending_merge()).map_or(next, |(_, plan)| plan.epoch_after());
         let rows = self.rows_held(n, &range);
         self.oracle.restart(epoch, &range, rows);
         self.has_lost_writes = true;
@@ -37,7 +38,8 @@ impl World {
 
     /// Returns the rows of `range` that node `n` has in its engine and its durable logs.
     fn rows_held(&mut self, n: u64, range: &KeyRange) -> BTreeMap<Bytes, (Bytes, Seq)> {
-        let replicas = self.replicas(n);
+        let mut replicas = self.replicas(n);
+        replicas.retain(|_, replica| !replica.is_retired());
         let has_rows = replicas.values().any(|replica| {
             let keys = replica.data_range().and_then(|keys| keys.overlap(range));
             keys.as_ref() == Some(range)

@@ -186,9 +186,25 @@ impl World {
         here.into_iter().chain(inactive)
     }
 
-    /// Returns a node's disk contents for a shard that is not selected.
+    /// Returns a node's disk contents for a shard. Only those of the selected one have the rows.
     pub(in crate::sim) fn disk_in(&self, shard: ShardId, n: u64) -> Option<&Disk> {
-        Some(&self.inactive.get(&shard)?.nodes.get(&n)?.disk)
+        match shard == self.shard() {
+            true => Some(&self.nodes.get(&n)?.disk),
+            false => Some(&self.inactive.get(&shard)?.nodes.get(&n)?.disk),
+        }
+    }
+
+    /// Returns a node's replica of a shard.
+    pub(in crate::sim) fn replica_in(&self, shard: ShardId, n: u64) -> Option<&Replica> {
+        match shard == self.shard() {
+            true => self.nodes.get(&n)?.replica.as_ref(),
+            false => self.inactive.get(&shard)?.nodes.get(&n)?.replica.as_ref(),
+        }
+    }
+
+    /// Returns all configs that were created for a shard, in order.
+    pub(in crate::sim) fn configs_of(&self, shard: ShardId) -> &[ChainConfig] {
+        (self.inactive.get(&shard)).map_or(&self.configs, |inactive| &inactive.configs)
     }
 
     /// Returns the number of a node's writes that wait for a sync.
@@ -235,6 +251,7 @@ impl World {
     /// Copies the other shards' violations and invalid steps to the selected shard, so that one
     /// check covers all.
     pub fn collect_violations(&mut self) {
+        self.update_merges();
         self.update_splits();
         let violations: Vec<_> = self
             .inactive

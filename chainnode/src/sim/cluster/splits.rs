@@ -5,7 +5,6 @@ use catena_proto::config::{ChainConfig, ChainPhase, KeyRange, Member};
 use catena_proto::ids::{NodeId, ShardId};
 
 use super::world::World;
-use crate::replica::Input;
 
 /// A split that a script or the masters have decided.
 #[derive(Clone, Debug)]
@@ -93,6 +92,7 @@ impl World {
             };
             chain.phase == ChainPhase::Serving
                 && !self.is_splitting()
+                && !self.is_merging()
                 && chain.members.iter().all(is_ready)
         })
     }
@@ -122,7 +122,7 @@ impl World {
             self.within(chain.shard, |world| world.record_config(chain.clone()));
         }
         self.record_split(parent, child);
-        to.iter().for_each(|n| self.offer_splits(*n));
+        to.iter().for_each(|n| self.offer_ranges(*n));
         Some(())
     }
 
@@ -143,7 +143,9 @@ impl World {
 
     /// Forgets the splits whose children restored masters do not know. No member may have begun one.
     pub fn forget_splits(&mut self, is_known: impl Fn(ShardId) -> bool) {
-        let lost = self.splits.extract_if(.., |it| !is_known(it.child.shard));
+        let retired = Vec::from_iter(self.shards().into_iter().filter(|it| self.is_retired(*it)));
+        let is_lost = |shard| !is_known(shard) && !retired.contains(&shard);
+        let lost = self.splits.extract_if(.., |it| is_lost(it.child.shard));
         for split in lost.collect::<Vec<_>>() {
             let shard = split.child.shard;
             self.within(shard, |world| {
@@ -162,21 +164,22 @@ impl World {
         }
     }
 
-    /// Offers a node the configs of all splits. A cluster config has every earlier split, so a
-    /// scripted config must not reach a node without them.
-    pub(in crate::sim) fn offer_splits(&mut self, n: u64) {
-        let splits = self.splits.iter();
-        let chains: Vec<_> = splits
-            .flat_map(|it| [it.parent.clone(), it.child.clone()])
-            .collect();
-        for chain in chains {
-            let held = self.replicas(n).remove(&chain.shard);
-            if held
-                .and_then(|it| it.newest_config())
-                .is_none_or(|it| it.epoch < chain.epoch)
-            {
-                self.step_in(chain.shard, n, Input::Config(chain));
-            }
+    /// Records the split that undoes a merge, in place of the one that first created the child.
+    pub(super) fn record_repeated_split(&mut self, parent: ChainConfig, child: ChainConfig) {
+        let (shard, epoch) = (child.shard, child.epoch);
+        self.splits.retain(|split| split.child.shard != shard);
+        self.record_split(parent, child);
+        // After a recovery with loss, the child's history does not continue the parent's.
+        let is_restarted = self.within(shard, |world| world.oracle.restarted_in >= epoch);
+        if let Some(split) = self.splits.last_mut() {
+            split.is_committed = is_restarted;
+        }
+    }
+
+    /// Ends the splits of a shard that a merge has retired.
+    pub(super) fn end_splits_of(&mut self, shard: ShardId) {
+        for split in &mut self.splits {
+            split.is_pending &= ![split.parent.shard, split.child.shard].contains(&shard);
         }
     }
 
@@ -216,7 +219,7 @@ impl World {
     /// Returns the shard to which node `n` sends a request for `key`. Until it learns of a split,
     /// that is the parent.
     pub(in crate::sim) fn shard_at(&self, n: u64, key: &[u8]) -> ShardId {
-        if self.splits.is_empty() {
+        if !self.has_splits() && !self.has_merges() {
             return self.shard_of(key);
         }
         let chains = self.replicas(n).into_values().filter_map(|it| it.chain());

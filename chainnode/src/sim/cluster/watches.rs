@@ -12,7 +12,7 @@ impl World {
     ///
     /// # Errors
     /// The reason why the watch cannot continue there. Batches produced before that are lost, as on
-    /// a broken connection, except at a split, which the next poll reports.
+    /// a broken connection, except at a split or a seal, which the next poll reports.
     pub fn poll_watch(&mut self, n: u64, watch: &mut Watch) -> Result<Vec<WatchBatch>, WatchEnd> {
         let (now, shard) = (self.clock(n), self.shard());
         let node = self.node(n);
@@ -27,9 +27,11 @@ impl World {
                     let groups = node.device.read_back(shard, after)?;
                     batches.extend(watch.consume_stored(&groups, commit, now)?);
                 }
-                WatchStep::Mark(mark) => batches.push(mark),
+                WatchStep::Mark(mark) | WatchStep::Merge { mark, .. } => batches.push(mark),
                 WatchStep::Wait(_) | WatchStep::Rest(_) => return Ok(batches),
-                WatchStep::End(WatchEnd::Split { .. }) if !batches.is_empty() => {
+                WatchStep::End(WatchEnd::Split { .. } | WatchEnd::Sealed { .. })
+                    if !batches.is_empty() =>
+                {
                     return Ok(batches);
                 }
                 WatchStep::End(end) => return Err(end),

@@ -10,6 +10,8 @@ use catena_proto::op::{Command, Outcome};
 use catena_proto::time::Mono;
 
 use super::host::NodeHost;
+use super::listings::Listing;
+use super::merges::Merge;
 use super::owners::Claim;
 use super::reads::{Admitted, ReadResponse, WaitingRead};
 use super::shards::InactiveShard;
@@ -17,8 +19,8 @@ use super::splits::Split;
 use super::transactions::Exchange;
 use crate::control::restore_fence::RestoreFence;
 use crate::replica::{
-    Apply, Event, Host, Input, Mutant, Outputs, Refusal, Replica, ReplicaSettings, SessionLimits,
-    Timer,
+    Apply, Event, Host, Input, MergeInput, Mutant, Outputs, Refusal, Replica, ReplicaSettings,
+    SessionLimits, Timer,
 };
 use crate::sim::checks::learners::LearnerHistory;
 use crate::sim::checks::log_time::HeadHistory;
@@ -117,6 +119,12 @@ pub struct World {
     pub(in crate::sim) inactive: BTreeMap<ShardId, InactiveShard>,
     /// The splits that were decided, in order.
     pub(in crate::sim) splits: Vec<Split>,
+    /// The merges that were planned, in order.
+    pub(in crate::sim) merges: Vec<Merge>,
+    /// The merged configs that nodes have derived, of all shards.
+    pub(in crate::sim) derived: Vec<ChainConfig>,
+    /// Each node's cluster config, once a merge was planned.
+    pub(in crate::sim) listings: BTreeMap<u64, Listing>,
     /// The children of splits that restored masters have forgotten.
     pub(in crate::sim) lost_shards: BTreeSet<ShardId>,
     /// True once a recovery may have discarded acknowledged writes.
@@ -196,6 +204,9 @@ impl World {
         let ignores_configs = self.ignores_configs.contains(&n);
         match input {
             Input::Config(_) => ignores_configs,
+            Input::Merge(input) if input.needs_unfenced_node() => {
+                ignores_configs || self.is_fenced(n)
+            }
             Input::Message { from, message } if matches!(message.body, Body::Refuse(_)) => {
                 let replica = self.nodes.get(&n).and_then(|node| node.replica.as_ref());
                 let held = replica.and_then(|replica| replica.newest_config());
@@ -212,6 +223,11 @@ impl World {
     pub fn step(&mut self, n: u64, input: Input) {
         if self.is_ignored(n, &input) {
             return;
+        }
+        if let Input::Merge(input) = &input
+            && let MergeInput::Adopt(chain) = &**input
+        {
+            self.on_derived(chain);
         }
         let (now, shard) = (self.clock(n), self.shard());
         let Some(node) = self.nodes.get_mut(&n).filter(|node| node.is_up) else {
@@ -237,7 +253,7 @@ impl World {
     /// Returns the start of the selected shard's lines in the transcript. After a split, several
     /// chains on the same nodes take the same steps.
     fn shard_prefix(&self) -> String {
-        if self.has_splits() {
+        if self.has_splits() || self.has_merges() {
             format!("s{}: ", self.shard())
         } else {
             String::new()
@@ -346,6 +362,7 @@ impl World {
         for (shard, input) in self.node(n).paused.take().unwrap_or_default() {
             self.step_in(shard, n, input);
         }
+        self.pass_plans(n);
     }
 
     /// Returns true if a node's process is up and not paused.

@@ -61,7 +61,7 @@ impl World {
     }
 
     fn apply_batch(&mut self, n: u64, batch: Apply) {
-        if !self.splits.is_empty() {
+        if self.has_splits() || self.has_merges() {
             self.check_owner(n, &batch);
         }
         match batch {

@@ -4,7 +4,7 @@
 //! The script specifies every fault, including the seed from which a crash chooses the surviving
 //! sectors, so the same script always loses the same bytes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use catena_proto::ids::{DiskId, Seq, ShardId};
 use catena_proto::record::Group;
@@ -185,10 +185,24 @@ impl LogDevice {
         &mut self,
         now: Mono,
         floors: &BTreeMap<ShardId, Seq>,
+        obsolete: &BTreeSet<ShardId>,
     ) -> Result<Vec<(ShardId, Input)>, LogError> {
         self.trimmed = now;
         let log = self.log.as_mut();
-        log.map_or(Ok(Vec::new()), |log| log.trim(floors))
+        log.map_or(Ok(Vec::new()), |log| {
+            log.set_obsolete(obsolete.clone());
+            log.trim(floors)
+        })
+    }
+
+    /// Forgets an obsolete replica, unless the log still has entries of it. Returns true if it did.
+    pub(in crate::sim) fn forget(&mut self, shard: ShardId) -> bool {
+        let Some(log) = self.log.as_mut().filter(|log| !log.has_entries(shard)) else {
+            return false;
+        };
+        log.forget(shard);
+        self.epochs.remove(&shard);
+        true
     }
 
     /// Returns true if the log thread would trim now.

@@ -44,6 +44,8 @@ pub struct Disk {
     /// True if a fault may have corrupted the log. The next start must detect the corruption and
     /// record it durably.
     pub(in crate::sim) may_be_corrupt: bool,
+    /// True if a trim since the last start may have dropped any entry, because the shard has ended.
+    pub(in crate::sim) is_obsolete: bool,
 }
 
 impl Disk {
@@ -259,7 +261,7 @@ impl Disk {
         };
         let what = found.summary();
         self.expected_log = found;
-        if fits || may_be_corrupt {
+        if std::mem::take(&mut self.is_obsolete) || fits || may_be_corrupt {
             return Ok(());
         }
         let damage = damage.map_or(String::new(), |d| format!(" ({d})"));

@@ -117,8 +117,10 @@ impl World {
     #[must_use]
     pub fn starts_with_restored_disk(&self, members: &[Member]) -> bool {
         let first = members.iter().take_while(|m| !self.has_all_committed(m));
-        let mut first = first.filter_map(|m| self.nodes.get(&m.node.get()));
-        first.any(|node| node.disk.is_restored)
+        let left = (self.pending_merge()).map_or(self.shard(), |(_, plan)| plan.left());
+        let mut disks =
+            first.flat_map(|m| [self.shard(), left].map(|it| self.disk_in(it, m.node.get())));
+        disks.any(|disk| disk.is_some_and(|disk| disk.is_restored))
     }
 
     /// Swaps the disks of two stopped nodes.

@@ -60,6 +60,9 @@
 //! | `status` | prints a status table |
 //! | `shards d,k` | as the first command, splits the key space into shards 1, 2 and 3 |
 //! | `split k [to 1,3\|nobody]` | splits a shard at a key (P1); the child gets the next shard number |
+//! | `s2 merge [to 1,3\|nobody]` | plans the merge of a shard into its left neighbor (J1) |
+//! | `s2 merged [to …]`, `s2 cancel [to …]` | retires the shard (J8); cancels the plan (J7) |
+//! | `s2 thaw [to …]` | lists both shards above all merged configs, as restored masters do (J7) |
 //! | `s2 config 1,2` | runs a command on another shard; requests and reads are routed by key |
 //!
 //! A batch also takes `if a VERSION|absent|present`, `live a v MS` (a put with a TTL), `ttl a MS`,
@@ -67,6 +70,7 @@
 //! transaction, `range c..f` requires that the range has only keys that an `if` names, and `no-wait`
 //! fails it at a stalled lock.
 
+mod merges;
 pub(super) mod request_syntax;
 pub(super) mod transcript;
 
@@ -168,6 +172,7 @@ pub fn execute(world: &mut World, command: &str) -> Result<(), ScriptError> {
                 .or_else(|| world.play_level(&words))
                 .or_else(|| world.play_transactions(&words))
                 .or_else(|| world.play_turns(&words))
+                .or_else(|| world.play_merges(&words))
         })
     });
     world.collect_violations();

@@ -1,6 +1,7 @@
 //! Simulated watchers. Each one watches all keys of a shard at the node that the script selects,
 //! and resumes from its position when it moves to another node. The changes that it receives are
-//! checked against the committed records. At a split, a copy of it continues in the child.
+//! checked against the committed records. At a split, a copy of it continues in the child, and at a
+//! seal it moves to the left shard.
 
 use std::collections::BTreeMap;
 
@@ -63,6 +64,10 @@ impl Watchers {
     /// Connects a watcher of the current shard to node `n`, creating the watcher if necessary.
     pub(in crate::sim) fn connect(&mut self, world: &mut World, watcher: u64, n: u64) {
         let (shard, mutant) = (world.shard(), self.mutant);
+        let is_live = |held: &Watcher| !held.must_restart;
+        if world.is_retired(shard) && !self.all.get(&(shard, watcher)).is_some_and(is_live) {
+            return;
+        }
         let new = || Watcher::new(Cursor::with_mutant(shard, None, mutant), world.range());
         let held = self.all.entry((shard, watcher)).or_insert_with(new);
         if held.must_restart {
@@ -72,15 +77,22 @@ impl Watchers {
         self.poll(world, (shard, watcher));
     }
 
-    /// Delivers the available changes to a watcher, and follows any splits among them.
+    /// Delivers the available changes to a watcher, and follows any splits and merges among them.
     fn poll(&mut self, world: &mut World, (shard, no): (ShardId, u64)) {
         while let Some(watcher) = self.all.get_mut(&(shard, no))
-            && let Some((n, child)) = world.within(shard, |it| watcher.poll(it, self.mutant))
+            && let Some((n, next)) = world.within(shard, |it| watcher.poll(it, self.mutant))
         {
             world.within(shard, |world| watcher.connect(world, n));
-            let id = (child.cursor.shard(), no);
-            let child = self.all.entry(id).insert_entry(child).into_mut();
-            world.within(id.0, |world| child.connect(world, n));
+            let (id, has_ended) = ((next.cursor.shard(), no), watcher.range.is_empty());
+            if has_ended {
+                self.all.remove(&(shard, no));
+            }
+            // Of the watchers that meet in a merged shard, each side keeps every other one.
+            if has_ended && no % 2 == 0 && self.all.contains_key(&id) {
+                return;
+            }
+            let next = self.all.entry(id).insert_entry(next).into_mut();
+            world.within(id.0, |world| next.connect(world, n));
             self.poll(world, id);
         }
     }
@@ -103,6 +115,18 @@ impl Watchers {
     pub(in crate::sim) fn of(&self, shard: ShardId) -> Vec<u64> {
         let all = self.all.keys().filter(|(of, _)| *of == shard);
         all.map(|(_, number)| *number).collect()
+    }
+
+    /// Returns true if a watcher of the current shard has got all committed changes of its keys.
+    pub(in crate::sim) fn is_at_end(&self, world: &World, watcher: u64) -> bool {
+        let Some(Watcher {
+            range, delivered, ..
+        }) = self.all.get(&(world.shard(), watcher))
+        else {
+            return true;
+        };
+        let mut rest = world.oracle.committed_after(delivered.unwrap_or_default());
+        rest.all(|(_, record)| !record.effects.iter().any(|it| range.contains(&it.key)))
     }
 
     /// Returns a watcher's position, or `None` before its first batch.
@@ -129,7 +153,8 @@ impl Watcher {
         }
     }
 
-    /// Takes the available changes. At a split, returns the node and the child's watcher.
+    /// Takes the available changes. At a split or a seal, returns the node and the watcher of the
+    /// keys that have left the shard.
     fn poll(&mut self, world: &mut World, mutant: Option<Mutant>) -> Option<(u64, Self)> {
         let (n, start, mut watch) = self.at.take()?;
         if incarnation(world, n) != Some(start) {
@@ -154,7 +179,29 @@ impl Watcher {
                 let gone = self.cursor.mark_compacted(NodeId::new(n), oldest, members);
                 self.must_restart = gone.is_some();
             }
-            Err(WatchEnd::TakenBack { .. } | WatchEnd::Misrouted) => self.must_restart = true,
+            Err(WatchEnd::Sealed { left: Some(shard) })
+                if let Some(at) = self.cursor.position() =>
+            {
+                // This checks that no change before the seal is missing.
+                let seq = world
+                    .oracle
+                    .committed_after(at.seq)
+                    .next_back()
+                    .map_or(at.seq, |(seq, _)| *seq);
+                let (position, changes) = (WatchPosition { seq, ..at }, Vec::new());
+                self.take(world, n, WatchBatch { position, changes });
+                let cursor =
+                    Cursor::with_mutant(shard, Some(WatchPosition { shard, ..position }), mutant);
+                let next = Self::new(cursor, self.range.clone());
+                self.range.end = Some(self.range.start.clone());
+                return Some((n, next));
+            }
+            Err(
+                WatchEnd::TakenBack { .. }
+                | WatchEnd::Misrouted
+                | WatchEnd::Sealed { .. }
+                | WatchEnd::BeforeMerge { .. },
+            ) => self.must_restart = true,
             Err(WatchEnd::Split { at, child }) => {
                 let position = |shard| WatchPosition {
                     shard,
@@ -171,7 +218,7 @@ impl Watcher {
                         changes,
                     },
                 );
-                let start = child.range.start.clone();
+                let start = child.range.start.clone().max(self.range.start.clone());
                 let end = self.range.end.replace(start.clone());
                 let cursor = Cursor::with_mutant(child.shard, Some(position(child.shard)), mutant);
                 return Some((n, Self::new(cursor, KeyRange { start, end })));

@@ -38,6 +38,9 @@ impl DiskFaultTargets {
             targets.swap.clear();
         }
         for shard in world.shards() {
+            if world.is_retired(shard) {
+                continue;
+            }
             world.at(shard, |world| {
                 // The records that a rolled-back member lacks must stay available upstream.
                 let is_settled = !world.is_catching_up();

@@ -127,6 +127,8 @@ catena_proto::named! {
         ClosedPort = "closed-port",
         /// As the only kind: connections fail in a pattern. Seeds below 12288 are all patterns among three hosts.
         Patterns = "patterns",
+        /// In runs with splits, neighboring shards are also merged, while the other faults go on.
+        ShardMerge = "shard-merge",
     }
 }
 

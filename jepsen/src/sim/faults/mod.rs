@@ -6,6 +6,7 @@ pub(super) mod disks;
 pub(super) mod intruder;
 pub(super) mod kinds;
 pub(super) mod masters;
+pub(super) mod merger;
 pub(super) mod slowdowns;
 pub(super) mod splitter;
 

@@ -48,7 +48,9 @@ impl Splitter {
     /// Occasionally draws a split: an operator's request if there are masters.
     pub(in crate::sim) fn split(&mut self, world: &mut Cluster, faults: &Faults) -> Option<String> {
         let rng = &mut self.rng;
-        if !rng.one_in(self.steps_one_in) || world.split_count() >= self.splits_max {
+        // Each merge makes room for another split.
+        let splits_max = self.splits_max + world.merge_counts().1;
+        if !rng.one_in(self.steps_one_in) || world.split_count() >= splits_max {
             return None;
         }
         let key = rng.pick(&KEYS)?;

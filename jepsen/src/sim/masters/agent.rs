@@ -163,13 +163,15 @@ impl Agent {
         }
         let settings = self.config.settings_of(NodeId::new(n));
         self.crash_guard.adopt(world.now, settings);
-        for (shard, chain) in &self.config.chains {
-            let learns = self.is_learner(n, *shard);
-            world.within(*shard, |world| {
-                world.step(n, Input::Learn(learns));
-                world.step(n, Input::Config(chain.clone()));
-            });
-        }
+        world.list(n, &self.config, |world| {
+            for (shard, chain) in &self.config.chains {
+                let learns = self.is_learner(n, *shard);
+                world.within(*shard, |world| {
+                    world.step(n, Input::Learn(learns));
+                    world.step(n, Input::Config(chain.clone()));
+                });
+            }
+        });
     }
 
     /// Forwards the masters' permissions to delete removed replicas to node `n`'s replicas (M5).

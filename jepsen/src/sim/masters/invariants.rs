@@ -457,7 +457,9 @@ impl Invariants {
             let key = (*n, agent.disk);
             let held = self.held.entry(key).or_insert_with(|| now.clone());
             let epoch_of = |shard: &ShardId| now.1.get(shard).copied().unwrap_or(Epoch::ZERO);
-            let back = held.1.iter().any(|(shard, held)| epoch_of(shard) < *held);
+            let is_merged = |shard: &ShardId| !now.1.contains_key(shard) && world.has_merges();
+            let mut epochs = held.1.iter().filter(|(shard, _)| !is_merged(shard));
+            let back = epochs.any(|(shard, held)| epoch_of(shard) < *held);
             if now.0 < held.0 || back {
                 let what = format!("node {n} went from {held:?} back to {now:?}");
                 world

@@ -56,6 +56,9 @@ impl Masters {
         if count < wanted {
             return Some(format!("the chain has {count} of {wanted} members"));
         }
+        if let Some((left, right)) = self.truth.wanted_merge(chain.shard) {
+            return Some(format!("shard {right} is to be merged into shard {left}"));
+        }
         let record = self.truth.shard(chain.shard)?;
         let mut members = chain.members.iter();
         if let Some(m) = members.find(|m| !record.in_sync().contains(&m.node)) {

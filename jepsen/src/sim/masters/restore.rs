@@ -65,10 +65,13 @@ impl Masters {
         else {
             return;
         };
-        world.forget_splits(|shard| config.chains.contains_key(&shard));
         for (shard, chain) in thawed.into_iter().flat_map(|config| &config.chains) {
-            world.within(*shard, |world| world.resume_from(chain));
+            if config.chains.contains_key(shard) {
+                world.within(*shard, |world| world.resume_from(chain));
+            }
         }
+        world.record_merges(config);
+        world.forget_splits(|shard| config.chains.contains_key(&shard));
         for (shard, chain) in &config.chains {
             let ended = world.chain_of(*shard).map(|c| c.epoch).unwrap_or_default();
             if chain.epoch != ended {

@@ -26,6 +26,7 @@
 //! | `op drain N`, `op undrain N`, `op rest` | drains or undrains a node; pauses placement |
 //! | `op move F T`, `op order A,B,C` | replaces member F with node T; reorders the members |
 //! | `op split KEY` | an operator splits the shard |
+//! | `op merge`, `op withdraw` | an operator asks to merge the shard into its left neighbor; takes that back |
 //! | `op settings good\|bad\|pause\|resume` | starts, pauses or resumes a settings rollout |
 //! | `expect outside N`, `expect inside N` | checks that no chain has N, or that the shard's chain has |
 //! | `expect epoch N EPOCH` | checks that the config of node N has the chain in this or a later epoch |
@@ -148,6 +149,13 @@ impl Masters {
                 self.submit(world, Change::OrderChain { shard, order });
             }
             ["op", "split", key] => self.operator_splits(world, shard, key),
+            ["op", "merge"] => {
+                let left = world.within(shard, |world| Some(world.left_neighbor()?.shard));
+                if let Some(left) = left {
+                    self.submit(world, Change::MergeShards { left, right: shard });
+                }
+            }
+            ["op", "withdraw"] => self.submit(world, Change::WithdrawMerge { shard }),
             ["op", "settings", what] => self.settings(world, what)?,
             ["op", "thaw"] => self.submit(world, Change::StopWaiting),
             ["load", n, load] => {

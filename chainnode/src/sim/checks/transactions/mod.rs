@@ -111,14 +111,13 @@ impl World {
     }
 
     /// Returns the keys that the selected shard's log covers at `seq`.
-    fn keys_at(&self, seq: Seq) -> KeyRange {
-        let KeyRange { start, end } = self.range();
-        let first_split = (self.splits.iter()).find(|split| split.parent.shard == self.shard());
-        let first_end = first_split.map_or(end, |split| split.child.range.end.clone());
-        let earlier = self.oracle.splits.iter().filter(|(at, _)| *at < seq);
-        let end = earlier.map(|(_, child)| child.range.start.clone()).min();
-        let end = end.or(first_end);
-        KeyRange { start, end }
+    pub(super) fn keys_at(&self, seq: Seq) -> KeyRange {
+        let first = (self.configs.first()).map_or_else(|| self.range(), |it| it.range.clone());
+        let changed = self.oracle.ends.range(..seq).next_back();
+        KeyRange {
+            start: first.start,
+            end: changed.map_or(first.end, |(_, end)| end.clone()),
+        }
     }
 
     /// Checks the outcomes of transactions. One with a version has run as a batch of one shard.
