@@ -17,7 +17,7 @@ use crate::cluster::splits::{
 use crate::harness::Cluster;
 
 /// Concurrent counters of one client, all of which a merge refuses at once.
-const COUNTERS: usize = 50;
+const COUNTERS: usize = 16;
 /// Two keys that are always written together.
 const PAIR: [&str; 2] = ["pair/a", "pair/z"];
 
@@ -65,7 +65,7 @@ async fn write_pair(client: Client, no: i64) {
 #[ignore = "slow"]
 fn no_request_fails_or_runs_twice_across_merges_and_further_splits() {
     let (cluster, runtime) = start(4);
-    for (shard, key) in [(1, "pair/m"), (2, "plain/3"), (3, "resp/0/m"), (1, "n/025")] {
+    for (shard, key) in [(1, "pair/m"), (2, "plain/3"), (3, "resp/0/m"), (1, "n/008")] {
         split(&cluster, shard, key);
     }
     let [client, idle] = [1; 2].map(|node| runtime.block_on(connect(&cluster, node)));

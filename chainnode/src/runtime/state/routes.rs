@@ -292,8 +292,17 @@ impl Topology {
 
     /// Returns true if the local replica of `shard` may be refusing requests because of a merge.
     pub(crate) fn is_merging(&self, shard: ShardId) -> bool {
-        let changed = self.shard(shard).and_then(|it| *it.pause_changed.lock());
-        changed.is_some_and(|at| clock::now().since(at) < SPLIT_WAIT_MAX)
+        let Some(local) = self.shard(shard) else {
+            return false;
+        };
+        // The cluster config can bring the merged config before the replica has paused for it.
+        let lacks_keys = || {
+            let end = (local.replica.read().chain()).and_then(|it| it.range.end.clone());
+            let both = self.own_chain(shard).zip(end);
+            both.is_some_and(|(newest, end)| newest.range.contains(&end))
+        };
+        let changed = *local.pause_changed.lock();
+        changed.is_some_and(|at| clock::now().since(at) < SPLIT_WAIT_MAX) || lacks_keys()
     }
 
     /// Returns true if the shard of `key` may be refusing requests because node `me` is in the
