@@ -4,7 +4,7 @@
 use catena_proto::ids::ShardId;
 
 use super::cluster::Cluster;
-use super::config_source::{complete_members, list, members};
+use super::config_source::{complete_members, list};
 use super::final_checks::{Checked, IN_SYNC_WITHIN_MS, LIVENESS, all_statuses, play, violate};
 
 const WITHOUT_MASTERS: &str = "a sealed merge completes without the masters";
@@ -62,8 +62,8 @@ fn end(cluster: &mut Cluster, left: ShardId, right: ShardId) -> Checked {
     violate(cluster, LIVENESS, what)
 }
 
-/// Returns true if the current shard is sealed and has only intact members, but the left shard does
-/// not serve its keys on all of them.
+/// Returns true if the current shard is sealed and all members of its plan are intact, but the left
+/// shard does not serve its keys on all of them.
 fn is_stuck(world: &Cluster, left: ShardId) -> bool {
     let serves = |n: &u64| {
         world.replicas(*n).get(&left).is_some_and(|replica| {
@@ -73,6 +73,8 @@ fn is_stuck(world: &Cluster, left: ShardId) -> bool {
             is_wide && replica.status(world.clock(*n)).serving_reads
         })
     };
-    let members = members(world);
-    world.is_sealed() && complete_members(world) == members && !members.iter().all(serves)
+    // After a removal, nodes may hold a merged config that only the masters can replace.
+    let planned = (world.pending_merge()).map(|(_, plan)| plan.merged.members.len());
+    let members = complete_members(world);
+    world.is_sealed() && planned == Some(members.len()) && !members.iter().all(serves)
 }

@@ -176,6 +176,7 @@ impl Replica {
             let (start, end, applied) = (recovered.log_start, recovered.log_end, replica.applied());
             let what = format!("the log holds {start}..{end}, the state is at {applied}");
             out.events.push(Event::Damaged { what });
+            replica.release_right(out);
             replica.record_deletion(out);
         } else if replica.deletion != Deletion::Recorded {
             replica.replay_log(recovered, out);

@@ -423,9 +423,11 @@ impl Replica {
         self.record_deletion(out);
     }
 
-    fn release_right(&mut self, out: &mut Outputs) {
+    /// Lets the right replica of an unflushed merge retire.
+    pub(in crate::replica) fn release_right(&mut self, out: &mut Outputs) {
         self.merges.left.record = None;
-        if let Some(right) = self.last_merge().map(|merge| merge.right) {
+        let merge = self.meta.newest().and_then(Meta::unflushed_merge);
+        if let Some(right) = merge.map(|merge| merge.right) {
             out.handovers
                 .push(MergeRequest::Take(right, Taken::Finished).into());
         }

@@ -149,7 +149,6 @@ impl Replica {
         self.reset_log(Seq::ZERO, ORIGIN_NONE, out);
         self.positions = Positions::flushed_at(Seq::ZERO);
         self.forget_take_over();
-        self.ancestry.set_covered(true);
         if let Some(mut meta) = self.meta.newest().cloned() {
             meta.set_descent(Descent::AwaitsFork);
             meta.data_end.clone_from(&chain.range.end);

@@ -163,6 +163,9 @@ impl Watch {
             self.fresh_at = Some(now);
         } else if self.is_stale_too_long(now) {
             return WatchStep::End(WatchEnd::Behind);
+        } else if self.at.is_none() {
+            // It began during a merge. Its first message must be a mark, which needs a lease.
+            return WatchStep::Wait(now.plus(POLL_INTERVAL));
         }
         let at = match self.locate(replica) {
             Ok(at) => at,

@@ -61,8 +61,9 @@ impl Ancestry {
         self.orphaned_in = Some(epoch);
     }
 
-    /// Ends being an orphan, because the masters list the shard again.
+    /// Ends being an orphan, because the masters list the shard again. The replica that has
+    /// superseded it may still write its keys.
     pub(in crate::replica) const fn relist(&mut self) {
-        self.orphaned_in = None;
+        self.is_covered |= self.orphaned_in.take().is_some();
     }
 }

@@ -51,7 +51,7 @@ impl Recovered {
             && meta.inherited == Seq::ZERO
             && meta.chain.recovered > Epoch::ZERO;
         let first_split = self.groups.iter().find_map(|group| group.split());
-        let mut end = self.first_data_end()?.clone();
+        let mut end = self.first_data_end()?;
         if let Some(child) = first_split.filter(|child| is_wider(&child.range.end, &end)) {
             end = child.range.end;
         }
@@ -59,17 +59,20 @@ impl Recovered {
         is_restarted.then_some(KeyRange { start, end })
     }
 
-    /// Returns the end of the data range before the forks that the metadata lists.
-    fn first_data_end(&self) -> Option<&Option<Bytes>> {
+    /// Returns the end of the data range before the forks and the merge that a start repeats.
+    fn first_data_end(&self) -> Option<Option<Bytes>> {
         let meta = self.meta.as_ref()?;
-        let first = meta.forks.first();
-        Some(first.map_or(&meta.data_end, |fork| &fork.data_end))
+        Some(match (meta.forks.first(), meta.unflushed_merge()) {
+            (Some(fork), _) => fork.data_end.clone(),
+            (None, Some(merge)) => Some(merge.start.clone()),
+            (None, None) => meta.data_end.clone(),
+        })
     }
 
     /// Returns true if `fork` has the rows of all keys that this replica replays its log for.
     pub(in crate::replica) fn is_within(&self, fork: &Fork) -> bool {
         let end = self.first_data_end();
-        end.is_none_or(|end| !is_wider(end, &fork.data_end))
+        end.is_none_or(|end| !is_wider(&end, &fork.data_end))
     }
 
     /// Lists the forks again that the metadata has dropped: those of the earlier split records at

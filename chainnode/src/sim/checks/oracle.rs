@@ -244,6 +244,7 @@ impl Oracle {
         history.executed.retain(|_, seq| *seq <= at);
         history.acknowledged_at.retain(|seq, _| *seq <= at);
         history.inherited = at;
+        history.ends = BTreeMap::from([(at, range.end.clone())]);
         history.inherited_keys = Some(range.clone());
         history
     }
@@ -256,7 +257,8 @@ impl Oracle {
         (self.restarted_in, self.restarted_at) = (history.restarted_in, history.restarted_at);
         self.inherited_keys = history.inherited_keys;
         // A merged shard that is listed again starts anew.
-        (self.splits, self.ends, self.merged_at, self.seals) = Default::default();
+        self.ends = history.ends;
+        (self.splits, self.merged_at, self.seals) = Default::default();
     }
 
     /// Adds the rows that the merge record at `at` takes over, and the requests of `right`.

@@ -186,6 +186,15 @@ impl World {
     /// Returns true if the member of a merging shard has all that it needs of both shards, or
     /// `None` if the selected shard is not merging.
     pub(super) fn has_both_sides(&self, member: &Member) -> Option<bool> {
+        let epoch = self.disk_in(self.shard(), member.node.get())?.epoch();
+        let is_outdated = |merge: &Merge| {
+            let is_undone = merge.stage == Stage::Undone && merge.right == self.shard();
+            is_undone && epoch < merge.plan.merged.epoch
+        };
+        // A right replica keeps its mark until it is retired or listed again.
+        if self.merges.iter().any(is_outdated) {
+            return Some(false);
+        }
         let merge = self.open_merge()?;
         let (left, right) = (merge.plan.left(), merge.right);
         let is_synced_in = |shard: ShardId| {
@@ -293,8 +302,9 @@ impl World {
                     self.merges[no].stage = Stage::Settled;
                 }
                 (Stage::Void, [parent, child]) if merge.is_committed => {
-                    self.record_repeated_split(parent.clone(), child.clone());
+                    let (parent, child) = (parent.clone(), child.clone());
                     self.merges[no].stage = Stage::Undone;
+                    self.record_repeated_split(parent, child);
                 }
                 _ => {}
             }

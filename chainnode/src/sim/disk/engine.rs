@@ -8,7 +8,7 @@ use catena_proto::ids::{Seq, ShardId};
 use catena_proto::time::Mono;
 
 use super::replica::Disk;
-use crate::replica::{Apply, is_own_key};
+use crate::replica::{Apply, Replica, is_own_key};
 use crate::sim::cluster::world::World;
 
 const RULE: &str = "P5: one replica of a node writes a key";
@@ -166,7 +166,11 @@ impl World {
             let first = replicas.get(other).and_then(|replica| replica.data_range());
             let is_foreign = matches!((batch, first), (Apply::Groups { foreign, .. }, Some(rows))
                 if foreign.iter().any(|range| range.contains(&rows.start)));
-            is_foreign || replicas.get(other).is_some_and(|replica| replica.is_void())
+            // An orphan is evicted for a replica that is about to wipe its own rows too.
+            let is_evicted = replicas.get(&shard).is_some_and(|it| it.is_orphan());
+            let has_no_rows =
+                |it: &&Replica| it.is_void() || (is_evicted && it.history().is_none());
+            is_foreign || replicas.get(other).is_some_and(has_no_rows)
         };
         let mut others = self.shards().into_iter().filter(|other| *other != shard);
         if let Some(other) = others.find(|other| conflicts(other) && !is_spared(other)) {
