@@ -34,10 +34,12 @@ pub use self::forecast::{Forecast, forecast};
 pub use self::membership::MEMBERSHIP;
 pub use self::membership::deletion::{deletions, lacks_replica};
 pub use self::membership::evidence::removal_evidence;
+pub use self::membership::lost_split::recovery_changes;
 pub(crate) use self::membership::recovery;
 pub use self::membership::register::registrations;
-pub(crate) use self::merge::{Pair, merging_member};
+pub(crate) use self::merge::Pair;
 pub use self::observe::probes::ProbeOutcome;
+pub(crate) use self::observe::window::{Window, WindowStats};
 pub use self::observe::{
     DiscrepancyAges, HeldConfigs, Observed, ObservedNode, PushRefusal, ReceivedReport, Subscription,
 };
@@ -48,6 +50,7 @@ pub use self::round::Action;
 pub use self::scaling::{Finding, Obstacle, automatic_splits, scaling_findings};
 pub(crate) use self::scaling::{automatic_merges, cheaper_cut, spanning_percent};
 pub use self::split::check_split;
+pub(crate) use self::split::merging_member;
 pub use self::upgrade::{raise_level, raise_level_without_nodes};
 pub(crate) use self::why::blocked_chains;
 pub use self::why::{Explanation, ParseTargetError, Target, explain};

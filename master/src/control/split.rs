@@ -156,3 +156,23 @@ pub(super) fn raise_alarms(round: &mut Round<'_>) {
         round.alarms.alarm(Subject::Shard(child), cause);
     }
 }
+
+/// Returns a member that has a seal, or has not flushed a merge into this chain yet.
+pub(crate) fn merging_member(
+    observed: &Observed,
+    chain: &ChainConfig,
+    now: Mono,
+) -> Option<NodeId> {
+    let mut nodes = chain.members.iter().map(|member| member.node);
+    nodes.find(|node| {
+        let seen = observed.node(*node).filter(|seen| seen.is_reporting(now));
+        let replica = seen.and_then(|seen| seen.replica(chain.shard));
+        replica.is_some_and(|replica| replica.is_merging)
+    })
+}
+
+/// Returns true if a merge keeps learners out of the chain. They could not pass its record (J6).
+pub(super) fn bars_learners(round: &Round<'_>, chain: &ChainConfig) -> bool {
+    round.desired.pending_merge(chain.shard).is_some()
+        || merging_member(round.observed, chain, round.now).is_some()
+}

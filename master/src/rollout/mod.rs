@@ -14,7 +14,6 @@ mod evidence;
 pub mod gate;
 pub mod limits;
 mod waves;
-pub(crate) mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,8 +25,7 @@ use catena_proto::time::Mono;
 use self::gate::{Comparison, Verdict, evaluate};
 use self::limits::{BAD_WINDOWS, HOLD_AFTER, REQUESTS_MIN, WINDOW};
 use self::waves::Wave;
-use self::window::{Window, WindowStats};
-use crate::control::Observed;
+use crate::control::{Observed, Window, WindowStats};
 use crate::state::rollout::{Rollout, RolloutStep};
 use crate::state::{Change, Command, Controller, MasterState, Mutant, WallMs};
 
@@ -149,7 +147,7 @@ impl RolloutController {
             return back(error);
         }
         let now = context.now;
-        let Some(window) = self.window.as_ref().filter(|w| w.is_over(now)) else {
+        let Some(window) = self.window.as_ref().filter(|w| w.age(now) >= WINDOW) else {
             self.window
                 .get_or_insert_with(|| Window::open(context.observed, now));
             return self.note(context);

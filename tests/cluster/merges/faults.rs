@@ -91,3 +91,33 @@ fn a_recovery_on_a_node_that_missed_the_merge_brings_both_shards_back() {
     merge(&cluster, 1);
     contents.iter().for_each(|rows| rows.check(&cluster));
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_recovery_brings_back_a_retired_shard_of_which_only_old_rows_are_left() {
+    let mut cluster = start("4");
+    retry(&cluster, "chain split 1 --at m");
+    let rows = Contents::write(&cluster, "n/", 10);
+    let members = ["head", "middle", "tail"].map(|role| cluster.with_role(2, role));
+    let mut nodes = cluster.node_ids().into_iter();
+    let absent = nodes.find(|node| !members.contains(node)).unwrap();
+    retry(&cluster, &format!("chain move 2 {} {absent}", members[2]));
+    cluster.stop_node(absent);
+    merge(&cluster, 1);
+    for member in members {
+        cluster.kill(member);
+    }
+    cluster.restart(absent);
+    wait_until("the masters know the node's rows", || {
+        let why = cluster.run(&words("why chain/1"));
+        why.text().contains("shard 2 takes the keys from `m`")
+    });
+    let recover = format!("chain recover 1 {absent} --yes --wait-timeout 60s");
+    cluster.run(&words(&recover)).ended(0);
+    assert_eq!(shards(&cluster), json!([[1, ""], [2, "m"]]));
+    for member in members {
+        cluster.restart(member);
+    }
+    cluster.wait_healthy();
+    rows.check(&cluster);
+}

@@ -8,8 +8,8 @@ use super::candidates::{awaits_return, choose, is_free, may_append};
 use super::learners;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::limits::SPARE_AFTER;
-use crate::control::merge;
 use crate::control::round::Round;
+use crate::control::split;
 use crate::state::{ChainStep, Change};
 
 /// The purpose of a new member. Repairs take precedence when the transfer budget is short.
@@ -62,7 +62,10 @@ fn wanted(round: &mut Round<'_>, budget: &mut TransferBudget) {
         .flat_map(|(shard, record)| record.wanted().iter().map(|node| (*shard, *node)))
         .collect();
     for (shard, node) in wanted {
+        let is_reordered =
+            (round.desired.shard(shard)).is_some_and(|it| it.order().contains(&node));
         let by = match round.desired.wanted_merge(shard) {
+            _ if is_reordered => "a reordering",
             Some(_) => "a merge or an operator",
             None => "an operator",
         };
@@ -105,7 +108,7 @@ fn follow(
     };
     if !budget.has_learner(shard)
         && round.desired.pending_split(shard).is_none()
-        && !merge::bars_learners(round, chain)
+        && !split::bars_learners(round, chain)
         && is_free(round, chain, node)
         && budget.allows_learner(node)
         && round.is_healthy(node)
@@ -138,7 +141,7 @@ fn fill(round: &mut Round<'_>, need: Need, budget: &mut TransferBudget) {
         };
         let is_busy = budget.has_learner(shard)
             || round.desired.pending_split(shard).is_some()
-            || merge::bars_learners(round, chain);
+            || split::bars_learners(round, chain);
         if this != need || round.is_changed(shard) || is_busy {
             continue;
         }

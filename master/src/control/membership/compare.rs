@@ -20,7 +20,7 @@ use crate::control::observe::probes::Port;
 use crate::control::observe::reachability::Reachability;
 use crate::control::observe::{Observed, ObservedNode, Subscription};
 use crate::control::round::in_service;
-use crate::control::{merge, split};
+use crate::control::split;
 use crate::state::{MasterState, Mutant, PendingSplit, ShardRecord};
 
 /// Returns the discrepancies of nodes, then of links, then of each chain.
@@ -226,7 +226,7 @@ impl Comparison<'_> {
         if replica.why == RANGE_CEDED {
             return Some(Discrepancy::Ceded { shard, node });
         }
-        let merging = merge::merging_member(self.observed, chain, self.now);
+        let merging = split::merging_member(self.observed, chain, self.now);
         merging.map(|_| Discrepancy::MissedMerge { shard, node })
     }
 

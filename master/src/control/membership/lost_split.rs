@@ -10,9 +10,12 @@ use bytes::Bytes;
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::level::Level;
+use catena_proto::range::printable;
+use catena_proto::time::Mono;
 
-use super::recovery::Recovery;
-use crate::state::Change;
+use super::recovery::{Recovery, RemainingData};
+use crate::control::observe::Observed;
+use crate::state::{ChainStep, Change, MasterState};
 
 /// A shard that a lost split has created.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +24,51 @@ pub(crate) struct LostShard {
     pub(crate) start: Bytes,
     /// The node with the longest log of it; `None` if no running node has its rows.
     pub(crate) node: Option<NodeId>,
+}
+
+/// Returns the changes that recover `chain` on `node`, and with it the shards that must return.
+#[must_use]
+pub fn recovery_changes(
+    desired: &MasterState,
+    observed: &Observed,
+    chain: &ChainConfig,
+    node: NodeId,
+    now: Mono,
+) -> Vec<Change> {
+    let recovery = Recovery {
+        desired,
+        observed,
+        chain,
+        now,
+    };
+    let lost = recovery.lost_shards(node);
+    let (mut changes, mut expected_epoch) = (Vec::new(), chain.epoch);
+    if !lost.is_empty() {
+        changes.extend(recovery.end_joins());
+        changes.push(recovery.adopt(&lost));
+        expected_epoch = desired.recovery_epoch(chain);
+    }
+    let children = lost.iter().map(|it| (it.shard, it.node.unwrap_or(node)));
+    for (shard, node) in std::iter::once((chain.shard, node)).chain(children) {
+        changes.push(Change::ReconfigureChain {
+            shard,
+            expected_epoch,
+            step: ChainStep::Recover { node },
+        });
+    }
+    changes
+}
+
+impl LostShard {
+    /// Describes the shard after a recovery on `chosen`.
+    pub(crate) fn describe(&self, chosen: NodeId) -> String {
+        let data = match self.node {
+            Some(holder) => format!("continues with the data of node {holder}"),
+            None => format!("starts EMPTY on node {chosen}"),
+        };
+        let (shard, start) = (self.shard, printable(&self.start));
+        format!("shard {shard} takes the keys from `{start}`, and {data}")
+    }
 }
 
 impl Recovery<'_> {
@@ -35,7 +83,7 @@ impl Recovery<'_> {
     }
 
     /// Returns true if a retired shard began at `key`.
-    pub(super) fn is_merged_at(&self, key: &Bytes) -> bool {
+    pub(crate) fn is_merged_at(&self, key: &Bytes) -> bool {
         let mut retired = (self.desired.config().into_iter()).flat_map(|it| it.retired.values());
         retired.any(|retired| retired.start == *key)
     }
@@ -62,6 +110,16 @@ impl Recovery<'_> {
         orphans.sort_by_key(|(rows, last, node, _)| (&rows.start, Reverse(*last), *node));
         let mut unused = self.desired.next_shard_id();
         let (mut lost, mut next) = (Vec::new(), self.lost_split_key(node));
+        // Even if the chain's first keys are lost, a shard that it took over may have rows left.
+        if self.check(node) == Ok(RemainingData::Empty) {
+            let merged = orphans.iter().find(|(rows, last, ..)| {
+                rows.start > self.chain.range.start
+                    && *last > Seq::ZERO
+                    && self.is_merged_at(&rows.start)
+            });
+            let starts = next.into_iter().chain(merged.map(|(rows, ..)| &rows.start));
+            next = starts.min();
+        }
         while let Some(start) = next.filter(|start| self.chain.range.contains(start)) {
             let first = orphans.iter().find(|(rows, ..)| rows.start >= *start);
             let (shard, node) = match first {
@@ -81,8 +139,23 @@ impl Recovery<'_> {
         lost
     }
 
+    /// Returns the changes that end the chain's learners, moves and reordering. An adopted split
+    /// allows none (P1).
+    fn end_joins(&self) -> Vec<Change> {
+        let shard = self.chain.shard;
+        let Some((config, record)) = self.desired.config().zip(self.desired.shard(shard)) else {
+            return Vec::new();
+        };
+        let (to, order) = (None, Vec::new());
+        let learners = config.learners_of(shard).iter().map(|it| it.node);
+        let moves = (record.moves().keys()).map(|&from| Change::MoveMember { shard, from, to });
+        let order = (!record.order().is_empty()).then_some(Change::OrderChain { shard, order });
+        let drops = learners.map(|node| Change::DropLearner { shard, node });
+        moves.chain(order).chain(drops).collect()
+    }
+
     /// Returns the change that narrows the chain and adds `lost`, all in the epoch of a recovery.
-    pub(crate) fn adopt(&self, lost: &[LostShard]) -> Change {
+    fn adopt(&self, lost: &[LostShard]) -> Change {
         let own = (self.chain.shard, &self.chain.range.start);
         let mut starts = vec![own];
         starts.extend(lost.iter().map(|child| (child.shard, &child.start)));

@@ -16,7 +16,7 @@ mod faults;
 pub(super) mod full_disk;
 mod learners;
 mod leave;
-mod lost_split;
+pub(super) mod lost_split;
 pub(crate) mod recovery;
 pub(super) mod register;
 pub(super) mod slow;

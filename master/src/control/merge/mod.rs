@@ -10,7 +10,6 @@ mod align;
 
 use std::collections::BTreeSet;
 
-use catena_proto::config::ChainConfig;
 use catena_proto::ids::{Epoch, NodeId, ShardId};
 use catena_proto::internal::merge::MergePlan;
 use catena_proto::time::Mono;
@@ -22,6 +21,7 @@ use super::limits::{
     MERGE_ALIGNED_WITHIN, MERGE_PLANS_MAX, MERGE_RETRY_AFTER, MERGE_SEALED_WITHIN, MERGE_WAIT_MAX,
 };
 use super::observe::Observed;
+use super::observe::scaling::quiet;
 use super::round::Round;
 use super::split::unready_member;
 use crate::state::ledger::is_within;
@@ -205,7 +205,7 @@ fn advance(round: &mut Round<'_>, found: &Discrepancy) -> Option<(ShardId, Strin
         if !desired.has_mutant(Mutant::LeftNotFrozen) {
             round.mark_changed(left);
         }
-    } else if let Some(cause) = reason_to_give_up(round, request, found, stage) {
+    } else if let Some(cause) = reason_to_give_up(round, &pair, request, found) {
         round.propose(cause, Change::WithdrawMerge { shard: right });
         return None;
     }
@@ -253,13 +253,19 @@ fn is_backing_off(round: &Round<'_>, request: &MergeRequest) -> bool {
 
 fn reason_to_give_up(
     round: &Round<'_>,
+    pair: &Pair<'_>,
     request: &MergeRequest,
     found: &Discrepancy,
-    stage: MergeStage,
 ) -> Option<String> {
-    let Discrepancy::Merging { why, .. } = found else {
+    let Discrepancy::Merging { stage, ref why, .. } = *found else {
         return None;
     };
+    let chains = [pair.left, pair.right];
+    if request.by == Controller::Scaling
+        && let Some(why) = quiet::lapse(round.desired, round.observed, chains, round.now)
+    {
+        return Some(why.to_owned());
+    }
     if request.cancellations >= MERGE_PLANS_MAX {
         Some(format!(
             "{MERGE_PLANS_MAX} attempts were interrupted, by open transactions or failures"
@@ -270,24 +276,4 @@ fn reason_to_give_up(
         let is_overdue = !is_within(Some(request.at), MERGE_ALIGNED_WITHIN, round.wall);
         is_overdue.then(|| format!("the chains did not become alike in time: {why}"))
     }
-}
-
-/// Returns a member that has a seal, or has not flushed a merge into this chain yet.
-pub(crate) fn merging_member(
-    observed: &Observed,
-    chain: &ChainConfig,
-    now: Mono,
-) -> Option<NodeId> {
-    let mut nodes = chain.members.iter().map(|member| member.node);
-    nodes.find(|node| {
-        let seen = observed.node(*node).filter(|seen| seen.is_reporting(now));
-        let replica = seen.and_then(|seen| seen.replica(chain.shard));
-        replica.is_some_and(|replica| replica.is_merging)
-    })
-}
-
-/// Returns true if a merge keeps learners out of the chain. They could not pass its record (J6).
-pub(super) fn bars_learners(round: &Round<'_>, chain: &ChainConfig) -> bool {
-    round.desired.pending_merge(chain.shard).is_some()
-        || merging_member(round.observed, chain, round.now).is_some()
 }

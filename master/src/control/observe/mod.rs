@@ -12,8 +12,10 @@ pub(super) mod probes;
 mod progress;
 mod push_backlog;
 pub(super) mod reachability;
+pub(super) mod scaling;
 mod shard_load;
 pub(super) mod slow;
+pub(super) mod window;
 
 pub use self::ages::DiscrepancyAges;
 pub use self::held_configs::HeldConfigs;

@@ -21,12 +21,12 @@ use super::node_state::NodeStates;
 use super::probes::Probes;
 use super::progress::Standstills;
 use super::push_backlog::PushBacklog;
+use super::scaling::ScalingTracker;
 use super::{reachability, slow};
 use crate::control::discrepancy::{AbsenceReason, Discrepancy};
 use crate::control::limits::{
     COMMITS_PER_SECOND_MAX, PUSH_RETRY_AFTER, RATE_SPAN_MIN, SILENT_AFTER,
 };
-use crate::control::scaling::ScalingTracker;
 use crate::state::{MasterState, WallMs};
 
 /// The leader's observations of all nodes in its term; bounded by [`NODES_MAX`].

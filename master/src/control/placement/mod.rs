@@ -142,7 +142,8 @@ fn reorder(round: &mut Round<'_>) {
         };
         let is_full_length = chain.members.len() >= round.desired.replicas_wanted();
         if let Some(away) = order.iter().find(|n| chain.position(**n).is_none()) {
-            if is_full_length {
+            let returns = record.wanted().contains(away) && round.is_healthy(*away);
+            if is_full_length && !returns {
                 let cause = format!("node {away} is no longer a member of shard {shard}");
                 let order = Vec::new();
                 round.propose(cause, Change::OrderChain { shard, order });
@@ -168,7 +169,13 @@ fn reorder(round: &mut Round<'_>) {
                 continue;
             }
             let cause = format!("node {node} moves to its new position in shard {shard}");
-            remove(round, chain, node, cause);
+            let was_changed = round.is_changed(shard);
+            remove(round, chain, node, cause.clone());
+            // No repair would bring back a member beyond the desired length.
+            let is_additional = chain.members.len() > round.desired.replicas_wanted();
+            if is_additional && !was_changed && round.is_changed(shard) {
+                round.propose(cause, Change::WantMember { shard, node });
+            }
         }
     }
 }

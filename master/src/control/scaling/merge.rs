@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
-use super::quiet::{Candidate, MergeReason};
-use crate::control::discrepancy::Discrepancy;
 use crate::control::limits::{REBALANCE_AFTER, SPLITS_PER_MINUTE_MIN};
 use crate::control::merge::Pair;
+use crate::control::observe::scaling::quiet::{Candidate, MergeReason};
+use crate::control::observe::scaling::trouble;
 use crate::control::round::Round;
 use crate::state::ledger::is_within;
 use crate::state::{Change, Controller, MasterState, ScalingStep, WallMs};
@@ -60,32 +60,6 @@ pub(super) fn run(round: &mut Round<'_>) {
         };
         round.propose(candidate.to_string(), Change::Scale(step));
     }
-}
-
-/// Returns a fault of a node or a chain, if there is one. It distorts the load, and its repair
-/// comes first.
-pub(super) fn trouble<'a>(
-    desired: &MasterState,
-    found: &'a [Discrepancy],
-) -> Option<&'a Discrepancy> {
-    found.iter().find(|discrepancy| match discrepancy {
-        // A move or a reordering is no fault.
-        Discrepancy::Short { shard, .. } => (desired.shard(*shard))
-            .is_some_and(|record| record.moves().is_empty() && record.order().is_empty()),
-        Discrepancy::SeemsDead { .. }
-        | Discrepancy::LinkBroken { .. }
-        | Discrepancy::PortClosed { .. }
-        | Discrepancy::Refusing { .. }
-        | Discrepancy::Leaving { .. }
-        | Discrepancy::Slow { .. }
-        | Discrepancy::DiskFull { .. }
-        | Discrepancy::WrongDisk { .. }
-        | Discrepancy::SyncLost { .. }
-        | Discrepancy::HeadUnsynced { .. }
-        | Discrepancy::Blocked { .. }
-        | Discrepancy::NotCommitting { .. } => true,
-        _ => false,
-    })
 }
 
 /// Returns the reason why no merge may start now.

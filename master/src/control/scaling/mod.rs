@@ -9,10 +9,7 @@ pub(super) mod batch_marks;
 mod cut;
 mod findings;
 pub(super) mod merge;
-pub(super) mod quiet;
 mod spanning;
-mod tracker;
-mod trial;
 
 use std::time::Duration;
 
@@ -26,7 +23,6 @@ pub use self::cut::Obstacle;
 pub use self::findings::Finding;
 pub(super) use self::findings::needs_relief;
 pub(crate) use self::merge::automatic_merges;
-pub(crate) use self::tracker::ScalingTracker;
 use super::discrepancy::{Discrepancy, SplitReason};
 use super::limits::{
     HOT_SPLIT_AFTER, LARGE_SPLIT_AFTER, NODES_ARRIVE_WITHIN, REBALANCE_AFTER, SPLIT_BUDGETS,

@@ -17,7 +17,7 @@ use crate::control::membership::candidates::{
 };
 use crate::control::membership::recovery::{Recovery, RemainingData};
 use crate::control::round::Round;
-use crate::control::{merge, split};
+use crate::control::split;
 use crate::state::ShardRecord;
 
 pub(super) fn explain(
@@ -59,7 +59,7 @@ pub(super) fn explain(
             (explanation.to_do).extend((stage == MergeStage::Waiting).then_some(line));
         }
     }
-    if let Some(node) = merge::merging_member(round.observed, chain, round.now) {
+    if let Some(node) = split::merging_member(round.observed, chain, round.now) {
         let line = format!("node {node} has not finished a merge: no node joins until then");
         explanation.waits_for.push(line);
     }
@@ -161,7 +161,7 @@ fn recovery(
              this command again";
         return explanation.to_do.push(line.to_owned());
     };
-    let loss = match remains {
+    let mut loss = match remains {
         RemainingData::Data(last) => {
             format!("the shard keeps what node {node} has, up to seq {last}")
         }
@@ -170,6 +170,9 @@ fn recovery(
         ),
         RemainingData::Empty | RemainingData::Unknown => "the shard starts empty".to_owned(),
     };
+    for lost in recovery.lost_shards(node) {
+        loss = format!("{loss}; {}", lost.describe(node));
+    }
     explanation.to_do.push(format!(
         "if no disk that was in sync can be brought back: `catena chain recover {} {node}` (data loss: {loss})",
         chain.shard

@@ -5,9 +5,10 @@ use catena_proto::ids::ShardId;
 
 use super::{Explanation, with_age};
 use crate::control::discrepancy::{Discrepancy, Size};
+use crate::control::observe::scaling::quiet;
 use crate::control::round::Round;
 use crate::control::scaling::{
-    budget, delay, merge, needs_relief, quiet, scaling_findings, spanning_percent,
+    budget, delay, merge, needs_relief, scaling_findings, spanning_percent,
 };
 use crate::state::SCALING;
 

@@ -4,7 +4,6 @@
 use catena_proto::config::{ChainConfig, ConfigPosition, Member};
 use catena_proto::ids::{Epoch, NodeId, ShardId};
 use catena_proto::level::Level;
-use catena_proto::range::printable;
 use catena_proto::redirect::{change_refused, no_such};
 use catena_proto::time::Mono;
 use catena_proto::wire;
@@ -188,21 +187,7 @@ fn recovery(
     let remains = recovery.check(node);
     let remains = remains.map_err(|unfit| change_refused(unfit.to_string()))?;
     let lost_shards = recovery.lost_shards(node);
-    let (mut changes, mut expected_epoch) = (Vec::new(), chain.epoch);
-    if !lost_shards.is_empty() {
-        changes.push(recovery.adopt(&lost_shards));
-        expected_epoch = state.recovery_epoch(chain);
-    }
-    let children = lost_shards
-        .iter()
-        .map(|child| (child.shard, child.node.unwrap_or(node)));
-    for (shard, node) in std::iter::once((shard, node)).chain(children) {
-        changes.push(Change::ReconfigureChain {
-            shard,
-            expected_epoch,
-            step: ChainStep::Recover { node },
-        });
-    }
+    let changes = control::recovery_changes(state, observed, chain, node, now);
     let others = chain.members.iter().any(|member| member.node != node);
     let lost = match others {
         true => "writes that only other nodes have are lost",
@@ -233,22 +218,11 @@ fn recovery(
         ));
     }
     effects.extend(lost_shards.iter().map(|child| {
-        let data = match child.node {
-            Some(holder) => format!("continues with the data of node {holder}"),
-            None => format!("starts EMPTY on node {node}"),
-        };
-        let reason = match state
-            .config()
-            .is_some_and(|it| it.retired.contains_key(&child.shard))
-        {
-            true => "the node has missed a merge",
+        let reason = match recovery.is_merged_at(&child.start) {
+            true => "a node has missed a merge",
             false => "the restored masters had lost a split",
         };
-        format!(
-            "{reason}: shard {} takes the keys from `{}`, and {data}",
-            child.shard,
-            printable(&child.start)
-        )
+        format!("{reason}: {}", child.describe(node))
     }));
     if state
         .config()

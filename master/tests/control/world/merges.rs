@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use catena_proto::config::ChainConfig;
+use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
 use catena_proto::internal::merge::MergePlan;
 use catena_proto::report::{ReplicaReport, ReplicaRole};
@@ -24,6 +24,8 @@ pub(super) struct Merges {
     derived: ByReplica<(ChainConfig, u64)>,
     /// The last config of each replica, which an orphan reports.
     held: ByReplica<ChainConfig>,
+    /// The keys of each replica when it was last a member.
+    rows: ByReplica<KeyRange>,
 }
 
 impl World {
@@ -60,6 +62,8 @@ impl World {
         for (id, node) in self.nodes.iter().filter(|_| config.level.get() >= 5) {
             let chains = node.chains.iter();
             (self.merges.held).extend(chains.map(|(shard, it)| ((*id, *shard), it.clone())));
+            let own = node.chains.values().filter(|it| it.position(*id).is_some());
+            (self.merges.rows).extend(own.map(|it| ((*id, it.shard), it.range.clone())));
         }
     }
 
@@ -105,6 +109,12 @@ impl World {
     pub(super) fn add_merges(&self, id: NodeId, replicas: &mut Vec<ReplicaReport>) {
         let (node, merges) = (&self.nodes[&id], &self.merges);
         for replica in replicas.iter_mut() {
+            let rows = merges.rows.get(&(id, replica.shard));
+            let lacks_keys = |rows: &&KeyRange| {
+                let chain = node.chains.get(&replica.shard).zip(rows.end.as_ref());
+                chain.is_some_and(|(chain, end)| chain.range.contains(end))
+            };
+            replica.data_range = rows.filter(lacks_keys).cloned();
             if merges.derived.contains_key(&(id, replica.shard)) {
                 replica.standing = ReplicaRole::Outside;
                 (replica.synced, replica.in_sync) = (false, false);

@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use catena_master::control::check_split;
-use catena_master::state::{ChainStep, Change, PendingSplit};
+use catena_master::control::{check_split, recovery_changes};
+use catena_master::state::{Change, PendingSplit};
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{Epoch, NodeId, ShardId};
 use catena_proto::level::Level;
@@ -47,11 +47,11 @@ impl World {
     }
 
     pub(crate) fn recover(&mut self, shard: ShardId, node: NodeId) {
-        self.propose(Change::ReconfigureChain {
-            shard,
-            expected_epoch: self.epoch(shard),
-            step: ChainStep::Recover { node },
-        });
+        let chain = &self.state.config().expect("created").chains[&shard];
+        let observed = self.leader.observed();
+        for change in recovery_changes(&self.state, observed, chain, node, self.mono()) {
+            self.propose(change);
+        }
     }
 
     /// Makes a member of `shard` lose its data in a split, and report that it has ceded keys.

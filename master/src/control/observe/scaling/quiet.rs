@@ -75,11 +75,11 @@ pub(crate) struct Candidate {
     pub(crate) right: ShardId,
     pub(crate) reason: MergeReason,
     /// The epochs in which both were last measured.
-    pub(super) epochs: [Epoch; 2],
+    pub(in crate::control) epochs: [Epoch; 2],
     /// The size of both shards together.
     bytes: u64,
     /// The time for which the reason has held, and for which it must hold.
-    pub(super) lasted: Duration,
+    pub(in crate::control) lasted: Duration,
     wait: Duration,
     /// True if the wait is long because an earlier merge of these keys did not last.
     is_backoff: bool,
@@ -148,8 +148,7 @@ impl QuietBoundaries {
         let policy = desired.scaling();
         for pair in chains.windows(2) {
             let (left, right) = (pair[0].shard, pair[1].shard);
-            let boundary = desired.automatic_boundary(right);
-            let boundary = boundary.filter(|it| policy.merges || it.origin == Origin::Regression);
+            let boundary = removable_boundary(desired, right);
             let is_merging = desired.wanted_merge(right) == Some((left, right));
             let Some(boundary) = boundary.filter(|_| !is_merging) else {
                 continue;
@@ -197,6 +196,32 @@ impl QuietBoundaries {
         }
         (self.candidates).sort_by_key(|it| (it.remaining(), it.reason, it.bytes));
     }
+}
+
+/// Returns the boundary at which `right` starts, if the policy lets the controller remove it.
+fn removable_boundary(desired: &MasterState, right: ShardId) -> Option<Boundary> {
+    let boundary = desired.automatic_boundary(right);
+    boundary.filter(|it| desired.scaling().merges || it.origin == Origin::Regression)
+}
+
+/// Returns why the controller no longer wants a merge that it has requested. A lack of
+/// measurements is no reason, since every change of members causes one.
+pub(in crate::control) fn lapse(
+    desired: &MasterState,
+    observed: &Observed,
+    [left, right]: [&ChainConfig; 2],
+    now: Mono,
+) -> Option<&'static str> {
+    if !desired.is_scaling() {
+        return Some("the scaling controller is off or paused");
+    }
+    let Some(boundary) = removable_boundary(desired, right.shard) else {
+        return Some("automatic merges are off");
+    };
+    let load = |chain| observed.current_shard_load(chain, now);
+    let loads = [load(left)?, load(right)?];
+    let reason = reasons(desired.scaling(), boundary, &loads).next();
+    (reason.is_none()).then_some("the shards have become too large or too busy")
 }
 
 /// Returns the reasons for removing `boundary` that hold at this moment.

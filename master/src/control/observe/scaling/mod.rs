@@ -1,13 +1,17 @@
 //! What the leader remembers of its measurements for merges, within its term.
 
+pub(in crate::control) mod quiet;
+mod trial;
+
 use std::time::Duration;
 
 use catena_proto::config::ChainConfig;
 use catena_proto::level::Level;
 use catena_proto::time::Mono;
 
-use super::quiet::QuietBoundaries;
-use super::trial::Trials;
+use self::quiet::QuietBoundaries;
+use self::trial::Trials;
+pub(in crate::control) use self::trial::trouble;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::observe::Observed;
 use crate::state::{MasterState, WallMs};
@@ -59,7 +63,7 @@ impl ScalingTracker {
     }
 
     /// Returns true if a regression still bars splits for load at `key`.
-    pub(super) fn is_barred(&self, desired: &MasterState, key: &[u8]) -> bool {
+    pub(in crate::control) fn is_barred(&self, desired: &MasterState, key: &[u8]) -> bool {
         let memory = desired.scaling_memory();
         (self.read_at).is_some_and(|(_, wall)| memory.barred_for(key, wall).is_some())
     }

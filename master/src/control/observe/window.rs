@@ -7,8 +7,7 @@ use catena_proto::ids::{Incarnation, NodeId, SettingsVersion};
 use catena_proto::stats::RequestStats;
 use catena_proto::time::Mono;
 
-use super::limits::WINDOW;
-use crate::control::Observed;
+use super::Observed;
 
 /// An open window: the counters of every reporting node at its start.
 #[derive(Clone, Debug)]
@@ -40,10 +39,6 @@ impl Window {
 
     pub(crate) const fn age(&self, now: Mono) -> Duration {
         now.since(self.began)
-    }
-
-    pub(super) fn is_over(&self, now: Mono) -> bool {
-        self.age(now) >= WINDOW
     }
 
     pub(crate) fn close(&self, observed: &Observed, now: Mono) -> WindowStats {
@@ -83,7 +78,7 @@ impl WindowStats {
     }
 
     /// Returns the combined statistics of all nodes.
-    pub(super) fn all(&self) -> RequestStats {
+    pub(crate) fn all(&self) -> RequestStats {
         self.of(self.0.keys())
     }
 }

@@ -13,11 +13,9 @@ use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::stats::{Latencies, RequestStats};
 use catena_proto::time::Mono;
 
-use super::merge::trouble;
-use crate::control::balance::member_nodes;
 use crate::control::discrepancy::Discrepancy;
+use crate::control::observe::window::{Window, WindowStats};
 use crate::control::observe::{Observed, ShardHistory};
-use crate::rollout::window::{Window, WindowStats};
 use crate::state::{MasterState, Origin};
 
 /// The baseline spans once to twice this time. A shard is hot for longer before it is split.
@@ -46,7 +44,7 @@ pub(in crate::control) struct Trial {
     pub(in crate::control) shard: ShardId,
     /// The keys and the members of the shard that was split. Further splits in this range are part
     /// of the outcome.
-    pub(super) range: KeyRange,
+    pub(in crate::control) range: KeyRange,
     members: Vec<NodeId>,
     began: Mono,
     baseline: (WindowStats, Duration),
@@ -61,12 +59,12 @@ pub(in crate::control) struct Trial {
 
 impl Trial {
     /// Returns true if the split must be undone.
-    pub(super) const fn has_failed(&self) -> bool {
+    pub(in crate::control) const fn has_failed(&self) -> bool {
         self.bad >= WINDOWS
     }
 
     /// Returns true until the split is rejected, or its boundary is removed.
-    pub(super) fn is_open(&self, desired: &MasterState) -> bool {
+    pub(in crate::control) fn is_open(&self, desired: &MasterState) -> bool {
         is_for_load(desired, self.shard)
     }
 
@@ -120,7 +118,7 @@ impl Trials {
             let first = chains.partition_point(|it| it.range.start < trial.range.start);
             let count = chains[first..].partition_point(|it| trial.range.contains(&it.range.start));
             let parts = &chains[first..first + count];
-            let members = parts.iter().flat_map(|chain| member_nodes(chain));
+            let members = parts.iter().flat_map(|it| &it.members).map(|it| it.node);
             let nodes = members.chain(trial.members.iter().copied()).collect();
             let is_calm = is_healthy
                 && (parts.iter()).all(|chain| is_settled(desired, observed, found, chain.shard))
@@ -153,7 +151,8 @@ impl Trials {
             if !is_new || !is_for_load(desired, child.shard) || self.open.len() >= TRIALS_MAX {
                 continue;
             }
-            let (stats, members) = (older.close(observed, now), member_nodes(parent));
+            let stats = older.close(observed, now);
+            let members = Vec::from_iter(parent.members.iter().map(|member| member.node));
             if older.age(now) >= BASELINE_MIN && members.iter().all(|node| stats.has(*node)) {
                 self.open.push(Trial {
                     shard: child.shard,
@@ -175,6 +174,32 @@ impl Trials {
             *older = std::mem::replace(newer, open());
         }
     }
+}
+
+/// Returns a fault of a node or a chain, if there is one. It distorts the load, and its repair
+/// comes first.
+pub(in crate::control) fn trouble<'a>(
+    desired: &MasterState,
+    found: &'a [Discrepancy],
+) -> Option<&'a Discrepancy> {
+    found.iter().find(|discrepancy| match discrepancy {
+        // A move or a reordering is no fault.
+        Discrepancy::Short { shard, .. } => (desired.shard(*shard))
+            .is_some_and(|record| record.moves().is_empty() && record.order().is_empty()),
+        Discrepancy::SeemsDead { .. }
+        | Discrepancy::LinkBroken { .. }
+        | Discrepancy::PortClosed { .. }
+        | Discrepancy::Refusing { .. }
+        | Discrepancy::Leaving { .. }
+        | Discrepancy::Slow { .. }
+        | Discrepancy::DiskFull { .. }
+        | Discrepancy::WrongDisk { .. }
+        | Discrepancy::SyncLost { .. }
+        | Discrepancy::HeadUnsynced { .. }
+        | Discrepancy::Blocked { .. }
+        | Discrepancy::NotCommitting { .. } => true,
+        _ => false,
+    })
 }
 
 fn is_for_load(desired: &MasterState, shard: ShardId) -> bool {
