@@ -147,15 +147,15 @@ impl<'a> Merged<'a> {
         let has_ended = |shard: &ShardId| {
             self.retired.contains_key(&shard.get()) || self.forgotten.contains_key(&shard.get())
         };
+        if let DeltaItem::Chain(ChainConfig { shard, .. })
+        | DeltaItem::Learners(shard, _)
+        | DeltaItem::Merge(shard, _)
+        | DeltaItem::Retired(shard, _) = item
+            && has_ended(shard)
+        {
+            return;
+        }
         match item {
-            DeltaItem::Chain(ChainConfig { shard, .. })
-            | DeltaItem::Learners(shard, _)
-            | DeltaItem::Merge(shard, _)
-            | DeltaItem::Retired(shard, _)
-                if has_ended(shard) =>
-            {
-                return;
-            }
             // A recovery has listed the shard again since.
             DeltaItem::Retired(shard, None) if self.chains.contains_key(&shard.get()) => return,
             DeltaItem::Retired(shard, None) => self.forgotten.entry(shard.get()).or_insert(item),

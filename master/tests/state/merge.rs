@@ -253,3 +253,13 @@ fn random_commands_end_plans_in_every_way_and_meet_their_restrictions() {
         assert!(output.contains(expected), "no output has `{expected}`");
     }
 }
+
+#[test]
+fn a_merge_does_not_change_the_last_recovery_of_etcd_namespaces() {
+    let mut script = three_shards();
+    run(&mut script, "split 1 b,confirm 4.1,confirm 4.2");
+    run(&mut script, "merge 1 4,withdraw 4,recover 1 1");
+    let output = script.line("merge 1 4").expect("a command").concat();
+    assert!(output.contains("has the keys under `etcd/`"), "{output}");
+    run(&mut script, "recover 2 1,merge 4 2");
+}

@@ -4,8 +4,9 @@
 //! published, they therefore keep both chains within what it has reserved, until the reports show
 //! which way it went. See `docs/internals/merges.md`.
 
-use catena_proto::config::{ChainConfig, ChainPhase, DeltaItem};
+use catena_proto::config::{ChainConfig, ChainPhase, DeltaItem, KeyRange};
 use catena_proto::ids::{Epoch, ShardId};
+use catena_proto::internal::ETCD_PREFIX;
 use catena_proto::internal::merge::{MergePlan, RetiredShard};
 use catena_proto::level::Level;
 use serde::{Deserialize, Serialize};
@@ -82,6 +83,17 @@ impl MasterState {
             return Err(Refused::Invalid(format!(
                 "shards {left} and {right} are not neighbors: `catena chain list` shows the shards \
                  in the order of their keys"
+            )));
+        }
+        // A namespace records its shard's last recovery, and takes any other for a loss of data.
+        let etcd_keys = KeyRange::prefix(ETCD_PREFIX.into());
+        if chains[0].recovered != chains[1].recovered
+            && chains[1].range.overlap(&etcd_keys).is_some()
+        {
+            return Err(Refused::Invalid(format!(
+                "shard {right} has the keys under `{ETCD_PREFIX}`, and not the same last recovery as \
+                 shard {left}, so etcd listeners would take the merge for a loss of data: merge \
+                 shard {right} with its right neighbor instead"
             )));
         }
         for chain in chains {
