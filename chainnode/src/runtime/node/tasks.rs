@@ -127,6 +127,7 @@ pub(super) fn start_data_path(
         pending_inputs: PendingInputs::default(),
         waiting: BTreeMap::new(),
         merge_cursors: BTreeMap::new(),
+        flush_at: None,
     };
     let mut threads = vec![
         spawn("catena-log", move || log_thread.run())?,

@@ -1,12 +1,19 @@
 //! The apply thread's part of a merge (rule J5). It takes one bounded step at a time, so that the
 //! node's other shards continue while the deadlines of many keys move.
 
+use std::time::Duration;
+
 use catena_proto::ids::ShardId;
 use catena_proto::internal::merge::MergeRecord;
 use catena_proto::record::Group;
 
 use super::ApplyThread;
 use crate::engine::{EngineError, MergeStep, Progress};
+use crate::runtime::base::clock;
+
+/// Delay of the flush after a merge. The next split, merge or repair waits for that flush, but it
+/// must not share the disk with the writes that the merge has held back.
+const FLUSH_DELAY: Duration = Duration::from_millis(250);
 
 impl ApplyThread {
     /// Takes the next step of applying the merge record of `left`. Returns true if it was the last.
@@ -35,6 +42,7 @@ impl ApplyThread {
         self.progress.insert(left, progress);
         self.queue_applied(left, record.last);
         self.notify_driver();
+        self.flush_at.get_or_insert(clock::now().plus(FLUSH_DELAY));
         Ok(true)
     }
 }

@@ -20,6 +20,7 @@ use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq, ShardId};
 use catena_proto::message::StateRow;
 use catena_proto::record::{AppendDelta, Effect, Group, NewValue};
+use catena_proto::time::Mono;
 use newest_rows::NewestRows;
 use session_rows::SessionRows;
 
@@ -136,6 +137,8 @@ pub(crate) struct ApplyThread {
     pub(crate) waiting: BTreeMap<ShardId, VecDeque<ApplyWork>>,
     /// The position of each merge that has further steps to take.
     pub(crate) merge_cursors: BTreeMap<ShardId, ExpiryPosition>,
+    /// The time of an early flush, which finishes a merge.
+    pub(crate) flush_at: Option<Mono>,
 }
 
 /// Progress inputs for the replicas, collected so that many small batches wake the driver once.
@@ -196,7 +199,8 @@ impl ApplyThread {
                 };
                 let is_large = self.unflushed_bytes >= FLUSH_BYTES
                     && !space.flush_failed.load(Ordering::Relaxed);
-                if is_large || clock::now().since(flushed_at) >= every {
+                let is_due = self.flush_at.take_if(|at| *at <= clock::now()).is_some();
+                if is_large || is_due || clock::now().since(flushed_at) >= every {
                     flushed_at = clock::now();
                     self.flush()?;
                 }
