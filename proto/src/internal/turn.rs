@@ -73,7 +73,8 @@ impl TurnRequest {
         keys.filter_map(|(key, mode)| (*mode == LockMode::Exclusive).then_some(key))
     }
 
-    /// Returns the keys whose rows are read: none for a renewal, or if there are too many to deliver.
+    /// Returns the keys whose rows are read: none for a renewal, or if there are too many to
+    /// deliver.
     #[must_use]
     pub fn delivered(&self) -> &[Bytes] {
         if self.reads.len() <= ROWS_MAX && self.renew.is_none() {

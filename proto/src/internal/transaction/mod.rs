@@ -25,14 +25,15 @@ pub use self::record::{
     Decision, LockMode, LockSet, OpenRecord, Prepare, TransactionPayload, TransactionRecord,
 };
 
-/// Maximum number of shards in one transaction: one for each operation, so that no split makes a batch
-/// without ranges exceed it.
+/// Maximum number of shards in one transaction: one for each operation, so that no split makes a
+/// batch without ranges exceed it.
 pub const SHARDS_MAX: usize = limits::LARGE_BATCH_OPS_MAX;
 /// The same limit before protocol level 5. Release 0.4 cannot read a larger decision.
 pub const SHARDS_AT_LEVEL_4_MAX: usize = 256;
 /// Maximum number of range conditions in one transaction. Each costs a scan.
 pub const RANGES_MAX: usize = 64;
-/// Maximum size of an encoded [`TransactionRecord`] in bytes. It leaves room for the record's header.
+/// Maximum size of an encoded [`TransactionRecord`] in bytes. It leaves room for the record's
+/// header.
 pub const RECORD_BYTES_MAX: usize = limits::RECORD_BYTES_MAX - 1024;
 /// Maximum size of a shard's open records in bytes. The first chunk of a state transfer has them.
 pub const OPEN_BYTES_MAX: usize = 16 << 20;
@@ -83,7 +84,8 @@ impl Transaction {
             .map_or(&[], |queueing| &queueing.turns)
     }
 
-    /// Returns true if the batch fails instead of waiting for a stalled lock or an unavailable shard.
+    /// Returns true if the batch fails instead of waiting for a stalled lock or an unavailable
+    /// shard.
     #[must_use]
     pub fn is_no_wait(&self) -> bool {
         self.queueing
