@@ -114,8 +114,8 @@ impl MasterState {
     pub(in crate::state) fn check_no_merge_wanted(&self, shard: ShardId) -> Result<(), Refused> {
         self.wanted_merge(shard).map_or(Ok(()), |(left, right)| {
             let why = format!(
-                "shard {right} is being merged into shard {left}: wait for that, or run `catena \
-                 chain merge {shard} --cancel`"
+                "shard {right} is being merged into shard {left}: wait for that, or run \
+                 `catena chain merge {shard} --cancel`"
             );
             Err(rule("J1", why))
         })
