@@ -5,6 +5,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use catena_client::internal::{Claim, Contender};
 use catena_client::{
     Batch, BatchOutcome, Cause, Client, Consistency, Error, KeyRange, Options, Seq, WatchRange,
 };
@@ -150,4 +151,34 @@ async fn client_follows_its_keys_into_a_shard_that_has_taken_them_over() {
     let range = WatchRange::prefix("z").resume(&token).expect("a token");
     let resumed = client.watch(range).await.map(drop);
     assert!(matches!(resumed, Err(Error::Failed(Cause::OutOfRange(_)))));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_long_wait_a_turn_outlasts_the_waits_in_all_later_shards() {
+    let cluster = Cluster::start(3, &["h", "p"]);
+    let client = cluster.client(Options::default()).await;
+    for key in ["a", "m", "z"] {
+        client.get(key).await.expect("the route is found");
+    }
+    cluster.world().holds = Some(Vec::new());
+    cluster.world().pipe_delay = Duration::from_millis(150);
+    let claim = Claim {
+        writes: ["a", "m", "z"].map(bytes::Bytes::from).into(),
+        ..Claim::default()
+    };
+    let now = tokio::time::Instant::now();
+    let (mut contender, deadline) = (Contender::new(now), now + catena_testkit::WAIT_TIMEOUT);
+    for _ in 0..2 {
+        let turn = contender.take_turn(&client, &claim, Duration::ZERO, deadline);
+        turn.await.expect("every head grants a turn");
+    }
+
+    let holds = cluster.world().holds.take().expect("recorded");
+    let (first_try, second_try) = holds.split_at(3);
+    // A younger turn can delay a request for this long in each shard (rule Q8).
+    let delay_max = Duration::from_secs(1);
+    assert!(first_try.iter().all(|hold| *hold < delay_max), "{holds:?}");
+    assert!(second_try[0] > 2 * delay_max, "{holds:?}");
+    assert!(second_try[1] > delay_max, "{holds:?}");
+    assert!(second_try[2] < delay_max, "{holds:?}");
 }

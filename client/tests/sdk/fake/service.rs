@@ -167,7 +167,13 @@ impl KvStream for Node {
                 },
                 Err(status) => Some(Err(status)),
             };
-            std::future::ready(response)
+            let delay = node.world().pipe_delay;
+            async move {
+                if !delay.is_zero() {
+                    tokio::time::sleep(delay).await;
+                }
+                response
+            }
         });
         Ok(Response::new(Box::pin(stream)))
     }

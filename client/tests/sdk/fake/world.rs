@@ -10,6 +10,7 @@ use catena_proto::config::*;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::*;
 use catena_proto::internal::transaction::batch_of;
+use catena_proto::internal::turn::{Granted, Token, Turn};
 use catena_proto::op::*;
 use catena_proto::watch::{KeyChange, WatchChange};
 
@@ -76,6 +77,10 @@ pub struct World {
     pub pipes_scans: bool,
     /// The time that a scan takes between two of its pages.
     pub scan_pause: Duration,
+    /// The time that a node takes to respond on a pipe.
+    pub pipe_delay: Duration,
+    /// The length of each granted turn. Nodes grant turns only if a test sets it to `Some`.
+    pub holds: Option<Vec<Duration>>,
     /// True if nodes behave like catena 0.1.
     pub is_old: bool,
     /// The change log for watches. It is recorded only if a test sets it to `Some`.
@@ -114,6 +119,8 @@ impl World {
             scan_page_rows: 10,
             pipes_scans: false,
             scan_pause: Duration::ZERO,
+            pipe_delay: Duration::ZERO,
+            holds: None,
             is_old: false,
             log: None,
             notifications_per_watch: 0,
@@ -351,9 +358,19 @@ impl World {
                     outcome => outcome,
                 }
             }
-            Command::Turn(_) => {
-                let refusal = Refusal::new(Reason::Invalid, "`op` is not set");
-                return CallResponse::Refused(refusal);
+            Command::Turn(request) => {
+                let Some(holds) = &mut self.holds else {
+                    return CallResponse::Refused(Refusal::new(Reason::Invalid, "`op` is not set"));
+                };
+                holds.push(request.hold);
+                let token = Token {
+                    id: holds.len() as u64,
+                    term: 1,
+                    committed: self.seq,
+                };
+                let span = request.span.clone();
+                let turn = Turn { span, token };
+                return CallResponse::Turn(Box::new(Granted { turn, rows: None }));
             }
             Command::RaiseVersions(_) | Command::LoadRows(_) => {
                 unreachable!("the fake has no `Restore` service")
