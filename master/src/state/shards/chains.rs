@@ -250,6 +250,7 @@ impl MasterState {
     ) -> Result<Applied, Refused> {
         let disk = self.registered(node)?.disk;
         self.check_not_draining(node)?;
+        self.check_request_outlasts_merge(command, shard)?;
         let is_member = self.chain(shard)?.member(node, disk).is_some();
         let record = self.record_mut(shard)?;
         let forgiven = record.unwanted.remove(&node);

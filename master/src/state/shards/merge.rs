@@ -155,6 +155,19 @@ impl MasterState {
         Err(rule("J1", why))
     }
 
+    /// Refuses an operator's request for other members or another order while a plan is pending.
+    /// The merge could drop it, and only a controller would ask again.
+    pub(super) fn check_request_outlasts_merge(
+        &self,
+        command: &Command,
+        shard: ShardId,
+    ) -> Result<(), Refused> {
+        match command.by {
+            Controller::Operator => self.check_merge_allows(shard, None),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns what keeps a chain from being part of a plan, as text that follows "shard 1".
     pub(crate) fn merge_obstacle(&self, shard: ShardId) -> Option<String> {
         let (chain, record) = (self.chain(shard).ok()?, self.shards.get(&shard)?);

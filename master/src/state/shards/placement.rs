@@ -215,6 +215,7 @@ impl MasterState {
         }
         check_serves(&chain)?;
         self.check_not_splitting(shard)?;
+        self.check_request_outlasts_merge(command, shard)?;
         let info = self.registered(to)?;
         if chain.position(to).is_some() {
             return Err(reconfigure::entry_exists(&chain, info));
@@ -265,6 +266,7 @@ impl MasterState {
         }
         check_serves(chain)?;
         self.check_not_splitting(shard)?;
+        self.check_request_outlasts_merge(command, shard)?;
         let each_once = |nodes: &[NodeId]| nodes.iter().copied().collect::<BTreeSet<_>>();
         if order.len() != members.len() || each_once(order) != each_once(&members) {
             return Err(Refused::Invalid(format!(
