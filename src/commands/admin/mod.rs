@@ -30,7 +30,7 @@ use crate::cli::runtime::{run_multi_threaded, run_single_threaded as block_on};
 pub(crate) enum Command {
     /// Show the health of the cluster; works while parts of it are down
     Status(status::Args),
-    /// Inspect and split chains, and change their members
+    /// Inspect, split and merge chains, and change their members
     #[command(
         subcommand,
         after_help = "Examples:\n  catena chain list\n  catena chain add-member 1 4"
@@ -58,13 +58,13 @@ pub(crate) enum Command {
     Events(events::Args),
     /// Explain what blocks a chain, a node or a drain, and how to fix it
     Why(why::Args),
-    /// Pause and resume automatic failover, repair, rebalancing and splitting
+    /// Pause and resume automatic failover, repair, rebalancing, splitting and merging
     #[command(
         subcommand,
         after_help = "Examples:\n  catena controller pause placement\n  catena controller resume"
     )]
     Controller(controller::Command),
-    /// Split shards automatically when they are too large or hot
+    /// Automatically split large or hot shards, and merge small and idle ones
     #[command(
         subcommand,
         after_help = "Examples:\n  catena scaling status\n  catena scaling enable"

@@ -21,7 +21,7 @@ Examples:
   catena scaling status
   catena scaling status --output json | jq '.findings[]'")]
     Status,
-    /// Let the masters split shards that are too large or hot
+    /// Let the masters split large or hot shards, and merge idle ones if merges are on
     #[command(after_help = "\
 A split can make the batches of clients before 0.4 fail, and gRPC batches without `across_shards`,
 so a shard that has served such batches in the last 8 days is not split. Declare the prefixes of

@@ -19,7 +19,7 @@ Examples:
   catena why node/3       # node 3
   catena why drain/3      # the drain of node 3
   catena why rollout      # the current settings rollout
-  catena why scaling      # automatic splitting")]
+  catena why scaling      # automatic splitting and merging")]
 pub(crate) struct Args {
     /// Subject to explain: cluster, chain/SHARD, node/NODE, drain/NODE, rollout or scaling
     target: String,

@@ -36,11 +36,11 @@ fn shards_are_aligned_and_merged_and_stay_so_after_a_restore_of_the_masters() {
     cluster.wait_healthy();
     let contents = ["a/", "n/", "u/"].map(|prefix| Contents::write(&cluster, prefix, 10));
     assert_fails(&cluster, "chain merge 1", 1, "is the only one");
-    assert_fails(&cluster, "chain merge 7", 3, "no such chain");
+    assert_fails(&cluster, "chain merge 1 7", 3, "no shard 7");
     retry(&cluster, "chain split 1 --at m");
     retry(&cluster, "chain split 2 --at t");
     assert_fails(&cluster, "chain merge 1 3", 1, "not neighbors");
-    assert_fails(&cluster, "chain merge 1 --cancel", 1, "nothing to cancel");
+    assert_fails(&cluster, "chain merge 1 --cancel", 1, "no merge to cancel");
     let scratch = tempfile::tempdir().expect("a temporary directory");
     let backup = scratch.path().join("masters.json").display().to_string();
     cluster.run(&["backup", "create", &backup]).ended(0);
@@ -77,6 +77,10 @@ fn shards_are_aligned_and_merged_and_stay_so_after_a_restore_of_the_masters() {
     assert_fails(&cluster, "chain split 2 --at t", 1, "being merged");
     let why = cluster.run(&words("why chain/1")).text();
     assert!(why.contains("chain merge 1 --cancel"), "{why}");
+    wait_until("both shards show the merge", || {
+        let list = cluster.run(&words("chain list")).text();
+        list.matches("is being merged").count() == 2
+    });
     let canceled = cluster.json(&words("chain merge 2 --cancel"));
     assert_eq!(canceled["in_force"], true);
     cluster.run(&words("controller resume placement")).ended(0);

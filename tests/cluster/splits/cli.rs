@@ -31,7 +31,7 @@ fn shards_are_split_around_kept_prefixes_and_survive_a_restore_of_the_masters() 
     let backup = scratch.path().join("masters.json").display().to_string();
     cluster.run(&["backup", "create", &backup]).ended(0);
     assert_fails(&cluster, "chain split 1", 1, "fewer than two keys");
-    assert_fails(&cluster, "chain split 7", 3, "no such chain");
+    assert_fails(&cluster, "chain split 7", 3, "no shard 7");
     assert_fails(&cluster, "chain split 1 --at=", 1, "already starts at");
     assert_fails(&cluster, "chain split 1 --hex --at m", 2, "hex digits");
 

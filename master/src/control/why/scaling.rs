@@ -44,6 +44,11 @@ pub(super) fn explain(round: &Round<'_>) -> Explanation {
     if explanation.waits_for.is_empty() && explanation.blocked_by.is_empty() {
         add_busiest(round, &mut explanation);
     }
+    for discrepancy in round.found {
+        if matches!(discrepancy, Discrepancy::Merging { .. }) {
+            explanation.waits_for.push(with_age(round, discrepancy));
+        }
+    }
     if policy.enabled {
         add_merge_policy(round, &mut explanation);
     }
@@ -98,7 +103,7 @@ pub(super) fn add_merges(
             None => format!("{subject} is being checked for a regression"),
         });
     }
-    let candidates = tracker.quiet.candidates.iter();
+    let candidates = tracker.quiet.upcoming(round.desired);
     let candidates = candidates.filter(|it| is_about(it.left) || is_about(it.right));
     for candidate in candidates.take(MERGES_MAX) {
         let delay = || merge::delay(round, candidate, round.desired.merge_requests().count());
@@ -113,13 +118,8 @@ pub(super) fn add_merges(
     }
 }
 
-/// Adds the rule for merges, those in progress, and the reasons for which other boundaries stay.
+/// Adds the upcoming merges, the rule for merges, and the reasons for which other boundaries stay.
 fn add_merge_policy(round: &Round<'_>, explanation: &mut Explanation) {
-    for discrepancy in round.found {
-        if matches!(discrepancy, Discrepancy::Merging { .. }) {
-            explanation.waits_for.push(with_age(round, discrepancy));
-        }
-    }
     add_merges(round, |_| true, explanation);
     let policy = round.desired.scaling();
     let records = round.desired.shards();
@@ -133,9 +133,10 @@ fn add_merge_policy(round: &Round<'_>, explanation: &mut Explanation) {
         }
         return;
     }
-    let mut state = format!(
-        "; neighbors are merged if they hold at most {} together, and each has had at most {} \
-         requests/s for {} min, or one is empty",
+    explanation.state += "; merging is on";
+    let mut line = format!(
+        "neighbors to merge: at most {} together, and at most {} requests/s each for {} min or \
+         one empty",
         Size(quiet::small_bytes_max(policy)),
         quiet::idle_requests_per_s_max(policy),
         quiet::IDLE_MERGE_AFTER.as_secs() / 60
@@ -151,9 +152,11 @@ fn add_merge_policy(round: &Round<'_>, explanation: &mut Explanation) {
     let counts = counts.iter().filter(|(count, _)| *count > 0);
     let counts = Vec::from_iter(counts.map(|(count, why)| format!("{count} {why}")));
     if !counts.is_empty() {
-        state = format!("{state}; boundaries that stay: {}", counts.join(", "));
+        line = format!("{line}; boundaries that stay: {}", counts.join(", "));
     }
-    explanation.state += &state;
+    if round.config.chains.len() > 1 {
+        explanation.waits_for.push(line);
+    }
 }
 
 /// Adds the splits and moves in progress and the next step of placement, which come before any

@@ -28,6 +28,12 @@ pub(crate) fn plan(
     at: WallMs,
 ) -> Result<Plan<wire::MergeShardsResponse>, Status> {
     let shard = ShardId::new(request.shard_id);
+    if request.cancel && state.wanted_merge(shard).is_none() {
+        find_chain(state, shard)?;
+        return Err(change_refused(format!(
+            "shard {shard} has no merge to cancel: it may have completed; see `catena events`"
+        )));
+    }
     let (left, right) = choose_sides(state, shard, request.neighbor_shard_id)?;
     // Older masters cannot read these commands, so the trial must refuse them below level 5.
     let change = match request.cancel {

@@ -281,12 +281,15 @@ fn most_severe(found: &[Discrepancy]) -> BTreeMap<ShardId, &Discrepancy> {
     // No chain waits for the deletion of a replica outside it.
     let is_of_chain = |d: &&Discrepancy| !matches!(d, Discrepancy::RedundantReplica { .. });
     for discrepancy in found.iter().filter(is_of_chain) {
-        let Some(shard) = discrepancy.shard() else {
-            continue;
+        let left = match discrepancy {
+            Discrepancy::Merging { left, .. } => Some(*left),
+            _ => None,
         };
-        let held = most_severe.entry(shard).or_insert(discrepancy);
-        if rank(discrepancy) < rank(held) {
-            *held = discrepancy;
+        for shard in discrepancy.shard().into_iter().chain(left) {
+            let held = most_severe.entry(shard).or_insert(discrepancy);
+            if rank(discrepancy) < rank(held) {
+                *held = discrepancy;
+            }
         }
     }
     most_severe

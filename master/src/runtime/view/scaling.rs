@@ -16,7 +16,7 @@ const MERGES_MAX: usize = 16;
 
 pub(super) fn view(state: &MasterState, observed: &Observed, now: Mono) -> wire::ScalingStatus {
     let findings = control::scaling_findings(state, observed, now);
-    let candidates = observed.scaling().quiet.candidates.iter();
+    let candidates = observed.scaling().quiet.upcoming(state);
     let merges = candidates.take(MERGES_MAX).map(|it| wire::UpcomingMerge {
         left_shard_id: it.left.get(),
         right_shard_id: it.right.get(),

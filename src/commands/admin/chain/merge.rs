@@ -91,7 +91,10 @@ impl MergeLine {
 impl Args {
     /// Runs `catena chain merge`.
     pub(crate) async fn run(self, global: &Global, output: &mut Output) -> Result<(), Failure> {
-        let what = format!("chain merge {}", self.shard);
+        let what = match self.neighbor {
+            Some(neighbor) => format!("chain merge {} {neighbor}", self.shard),
+            None => format!("chain merge {}", self.shard),
+        };
         let view = cluster::poll(global).await?;
         for shard in std::iter::once(self.shard).chain(self.neighbor) {
             find_chain(&what, &view, shard)?;

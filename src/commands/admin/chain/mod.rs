@@ -171,7 +171,7 @@ fn find_chain(what: &str, view: &ClusterView, shard: u64) -> Result<ChainSummary
     chains.find(|chain| chain.shard == shard).ok_or_else(|| {
         let why = match view.heir_of(shard) {
             Some(heir) => format!("shard {shard} was merged into shard {heir}"),
-            None => "no such chain".to_owned(),
+            None => format!("there is no shard {shard}"),
         };
         let help = "`catena chain list` shows the chains";
         Failure::new(Exit::NotFound, "not_found", what, why, help)

@@ -136,6 +136,15 @@ pub(crate) struct QuietBoundaries {
 }
 
 impl QuietBoundaries {
+    /// Returns the candidates whose merge has neither begun nor ended since the last reading.
+    pub(crate) fn upcoming(&self, desired: &MasterState) -> impl Iterator<Item = &Candidate> {
+        self.candidates.iter().filter(move |it| {
+            let exists = |shard| desired.shard(shard).is_some();
+            let has_begun = desired.wanted_merge(it.right) == Some((it.left, it.right));
+            exists(it.left) && exists(it.right) && !has_begun
+        })
+    }
+
     /// Takes a reading of `chains`, which are in key order, `elapsed` after the last one.
     pub(super) fn record(
         &mut self,
