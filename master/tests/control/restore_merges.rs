@@ -1,9 +1,8 @@
 //! Restoring the masters from a backup that is older than a merge.
 
-use catena_master::state::{Change, Command, Controller, MasterState, WallMs};
+use catena_master::state::Change;
 use catena_proto::config::ClusterConfig;
-use catena_proto::ids::{Epoch, NodeId, ShardId};
-use catena_proto::internal::merge::RETIRED_MAX;
+use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::level::Level;
 
 use crate::control::restore::Restored;
@@ -109,58 +108,4 @@ fn a_backup_from_before_a_retired_shard_learns_its_ancestry_and_the_level() {
     let thawed = restored.state.config().expect("created");
     assert_eq!(thawed.parents, config(&world).parents);
     assert_eq!(thawed.level, Level::RELEASE_0_5);
-}
-
-/// Returns a state with `config` whose only shard is in sync on all members.
-fn in_sync(config: ClusterConfig) -> MasterState {
-    let chain = config.chains[&LEFT].clone();
-    let mut state = MasterState::from_config(config);
-    for member in &chain.members {
-        state.apply(&Command {
-            at: WallMs(9),
-            by: Controller::System,
-            cause: "a test".to_owned(),
-            change: Change::ConfirmInSync {
-                shard: LEFT,
-                node: member.node,
-                epoch: chain.epoch,
-                joined_epoch: member.joined_epoch,
-                disk: member.disk,
-            },
-        });
-    }
-    state
-}
-
-#[test]
-fn the_orphan_of_a_forgotten_merge_is_deleted_unless_it_may_be_that_of_a_lost_split() {
-    let (mut world, away) = (two_shards(), NodeId::new(4));
-    world.add(4, "");
-    world.run(1_000);
-    let (shard, from, to) = (RIGHT, NodeId::new(1), Some(away));
-    world.propose(Change::MoveMember { shard, from, to });
-    world.run(2_000);
-    let epoch = config(&world).chains[&RIGHT].epoch;
-    world.kill(away);
-    world.run(15_000);
-    merge(&mut world, 1, 2);
-    world.run(3_000);
-    world.start(away, false);
-    world.run(2_000);
-
-    let may_delete = |later_merges: usize, forced_thaw| {
-        let mut config = config(&world);
-        let retired = config.retired[&RIGHT].clone();
-        config.retired.remove(&RIGHT);
-        config.parents.remove(&RIGHT);
-        for shard in (10..).take(later_merges) {
-            config.retired.insert(ShardId::new(shard), retired.clone());
-        }
-        config.forced_thaw = forced_thaw;
-        world.is_spare_under(&in_sync(config), away, RIGHT)
-    };
-    assert!(may_delete(RETIRED_MAX, Epoch::ZERO));
-    assert!(may_delete(RETIRED_MAX, epoch), "it has seen that thaw");
-    assert!(!may_delete(RETIRED_MAX, epoch.next()), "P9");
-    assert!(!may_delete(1, Epoch::ZERO), "no shard was forgotten yet");
 }

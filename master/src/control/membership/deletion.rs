@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, Member};
 use catena_proto::ids::{NodeId, Seq, ShardId};
-use catena_proto::internal::merge::RETIRED_MAX;
 use catena_proto::level::Level;
 use catena_proto::report::{
     BACKUP_GAP, Deletion, ReplicaReport, ReplicaRole, STATE_INCOMPLETE, is_disk_alarm,
@@ -33,8 +32,6 @@ pub(crate) enum KeepReason {
     Behind,
     #[error("restored masters have lost the split that created its shard (P9)")]
     Orphan,
-    #[error("its shard was merged long ago, and it does not report its keys")]
-    UnknownKeys,
     #[error("the replica is fenced, and its data is evidence")]
     Fenced,
     #[error("a split of the chain is pending")]
@@ -120,29 +117,19 @@ fn check_chains(
         };
     }
     // J8: the node left the shard before its merge, and later splits may have spread its keys.
-    let retired = config.retired.get(&replica.shard);
-    if retired.is_none() && !is_forgotten(config, replica) {
-        return Err(KeepReason::Orphan);
-    }
+    let retired = config
+        .retired
+        .get(&replica.shard)
+        .ok_or(KeepReason::Orphan)?;
     let rows = replica.data_range.as_ref();
     if replica.last == Seq::ZERO || (rows.is_none() && replica.is_merging) {
         return Err(KeepReason::Retired);
     }
-    let start = retired.map(|it| &it.start).or(rows.map(|it| &it.start));
-    let start = start.ok_or(KeepReason::UnknownKeys)?;
     let mut heirs = config.chains.values().filter(|chain| {
-        chain.range.contains(start) || rows.is_some_and(|it| it.contains(&chain.range.start))
+        chain.range.contains(&retired.start)
+            || rows.is_some_and(|it| it.contains(&chain.range.start))
     });
     heirs.try_for_each(check)
-}
-
-/// Returns true if the unlisted shard of `replica` has dropped off the list of retired shards,
-/// which keeps the highest ID. The child of a lost split has an epoch below the forced thaw's (P9).
-fn is_forgotten(config: &ClusterConfig, replica: &ReplicaReport) -> bool {
-    let highest = config.retired.last().map(|(shard, _)| *shard);
-    config.retired.len() >= RETIRED_MAX
-        && Some(replica.shard) < highest
-        && replica.epoch >= config.forced_thaw
 }
 
 fn check_chain(

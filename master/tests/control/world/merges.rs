@@ -4,8 +4,6 @@
 
 use std::collections::BTreeMap;
 
-use catena_master::control::lacks_replica;
-use catena_master::state::MasterState;
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
 use catena_proto::internal::merge::MergePlan;
@@ -31,12 +29,6 @@ pub(super) struct Merges {
 }
 
 impl World {
-    /// Returns true if masters with `state` and this leader's reports need no replica of `shard` on
-    /// node `id`.
-    pub(crate) fn is_spare_under(&self, state: &MasterState, id: NodeId, shard: ShardId) -> bool {
-        lacks_replica(state, self.leader.observed(), (id, shard), self.mono())
-    }
-
     pub(super) fn merge(&mut self) {
         let (nodes, merges) = (&self.nodes, &mut self.merges);
         merges.seals.retain(|(id, right), plan| {
