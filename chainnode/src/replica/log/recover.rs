@@ -149,7 +149,7 @@ impl Replica {
             promises: Promises::new(recovered.held_since.unwrap_or(now), chain.as_ref()),
             lease_waits: LeaseWaits::default(),
             usage: Usage::new(now),
-            wall_ms: None,
+            wall_ms: startup.wall_ms,
             expiry: Expiry::default(),
             waiters: Waiters::default(),
             shortages: Shortages::default(),
@@ -207,6 +207,7 @@ impl Replica {
             replica.start_taken(taken, out);
         }
         replica.advance(now, out);
+        replica.wall_ms = None;
         replica
     }
 

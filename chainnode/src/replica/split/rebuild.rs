@@ -26,6 +26,8 @@ pub(crate) struct Startup {
     /// The epoch of a config that supersedes the replica's (P9).
     pub(in crate::replica) orphaned_in: Option<Epoch>,
     pub(in crate::replica) merges: MergesAtStart,
+    /// The stamp for the records that the start itself logs, as in [`Replica::step_stamped`].
+    pub(crate) wall_ms: Option<u64>,
 }
 
 impl Default for Startup {
@@ -35,6 +37,7 @@ impl Default for Startup {
             foreign: Vec::new(),
             orphaned_in: None,
             merges: MergesAtStart::default(),
+            wall_ms: None,
         }
     }
 }

@@ -268,7 +268,8 @@ impl Driver {
     }
 
     /// Starts a replica, and returns its first requests to other replicas.
-    fn start(&mut self, shard: ShardId, found: (Recovered, Startup)) -> Vec<Handover> {
+    fn start(&mut self, shard: ShardId, mut found: (Recovered, Startup)) -> Vec<Handover> {
+        found.1.wall_ms = self.ctx.stamps_records.then(clock::wall_ms);
         let id = self.ctx.identity.replica_identity(shard);
         let settings = self.ctx.settings.for_replica();
         let replica = Replica::start(id, settings, found, None, clock::now(), &mut self.round.out);

@@ -36,6 +36,8 @@ pub(super) struct Ending {
     /// The shard that has the record, and its segment.
     pub(super) left: ShardId,
     pub(super) segment: SegmentName,
+    /// The latest time for which a restore may end before the record, and use the sealed shard.
+    pub(super) until_ms: u64,
     pub(super) seal: Seal,
     /// The segment with the seal.
     pub(super) sealed: Option<SegmentName>,
@@ -198,11 +200,15 @@ impl Family {
                 self.entry(child.shard).mention(child.range.start, claim);
             } else if let Some(seal) = name.merged {
                 let range = group.and_then(Group::merge).map(|it| it.range);
+                let is_unstamped = |it: &Group| it.views().all(|view| view.wall_ms().is_none());
+                let unstamped = segment.as_ref().filter(|_| group.is_some_and(is_unstamped));
+                let read_ms = unstamped.map_or(0, |it| it.read_ms);
                 let right = self.entry(seal.shard);
                 right.start = (right.start.take()).or(range.as_ref().map(|it| it.start.clone()));
                 right.endings.push(Ending {
                     left: shard,
                     segment: name,
+                    until_ms: name.complete_ms.max(read_ms),
                     seal,
                     sealed: segment.and_then(|it| it.seal),
                     range,
@@ -301,7 +307,7 @@ impl Family {
             // Its own clock may be ahead of its neighbor's.
             let is_passed =
                 |it: &Ending| it.segment.recovered == recovered && it.segment.last <= seq;
-            let merged = member.endings.iter().map(|it| it.segment.complete_ms);
+            let merged = member.endings.iter().map(|it| it.until_ms);
             merged.fold(member.newest_ms, u64::max) >= to_ms
                 && !member.endings.iter().any(is_passed)
         };

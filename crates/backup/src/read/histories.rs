@@ -68,7 +68,7 @@ impl Family {
                 shard: shard.get(),
                 recovered: recovered.get(),
                 position: seq.get(),
-                complete_ms: ending.segment.complete_ms,
+                complete_ms: ending.until_ms,
                 segment: ending.sealed.map(|it| it.to_string()).unwrap_or_default(),
                 copy: copy.unwrap_or_default(),
                 ..ShardCheckpoint::default()

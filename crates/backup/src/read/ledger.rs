@@ -87,6 +87,12 @@ impl Ledger {
         starts.chain(end).min().cloned()
     }
 
+    /// Forgets the split and merge records after `position`.
+    pub(super) fn drop_range_changes_after(&mut self, position: Seq) {
+        self.merges.retain(|merge| merge.at <= position);
+        self.splits.retain(|(split, _)| split.last <= position);
+    }
+
     /// Returns the positions that the copy and the log name.
     pub(super) fn named(&self) -> impl Iterator<Item = LogPosition> {
         let logged = self.spans.iter().flat_map(|span| span.named.positions());

@@ -43,7 +43,7 @@ impl Family {
             let is_root = if live.contains(shard) {
                 true
             } else if !member.endings.is_empty() || member.start.is_none() {
-                let merged = member.endings.iter().map(|it| it.segment.complete_ms);
+                let merged = member.endings.iter().map(|it| it.until_ms);
                 merged.fold(member.newest_ms, u64::max) >= cutoff_ms
             } else {
                 let replaced_ms = self.replaced_ms(member, &leaves).await?;

@@ -167,7 +167,7 @@ impl<'a> Planner<'a> {
         };
         // A shard that has moved back before a merge needs no more than its neighbor's whole log.
         let merged_ms = ending.filter(|_| cut.is_lowered);
-        let merged_ms = merged_ms.map_or(u64::MAX, |it| it.segment.complete_ms);
+        let merged_ms = merged_ms.map_or(u64::MAX, |it| it.until_ms);
         Some(Piece {
             shard,
             keys,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Epoch, LogTime, NodeId, Seq, ShardId};
-use catena_proto::record::Effect;
+use catena_proto::record::{Effect, RecordView};
 use futures::StreamExt;
 use parking_lot::Mutex;
 
@@ -117,6 +117,9 @@ struct Scan {
     ledger: Ledger,
     /// True if the scan ended at a record that is later than the requested time.
     has_passed_target: bool,
+    /// The position and the log time before the last records, if those write nothing and may be
+    /// later than the requested time. The plan ends there unless a later record is early enough.
+    undated: Option<(Seq, LogTime)>,
     /// The unreadable segment that ended the scan.
     broken: Option<BackupError>,
     /// The writer of the last object.
@@ -135,17 +138,23 @@ impl Scan {
             if record.seq <= plan.position {
                 continue;
             }
-            if let Some(to) = passed.filter(|_| record.seq > plan.copy.ceiling) {
-                plan.complete_ms =
-                    stamp.map_or(plan.complete_ms.max(segment.pending_until_ms), |_| to);
-                // One record that covers several positions stands for a time in which the shard
-                // was idle, and its TTLs ran down.
-                if let Some(stamp) = stamp.filter(|_| record.seq > plan.position.next()) {
-                    plan.log_time =
-                        log_time_before(record.header.at, stamp, to_ms).max(plan.log_time);
+            let known_ms = plan.complete_ms.max(segment.pending_until_ms);
+            match passed.filter(|_| record.seq > plan.copy.ceiling) {
+                None => self.undated = None,
+                Some(to) if stamp.is_none() && known_ms < to && writes_nothing(&record) => {
+                    self.undated.get_or_insert((plan.position, plan.log_time));
                 }
-                self.has_passed_target = true;
-                return Ok(());
+                Some(to) => {
+                    plan.complete_ms = stamp.map_or(known_ms, |_| to);
+                    // One record that covers several positions stands for a time in which the shard
+                    // was idle, and its TTLs ran down.
+                    if let Some(stamp) = stamp.filter(|_| record.seq > plan.position.next()) {
+                        plan.log_time =
+                            log_time_before(record.header.at, stamp, to_ms).max(plan.log_time);
+                    }
+                    self.has_passed_target = true;
+                    return Ok(());
+                }
             }
             plan.log_time = self.ledger.push(&record, segment)?;
             plan.position = record.seq;
@@ -153,6 +162,11 @@ impl Scan {
         plan.complete_ms = segment.name.complete_ms;
         Ok(())
     }
+}
+
+/// Returns true if a restore has the same rows whether it ends before or after `record`.
+fn writes_nothing(record: &RecordView<'_>) -> bool {
+    record.keys().next().is_none() && record.transaction().is_none()
 }
 
 impl Backup {
@@ -199,15 +213,16 @@ impl Backup {
                 },
                 ledger: Ledger::new(manifest),
                 has_passed_target: false,
+                undated: None,
                 broken: None,
                 writer: manifest.writer,
             };
             let run = catalog.run_from(copy.id.recovered, copy.id.floor);
             let mut scan = self.scan(start, &run, to_ms, &mut checked).await?;
-            let ledger = std::mem::take(&mut scan.ledger);
+            let mut ledger = std::mem::take(&mut scan.ledger);
             let is_usable = scan.has_passed_target || scan.plan.position >= copy.ceiling;
-            let has_passed_target = scan.has_passed_target;
-            let (plan, mut problems) = self.finish_scan(catalog, &run, scan, request).await?;
+            let (has_passed_target, undated) = (scan.has_passed_target, scan.undated);
+            let (mut plan, mut problems) = self.finish_scan(catalog, &run, scan, request).await?;
             if copy.id.recovered < request.forced_thaw {
                 problems = vec![BackupError::NotCovered(format!(
                     "shard {} has no full copy from after the forced `master thaw`",
@@ -221,6 +236,10 @@ impl Backup {
             }
             planned.problems.extend(problems);
             if is_usable {
+                if let Some(before) = undated {
+                    (plan.position, plan.log_time) = before;
+                    ledger.drop_range_changes_after(plan.position);
+                }
                 planned.plan = Some((plan, ledger));
                 return Ok(planned);
             }

@@ -96,6 +96,37 @@ async fn a_merge_needs_no_new_copy_and_keeps_every_ttl_with_and_without_masters(
 }
 
 #[tokio::test]
+async fn skips_merges_and_splits_without_stamps_leave_every_time_restorable() {
+    for (clock, later_writes, splits) in [
+        (Clock::Left, 0, false),
+        (Clock::Right, 4, false),
+        (Clock::Right, 0, true),
+        (Clock::Left, 4, true),
+    ] {
+        let (rig, node, _) = Rig::with_neighbors(1).await;
+        ship(&node).await;
+        let since_ms = rig.now_ms();
+        // The left log must skip past these.
+        (0..12).for_each(|_| rig.world.lock().write_to(OTHER));
+        rig.world.lock().outage_after_seal_ms = Some(60);
+        rig.merge(OTHER, clock);
+        rig.wait(20);
+        if splits {
+            rig.world.lock().has_stamps = false;
+            rig.split(SHARD, "k08");
+            rig.world.lock().has_stamps = true;
+        }
+        rig.publish();
+        rig.write(later_writes);
+        rig.wait(20);
+        settle(&node).await;
+        rig.wait(20);
+        ship(&node).await;
+        rig.assert_restores_from(since_ms, 9).await;
+    }
+}
+
+#[tokio::test]
 async fn older_releases_refuse_what_a_merge_writes_and_nothing_before() {
     let (rig, node, _) = Rig::with_neighbors(1).await;
     let newer = || {

@@ -111,6 +111,8 @@ pub(crate) struct World {
     pub(crate) split_after_read: Option<Bytes>,
     /// The shard that is merged while a copy reads its next part.
     pub(crate) merge_during_read: Option<(ShardId, Clock)>,
+    /// The length of an outage that follows the next seal. The left records then have no stamps.
+    pub(crate) outage_after_seal_ms: Option<u64>,
     /// The last merge, until a split follows: its right shard, and the left one as it was before.
     undoable: Option<(ShardId, Shard)>,
     /// The position at which a node's log starts, if it came by a state transfer.
@@ -177,6 +179,7 @@ impl World {
             read_last: None,
             split_after_read: None,
             merge_during_read: None,
+            outage_after_seal_ms: None,
             undoable: None,
             transferred_at: BTreeMap::new(),
             removed: None,
@@ -334,13 +337,13 @@ impl World {
     /// Commits a split record. The nodes' config does not change.
     pub(crate) fn split(&mut self, parent: ShardId, at: &[u8]) -> ShardId {
         self.now_ms += 1;
-        let (id, now_ms) = (self.next_id(), self.now_ms);
+        let (id, stamp) = (self.next_id(), self.has_stamps.then_some(self.now_ms));
         let (at, config) = (Bytes::copy_from_slice(at), self.child_config(parent, at));
         self.undoable = None;
         let shard = self.shard(parent);
         shard.epochs += 1;
         let mut builder = GroupBuilder::new(ORIGIN_NONE, Seq::new(shard.states.len() as u64));
-        builder.set_wall_ms(Some(now_ms));
+        builder.set_wall_ms(stamp);
         let mut lower = shard.state().clone();
         shard.log.push(builder.split(&config, lower.log_time));
         shard.split_at = shard.log.len();

@@ -22,9 +22,14 @@ pub(crate) enum Clock {
 }
 
 impl Shard {
-    fn append(&mut self, now_ms: u64, state: State, build: impl Fn(&mut GroupBuilder) -> Group) {
+    fn append(
+        &mut self,
+        ms: Option<u64>,
+        state: State,
+        build: impl Fn(&mut GroupBuilder) -> Group,
+    ) {
         let mut builder = GroupBuilder::new(ORIGIN_NONE, Seq::new(self.states.len() as u64));
-        builder.set_wall_ms(Some(now_ms));
+        builder.set_wall_ms(ms);
         self.log.push(build(&mut builder));
         self.states.push(state);
     }
@@ -79,7 +84,9 @@ impl World {
         self.now_ms += 1;
         let now_ms = self.now_ms;
         let sealed = self.shard(right_id);
-        sealed.append(now_ms, right.clone(), |it| it.seal(&plan, right.log_time));
+        sealed.append(Some(now_ms), right.clone(), |it| {
+            it.seal(&plan, right.log_time)
+        });
         (sealed.is_sealed, sealed.retired) = (true, Some((left_id, now_ms)));
         let (seal, recovered, epochs) = (sealed.log.len(), sealed.recovered, sealed.epochs);
 
@@ -121,13 +128,15 @@ impl World {
         dependencies.extend(named.filter(|position| position.shard != right_id));
         (state.log_time, state.end, state.dependencies) = (log_time, right.end, dependencies);
 
-        self.now_ms += 3;
-        let (now_ms, left) = (self.now_ms, self.shard(left_id));
+        let outage_ms = self.outage_after_seal_ms.take();
+        self.now_ms += outage_ms.unwrap_or(3);
+        let stamp = outage_ms.is_none().then_some(self.now_ms);
+        let left = self.shard(left_id);
         while left.log.len() < seal {
             let next = Seq::new(left.states.len() as u64);
-            left.append(now_ms, before.state().clone(), |it| it.skip_to(next, at));
+            left.append(stamp, before.state().clone(), |it| it.skip_to(next, at));
         }
-        left.append(now_ms, state, |it| it.merge(&record, at));
+        left.append(stamp, state, |it| it.merge(&record, at));
         (left.split_at, left.merged_at) = (left.log.len(), left.log.len());
         left.epochs = left.epochs.max(epochs) + 8;
         self.undoable = Some((right_id, before));
