@@ -60,6 +60,8 @@ pub(super) struct Member {
     pub(super) position_max: Seq,
     /// The latest Unix time that they mention.
     pub(super) newest_ms: u64,
+    /// The earliest Unix time of its own objects, at which it therefore existed.
+    pub(super) oldest_ms: Option<u64>,
     /// The split records that create it, each with its parent.
     pub(super) splits: Vec<(ShardId, SegmentName)>,
     /// The merge records that end it. There are several if one was undone, or uploaded twice.
@@ -167,12 +169,13 @@ impl Family {
         let names = || own.segments.iter().map(|it| it.name);
         let times = names().map(|it| it.complete_ms);
         let times = times.chain(own.copies.iter().map(|it| it.finished_ms));
+        let oldest_ms = times.clone().filter(|ms| *ms > 0).min();
         let times = times.chain(own.checkpoints.iter().map(|it| it.complete_ms));
         let member = self.entry(shard);
         member.copies.clone_from(&own.copies);
         member.extent = own.extents().reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
         member.position_max = own.position_max();
-        member.newest_ms = times.max().unwrap_or(0);
+        (member.oldest_ms, member.newest_ms) = (oldest_ms, times.max().unwrap_or(0));
         member.merges = names().filter(|it| it.merged.is_some()).collect();
         let mut unread = Vec::new();
         for name in names().filter(|it| it.recovered < self.epochs.end) {

@@ -43,7 +43,7 @@ impl Family {
         let mut history = History::new(oldest, self.own(oldest).await?);
         for (child, split) in descendants.into_iter().rev() {
             if split.is_none() {
-                self.keep_copies_of(child, &mut history).await?;
+                self.keep_before_split(child, &mut history).await?;
             }
             let parent = history;
             history = History::new(child, self.own(child).await?);
@@ -109,8 +109,8 @@ impl Family {
         Some((parent.0, None))
     }
 
-    /// Drops the copies of `parent` that come after the split of `child`, whose record is unknown.
-    async fn keep_copies_of(
+    /// Drops the objects of `parent` that come after the split of `child`, whose record is unknown.
+    async fn keep_before_split(
         &self,
         child: ShardId,
         parent: &mut History,
@@ -121,11 +121,19 @@ impl Family {
             return Ok(());
         };
         let first = member.and_then(|it| it.extent).map_or(END, |it| it.0);
+        // Positions alone do not show this: once the child is recovered, all of the parent's are
+        // lower than its own.
+        let existed_ms = member.and_then(|it| it.oldest_ms).unwrap_or(u64::MAX);
+        let catalog = &mut parent.catalog;
+        (catalog.copies).retain(|it| it.finished_ms < existed_ms);
+        (catalog.segments).retain(|it| it.name.complete_ms < existed_ms);
+        (catalog.checkpoints).retain(|it| it.complete_ms < existed_ms);
         // The parent's keys may have been fewer before it took over the child's.
         let endings = self.members.values().flat_map(|it| &it.endings);
         let merges = endings.filter(|it| {
             it.range.as_ref().is_some_and(|keys| keys.contains(start))
                 && it.segment.position() < first
+                && it.segment.last <= first.1
                 && parent.owners.of_segment(it.segment) == it.left
         });
         let merged: Option<Position> = merges.map(|it| it.segment.position()).max();

@@ -74,6 +74,37 @@ async fn every_listed_time_restores_the_state_of_that_time_under_faults_splits_a
 }
 
 #[tokio::test]
+async fn the_log_of_a_guessed_ancestor_lists_no_time_at_which_a_shard_existed() {
+    let (rig, node, _) = backed_up(1).await;
+    let middle = rig.split(SHARD, "k02");
+    let right = rig.split(middle, "k06");
+    rig.world.lock().lose_records(right, 0);
+    for _ in 0..2 {
+        rig.write(6);
+        settle(&node).await;
+    }
+    let at_ms = rig.now_ms();
+    rig.merge(right, Clock::Left);
+    rig.merge(middle, Clock::Left);
+    // These merges make the config forget the parent of `right`.
+    for _ in 0..2 {
+        rig.merge(rig.split(SHARD, "k09"), Clock::Left);
+    }
+    rig.publish();
+    ship(&node).await;
+    let log = rig.objects_in(&format!("shard-{middle}/log/"));
+    let copies = rig.objects_in(&format!("shard-{right}/copies/"));
+    for path in copies.iter().chain([&log[0]]) {
+        std::fs::remove_file(path).expect("an object");
+    }
+
+    assert_ne!(rig.problems(Some(at_ms)).await, [""; 0]);
+    let summary = rig.open().await.summarize().await.expect("a summary");
+    let is_listed = |(from, to): &(u64, u64)| (from..=to).contains(&&at_ms);
+    assert!(!summary.windows.iter().any(is_listed), "{summary:?}");
+}
+
+#[tokio::test]
 async fn a_merge_needs_no_new_copy_and_keeps_every_ttl_with_and_without_masters() {
     for (clock, has_masters) in CLOCKS.into_iter().zip([true, false, true]) {
         let (rig, node, since_ms) = Rig::with_neighbors(1).await;
