@@ -99,7 +99,8 @@ impl Family {
             spans.extend(self.creation(member).map(|(_, it)| (0, it.complete_ms)));
             if member.start.is_none() && member.endings.is_empty() {
                 spans.push((0, u64::MAX));
-            } else if member.endings.is_empty() {
+            } else if !spans.iter().any(|(_, until_ms)| *until_ms == u64::MAX) {
+                // No known merge record has ended it for good.
                 let replaced_ms = self.replaced_ms(member, leaves).await?;
                 spans.extend(replaced_ms.map(|at_ms| (at_ms, u64::MAX)));
             }

@@ -105,6 +105,24 @@ async fn the_log_of_a_guessed_ancestor_lists_no_time_at_which_a_shard_existed() 
 }
 
 #[tokio::test]
+async fn the_present_is_listed_after_a_gap_has_hidden_the_second_merge_of_a_shard() {
+    let (rig, node, _) = backed_up(1).await;
+    rig.split(SHARD, "k06");
+    rig.merge(OTHER, Clock::Left);
+    ship(&node).await;
+    rig.world.lock().undo_merge(false);
+    rig.write(6);
+    settle(&node).await;
+    rig.merge(OTHER, Clock::Left);
+    rig.publish();
+    rig.write(20);
+    rig.world.lock().trim();
+    rig.wait(600);
+    settle(&node).await;
+    rig.assert_restores_from(rig.now_ms(), 1).await;
+}
+
+#[tokio::test]
 async fn a_merge_needs_no_new_copy_and_keeps_every_ttl_with_and_without_masters() {
     for (clock, has_masters) in CLOCKS.into_iter().zip([true, false, true]) {
         let (rig, node, since_ms) = Rig::with_neighbors(1).await;
