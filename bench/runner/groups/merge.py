@@ -6,7 +6,7 @@ sends a put to a paused shard, so the slowest put bounds the pause.
 
 The right shard of `ttl` also has many keys with TTLs. In `ttl-rewrite`, the clocks of the shards
 differ too, so the merge rewrites each deadline. Fails if a put is refused, or if the slowest put of
-another case exceeds 250 ms. Takes about 3 minutes.
+another case exceeds 250 ms. Takes about 4 minutes.
 
 examples:
   bench/run merge target/release/catena
@@ -25,6 +25,8 @@ WARM_UP_S, MERGE_AT_S = 1, 1
 SLOWEST_PUT_MS_MAX = 250
 # More than the difference of the clocks that a merge bridges without a rewrite.
 CLOCK_GAP_S = 3
+# A run must outlast its merge, and one that rewrites deadlines takes seconds.
+REWRITE_RUN_FACTOR = 4
 
 
 def add_flags(parser: Parser) -> None:
@@ -48,7 +50,8 @@ def delay_left_clock(cluster: Cluster) -> None:
 
 
 def measure(args: Namespace, case: str, keys: int) -> Row:
-    options, ttl_keys = dict(keys=keys, clients=args.clients, seconds=args.seconds), 0
+    seconds = args.seconds * (REWRITE_RUN_FACTOR if case == "ttl-rewrite" else 1)
+    options, ttl_keys = dict(keys=keys, clients=args.clients, seconds=seconds), 0
     with small_dev(args.binary) as cluster:
         cluster.run("scaling", "disable")
         cluster.preload(keys=keys)
@@ -64,7 +67,7 @@ def measure(args: Namespace, case: str, keys: int) -> Row:
         began = time.monotonic()
         cluster.run("chain", "merge", 1, yes=True)
         took = time.monotonic() - began
-        if took > args.seconds - MERGE_AT_S - 0.5:
+        if took > seconds - MERGE_AT_S - 0.5:
             raise BenchError(f"the merge took {took:.1f} s, too long for the load: raise --seconds")
         [merge] = load.lines()
     return {
