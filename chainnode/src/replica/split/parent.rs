@@ -428,7 +428,10 @@ impl Replica {
         if !is_before(start, end.as_ref()) {
             return;
         }
-        let period = self.newest_period();
+        // M3: the chain's history starts with the data of the member that a recovery chooses, so
+        // no other member could fork, and the masters could never remove this one.
+        let chosen = self.newest_config().and_then(|chain| self.chosen_in(chain));
+        let period = chosen.map_or(self.newest_period(), |_| Epoch::ZERO);
         self.change_meta(out, |meta| {
             (meta.data_end, meta.ceded_for) = (Some(start.clone()), period);
         });
