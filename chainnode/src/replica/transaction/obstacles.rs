@@ -27,7 +27,7 @@ pub(super) enum Obstacle {
     Key(Bytes),
 }
 
-/// What a home knows about a key with a stalled lock or turn.
+/// A home's knowledge of a key with a stalled lock or turn.
 #[derive(Clone, Copy, Debug)]
 struct StalledKey {
     /// The shard that must act to release it.

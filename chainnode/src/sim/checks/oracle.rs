@@ -256,7 +256,7 @@ impl Oracle {
         (self.acknowledged_at, self.inherited) = (history.acknowledged_at, history.inherited);
         (self.restarted_in, self.restarted_at) = (history.restarted_in, history.restarted_at);
         self.inherited_keys = history.inherited_keys;
-        // A merged shard that is listed again starts anew.
+        // A merged shard that is listed again starts over.
         self.ends = history.ends;
         (self.splits, self.merged_at, self.seals) = Default::default();
     }

@@ -27,7 +27,7 @@ use super::split::unready_member;
 use crate::state::ledger::is_within;
 use crate::state::{ChainStep, Change, Controller, MasterState, MergeRequest, Mutant};
 
-/// What a merge needs next.
+/// The next step of a merge.
 enum Next {
     /// A condition that the merge cannot bring about.
     Wait(String),

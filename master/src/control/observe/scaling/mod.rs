@@ -1,4 +1,4 @@
-//! What the leader remembers of its measurements for merges, within its term.
+//! The measurements for merges that the leader remembers within its term.
 
 pub(in crate::control) mod quiet;
 mod trial;
